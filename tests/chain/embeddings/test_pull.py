@@ -13,13 +13,14 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.election.admission.qspec import COMPARED, PromptOutcome, judge  # after the check for the extra
 from meshd.election.admission.service import recorded_model
-from meshd.errors import ContextLengthExceeded, ModelRefused
+from meshd.errors import ContextLengthExceeded, ModelRefused, WeightsDamaged
 from meshd.inference.llama_engine.embedder import LlamaEmbedder
 from meshd.inference.pooling import probe_inputs
 from meshd.inference.text.worker.inputs import longest_first
 from meshd.inference.worker.record_qspec import record
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.repair import repair_from_source
+from meshd.models.storage.tensor_checks import TensorChecks
 from tests.chain.embeddings import tiny
 from tests.chain.embeddings.computing import computed, distance, inputs_of, pulled
 from tests.models.download.hub_server import Hub
@@ -176,7 +177,7 @@ def test_a_pass_reports_its_progress(folder, tmp_path):
     assert len(told) > 10
 
 
-def test_a_probe_passes_the_model_and_refuses_other_weights(folder, tmp_path):
+def test_a_probe_passes_the_model_and_refuses_other_weights(folder, tmp_path, monkeypatch):
     model, rng = pulled(folder, tmp_path), Random(0)
     cases = recorded_model(record(model.path), model.spec).cases(model.spec.whole, "F16", rng)
 
@@ -196,4 +197,7 @@ def test_a_probe_passes_the_model_and_refuses_other_weights(folder, tmp_path):
     with (model.path / tensor.file).open("r+b") as file:
         file.seek(tensor.start)
         file.write(bytes(tensor.size_bytes))
+    with pytest.raises(WeightsDamaged, match=tensor.name):
+        passes()
+    monkeypatch.setattr(TensorChecks, "passing", lambda _checks, _tensor, pieces: pieces)
     assert not passes()
