@@ -517,6 +517,7 @@ async def _load(
     Imports and self-checks report nothing, and take minutes on a slow device. The room must not take that for a stall.
     """
     done = 0.0
+    reports = 0
     counting = trio.CancelScope()
 
     def advanced(part: float) -> None:
@@ -526,6 +527,8 @@ async def _load(
         progress(done)
 
     def reported(message: Message) -> None:
+        nonlocal reports
+        reports += 1
         advanced(messages.LoadProgress.read_untrusted(message).part)
 
     async def count_silent_work() -> None:
@@ -533,10 +536,11 @@ async def _load(
             at_the_end_s = 0.0  # computed since the count has stood at 99 %: a worker that spins is given up
             while at_the_end_s < _STALLED_S:
                 done_before = done
+                reports_before = reports
                 used_before_s = child.used_s()
                 await trio.sleep(_SILENT_STEP_S)
                 computed_s = child.used_s() - used_before_s
-                if done == done_before and computed_s >= _COMPUTES_S:
+                if reports == reports_before and computed_s >= _COMPUTES_S:
                     advanced(min(done + 0.01, 0.99))
                     at_the_end_s += computed_s * (done == done_before)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import math
 import os
 import signal
 import sys
@@ -46,6 +47,7 @@ _NICE = 5  # the daemon's heartbeats take priority over compute
 _YIELDING_NICE = 12  # leaves it 6 % beside a busy program; at 19, a long step would look like a hang
 _BACKGROUND_NICE = 19
 _TELL_S = 0.1
+_LONGEST_SILENCE_S = 3.0  # after a longer one, the daemon would guess the progress
 _OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
 
 
@@ -253,17 +255,23 @@ def _guest(load: Load, config: messages.WorkerConfig, link: WorkerLink, host: Vi
 
 
 class _Progress:
-    """Sends load progress to the daemon in steps of 1 % and `_TELL_S` or more, as each renews the node's advert."""
+    """Sends load progress to the daemon in steps of 1 % and `_TELL_S` or more, as each renews the node's advert.
+
+    A slow load also reports smaller steps.
+    """
 
     def __init__(self, link: WorkerLink, number: int) -> None:
         self._link = link
         self._number = number
         self._reported = -1.0
-        self._due = 0.0
+        self._reported_at = -math.inf
 
     def __call__(self, part: float) -> None:
-        if part >= self._reported + 0.01 and (part >= 1.0 or time.monotonic() >= self._due):
-            self._due = time.monotonic() + _TELL_S
+        silent_s = time.monotonic() - self._reported_at
+        is_step = part >= self._reported + 0.01 and (part >= 1.0 or silent_s >= _TELL_S)
+        is_slow = part > self._reported and silent_s >= _LONGEST_SILENCE_S
+        if is_step or is_slow:
+            self._reported_at = time.monotonic()
             self._reported = part
             self._link.reply(self._number, messages.LoadProgress(part).message())
 

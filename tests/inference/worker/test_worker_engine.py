@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -19,8 +20,8 @@ from meshd.errors import Busy, DoesNotFit, EngineFailed, MeshdError, ModelRefuse
 from meshd.inference.engine import Ran, Run
 from meshd.inference.engines import ENGINES
 from meshd.inference.supervisor import compute
-from meshd.inference.worker import client
-from meshd.inference.worker.calls import rpc
+from meshd.inference.worker import client, process
+from meshd.inference.worker.calls import messages, rpc
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions, config_for
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
@@ -271,6 +272,39 @@ def test_a_load_advances_while_its_worker_computes_without_a_report(monkeypatch)
 
     within(scenario)
     assert parts == pytest.approx([0.01, 0.02, 0.03, 0.04, 0.05])
+
+
+def test_a_slow_load_reports_less_than_a_percent(monkeypatch):
+    clock, link = Mock(), Mock()
+    monkeypatch.setattr(process, "time", clock)
+    progress = process._Progress(link, 1)
+    for second in range(10):
+        clock.monotonic.return_value = second
+        progress(second / 10_000)
+    parts = [messages.LoadProgress.read_untrusted(call.args[1]).part for call in link.reply.call_args_list]
+    assert parts == [0.0, 0.0003, 0.0006, 0.0009]
+
+
+def test_a_load_that_reports_is_not_counted_further_than_it_says():
+    parts = []
+
+    async def ask(_message, reported):
+        for second in range(1, 100):
+            await trio.sleep(1)
+            reported(messages.LoadProgress(second / 10_000).message())
+        return messages.Loaded("bf16", "fake", True, 2, 9, 0.5, 1.5, 0, ()).message()
+
+    async def after_slow_imports(*asked):
+        await trio.sleep(2.5 * client._SILENT_STEP_S)
+        return await ask(*asked)
+
+    async def scenario():
+        async with trio.open_nursery() as nursery:
+            child, link = Mock(used_s=trio.current_time), Mock(ask=after_slow_imports)
+            await client._load(nursery, child, link, Mock(), parts.append)
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert parts[-1] == pytest.approx(0.02)
 
 
 def test_a_worker_that_stays_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
