@@ -7,8 +7,11 @@ import hashlib
 import os
 import platform
 import shutil
+import subprocess
+import sys
 import tarfile
 from dataclasses import dataclass
+from pathlib import Path
 
 from meshd.inference.llama_engine.location import RELEASE
 from tests.devices.supplies import debian
@@ -27,7 +30,15 @@ OPTIONS = (
     "-DCMAKE_BUILD_WITH_INSTALL_RPATH=ON",
     "-DCMAKE_INSTALL_RPATH=$ORIGIN",
 )
-VARIANTS = {"x86_64": ("x64", "haswell", "skylakex"), "aarch64": ("armv8.0_1", "armv8.2_2")}
+# Kinds of processor, the best last, each with the flag in /proc/cpuinfo that it needs.
+VARIANTS = {
+    "x86_64": {"x64": "sse2", "haswell": "avx2", "skylakex": "avx512bw"},
+    "aarch64": {"armv8.0_1": "asimd", "armv8.2_2": "asimddp"},
+}
+# Most files of libllama spend half of their time on the same headers. `project()` reads this, before the target exists.
+PRECOMPILE = """cmake_language(DEFER CALL target_precompile_headers llama PRIVATE
+    "${CMAKE_CURRENT_SOURCE_DIR}/src/llama-model.h" <algorithm> <cmath> <map> <sstream>)
+"""
 # A part with /fast is made without those that it depends on, which would be the kernels for all processors.
 LLAMA = ("ggml/fast", "llama/fast")
 MTMD = ("vendor-hash", "mtmd/fast")
@@ -45,7 +56,7 @@ class Target:
     flags: str = ""
 
 
-ARM = Target("Linux", "aarch64", "g++-aarch64-linux-gnu", "aarch64-linux-gnu", VARIANTS["aarch64"])
+ARM = Target("Linux", "aarch64", "g++-aarch64-linux-gnu", "aarch64-linux-gnu", tuple(VARIANTS["aarch64"]))
 # GCC does not align Windows' stack for AVX.
 _MINGW_FLAGS = "-Wa,-mbig-obj,-muse-unaligned-vector-move"
 _MINGW_RUNTIME = ("libstdc++-6.dll", "libgcc_s_seh-1.dll", "libgomp-1.dll", "libwinpthread-1.dll")
@@ -57,18 +68,21 @@ def _kernels(variants):
 
 
 @cached
-def _compiled(folder, source, root, options, steps):
+def _compiled(folder, source, root, options, script, *steps):
     """Each step has the compiler's flags and the parts that get them. Without a ``root``, the tools are this machine's."""
     jobs = os.environ.get("CMAKE_BUILD_PARALLEL_LEVEL") or os.cpu_count()
 
     def tool(*command):
-        run(*(debian.within(root, *command) if root else command))
+        return [str(word) for word in (debian.within(root, *command) if root else command)]
 
+    (folder / "script.cmake").write_text(script)
+    options = (*options, f"-DCMAKE_PROJECT_llama.cpp_INCLUDE={folder / 'script.cmake'}")
     for flags, parts in steps:
-        languages = [f"-DCMAKE_{language}_FLAGS={flags}" for language in ("C", "CXX")]
-        tool("cmake", "-G", "Unix Makefiles", "-S", source, "-B", folder, *options, *languages)
+        languages = [f"-DCMAKE_{language}_FLAGS=-w {flags}" for language in ("C", "CXX")]
+        run(*tool("cmake", "-G", "Unix Makefiles", "-S", source, "-B", folder, *options, *languages))
         for part in parts:
-            tool("make", "-C", folder, f"-j{jobs}", part)
+            print(f"== compiling llama.cpp's {part.removesuffix('/fast')}", file=sys.stderr)
+            subprocess.run(tool("make", "-sC", folder, f"-j{jobs}", part), stdout=sys.stderr, check=True)
     shutil.copy(source / "LICENSE", folder / "bin")
 
 
@@ -80,7 +94,8 @@ def _archive(folder, libraries, runtime):
 
 
 def _built(root, options, steps, runtime=()):
-    return _archive(_compiled(llama_source(), root, (*OPTIONS, *options), steps) / "bin", runtime) / "llama.tar.gz"
+    compiled = _compiled(llama_source(), root, (*OPTIONS, *options), PRECOMPILE, *steps)
+    return _archive(compiled / "bin", runtime) / "llama.tar.gz"
 
 
 def archive(target):
@@ -98,8 +113,10 @@ def archive(target):
 
 
 def own_archive():
-    """Return the path of an archive for this Linux, whose kernels are optimised like the official ones."""
-    steps = (("-O3 -DNDEBUG", _kernels(VARIANTS[platform.machine()])), ("-O2 -DNDEBUG", (*LLAMA, *MTMD)))
+    """Return the path of an archive for this Linux and this processor, whose kernels are optimised like the official ones."""
+    flags = Path("/proc/cpuinfo").read_text().split()
+    *_, best = (variant for variant, flag in VARIANTS[platform.machine()].items() if flag in flags)
+    steps = (("-O3 -DNDEBUG", _kernels([best])), ("-O2 -DNDEBUG", (*LLAMA, *MTMD)))
     return _built(None, ("-DLLAMA_BUILD_MTMD=ON",), steps)
 
 
