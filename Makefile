@@ -8,7 +8,7 @@ JOBS ?= 3
 SLOW := (daemon or netns or browser or model or torch or slow)
 # Of ten thousand modules only those that are used are compiled, by an import after the installation.
 PIP_INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-compile -c constraints.txt
-BUILD_KERNELS = $(BIN)/python -m meshd.inference.llama_engine.kernels.build --fill-cache
+BUILD_KERNELS = $(BIN)/python -m meshd.install.kernels --install
 # Hundreds of processes are started; each would compile everything anew.
 unexport PYTHONDONTWRITEBYTECODE
 # What differs between builds of Python: TLS and the end of its links, signals, and a worker with llama.cpp.
@@ -19,7 +19,7 @@ SYSTEM_ROOMS := tests/room/test_keyed.py \
 
 PLATFORM_TESTS := $(patsubst tests/devices/test_%.py,test-%,$(wildcard tests/devices/test_*.py))
 
-.PHONY: help demo kernels kernels-all model test test-slow test-all test-system $(PLATFORM_TESTS) lint lint-platforms docs bench soak clean
+.PHONY: help demo kernels kernels-all wheel model test test-slow test-all test-system $(PLATFORM_TESTS) lint lint-platforms docs bench soak clean
 .DEFAULT_GOAL := help
 
 help: ## what can be made
@@ -30,28 +30,41 @@ help: ## what can be made
 	@echo "== setting up .venv (a minute or two the first time)"
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11) and "meshd needs Python 3.11 or newer; say make PYTHON=python3.12")'
 	@test -x $(BIN)/pip || "$(PYTHON)" -m venv .venv
-	@$(PIP_INSTALL) -e . ziglang
+	@$(BUILD_KERNELS) best || true
+	@echo "== installing meshd's dependencies"
+	@$(PIP_INSTALL) -e .
 	@$(BIN)/python -c 'import meshd.daemon, meshd.cli.app, meshd.inference.text.worker.__main__'
 	@touch $@
 
-.venv/ready: .venv/base
-	@echo "== adding torch and the tools of the tests (a few minutes the first time: torch is large)"
-	@$(PIP_INSTALL) -e '.[engine,dev]'
-	@$(BIN)/python -c 'import meshd.inference.torch_engine.stage, openai, pytest'
+.venv/torch: .venv/base
+	@echo "== adding torch (a few minutes the first time: it is large)"
+	@$(PIP_INSTALL) -e '.[engine]'
+	@echo "== compiling torch's modules"
+	@$(BIN)/python -c 'import meshd.inference.torch_engine.stage'
+	@touch $@
+
+.venv/ready: .venv/torch
+	@echo "== adding the tools of the tests"
+	@$(PIP_INSTALL) -e '.[dev]'
+	@$(BIN)/python -c 'import openai, pytest'
 	@touch $@
 
 .venv/gguf: .venv/ready .ci/gguf
 	@.ci/gguf
 
-demo: kernels ## four daemons on loopback answer a question while one is killed
-	@test .venv/gguf -nt .venv/base || .ci/gguf --ready || $(MAKE) --silent .venv/ready
+demo: .venv/base ## four daemons on loopback answer a question while one is killed
+	@test .venv/gguf -nt .venv/base || .ci/gguf --ready || $(MAKE) --silent .venv/torch
 	@$(BIN)/meshd demo
 
 kernels: .venv/base ## compile this device's kernels again after a change of their C source
-	@$(BUILD_KERNELS) --own
+	@$(BUILD_KERNELS) own
 
-kernels-all: kernels ## the kernels of every device, for invites and upgrades from this checkout
-	@$(BUILD_KERNELS)
+kernels-all: kernels ## the kernels of every device
+	@$(BUILD_KERNELS) all
+
+wheel: kernels-all ## a wheel for release, with the kernels of every device, in dist
+	rm -rf build/lib
+	$(BIN)/python -m pip wheel -q --disable-pip-version-check --no-deps -w dist .
 
 model: .venv/ready .venv/gguf kernels
 	@$(BIN)/python -m tests.environment pull smollm2-135m@bf16

@@ -1,6 +1,7 @@
-"""Compiles meshd's kernels before the package is built. Everything else is in pyproject.toml."""
+"""Gives the package its kernels before it is built. Everything else is in pyproject.toml."""
 
-import importlib.util
+import contextlib
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -8,21 +9,56 @@ from pathlib import Path
 from setuptools import setup
 from setuptools.command.build_py import build_py
 
-KERNELS = Path(__file__).parent / "meshd/inference/llama_engine/kernels/build.py"
+ROOT = Path(__file__).absolute().parent
+sys.path.insert(0, str(ROOT))
+
+from meshd.inference.llama_engine.kernels import build  # noqa: E402 - from this folder
+from meshd.install import compiler  # noqa: E402 - as well
+from meshd.install.terminal import say  # noqa: E402 - as well
+
+
+def compile_own() -> bool:
+    """Compile this device's best kernels, unless that was done before. Return whether they are there.
+
+    That takes a process of its own, because a download imports a part of pip, which breaks setuptools.
+    """
+    command = [sys.executable, "-m", "meshd.install.kernels", "best"]
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))}
+    with subprocess.Popen(command, env=variables, stderr=subprocess.PIPE, errors="replace") as job:  # noqa: S603 - our own module
+        for line in job.stderr:
+            say(line.rstrip())
+    return job.returncode == 0
+
+
+def requirements() -> list[str]:
+    """Return the compiler if meshd cannot fetch it by itself, as from an index that only the installer was told of."""
+    installer_asks = "egg_info" in sys.argv
+    if not installer_asks or compiler.own_wheel() is None or compile_own():
+        return []
+    say(f"asking the installer for {compiler.REQUIREMENT}")
+    return [compiler.REQUIREMENT]
+
+
+def has_a_cache() -> bool:
+    """Whether the user's cache can be written. A container's user may have no home."""
+    with contextlib.suppress(OSError):
+        build.cache_folder().mkdir(parents=True, exist_ok=True)
+    return os.access(build.cache_folder(), os.W_OK)
 
 
 class BuildWithKernels(build_py):
-    """Without a compiler for this device, meshd is built all the same. Its nodes then say that they lack the kernels.
+    """The package gets this device's best kernels, and all others that were compiled before, as by `make wheel`.
 
-    A wheel gets the kernels of every device. An editable installation is a developer's, and gets only this device's.
+    Without a compiler, meshd is built all the same. Its nodes then say that they lack the kernels.
     """
 
     def run(self) -> None:
-        has_compiler = importlib.util.find_spec("ziglang") is not None
-        command = [sys.executable, "-P", KERNELS, *(["--own", "--fill-cache"] if self.editable_mode else [])]
-        if not has_compiler or subprocess.call(command) != 0:  # noqa: S603  # our own script
-            self.warn("meshd's kernels cannot be compiled here; llama.cpp's slower ones will be used")
+        if not compile_own():
+            say("meshd is built without its kernels; llama.cpp's slower ones will be used")
+        build.build(filter(build.find, build.TARGETS))
         super().run()
 
 
-setup(cmdclass={"build_py": BuildWithKernels})
+if not has_a_cache():
+    os.environ["XDG_CACHE_HOME"] = str(ROOT / "build/cache")
+setup(cmdclass={"build_py": BuildWithKernels}, setup_requires=requirements())

@@ -9,6 +9,8 @@ RUN python -m venv /opt/meshd
 ENV PATH=/opt/meshd/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 COPY pyproject.toml setup.py README.md LICENSE constraints.txt ./
 COPY meshd meshd
+# An image runs on other processors than the one that builds it.
+RUN python -m meshd.install.kernels all
 # The extra index has torch without CUDA; its versions sort before PyPI's of the same number.
 RUN CMAKE_ARGS="-C /source/meshd/install/llama.cmake" \
     pip install --extra-index-url https://download.pytorch.org/whl/cpu -c constraints.txt ".${EXTRAS}"

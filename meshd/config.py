@@ -324,6 +324,11 @@ class Config:
         return self.models_dir if self.models_dir is not None else self.state / "models"
 
     @property
+    def may_install(self) -> bool:
+        """Whether the settings let this node fetch software by itself."""
+        return not self.offline if self.install_engine is None else self.install_engine
+
+    @property
     def follows_room(self) -> bool:
         """Whether this node serves every model on the room's list."""
         return self.room_models if self.room_models is not None else self.model is None and self.layers is None

@@ -24,7 +24,8 @@ REASONS = {
         system.disk cli.launch.command inference.llama_engine.kernels.build""",
     "a file that this process has made under a new name": """
         chain.copies.disk inference.llama_engine.weights.loading inference.llama_engine.weights.slices:1""",
-    "a download's own file, in a folder that is named by a hash": """
+    "a download's own file, in a folder that is named by a hash or a version": """
+        install.compiler:2
         install.downloads models.download.huggingface.hub:2 models.download.huggingface.hub_scatter
         models.download.huggingface.proven_file models.formats.qspec models.quantize.writer models.sharing.file_transfer
         models.storage.downloads models.storage.incoming_sidecar:1 models.storage.own_files""",

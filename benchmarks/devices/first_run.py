@@ -6,13 +6,18 @@ and SmolLM2-135M Q4_K_M from a file.
 
 The first device installs a wheel, and gets the archive of llama.cpp in ``LLAMA_ARCHIVE`` from a mirror. The second is invited,
 and has only the index. The third installs from a checkout, as the README says, and so builds the kernels.
+
+`installations` needs none of that. It measures the two ways from source on this machine, with their downloads.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
+import resource
+import select
 import shutil
 import subprocess
 import sys
@@ -27,7 +32,7 @@ from benchmarks import Recorder
 from benchmarks.rigs.smollm2_gguf import smollm2_file
 from meshd.cli.chaos import netlab
 from meshd.cli.chaos.netlab import NetLab
-from meshd.install import llama
+from meshd.install import compiler, llama
 from meshd.install.bootstrap import PIP_WHEEL, address_of, download_pip
 from meshd.install.downloads import Downloads
 from meshd.install.wheel import WHEEL_NAME
@@ -55,7 +60,7 @@ def prepare(place: Path, rootfs: Path, *, with_engine: bool) -> None:
     if with_engine:
         subprocess.run([*pip, "--no-deps", llama.HAS_OPENMP], check=True)
         project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-        subprocess.run([*pip, *project["build-system"]["requires"]], check=True)
+        subprocess.run([*pip, *project["build-system"]["requires"], compiler.REQUIREMENT], check=True)
         subprocess.run(["git", "clone", "-q", ROOT, files / "checkout"], check=True)
         (files / "llama-cpp-python").mkdir()
         source = Downloads(files).fetch(address_of("llama-cpp-python", llama.SOURCE.name), llama.SOURCE.sha256)
@@ -119,6 +124,63 @@ def measure(devices: Devices, recorder: Recorder) -> None:
     for host in (1, 0):
         devices.shell(host, "meshd stop")
     recorder.row(what="from a checkout", **devices.first_answer(archive, "checkout", host=2))
+
+
+def installations(recorder: Recorder) -> None:
+    """Measure `sh install.sh` in a fresh clone and `pipx install` of its git URL, each with empty caches.
+
+    The installer takes the llama.cpp that this environment has unpacked, or else no engine. pipx takes none.
+    """
+    archives = [llama.downloads().folder / file.sha256 for file in getattr(llama.unpacked(), "files", ())]
+    engine = {"MESHD_LLAMA_ARCHIVE": f"{archives[0]}#sha256={archives[0].name}"} if archives else {}
+    with tempfile.TemporaryDirectory() as folder:
+        place = Path(folder)
+        subprocess.run(["git", "clone", "-q", ROOT, place / "clone"], check=True)
+        subprocess.run([sys.executable, "-m", "venv", place / "tools"], check=True)
+        subprocess.run([place / "tools/bin/pip", "install", "-qq", "pipx"], check=True)
+        ways = {
+            "pipx install": [place / "tools/bin/pipx", "install", f"git+{(place / 'clone').as_uri()}"],
+            "sh install.sh": ["sh", place / "clone/install.sh", *([] if engine else ["--engine", "none"])],
+        }
+        for number, (what, command) in enumerate(ways.items()):
+            home = place / str(number)
+            figures = _installation(command, home, engine)
+            built = sorted({path.name for path in home.glob("**/site-packages/meshd/**/kernels/built/*")})
+            recorder.row(what=what, **figures, kernels=built)
+
+
+def _installation(command: list[str | Path], home: Path, more: dict[str, str]) -> dict[str, object]:
+    """Run a command at a terminal of its own, with its folders in ``home``."""
+    names = ("XDG_CACHE_HOME", "XDG_DATA_HOME", "XDG_BIN_HOME", "PIPX_HOME", "PIPX_BIN_DIR", "PIPX_MAN_DIR", "TMPDIR")
+    for name in names:
+        (home / name).mkdir(parents=True)
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("MESHD_", "PYTHON"))}
+    variables = inherited | more | {name: str(home / name) for name in (*names, "MESHD_STATE_DIR")}
+    screen, terminal = os.openpty()
+    used_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    began = time.monotonic()
+    shown = b""
+    temporary_bytes = 0
+    words = ["setsid", "--ctty", "--wait", *command]
+    with subprocess.Popen(words, stdin=terminal, stdout=terminal, stderr=terminal, env=variables, cwd=home) as process:
+        while process.poll() is None:
+            time.sleep(1)
+            while select.select([screen], [], [], 0)[0]:
+                shown += os.read(screen, 1 << 16)
+            with contextlib.suppress(OSError):  # files come and go
+                temporary_bytes = max(
+                    temporary_bytes, sum(each.lstat().st_size for each in (home / "TMPDIR").rglob("*"))
+                )
+    os.close(screen)
+    os.close(terminal)
+    if process.returncode:
+        raise RuntimeError(f"{command} failed: {shown[-2000:].decode(errors='replace')}")
+    return {
+        "processor_s": sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - used_s,
+        "wall_s": time.monotonic() - began,
+        "temporary_mb": temporary_bytes >> 20,
+        "says_so": b"compiling meshd's kernels" in shown,
+    }
 
 
 if __name__ == "__main__":

@@ -761,6 +761,12 @@ def hold_engines(folder: Path, *, held: bool) -> None:
             marker.unlink(missing_ok=True)
 
 
+def _compile_kernels(python: Path, source: str) -> None:
+    """Compile a checkout's kernels for this device before pip does, which would hide the progress and why it may fail."""
+    if os.path.isfile(os.path.join(source, "meshd/install/kernels.py")):  # noqa: PTH113, PTH118 - it may be a long URL
+        subprocess.call([python, "-Em", "meshd.install.kernels", "best"], cwd=source)
+
+
 def install(source: str) -> Path:
     """Install meshd without an engine from a folder, a wheel or a wheel's URL. Return its program."""
     if sys.maxsize < 1 << 32:
@@ -784,6 +790,7 @@ def install(source: str) -> Path:
         elif link.exists():
             note(f"{link} is incomplete; making it anew")
         ensure_pip(program_in(place, "python"))
+        _compile_kernels(program_in(place, "python"), source)
         pip_install(program_in(place, "python"), f"meshd in {link}", [source], **direct)
     except BaseException:
         shutil.rmtree(place, ignore_errors=True)

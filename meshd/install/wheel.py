@@ -16,6 +16,7 @@ from typing import Final
 
 from meshd import __version__
 from meshd.errors import LocalError
+from meshd.inference.llama_engine.kernels import build
 
 
 def file_name(package: str, version: str) -> str:
@@ -30,53 +31,48 @@ _INFO: Final = f"meshd-{__version__}.dist-info"
 _TAGS: Final = "Wheel-Version: 1.0\nGenerator: meshd\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 # Nodes serve the wheel without a key, so a log or a backup that lies in a checkout must stay out of it.
 _SUFFIXES: Final = frozenset(
-    {
-        ".py",
-        ".typed",
-        ".c",
-        ".h",
-        ".cmake",
-        ".txt",
-        ".html",
-        ".css",
-        ".js",
-        ".svg",
-        ".sh",
-        ".toml",
-        ".so",
-        ".dll",
-        ".dylib",
-    }
+    {".py", ".typed", ".c", ".h", ".cmake", ".txt", ".html", ".css", ".js", ".svg", ".sh", ".toml"}
 )
 
 
 def own_wheel() -> bytes:
-    """Pack the running meshd into a wheel, and return its bytes. Raises LocalError."""
+    """Pack the running meshd into a wheel, and return its bytes. Raises LocalError.
+
+    It has the kernels that have come with this meshd. Those that were compiled later would change its hash.
+    """
     from importlib import metadata  # noqa: PLC0415 - every daemon hashes its build, but few pack a wheel
 
     try:
-        return pack(_INFO, dict(_package_files()) | _metadata_files())
+        return pack(
+            _INFO, dict(_package_files()) | _metadata_files() | _kernel_files(map(build.installed, build.TARGETS))
+        )
     except metadata.PackageNotFoundError:
         raise LocalError("this meshd is not installed, so it has no wheel; in its checkout: pip install -e .") from None
     except OSError as error:
         raise LocalError(f"the files of this meshd cannot be read ({error}); install it again") from error
 
 
-def kernels_warning() -> str:
-    """Return a warning if `own_wheel` would lack the kernels of some devices, as a checkout's does, or else ""."""
-    from meshd.inference.llama_engine.kernels import build  # noqa: PLC0415 - as in `own_wheel`
+def with_kernels(wheel: bytes, targets: Iterable[build.Target]) -> bytes:
+    """Return a wheel of this meshd to which the ``targets`` are added, as far as this device has them. Raises OSError."""
+    import zipfile  # noqa: PLC0415 - as in `own_wheel`
 
-    if not (lacking := build.missing()):
-        return ""
-    return (
-        f"This meshd lacks {len(lacking)} of its {len(build.TARGETS)} builds of kernels, so other kinds of devices that get it"
-        " compute more slowly. Run `make kernels-all` in its checkout or install it again, and restart its node."
-    )
+    with zipfile.ZipFile(io.BytesIO(wheel)) as archive:
+        files = {name: archive.read(name) for name in archive.namelist() if name != f"{_INFO}/RECORD"}
+    present = {name.rpartition("/")[2] for name in files}
+    more = _kernel_files(build.find(target) for target in targets if target.file not in present)
+    return pack(_INFO, files | more) if more else wheel
+
+
+def _kernel_files(libraries: Iterable[Path | None]) -> dict[str, bytes]:
+    return {f"{build.IN_WHEEL}/{path.name}": path.read_bytes() for path in libraries if path}
 
 
 @functools.cache
 def own_build() -> str:
-    """Return the hash of this meshd's files, as they were at the first call. Raises OSError."""
+    """Return the hash of this meshd's files, as they were at the first call. Raises OSError.
+
+    It leaves out the compiled kernels, of which each device may have others.
+    """
     return build_hash(_package_files())
 
 

@@ -1,5 +1,7 @@
 """A Raspberry Pi 4 and a Pi 5 that have nothing but Python follow an invite."""
 
+import json
+
 import pytest
 
 from tests.devices import checks
@@ -26,6 +28,12 @@ def pi(request, room):
 
 def test_its_layers_are_proven_and_answer(room, pi):
     checks.answers(room, pi)
+
+
+def test_it_has_its_own_kernels_and_the_inviters_arith(room, pi):
+    status = json.loads(pi.meshd("status", "--json"))
+    assert status["engine_info"]["kernels"] == {"pi4": "neon", "pi5": "neon-dot"}[pi.name]
+    assert room.proven(pi)["arith"] == room.proven(room.inviter)["arith"]
 
 
 def test_it_stops_and_starts_again(room, pi):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from meshd.inference.llama_engine.kernels import build
 from meshd.install import wheel
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 
@@ -25,7 +26,11 @@ def test_the_wheel_holds_what_a_build_from_the_checkout_holds():
     data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
     patterns = [f"{package.replace('.', '/')}/{pattern}" for package, listed in data.items() for pattern in listed]
     files = [path for pattern in ("meshd/**/*.py", *patterns) for path in ROOT.glob(pattern) if path.is_file()]
-    assert packaged() == {path.relative_to(ROOT).as_posix() for path in files}
+    assert packaged() == {path.relative_to(ROOT).as_posix() for path in files if path.parent != build.BUILT}
+    libraries = {
+        f"{build.IN_WHEEL}/{path.name}" for path in files if path.parent == build.BUILT and build.is_current(path)
+    }
+    assert libraries <= set(zipfile.ZipFile(io.BytesIO(own_wheel())).namelist())
 
 
 def test_stray_files_stay_out(tmp_path, monkeypatch):

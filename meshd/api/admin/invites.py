@@ -27,13 +27,15 @@ from meshd.gossip.invites.link import SECRET_BYTES, JoinLink, ShortLink, ask_lin
 from meshd.gossip.invites.messages import MAX_SEEDS, MAX_TTL_S, JoinRequest, Welcome
 from meshd.gossip.invites.service import InviteService
 from meshd.gossip.seeds import addresses_to_remember
+from meshd.inference.llama_engine.kernels import build, on_demand
 from meshd.install.bootstrap import OFFER_PATH, PYTHON_BY_WINGET
-from meshd.install.wheel import WHEEL_NAME, kernels_warning, own_wheel
+from meshd.install.wheel import WHEEL_NAME, own_wheel
 from meshd.install.without_python import fetching_python
 from meshd.links.identity import mesh_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.models.dtypes import file_format
 from meshd.signals import Signal
+from meshd.system.jobs import run_job
 from meshd.vocabulary import Endpoint
 
 DEFAULT_TTL_S: Final = 3600
@@ -47,6 +49,11 @@ _OPENED: Final = "The room had no key. This node made one, and restarts to open 
 _KEYED: Final = "The room had no key. This node made one, and restarts to use it."
 _NO_VPN: Final = "this device has no address of WireGuard or Tailscale; bring the VPN up, or invite without --vpn"
 _NOT_IN_VPN: Final = "This invite is not for the VPN, because --http names another address: start the node without it."
+_NO_COMPILER: Final = (
+    "This node lacks the kernels of other kinds of devices, and is set to fetch no compiler."
+    " Such a device will fetch one itself, or else compute more slowly."
+)
+_ENDED: Final = "this invite was used, has expired or was revoked; `meshd invite` makes a new one"
 _LOCAL: Final = (
     "The invite works on this device only. For others, connect this device to a network, and start its node without a"
     " loopback address in --http and --mesh."
@@ -78,9 +85,9 @@ class InviteApi:
         self._http = http
         self._mesh = mesh
         self._wheel = b""
-        self._kernels_warning = ""  # about that wheel
         self._offer: dict[str, bytes | Path] = {}
         self._building = trio.Lock()
+        self._compiling = trio.Lock()
 
     def routes(self) -> list[Route]:
         """Return the routes for the API's table."""
@@ -92,6 +99,7 @@ class InviteApi:
             Route("POST", "/join", Right.NONE, self._redeem, body_bytes=1024),
             Route("GET", f"/{WHEEL_NAME}", Right.NONE, self._download),
             Route("GET", OFFER_PATH, Right.NONE, self._offered),
+            Route("GET", "/kernels", Right.NONE, self._kernels),
         ]
 
     def keys(self) -> list[ApiKey]:
@@ -113,6 +121,7 @@ class InviteApi:
         if vpn and not in_vpns(Endpoint("0.0.0.0", 0), present) + in_vpns(Endpoint("::", 0), present):
             raise Conflict(_NO_VPN)
         wheel = b"" if ask_only else await self._own_wheel()
+        lacks_kernels = not (ask_only or self._config.may_install or await trio.to_thread.run_sync(_can_supply_all))
         room_key = (self._table.ring or self._make_key()).first
         tunnelled = in_vpns(self._http, present)
         http, *others = (vpn and tunnelled) or self._addresses(request)
@@ -136,7 +145,7 @@ class InviteApi:
             (others, f"On this device's other networks, replace {http} with {' or '.join(map(str, others))}."),
             (tunnelled and http not in tunnelled, "For a device in another place, run `meshd invite --vpn`."),
             (vpn and not tunnelled, _NOT_IN_VPN),
-            (not ask_only and self._kernels_warning, self._kernels_warning),
+            (lacks_kernels, _NO_COMPILER),
             (ask_only and unreached, f"Not yet valid at {', '.join(unreached)}: no answer, or an older meshd."),
         )
         if self._keyless:
@@ -211,7 +220,7 @@ class InviteApi:
             asked = msgspec.json.decode(request.body, type=JoinRequest)
             invite = self._table.open(self._invites.now()).get(asked.digest)
             if invite is None or invite.key is None or not exchange.is_proven(invite.key, asked):
-                raise Forbidden("this invite was used, has expired or was revoked; `meshd invite` makes a new one")
+                raise Forbidden(_ENDED)
             welcome = Welcome(invite.mesh_key.secret, self._seeds())
             reply = exchange.seal(invite.key, secrets.token_bytes(32), asked, welcome)
         except (ValueError, RecursionError, BadFrame) as error:
@@ -253,13 +262,38 @@ class InviteApi:
                 await writer.send(data)
         return None
 
+    async def _kernels(self, request: Request, _writer: Writer) -> Response:
+        """Answer with a library for an invited device, behind its `exchange.kernels_tag`. It is compiled first if need be."""
+        invites = {digest.hex(): invite for digest, invite in self._table.open(self._invites.now()).items()}
+        invite = invites.get(request.query.get("invite", ""))
+        if invite is None or invite.key is None:
+            raise Forbidden(_ENDED)
+        target = build.BY_FILE.get(request.query.get("file", ""))
+        if target is None or request.query.get("source") != await trio.to_thread.run_sync(build.source_mark):
+            raise NotFound("its meshd has other kernels")
+        library = await trio.Path(await self._compiled(target)).read_bytes()
+        body = exchange.kernels_tag(invite.key, target.file, library) + library
+        return Response(200, body, (("Content-Type", "application/octet-stream"),))
+
+    async def _compiled(self, target: build.Target) -> Path:
+        """Return a target's library. Only one is compiled at a time, to leave the other cores to the answers."""
+        why = f"{target.file} is not compiled after {on_demand.JOB_S / 60:g} minutes"
+        with trio.move_on_after(on_demand.JOB_S):
+            async with self._compiling:
+                if await trio.to_thread.run_sync(build.find, target) is None:
+                    self._node.events.emit("invite", text=f"compiling the kernels {target.file} for a new device")
+                    why = (await run_job(on_demand.command(target, offline=not self._config.may_install))).last_words
+        if (path := await trio.to_thread.run_sync(build.find, target)) is None:
+            self._node.events.emit("invite", level="warning", text=why)
+            raise Conflict(why)
+        return path
+
     async def _own_wheel(self) -> bytes:
         """Return meshd's wheel. The first call builds it, and also the offer of this node's llama.cpp build."""
         from meshd.install import offer  # noqa: PLC0415 - most daemons never invite
 
         async with self._building:
             if not self._wheel:
-                self._kernels_warning = await trio.to_thread.run_sync(kernels_warning)
                 self._wheel = await trio.to_thread.run_sync(own_wheel)
             self._offer = self._offer or await trio.to_thread.run_sync(offer.own_offer)
         return self._wheel
@@ -269,6 +303,10 @@ class InviteApi:
         engine = {"safetensors": "torch", "gguf": "gguf", None: None}[file_format(spec.dtype)] if spec else "auto"
         offered = next(iter(self._offer), "") if engine in ("gguf", "auto") else ""
         return install_line(f"{origin}/{WHEEL_NAME}", hashlib.sha256(wheel).hexdigest(), engine, link, offered)
+
+
+def _can_supply_all() -> bool:
+    return build.compiler() is not None or all(map(build.find, build.TARGETS))
 
 
 def qr_rows(text: str) -> list[str]:

@@ -18,6 +18,7 @@ import typer
 
 from meshd import system, user_text
 from meshd.cli.device.service import put_in_place
+from meshd.cli.room.invited_kernels import take_kernels
 from meshd.cli.shared import background, own_node
 from meshd.cli.shared.common import Json, NodeUrl, StateDir, api_key, state_dir, styled, typed, urls_of, warn
 from meshd.cli.shared.reports import peers_of, status_of
@@ -195,6 +196,7 @@ def join(
     node = background.find(folder)
     with StateFolder(folder) if node is None else nullcontext():
         require_writable(folder)  # before the invite is spent
+        take_kernels(invited)
         mesh_id = _take_key(invited, folder)
     at_boot = _ask_the_owner(folder, at_boot=at_boot, allow_upgrades=allow_upgrades)
     if at_boot and _start_at_boot(folder):

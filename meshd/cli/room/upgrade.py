@@ -25,8 +25,9 @@ from meshd.cli.shared.reports import held_alone, peers_of, status_of
 from meshd.cli.shared.restart import wait_for
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, MeshdError, PeerError, StateError
+from meshd.inference.llama_engine.kernels.build import BY_FILE, TARGETS, find
 from meshd.install import overlay
-from meshd.install.bootstrap import PIP_S
+from meshd.install.bootstrap import PIP_S, InstallFailed
 from meshd.install.upgrade import mailbox
 from meshd.install.upgrade.messages import (
     MAX_TRIAL_S,
@@ -38,7 +39,7 @@ from meshd.install.upgrade.messages import (
     TryBuild,
 )
 from meshd.install.upgrade.trial import HAND_OVER_S
-from meshd.install.wheel import kernels_warning, own_build, own_wheel
+from meshd.install.wheel import own_build, own_wheel, with_kernels
 from meshd.links.codec import Packed
 from meshd.status.documents import PeerEntry
 from meshd.status.model import ModelState
@@ -81,8 +82,6 @@ def upgrade(
         build = _own_build(rollout, me, folder)
         if not in_room:
             build = _newest(rollout, build, others)
-        elif warning := kernels_warning():
-            warn(warning)
         rollout.run(build, [me, *others] if in_room else [me], downgrade=downgrade)
 
 
@@ -106,6 +105,21 @@ def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> Bui
         return build
     typer.echo(f"{source.name} runs {version}; taking it from there", err=True)
     return rollout.fetch(source)
+
+
+def _with_kernels_for(name: str, runs: NodeBuild, build: BuildWheel) -> BuildWheel:
+    """Return the build with the kernels of a node, which are compiled if need be. Only this command's own build can be."""
+    from meshd.install import kernels
+
+    if build.build != own_build():
+        return build
+    targets = TARGETS if runs.kernels is None else [BY_FILE[file] for file in runs.kernels if file in BY_FILE]
+    has_its_best = runs.kernels is not None and all(map(find, targets[:1]))
+    try:
+        kernels.supply(() if has_its_best else targets)
+    except InstallFailed as error:
+        warn(f"{error}; {name} will try to compile them, as `meshd status` shows there")
+    return structs.replace(build, wheel=with_kernels(build.wheel, targets))
 
 
 def _is_older(version: str, than: str) -> bool:
@@ -151,7 +165,7 @@ class Rollout:
     def _upgrade(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> None:
         name, stops = node.name, "the upgrade stops here"
         _note(f"{name}: installing {build.version} beside {before.version}")
-        if failure := self._install(node, build):
+        if failure := self._install(node, _with_kernels_for(name, before, build)):
             raise LocalError(f"{name} stays at {before.version}, and {stops}: {failure}")
         if alone := self._wait_until_redundant(node):
             raise LocalError(

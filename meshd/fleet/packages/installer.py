@@ -36,6 +36,8 @@ from meshd.fleet.packages.software import (
 from meshd.fleet.packages.wheels import Cargo
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Worker
+from meshd.inference.llama_engine.kernels.build import targets_of
+from meshd.install import kernels
 from meshd.install.bootstrap import PIP_S, TORCH_INDEX, InstallFailed
 
 AGAIN: Final = "run this again to retry, or accept it with --no-engine"
@@ -71,6 +73,20 @@ class Installer:
         well = [worker for worker in workers if not worker.outcome.error]
         if well and not self._wish.dry_run:
             self._cargo.build(self._place, well[0].progress)
+            self._add_kernels(well)
+
+    def _add_kernels(self, workers: Sequence[Worker]) -> None:
+        """Put the kernels of these devices into meshd's wheel. Those that cannot be compiled are a warning."""
+        if self._cargo.is_supplied:
+            return
+        for worker in workers:
+            system = "darwin" if worker.facts.system == "Darwin" else "linux"
+            targets = targets_of(system, worker.facts.arch)
+            try:
+                kernels.supply(targets, offline=self._wish.offline, say=worker.doing)
+            except InstallFailed as error:
+                worker.outcome.warnings.append(f"{error}; it may compute more slowly")
+            self._cargo.add_kernels(targets)
 
     def plan(self, worker: Worker, room_engine: str) -> Installation:
         """Check a device's installed software, and choose the meshd build and the engine to install."""

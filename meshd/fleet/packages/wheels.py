@@ -1,7 +1,7 @@
 """The wheels sent to devices: those in `--wheels DIR`, and meshd's own, built from the checkout or package unless supplied.
 
 A stamp identifies an installation. It hashes the wheel's RECORD (the file hashes), not the zip with its timestamps, so builds of
-the same sources match. Raises LocalError.
+the same sources match. It leaves out the kernels, which are added for each kind of device. Raises LocalError.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from pathlib import Path
 from meshd.errors import LocalError
 from meshd.fleet.device import pip
 from meshd.fleet.progress import ProgressTable
+from meshd.inference.llama_engine.kernels.build import BY_FILE, Target
 from meshd.install.bootstrap import InstallFailed, download_pip
 from meshd.install.shell import run
-from meshd.install.wheel import WHEEL_NAME, own_wheel
+from meshd.install.wheel import WHEEL_NAME, own_wheel, with_kernels
 from meshd.system.deletion import delete_own
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -40,6 +41,7 @@ class Cargo:
     others: tuple[Path, ...] = ()
     dated: int = 0
     checkout: Path | None = None
+    is_supplied: bool = False  # ``own`` is the user's, and stays as it is
 
     @property
     def version(self) -> str:
@@ -64,18 +66,28 @@ class Cargo:
         self.own.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(built, self.own)
 
+    def add_kernels(self, targets: Sequence[Target]) -> None:
+        """Add to meshd's wheel those of the ``targets`` that are compiled."""
+        before = self.own.read_bytes()
+        if (after := with_kernels(before, targets)) != before:
+            part = self.own.with_suffix(".part")
+            part.write_bytes(after)
+            part.replace(self.own)
+
     def stamp(self, *, extra: str, system_site_packages: bool) -> str:
         """Return the name of an environment built from these wheels. A dry run may not know it."""
         if not self.is_built:
             return f"{self.version} (this checkout, not built yet)"
-        record = hashlib.sha256(_about(self.own, "RECORD")).hexdigest()
+        rows = _about(self.own, "RECORD").decode().splitlines()
+        sources = [row for row in rows if row.partition(",")[0].rpartition("/")[2] not in (*BY_FILE, "WHEEL", "RECORD")]
+        record = short_hash(sorted(sources))
         text = f"{record} {extra} {system_site_packages} {sorted(wheel.name for wheel in self.others)}"
         return f"{self.version}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
     def pack(self, place: Path, more: Sequence[Path]) -> Path:
         """Return a tar of meshd's wheel and ``more``, created in ``place`` once per kind of machine."""
         wheels = sorted({self.own, *more})
-        path = place / f"wheels-{short_hash(wheels)}.tar"
+        path = place / f"wheels-{short_hash(wheels, self.own.stat().st_size)}.tar"
         if not path.exists():
             part = path.with_suffix(".part")
             with tarfile.open(part, "w", dereference=True) as tar:
@@ -155,7 +167,7 @@ def load(found: Sequence[Path], place: Path, cache: Path) -> Cargo:
     own = [wheel for wheel in found if wheel.name.startswith("meshd-")]
     others = tuple(wheel for wheel in found if wheel not in own)
     if own:
-        return Cargo(own[0], others)
+        return Cargo(own[0], others, is_supplied=True)
     if not _is_checkout(ROOT):
         (place / WHEEL_NAME).write_bytes(own_wheel())
         return Cargo(place / WHEEL_NAME, others)

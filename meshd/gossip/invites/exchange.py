@@ -67,6 +67,11 @@ def open_untrusted(key: bytes, ephemeral: bytes, reply: JoinReply) -> Welcome:
     return unpack_untrusted(plain, Welcome)
 
 
+def kernels_tag(key: bytes, file: str, library: bytes) -> bytes:
+    """Return the HMAC with which the inviting node vouches for kernels that it has compiled after it made the invite."""
+    return hmac.digest(key, b"kernels" + file.encode() + b"\0" + library, "sha256")
+
+
 def _public(ephemeral: bytes) -> bytes:
     return X25519PrivateKey.from_private_bytes(ephemeral).public_key().public_bytes_raw()
 

@@ -267,6 +267,7 @@ class StageLoader:
             cores=self._placement.cores,
             deterministic=config.deterministic,
             kernels=config.kernels,
+            offline=not config.may_install,
             kv_type=kv_type_of(spec),
             kv_bytes=kv_bytes,
             max_batch=config.batch,

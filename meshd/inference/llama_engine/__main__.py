@@ -65,6 +65,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
     with lasting_imports():  # they bring numpy, which is slow
         from meshd.inference.llama_engine.calibration import Calibration, calibrate  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # as above
+        from meshd.inference.llama_engine.kernels.on_demand import Supplier  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.kv.value_types import KV_BY_NAME  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # as above
@@ -72,7 +73,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
     def reading(part: float) -> None:
         progress(_READING * part)
 
-    choice = choose_kernels(config.kernels, config.gpu)
+    choice = choose_kernels(config.kernels, config.gpu, Supplier(sys.stderr.write, progress, offline=config.offline))
     packed = _packed_ahead.get(choice.name)
     _packed_ahead.clear()
     disk = _disk_weights(config, choice.kernels, reading) if config.from_disk else None

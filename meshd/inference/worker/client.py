@@ -84,6 +84,7 @@ class WorkerOptions:
     deterministic: bool = True
     prepack: str = "auto"
     kernels: str = "auto"
+    offline: bool = True  # see `WorkerConfig`
     kv_type: str = "f16"  # see `WorkerConfig`
     memory_bytes: int | None = None
     kv_bytes: int = 256 * MB
@@ -121,6 +122,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         deterministic=options.deterministic,
         prepack=options.prepack,
         kernels=options.kernels,
+        offline=options.offline,
         kv_type=options.kv_type,
         private_budget_bytes=private_bytes,
         kv_budget_bytes=kv_bytes,

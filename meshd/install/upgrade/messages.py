@@ -29,7 +29,8 @@ class NodeBuild(Packed, frozen=True):
     """A node's meshd version, build hash and upgrade phase.
 
     ``refusal`` says why it takes no build from the node that asks. ``failure`` says why the last build was not taken, and
-    ``trouble`` why one of its models has failed.
+    ``trouble`` why one of its models has failed. ``kernels`` are the libraries that it can run, the best first; older nodes
+    do not say.
     """
 
     KIND: ClassVar[str] = "upgrade.build"
@@ -40,6 +41,7 @@ class NodeBuild(Packed, frozen=True):
     refusal: Reason = ""
     failure: Reason = ""
     trouble: Reason = ""
+    kernels: Annotated[tuple[Annotated[str, Meta(max_length=64)], ...], Meta(max_length=32)] | None = None
 
 
 class AskWheel(Packed, frozen=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import shutil
 from collections.abc import Callable, Sequence
@@ -16,10 +17,11 @@ from meshd.config import Config, load
 from meshd.directory import Roster
 from meshd.errors import BadFrame, Conflict, Forbidden, LinkLost, MeshdError, StateError
 from meshd.eventlog import EventLog
+from meshd.inference.llama_engine.kernels import build
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.upgrade import consent, mailbox, trial
 from meshd.install.upgrade.messages import AskBuild, AskWheel, BuildVerdict, BuildWheel, NodeBuild, Phase, TryBuild
-from meshd.install.wheel import own_build, own_wheel
+from meshd.install.wheel import own_build, own_wheel, with_kernels
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.system.state_folder import write_whole
@@ -30,6 +32,11 @@ EAGER_S: Final = 30.0  # after an order the mailbox is watched closely, as the n
 ASK_S: Final = 4.0
 WHEEL_S: Final = 120.0
 _ANSWERED_S: Final = 0.3  # for the answer to leave before the node does
+
+
+@functools.cache
+def _own_kernels() -> tuple[str, ...]:
+    return tuple(target.file for target in build.own_targets())
 
 
 class UpgradeService:
@@ -123,7 +130,8 @@ class UpgradeService:
 
     async def _follow_untrusted(self, sender: NodeId, order: Message, *, refusal: str) -> Message:
         if order.kind == AskWheel.KIND:
-            return BuildWheel(__version__, own_build(), await trio.to_thread.run_sync(own_wheel)).message()
+            wheel = await trio.to_thread.run_sync(lambda: with_kernels(own_wheel(), build.TARGETS))
+            return BuildWheel(__version__, own_build(), wheel).message()
         if order.kind != AskBuild.KIND:
             by = self._roster.directory.label(sender)
             if refusal:
@@ -135,8 +143,8 @@ class UpgradeService:
                 self._try(TryBuild.read_untrusted(order), by)
             else:
                 self._judge(BuildVerdict.read_untrusted(order), by)
-        reasons = (text[:1000] for text in (refusal, self._failure, self._trouble()))
-        return NodeBuild(__version__, own_build(), self._phase, *reasons).message()
+        refusal, failure, trouble = (text[:1000] for text in (refusal, self._failure, self._trouble()))
+        return NodeBuild(__version__, own_build(), self._phase, refusal, failure, trouble, _own_kernels()).message()
 
     def _begin(self, sent: BuildWheel, by: str) -> None:
         if self._phase not in ("idle", "prepared"):

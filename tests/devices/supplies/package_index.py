@@ -5,7 +5,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from meshd.install import bootstrap, llama
+from meshd.install import bootstrap, compiler, llama
 from tests.devices.supplies.cache import cached, llama_source, run
 from tests.released.checkout import export
 
@@ -59,7 +59,7 @@ def installers_wheels():
     tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
     folders = (
         _wheels(PYTHON, ("musllinux_1_1_x86_64",), (f"uv=={bootstrap.UV_VERSION}",), ""),
-        _wheels(PYTHON, PLATFORMS["x86_64"], tuple(tools), ""),
+        _wheels(PYTHON, PLATFORMS["x86_64"], (*tools, compiler.REQUIREMENT), ""),
         _openmp(llama.HAS_OPENMP),
     )
     return [wheel for folder in folders for wheel in folder.glob("*.whl")]

@@ -29,6 +29,7 @@ def admin(tmp_path, monkeypatch, verb):
     (tmp_path / "meshd").mkdir()
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         (tmp_path / name).touch()
+    monkeypatch.setattr("meshd.install.kernels.supply", Mock())
     monkeypatch.setattr(wheels, "ROOT", tmp_path)
     monkeypatch.setattr(wheels, "build", Mock(side_effect=build))
     return SimpleNamespace(run=run, package=tmp_path / "meshd")

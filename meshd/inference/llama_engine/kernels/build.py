@@ -1,30 +1,37 @@
-"""Compiles the kernels: for this device (``make kernels``), or for every kind of device (``make kernels-all``).
+"""The libraries of meshd's kernels: which there are, where they lie, and how one is compiled.
 
-Building meshd's wheel compiles all, with the compiler of the package ``ziglang``. The wheel then runs everywhere, so invites,
-fleets and upgrades carry the kernels too, and only a device that installs from source needs that package. The same source gives
-the same bytes, so checkouts share them in the user's cache. This module imports nothing of meshd, because it runs before meshd's
-dependencies are there.
+One compiler makes them for every device, and the same source gives the same bytes. So any device can compile for any other, and
+installations share libraries in the user's cache. `meshd.install.kernels` decides when. This needs only the standard library.
 """
 
 from __future__ import annotations
 
-import argparse
 import functools
 import hashlib
+import importlib.util
 import os
-import shutil
+import platform
 import subprocess
 import sys
+import sysconfig
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from meshd import __version__
+
 SOURCES: Final = Path(__file__).absolute().with_name("c")
 BUILT: Final = SOURCES.with_name("built")
+IN_WHEEL: Final = f"meshd-{__version__}.dist-info/kernels"
+"""Where a wheel that a node has packed holds them. There they are no part of the build's hash, for older nodes too."""
+SHIPPED: Final = SOURCES.parents[4] / IN_WHEEL
+
+COMPILER_VERSION: Final = "0.15.2"  # of the package ziglang, which has clang for every target
+COMPILER_PROGRAM: Final = "zig.exe" if os.name == "nt" else "zig"
+COMPILE_S: Final = 1800.0
 
 PROCESSORS: Final = {
     "avx512-vnni": ("x86_64", "x86_64_v4+avx512vnni-prefer_256_bit"),
@@ -68,14 +75,18 @@ class Target:
         return self.kernels.removesuffix("-wide")
 
     @property
+    def file(self) -> str:
+        return f"{self.kernels}{_SYSTEMS[self.system][1]}"
+
+    @property
     def path(self) -> Path:
-        return BUILT / f"{self.kernels}{_SYSTEMS[self.system][1]}"
+        return BUILT / self.file
 
     @property
     def flags(self) -> list[str]:
         architecture, processor = PROCESSORS[self.kernels]
         processor = "apple_m1" if (architecture, self.system) == ("aarch64", "darwin") else processor
-        own_name = ["-install_name", self.path.name] if self.system == "darwin" else []  # or it is a temporary path
+        own_name = ["-install_name", self.file] if self.system == "darwin" else []  # or it is a temporary path
         return ["-target", f"{architecture}-{_SYSTEMS[self.system][0]}", "-mcpu", processor, *own_name]
 
 
@@ -84,6 +95,7 @@ TARGETS: Final = (
     *(Target(kernels, "win32") for kernels in ("avx512-vnni", "avx2-vnni", "avx2", "neon-dot")),
     *(Target(kernels, "darwin") for kernels in ("avx2", "neon-dot")),
 )
+BY_FILE: Final = {target.file: target for target in TARGETS}
 
 
 @functools.cache
@@ -102,21 +114,38 @@ def _options(target: Target) -> list[str]:
 @contextmanager
 def _draft_of(path: Path) -> Iterator[Path]:
     """Yield a path in a scratch folder, whose file then replaces ``path``. A running node may have that one mapped."""
+    path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
         draft = Path(scratch, path.name)
         yield draft
         draft.replace(path)
 
 
+def compiler_folder() -> Path:
+    """Return the place in the user's cache for the compiler."""
+    return cache_folder() / f"ziglang-{COMPILER_VERSION}"
+
+
+def compiler() -> Path | None:
+    """Return the compiler's program, if the cache has a copy or this Python has the package."""
+    folders = [compiler_folder()]
+    if (package := importlib.util.find_spec("ziglang")) and package.origin:
+        installed = Path(package.origin).parent
+        if installed.with_name(f"ziglang-{COMPILER_VERSION}.dist-info").exists():
+            folders.append(installed)
+    return next(filter(os.path.isfile, (folder / COMPILER_PROGRAM for folder in folders)), None)
+
+
 def compile_c(target: Target, sources: Iterable[Path], output: Path, *, program: bool = False) -> None:
-    """Build a library, or a ``program``, without the C library. Raises CalledProcessError."""
+    """Build a library, or a ``program``, without the C library. Raises OSError, SubprocessError."""
+    if (zig := compiler()) is None:
+        raise FileNotFoundError(f"the compiler is missing: ziglang {COMPILER_VERSION}")
     kind = ["build-exe"] if program else ["build-lib", "-dynamic"]
     with _draft_of(output) as made:  # the compiler leaves other files beside its own
         scratch = made.parent
         places = ["--cache-dir", scratch, "--global-cache-dir", scratch, f"-femit-bin={made}", "--name", "kernels"]
-        zig = [sys.executable, "-P", "-m", "ziglang"]
-        command = [*zig, *kind, *places, *_options(target), *sources, SOURCES / "freestanding.c"]
-        subprocess.run(list(map(str, command)), check=True)  # noqa: S603  # a compiler, and no shell
+        command = [zig, *kind, *places, *_options(target), *sources, SOURCES / "freestanding.c"]
+        subprocess.run(list(map(str, command)), check=True, timeout=COMPILE_S)  # noqa: S603  # a compiler, and no shell
 
 
 def is_current(path: Path) -> bool:
@@ -124,69 +153,77 @@ def is_current(path: Path) -> bool:
     return os.path.isfile(path) and source_mark().encode() in path.read_bytes()  # noqa: PTH113 - Path's fails on another user's folder
 
 
-def missing(targets: Iterable[Target] = TARGETS) -> list[Target]:
-    """Return the ``targets`` whose libraries are not in this package, or are out of date."""
-    return [target for target in targets if not is_current(target.path)]
+def installed(target: Target) -> Path | None:
+    """Return a target's library, if it has come with this meshd."""
+    return next(filter(is_current, (target.path, SHIPPED / target.file)), None)
+
+
+def find(target: Target) -> Path | None:
+    """Return a target's library, if it has come with this meshd or was compiled later."""
+    return installed(target) or next(filter(is_current, [cached_path(target)]), None)
+
+
+def targets_of(system: str, architecture: str) -> list[Target]:
+    """Return the targets for all processors of an architecture, the best first."""
+    return [target for target in TARGETS if (target.system, PROCESSORS[target.kernels][0]) == (system, architecture)]
+
+
+def _of_this_python() -> list[Target]:
+    if sys.maxsize < 1 << 32:
+        return []
+    # Windows on ARM names the processor also to a Python for x86.
+    machine = sysconfig.get_platform().removeprefix("win-") if os.name == "nt" else platform.machine()
+    system = "linux" if sys.platform == "android" else sys.platform
+    return targets_of(system, {"amd64": "x86_64", "arm64": "aarch64"}.get(machine, machine))
+
+
+def _cpu_flags() -> list[str]:
+    """Return the words among which the system names this processor's instructions; none if it does not."""
+    words = _CPUINFO.read_text(encoding="utf-8", errors="replace").split() if os.access(_CPUINFO, os.R_OK) else []
+    is_arm = platform.machine() in ("aarch64", "arm64")
+    return words if ("asimd" if is_arm else "sse2") in words else []  # an emulator may show its host's
 
 
 def own_targets() -> list[Target]:
-    """Return the targets that this device can run. Where no file names its instructions, those are all of its system."""
-    of_system = [target for target in TARGETS if target.system == sys.platform]
-    if not _CPUINFO.exists():
-        return of_system
-    flags = _CPUINFO.read_text(encoding="utf-8").split()
-    return [target for target in of_system if _CPU_FLAGS[target.kernels] in flags]
+    """Return the targets that this device may be able to run, the best first."""
+    flags = _cpu_flags()
+    return [target for target in _of_this_python() if not flags or _CPU_FLAGS[target.kernels] in flags]
+
+
+def best_targets() -> list[Target]:
+    """Return the target that this device will run, or all candidates if the system does not tell."""
+    return own_targets()[:1] if _cpu_flags() else own_targets()
 
 
 def cache_folder() -> Path:
-    """Return the folder in which this user's checkouts share their libraries. It may be deleted at any time."""
+    """Return the folder in which this user's installations share their libraries. It may be deleted at any time."""
     caches = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")  # noqa: PTH111 - Path's fails without a home
     return Path(caches, "meshd", "kernels")
 
 
 def cached_path(target: Target) -> Path:
     """Return the place of a target's library in the cache, which is named by all that its bytes depend on."""
-    from importlib import metadata  # noqa: PLC0415 - every engine imports this module, and none compiles
-
-    recipe = metadata.version("ziglang"), TUNED, _options(target)
-    return cache_folder() / hashlib.sha256(repr(recipe).encode()).hexdigest()[:16] / target.path.name
+    recipe = COMPILER_VERSION, TUNED, _options(target)
+    return cache_folder() / hashlib.sha256(repr(recipe).encode()).hexdigest()[:16] / target.file
 
 
 def cached(target: Target) -> Path:
-    """Return a target's library in the cache, and compile it if it is not there. Raises CalledProcessError."""
+    """Return a target's library in the cache, and compile it if it is not there. Raises as `compile_c` does."""
     path = cached_path(target)
     if not is_current(path):
-        path.parent.mkdir(parents=True, exist_ok=True)
         compile_c(target, [SOURCES / name for name in TUNED], path)
     return path
 
 
-def _build_one(target: Target) -> None:
-    """Put a target's library into the package. An installation only reads the cache, and so leaves nothing in it."""
-    if not is_current(kept := cached_path(target)):
-        compile_c(target, [SOURCES / name for name in TUNED], target.path)
-        return
-    with _draft_of(target.path) as draft:
-        shutil.copy(kept, draft)
+def store(path: Path, library: bytes) -> Path:
+    """Write a library to ``path`` in one step, and return that. Raises OSError."""
+    with _draft_of(path) as draft:
+        draft.write_bytes(library)
+    return path
 
 
-def build(targets: Sequence[Target] = TARGETS, *, fill_cache: bool = False) -> None:
-    """Give the package the libraries of the ``targets`` that it lacks. Raises CalledProcessError."""
-    BUILT.mkdir(exist_ok=True)
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
-        if fill_cache:
-            list(pool.map(cached, missing(targets)))
-        list(pool.map(_build_one, missing(targets)))
-
-
-def main() -> None:
-    """Build what the command line asks for."""
-    parser = argparse.ArgumentParser(description="Compile meshd's kernels, or take them from the user's cache.")
-    parser.add_argument("--own", action="store_true", help="only those that this device runs")
-    parser.add_argument("--fill-cache", action="store_true", help="keep what is compiled for other checkouts")
-    asked = parser.parse_args()
-    build(own_targets() if asked.own else TARGETS, fill_cache=asked.fill_cache)
-
-
-if __name__ == "__main__":
-    main()
+def build(targets: Iterable[Target]) -> None:
+    """Give the package the libraries of the ``targets`` that it lacks. Raises as `compile_c` does."""
+    for target in targets:
+        if installed(target) is None:
+            store(target.path, cached(target).read_bytes())

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import tensors_are_known
+from meshd.inference.llama_engine.kernels.build import Target
 from meshd.inference.llama_engine.kernels.native import Kernels, working_kernels
 from meshd.inference.llama_engine.library import used_features
 from meshd.inference.worker.calls.messages import LIBRARY_KERNELS
@@ -43,16 +45,19 @@ class KernelChoice:
         return found
 
 
-def choose_kernels(setting: str, gpu: str) -> KernelChoice:
-    """Return the kernels for this device. ``setting`` is that of ``--kernels``."""
+def choose_kernels(setting: str, gpu: str, supply: Callable[[Target], None] | None = None) -> KernelChoice:
+    """Return the kernels for this device. ``setting`` is that of ``--kernels``, and ``supply`` compiles missing ones."""
     if gpu:  # the stage warns of all that a GPU changes
+        if supply is not None and setting != LIBRARY_KERNELS:
+            with suppress(EngineFailed):  # its filter of nodes needs them, and warns without them
+                working_kernels(used_features(), supply)
         return KernelChoice(None)
     if setting == LIBRARY_KERNELS:
         return KernelChoice(None, "`--kernels library` says so")
     if not tensors_are_known():
         return KernelChoice(None, "they need another build of llama.cpp, which `meshd install` brings")
     try:
-        kernels, faults = working_kernels(used_features())
+        kernels, faults = working_kernels(used_features(), supply)
     except EngineFailed as error:
         return KernelChoice(None, error.message)
     return KernelChoice(kernels, passed_over=faults)

@@ -8,7 +8,7 @@ import functools
 import mmap
 import struct
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from enum import IntEnum
 from pathlib import Path
 from typing import Final
@@ -126,27 +126,33 @@ def kernels_for(features: Collection[str]) -> Kernels:
     return working_kernels(features)[0]
 
 
-def working_kernels(features: Collection[str]) -> tuple[Kernels, list[str]]:
-    """Return the best kernels that pass their check here, and why better ones do not. Raises as `kernels_for` does."""
+def working_kernels(
+    features: Collection[str], supply: Callable[[build.Target], None] | None = None
+) -> tuple[Kernels, list[str]]:
+    """Return the best kernels that pass their check here, and why better ones do not. Raises as `kernels_for` does.
+
+    ``supply`` compiles those that are missing, or raises EngineFailed.
+    """
     faults: list[str] = []
     system = "linux" if sys.platform == "android" else sys.platform
     is_64_bit = ctypes.sizeof(_ADDRESS) == 8
     for target in build.TARGETS:
         if is_64_bit and target.system == system and _NEEDS[target.kernels] <= set(features):
             try:
+                if supply is not None and build.find(target) is None:
+                    supply(target)
                 return _checked(target), faults
             except EngineFailed as error:
                 faults.append(error.message)
     unsuitable = "they need a 64-bit ARM processor or one with AVX2, and a build of llama.cpp that uses it"
-    raise EngineFailed(faults[0] if faults else unsuitable)
+    raise EngineFailed("; ".join(dict.fromkeys(faults)) or unsuitable)
 
 
 @functools.cache
 def _checked(target: build.Target) -> Kernels:
-    path = target.path
-    if not build.is_current(path):
+    if (path := build.find(target)) is None:
         raise EngineFailed(
-            f"{path.name} is missing, or of another version; install meshd again (in a checkout: `make kernels`)"
+            f"{target.file} is missing, or of another version; install meshd again (in a checkout: `make kernels`)"
         )
     try:
         kernels = Kernels(target.name, path)

@@ -39,6 +39,7 @@ class WorkerConfig(Packed, frozen=True):
     deterministic: bool = True
     prepack: str = "auto"
     kernels: str = "auto"
+    offline: bool = True  # it fetches no compiler for kernels that are missing
     kv_type: str = "f16"  # or "q8": how the llama.cpp engine stores keys and values
     private_budget_bytes: int | None = None
     kv_budget_bytes: int = 256 << 20

@@ -16,6 +16,7 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.kernels import build, choice, native
 from meshd.inference.llama_engine.library import used_features
 from meshd.inference.worker.decoding import noise
+from meshd.install import compiler
 
 pytestmark = pytest.mark.gguf
 
@@ -103,12 +104,20 @@ def test_the_sanitisers_find_nothing_and_another_compiler_gives_the_same_bits(de
 
 @pytest.mark.slow
 @pytest.mark.parametrize("system", ["linux", "win32", "darwin"])
-def test_the_same_source_gives_the_same_library(tmp_path, system):
-    """Else two devices that installed one version would count as different builds."""
+def test_the_same_source_gives_the_same_library(tmp_path, monkeypatch, system):
+    """Also in another folder, and with only those files of the compiler that an installation unpacks."""
     target = build.Target("neon-dot", system)
+    known = build.cached(target).read_bytes()
+    package = Path(pytest.importorskip("ziglang").__file__).parent
+    for file in package.rglob("*"):
+        if file.is_file() and compiler.is_needed(name := file.relative_to(package.parent).as_posix()):
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, tmp_path / name)
+    monkeypatch.setattr(build, "compiler_folder", lambda: tmp_path / "ziglang")
     sources = shutil.copytree(build.SOURCES, tmp_path / "elsewhere")
     build.compile_c(target, [sources / name for name in build.TUNED], tmp_path / target.path.name)
-    assert (tmp_path / target.path.name).read_bytes() == build.cached(target).read_bytes()
+    assert (tmp_path / target.path.name).read_bytes() == known
+    shutil.rmtree(tmp_path / "ziglang")
 
 
 @pytest.mark.slow
@@ -122,6 +131,7 @@ def test_every_target_is_built():
 )
 def test_a_library_that_is_not_the_right_one_is_named(builds, tmp_path, monkeypatch, content, reason):
     monkeypatch.setattr(build, "BUILT", tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     target = build.Target(builds[0].name, "linux")
     if content is not None:
         target.path.write_bytes(content)
@@ -151,6 +161,21 @@ def test_kernels_that_fail_their_check_give_way_to_the_next_best_with_a_warning(
     assert chosen.name == name
     assert f"kernels for {name} are used" in warning
     assert "vnni does not give the known results" in warning
+
+
+def test_what_is_missing_is_compiled_until_a_set_passes_its_check(monkeypatch):
+    def checked(target):
+        if "vnni" in target.kernels:
+            raise EngineFailed("wrong results")
+        return target.kernels
+
+    supplied = []
+    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(native, "_checked", checked)
+    monkeypatch.setattr(build, "find", lambda target: target.path if "vnni" in target.kernels else None)
+    features = {"AVX2", "FMA", "F16C", "AVX512", "AVX512_VNNI"}
+    assert native.working_kernels(features, supplied.append) == ("avx2-wide", ["wrong results"])
+    assert supplied == [build.Target("avx2-wide", "linux")]
 
 
 def test_an_old_processor_gets_none():

@@ -1,0 +1,95 @@
+"""Gives a joining device its kernels. The inviting node may have been installed from source, with only its own."""
+
+from __future__ import annotations
+
+import hmac
+import json
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+from typing import Final
+
+import httpx
+
+from meshd.cli.shared.common import warn
+from meshd.client.over_httpx import why
+from meshd.errors import LocalError
+from meshd.gossip.invites import exchange
+from meshd.gossip.invites.link import JoinLink
+from meshd.inference.llama_engine.kernels import build, on_demand
+from meshd.install.bootstrap import PROGRESS_S, note
+
+_CONNECT_S: Final = 15.0
+_MAX_BYTES: Final = 8 << 20
+_TAG_BYTES: Final = 32
+
+
+def take_kernels(link: JoinLink) -> None:
+    """Fetch all kernels that this device runs, unless it has its best ones. A failure is a warning: it joins all the same."""
+    from meshd.install import kernels
+
+    if all(map(build.find, build.best_targets())):
+        return
+    try:
+        for target in [each for each in build.own_targets() if build.find(each) is None]:
+            with _waiting_for(target):
+                kernels.keep(target, _fetch_untrusted(link, target))
+    except (LocalError, OSError) as error:
+        warn(
+            f"no kernels from the inviting node: {error}; this device will try to compile them, as `meshd status` shows"
+        )
+
+
+@contextmanager
+def _waiting_for(target: build.Target) -> Iterator[None]:
+    began = time.monotonic()
+    done = threading.Event()
+
+    def tick() -> None:
+        while not done.wait(PROGRESS_S):
+            note(f"  {time.monotonic() - began:.0f} s: the inviting node is compiling {target.file}")
+
+    note(f"fetching this device's kernels, {target.file}")
+    threading.Thread(target=tick, daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
+
+
+def _fetch_untrusted(link: JoinLink, target: build.Target) -> bytes:
+    """Return a library for which the maker of the invite vouches. Raises LocalError."""
+    key = exchange.invite_key(link.secret)
+    query = {"invite": exchange.digest_of(key).hex(), "file": target.file, "source": build.source_mark()}
+    patience_s = on_demand.JOB_S + _CONNECT_S
+    give_up = time.monotonic() + patience_s
+    timeout = httpx.Timeout(_CONNECT_S, read=patience_s)
+    body = b""
+    try:
+        with httpx.stream(
+            "GET", f"http://{link.http}/kernels", params=query, timeout=timeout, trust_env=False
+        ) as response:
+            for piece in response.iter_raw():
+                body += piece
+                if len(body) > _MAX_BYTES or time.monotonic() > give_up:
+                    raise LocalError("its answer does not end")
+    except httpx.RequestError as error:
+        raise LocalError(f"it does not answer ({why(error)})") from None
+    except httpx.InvalidURL:
+        raise LocalError("the link's address is damaged") from None
+    if response.status_code != HTTPStatus.OK:
+        raise LocalError(_cause_untrusted(body) or f"it answers HTTP {response.status_code}")
+    library = body[_TAG_BYTES:]
+    if not hmac.compare_digest(body[:_TAG_BYTES], exchange.kernels_tag(key, target.file, library)):
+        raise LocalError("what has come is not from the node that made this invite")
+    return library
+
+
+def _cause_untrusted(body: bytes) -> str:
+    try:
+        message = str(json.loads(body)["error"]["message"])
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return ""
+    return "".join(filter(str.isprintable, message[:300]))

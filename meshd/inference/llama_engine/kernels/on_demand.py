@@ -1,0 +1,57 @@
+"""Has kernels compiled for a loading engine: its installation may have been made for another processor."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from collections.abc import Callable
+from typing import Final
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.kernels import build
+from meshd.system.python import module_command
+
+JOB_S: Final = 2 * build.COMPILE_S  # with the download of the compiler
+_REPORT_S: Final = 5.0
+_SHARE_OF_A_LOAD: Final = 0.1
+
+
+def command(target: build.Target, *, offline: bool) -> list[str]:
+    """Return the command that compiles a target. If it fails, its last line says why."""
+    return module_command("meshd.install.kernels", target.file, *(["--offline"] if offline else []))
+
+
+class Supplier:
+    """Compiles a target when it is called, and reports ``progress`` meanwhile. Raises EngineFailed.
+
+    It tries no other target after a failure, whose cause they all share.
+    """
+
+    def __init__(self, log: Callable[[str], object], progress: Callable[[float], None], *, offline: bool) -> None:
+        self._log = log
+        self._progress = progress
+        self._offline = offline
+        self._began = time.monotonic()
+        self._failure = ""
+
+    def __call__(self, target: build.Target) -> None:
+        if not self._failure:
+            self._log(f"compiling meshd's kernels {target.file} for this processor, once\n")
+            self._failure = self._compile(target)
+        if self._failure:
+            raise EngineFailed(self._failure)
+
+    def _compile(self, target: build.Target) -> str:
+        """Return why that has failed, or ""."""
+        words = command(target, offline=self._offline)
+        with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as job:  # noqa: S603 - meshd itself
+            while (passed_s := time.monotonic() - self._began) < JOB_S:
+                try:
+                    said = job.communicate(timeout=_REPORT_S)[0].decode(errors="replace")
+                except subprocess.TimeoutExpired:
+                    self._progress(_SHARE_OF_A_LOAD * passed_s / (passed_s + 60))
+                    continue
+                last_line = said.strip().rpartition("\n")[2]
+                return (last_line or f"compiling {target.file} has failed") if job.returncode else ""
+            job.kill()
+        return f"{target.file} is not compiled after {JOB_S / 60:g} minutes"
