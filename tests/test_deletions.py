@@ -28,9 +28,9 @@ REASONS = {
         install.compiler:2
         install.downloads models.download.huggingface.hub:2 models.download.huggingface.hub_scatter
         models.download.huggingface.proven_file models.formats.qspec models.quantize.writer models.sharing.file_transfer
-        models.storage.downloads models.storage.incoming_sidecar:1 models.storage.own_files""",
+        models.gguf.layer_copy models.storage.downloads models.storage.incoming_sidecar:1 models.storage.own_files""",
     "a file of a model by its exact name, its draft, or what `meshd qspec --out` names": """
-        inference.worker.record_qspec:3 models.storage.backup:2 models.storage.checksums models.storage.repair_log
+        inference.worker.record_qspec models.storage.backup:2 models.storage.checksums models.storage.repair_log
         models.storage.shard:3""",
     "a file of the store or the state folder by its exact name": """
         chain.routing.memory cli.shared.background gossip.beacons.counter gossip.invites.service:1

@@ -10,7 +10,8 @@ import numpy as np
 
 from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import write_manifest
-from meshd.models.gguf.keep import keep_gguf
+from meshd.models.gguf.keep import lay_out
+from meshd.models.gguf.layer_copy import LayerCopy
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.survey import survey_gguf
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
@@ -277,6 +278,12 @@ def _layer(kind: str, number: int, heads: int) -> dict[str, tuple[int, ...]]:
         "ssm_out.weight": (HIDDEN, queries),
         **({"ssm_ba.weight": (2 * HEADS, HIDDEN)} if kind == "qwen3next" else gates),
     }
+
+
+def keep_gguf(model, folder: Path) -> None:
+    LayerCopy(lay_out(model, folder), folder).run(lambda *_: None, lambda: None)
+    for note in folder.glob("*.done"):
+        note.unlink()
 
 
 def stored(source: Path, folder: Path) -> Path:

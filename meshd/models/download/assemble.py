@@ -164,6 +164,8 @@ def _finish(
     if filled.spread is not None:
         filled.spread.record()
         return
+    for checksum in filled.checksums:
+        checksum.save(folder)
     tensors = list(opened.checkpoint.tensors.values())
     total, done = sum(tensor.size_bytes for tensor in tensors), 0
 
@@ -177,7 +179,6 @@ def _finish(
         return
     opened.tensors_of(manifest.spec.whole)
     if record is not None:
-        report("qspec", 0, 0)
         unflushed = {tensor.file for tensor in tensors}.difference(filled.flushed)
         with _flushing([folder / file for file in sorted(unflushed)]):
             record(folder)

@@ -299,16 +299,24 @@ class _Pull:
             fingerprint = ""
             with suppress(OSError):  # the folder may forbid a listing
                 fingerprint = source.fingerprint()
-            if fingerprint and self.options.reuse:
-                model = self._take_once(source, self.store.receipt(fingerprint))
-            else:
-                model = self._take_current(source, seeks_new=seeks_new)
+            try:
+                if fingerprint and self.options.reuse:
+                    model = self._take_once(source, self.store.receipt(fingerprint))
+                else:
+                    model = self._take_current(source, seeks_new=seeks_new)
+            except (ModelRefused, StoreFull):
+                if source.local and not source.mixture:  # a mere copy of the user's file
+                    self._discard_download(source)
+                raise
             if fingerprint and (self.options.reuse or self.options.variant is None):
                 with suppress(OSError):  # a receipt only saves time
                     self.store.receipt(fingerprint).write_bytes(model.spec.digest.encode())
-            with suppress(OSError):
-                downloads.discard(self.context.partial_folder(source))
+            self._discard_download(source)
             return model
+
+    def _discard_download(self, source: Source) -> None:
+        with suppress(OSError):
+            downloads.discard(self.store.downloads.path(self.context.download_key(source)))
 
     def _take_once(self, source: Source, receipt: Path) -> StoredModel:
         """Import local files, unless their ``receipt`` says that the stored model was made of these very ones."""
@@ -365,8 +373,7 @@ class _Pull:
         if held is None or self.options.variant is not None:
             return self._assemble(source, held)
         if self.hooks.record is not None and self.options.layers is None and not held.qspec.is_file():
-            self.progress("qspec", 0, 0)  # the model was pulled when the device had no engine
-            with disk_errors(self.store.root):
+            with disk_errors(self.store.root):  # it was pulled without an engine, or for an answer
                 self.hooks.record(held.path)
         return held
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from io import RawIOBase
 from pathlib import Path
-from typing import Any, Final, TypeGuard
+from typing import Any, Final, Protocol, TypeGuard
 
 from meshd import user_text
 from meshd.errors import ModelRefused
@@ -312,6 +312,13 @@ def _summary(names: list[str]) -> str:
 ALIGNMENT_BYTES: Final = 64
 
 
+class Sha256(Protocol):
+    """A running SHA-256, which may do more with the bytes."""
+
+    def update(self, data: bytes, /) -> None: ...
+    def hexdigest(self) -> str: ...
+
+
 @dataclass(frozen=True, slots=True)
 class TensorPlan:
     """A tensor to write: its header entry and a lazy source of its little-endian bytes, in chunks."""
@@ -338,7 +345,10 @@ def encode_header(
 
 
 def write_safetensors(
-    path: Path, tensors: Iterable[TensorPlan], written: Callable[[int], None] | None = None
+    path: Path,
+    tensors: Iterable[TensorPlan],
+    written: Callable[[int], None] | None = None,
+    new_sha256: Callable[[], Sha256] = hashlib.sha256,
 ) -> dict[str, str]:
     """Write ``tensors`` in order and return each one's SHA-256 by name. ``written`` receives the data bytes done so far."""
     plans = list(tensors)
@@ -347,7 +357,7 @@ def write_safetensors(
     with path.open("xb", buffering=0) as file:
         _write(file, header)
         for plan in plans:
-            size, total = 0, hashlib.sha256()
+            size, total = 0, new_sha256()
             for piece in plan.load():
                 _write(file, piece)
                 total.update(piece)

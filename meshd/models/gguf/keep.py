@@ -13,9 +13,7 @@ Needs the ``gguf`` package: only pulls import it. Errors: ModelRefused naming th
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from itertools import accumulate, chain
+from collections.abc import Iterator, Mapping
 from math import isfinite, prod
 from pathlib import Path
 from typing import Any, Final
@@ -24,61 +22,22 @@ import msgspec
 
 from meshd.errors import ModelRefused
 from meshd.models.dtypes import GGUF
-from meshd.models.files import Progress
-from meshd.models.formats.checkpoint import TensorPlan, write_index, write_safetensors
+from meshd.models.formats.checkpoint import write_index
 from meshd.models.formats.spec import dissect
 from meshd.models.gguf.architectures import ARCHITECTURES, SECTION, layer_count, listed
 from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.embedder import EMBEDDER_SECTION, EmbedderSpec, is_embedder, read_embedder
-from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
+from meshd.models.gguf.reader import Gguf, GgufTensor
 from meshd.models.gguf.tokenizer import Json, end_tokens, library_config, tokenizer_files
 from meshd.models.gguf.word_piece import word_piece_tokenizer
 from meshd.system.imports import paused_collector
 
-_WRITERS: Final = 2  # one core may hash more slowly than the disk copies
 _LAYER: Final = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
 _ENDS: Final = ("token_embd.weight", "output_norm.weight", "output.weight")
 _SHARED_CAP_BYTES: Final = 64 << 10
 _KEPT: Final = ("general.architecture", "general.quantization_version")
 _DESCRIPTIVE: Final = ("general.", "tokenizer.", "split.", "quantize.")
 _INTEGERS: Final = frozenset({"I8", "I16", "I32", "I64"})  # of tables that some architectures look up
-
-
-def keep_gguf(
-    source: Path | Gguf,
-    target: Path,
-    progress: Progress | None = None,
-    reserve: Callable[[int, int], object] = lambda _total, _largest: None,
-    begin: Callable[[], None] = lambda: None,
-) -> dict[str, str]:
-    """Copy ``source`` (any part of a split GGUF) into the existing, empty folder ``target``. Returns each tensor's SHA-256.
-
-    ``reserve`` is called with the total size and the largest file's, before any weight is read. ``begin`` follows, before
-    any ``progress``. The first files are copied meanwhile, unless a survey may still refuse the model.
-    """
-    model = source if isinstance(source, Gguf) else open_gguf(source)
-    files = lay_out(model, target)
-    sizes = [sum(tensor.size_bytes for tensor in tensors) for tensors in files.values()]
-    reserve(sum(sizes), max(sizes))
-    names = list(files)
-    early = 0 if needs_survey(model) else _WRITERS  # more would keep a slow disk busy, and `begin` has deadlines
-
-    def write(file: str) -> dict[str, str]:
-        return write_safetensors(target / file, [TensorPlan(*stored_form(each), each.pieces) for each in files[file]])
-
-    hashes: dict[str, str] = {}
-    pool = ThreadPoolExecutor(_WRITERS)
-    try:
-        first = pool.map(write, names[:early])
-        begin()
-        copies = chain(first, pool.map(write, names[early:]))
-        for written, done in zip(copies, accumulate(sizes), strict=True):
-            hashes |= written
-            if progress is not None:
-                progress("copy", done, sum(sizes))
-    finally:
-        pool.shutdown(cancel_futures=True)
-    return hashes
 
 
 def lay_out(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,14 +12,17 @@ from typing import ClassVar, Final
 from meshd.errors import ModelRefused, UsageError
 from meshd.models.download.source_hashes import has_hubs_hash, require_stated
 from meshd.models.gguf.convert import convert_gguf
-from meshd.models.gguf.keep import keep_gguf
+from meshd.models.gguf.keep import lay_out, needs_survey
+from meshd.models.gguf.layer_copy import WRITERS, LayerCopy
 from meshd.models.gguf.ollama_dialect import ollama_mark
 from meshd.models.gguf.reader import Gguf, gguf_name, gguf_parts, open_gguf
 from meshd.models.gguf.survey import survey_gguf
 from meshd.models.side_files import is_side_file
 from meshd.models.sources.paths import fingerprint_of, name_from, passes, path_hint, typed_path
 from meshd.models.sources.source import FilesBeside, Filled, PullContext, ReadTensor, Settle, Source
-from meshd.models.sources.steps import existing_path, read_local
+from meshd.models.sources.steps import existing_path, link_all, read_local
+from meshd.models.storage import downloads
+from meshd.models.storage.own_files import make_download_folder, version_folders
 from meshd.models.unfinished.local_files import copy_file, open_local_gguf
 from meshd.vocabulary import is_model_name
 
@@ -61,20 +65,43 @@ class GgufFileSource(Source):
         require_stated(gguf_parts(Path(self.place)), self.hashes, context.report)
         model = open_local_gguf(Path(self.place), trusts_zeros=self.origin.trusts_zeros)
         refuse_dialect(model)
-        filled = Filled()
+        if self.quantised:
+            return self._fill_kept(model, folder, settle, context)
 
         def reserve(total: int, _largest: int) -> bool:
             context.store.require_space(total)
             return False
 
+        return Filled(convert_gguf(model, folder, context.report, reserve, lambda: settle(folder)))
+
+    def _fill_kept(self, model: Gguf, folder: Path, settle: Settle, context: PullContext) -> Filled:
+        """Copy a GGUF that stays as it is. A copy that is interrupted stays among the store's downloads."""
+        files = lay_out(model, folder)
+        place = self._place_of_copy(context)
+        copy = LayerCopy(files, place)
+        context.store.require_space(copy.lacking_bytes)
+        filled = Filled(flushed=files.keys(), checksums=copy.checksums)
+
         def begin() -> None:
-            if self.quantised:
-                filled.survey = survey_gguf(model, folder)
+            filled.survey = survey_gguf(model, folder)
             settle(folder)
 
-        write = keep_gguf if self.quantised else convert_gguf
-        filled.hashes = write(model, folder, context.report, reserve, begin)
+        early = 0 if needs_survey(model) else WRITERS  # more would keep a slow disk busy, and `begin` has deadlines
+        filled.hashes = copy.run(context.report, begin, early=early)
+        link_all(place, files, folder)
         return filled
+
+    def _place_of_copy(self, context: PullContext) -> Path:
+        """Return the folder for a copy of the files as they are now. What was copied of former ones is deleted."""
+        parts = gguf_parts(Path(self.place))
+        stamps = [(its.st_size, its.st_mtime_ns, its.st_ctime_ns) for its in map(Path.stat, parts)]
+        version = ascii([self.origin.trusts_zeros, stamps])
+        place = context.partial_folder(self) / hashlib.sha256(version.encode()).hexdigest()[:16]
+        for former in version_folders(place.parent):
+            if former != place:
+                downloads.discard(former)
+        make_download_folder(place)
+        return place
 
     def files_beside(self, context: PullContext) -> FilesBeside:
         return _FolderFiles(Path(self.place), self.hashes, context)

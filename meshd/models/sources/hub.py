@@ -304,7 +304,7 @@ class HubSource(Source):
         if keepers is None:
             hashes = download.run(context.report)
             link_all(download.folder, files, folder)
-            return Filled(hashes, survey, flushed=files.keys())
+            return Filled(hashes, survey, flushed=files.keys(), checksums=download.checksums)
         name = self.name
         unknown = dict.fromkeys(download.tensors, "unknown")
         manifest = make_manifest(folder, name, "", None, unknown, survey=survey, elsewhere=download.tensors)

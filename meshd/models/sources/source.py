@@ -23,6 +23,7 @@ from meshd.models.formats.manifest import Manifest, Provenance
 from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.reader import Gguf, GgufTensor
 from meshd.models.spread.download import KeeperRoom, SpreadDownload
+from meshd.models.storage.checksums import Sha256WithChecksum
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 
@@ -60,6 +61,7 @@ class Filled:
     survey: Survey | None = None  # of a GGUF that stays one
     spread: SpreadDownload | None = None  # it has the weights, and the folder has none
     flushed: Collection[str] = ()  # the files that would outlast a power cut already
+    checksums: Collection[Sha256WithChecksum] = ()  # with them, the first load needs no SHA-256
 
 
 @dataclass(frozen=True, slots=True)

@@ -146,6 +146,11 @@ def note_fetched(folder: Path, name: str) -> None:
             file.write(f"{name}\n")
 
 
+def version_folders(folder: Path) -> list[Path]:
+    """Return the folders in a download that each hold one version of its source's files."""
+    return [path for path in entries(folder) if _VERSION_FOLDER.fullmatch(path.name)]
+
+
 def of_download(folder: Path) -> list[Path]:
     """Return the paths that meshd made in a download's folder, and last the folder itself."""
     if not is_real_folder(folder):
@@ -153,11 +158,9 @@ def of_download(folder: Path) -> list[Path]:
     found: list[Path] = []
     for name in _fetched_names(folder):
         found += [folder / name, folder / f"{name}.part", *(folder / parent for parent in Path(name).parents[:-1])]
-    for path in entries(folder):
-        if _VERSION_FOLDER.fullmatch(path.name):
-            found += of_download(path)
-        elif _is_unfinished(path.name) and is_real_file(path):
-            found.append(path)
+    for version in version_folders(folder):
+        found += of_download(version)
+    found += [path for path in entries(folder) if _is_unfinished(path.name) and is_real_file(path)]
     return [*found, folder / _FETCHED_FILE, folder / DOWNLOAD_FILE, folder]
 
 

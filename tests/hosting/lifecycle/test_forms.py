@@ -13,7 +13,6 @@ from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import digest_of, format_of, read_manifest, write_manifest
 from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.division import Division, HiddenStream
-from meshd.models.gguf.keep import keep_gguf
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.sharing.fetch import holders
@@ -21,7 +20,7 @@ from meshd.models.storage.store import ModelStore
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import Advert, Capability, LayerRange, Offer, Residence
 from tests.chain.room import node_id
-from tests.models.tiny_gguf import HIDDEN, tiny_gguf
+from tests.models.tiny_gguf import HIDDEN, keep_gguf, tiny_gguf
 
 WHOLE = Survey((1, 1), (0, 0))
 DIVIDED = replace(WHOLE, stride=1, division=Division((1,), (HiddenStream("l_out", HIDDEN),), kept=(0,)))

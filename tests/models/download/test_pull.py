@@ -38,7 +38,7 @@ def test_a_folder_is_copied_checked_and_named_after_itself(tmp_path: Path, store
     stages: list[str] = []
     model = pull(str(folder), store, hooks=PullHooks(progress=lambda stage, *_: stages.append(stage), record=record))
     assert model.name == "My-model"
-    assert list(dict.fromkeys(stages)) == ["copy", "hash", "check", "qspec"]
+    assert list(dict.fromkeys(stages)) == ["copy", "hash", "check"]
     held = {entry.name for entry in model.path.iterdir()}
     assert not held & {"pytorch_model.bin", "modeling_x.py", "sub"}
     assert model.qspec.read_bytes() == b"recorded"

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import chain, groupby
 from pathlib import Path
@@ -26,6 +27,7 @@ from meshd.models.formats.checkpoint import TensorInfo, encode_header
 from meshd.models.gguf.keep import stored_form
 from meshd.models.gguf.reader import GgufTensor
 from meshd.models.storage import downloads
+from meshd.models.storage.checksums import Sha256WithChecksum
 from meshd.models.storage.own_files import make_download_folder
 from meshd.system.open_files import OpenFiles
 
@@ -114,6 +116,7 @@ class ScatteredDownload:
         self.folder = repository.partial / self.version
         self.tensors: dict[str, TensorInfo] = {}
         self._own = _OwnFiles(self.folder)
+        self.checksums: list[Sha256WithChecksum] = []  # of the tensors, after `run`
         self._beginnings = {remote: header for header, remote in remotes.items()}
         self._headers = {name: encode_header(map(stored_form, tensors)) for name, tensors in files.items()}
         placed: dict[Path, list[_Extent]] = {header: [] for header in remotes}
@@ -177,10 +180,13 @@ class ScatteredDownload:
         """Complete a remote file, and compare it with the hub's hash."""
         excerpts = list(self._repository.excerpts.get(remote, ()))
         whole = self._repository.check_of(remote)
-        hashes = {extent.tensor: hashlib.sha256() for extent in extents if extent.tensor}
-        with contextlib.closing(self._pieces(remote, extents, layers)) as pieces:
+        hashes = {extent.tensor: Sha256WithChecksum() for extent in extents if extent.tensor}
+        # Without instructions for SHA-256, one core cannot hash a fast line twice.
+        with ThreadPoolExecutor(1) as beside, contextlib.closing(self._pieces(remote, extents, layers)) as pieces:
+            hashing = beside.submit(whole.update, b"")
             for extent, piece in pieces:
-                whole.update(piece)
+                hashing.result()
+                hashing = beside.submit(whole.update, piece)
                 if extent.tensor:
                     hashes[extent.tensor].update(piece)
                 advance("hash" if extent.is_held else "download", len(piece))
@@ -190,6 +196,7 @@ class ScatteredDownload:
             layers.discard()
             self._own.discard()
             raise
+        self.checksums += hashes.values()
         return ProvenFile({name: own.hexdigest() for name, own in hashes.items()}, excerpts)
 
     def _proven_before(self, remote: RemoteFile, extents: Sequence[_Extent]) -> ProvenFile | None:

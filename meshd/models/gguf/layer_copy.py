@@ -1,0 +1,120 @@
+"""Copies the tensors of a local GGUF into the store's files, one for each layer, and hashes them on the way. Blocking.
+
+Beside each finished file lies a note of its tensors' hashes. A copy that was interrupted keeps the files that still have them.
+Errors: ModelRefused, OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from meshd import system
+from meshd.errors import ModelRefused
+from meshd.models.files import Progress, forget_cached
+from meshd.models.formats.checkpoint import TensorPlan, read_raw_header, write_safetensors
+from meshd.models.formats.digest import hash_tensor
+from meshd.models.gguf.keep import stored_form
+from meshd.models.gguf.reader import GgufTensor
+from meshd.models.storage.checksums import Sha256WithChecksum
+from meshd.system.deletion import delete_own
+
+WRITERS: Final = 2  # one core may hash more slowly than the disk copies
+_TELL_S: Final = 0.25
+
+
+class LayerCopy:
+    """A resumable copy into ``folder``, which is the caller's own. ``files`` has the tensors of each file."""
+
+    def __init__(self, files: Mapping[str, Sequence[GgufTensor]], folder: Path) -> None:
+        self._files = files
+        self._folder = folder
+        self._sizes = {file: sum(tensor.size_bytes for tensor in tensors) for file, tensors in files.items()}
+        self._done_bytes = dict.fromkeys(files, 0)
+        self._unwanted = threading.Event()
+        self._flushes: list[Future[None]] = []
+        self.checksums: list[Sha256WithChecksum] = []  # of the tensors, after `run`
+
+    @property
+    def lacking_bytes(self) -> int:
+        """The bytes that are still to be written to the disk."""
+        return sum(size for file, size in self._sizes.items() if not self._note(file).is_file())
+
+    def run(self, progress: Progress, begin: Callable[[], None], *, early: int = 0) -> dict[str, str]:
+        """Complete and flush the files, and return each tensor's SHA-256.
+
+        ``begin`` is called before any ``progress``, while the first ``early`` files are copied.
+        """
+        names = list(self._files)
+        total = sum(self._sizes.values())
+        writers = ThreadPoolExecutor(WRITERS)
+        flusher = ThreadPoolExecutor(1)
+        hashes: dict[str, str] = {}
+        try:
+            copies = [writers.submit(self._complete, file, flusher) for file in names[:early]]
+            begin()
+            copies += [writers.submit(self._complete, file, flusher) for file in names[early:]]
+            for copy in copies:
+                while wait([copy], _TELL_S).not_done:
+                    progress("copy", min(sum(self._done_bytes.values()), total - 1), total)
+                hashes |= copy.result()
+            for flush in self._flushes:
+                flush.result()
+        finally:
+            self._unwanted.set()
+            writers.shutdown(cancel_futures=True)
+            flusher.shutdown(cancel_futures=True)
+        progress("copy", total, total)
+        return hashes
+
+    def _new_total(self, *_tensor: object) -> Sha256WithChecksum:
+        total = Sha256WithChecksum()
+        self.checksums.append(total)
+        return total
+
+    def _complete(self, file: str, flusher: ThreadPoolExecutor) -> dict[str, str]:
+        hashes = self._kept(file) or self._write(file)
+        self._done_bytes[file] = self._sizes[file]
+        self._flushes.append(flusher.submit(system.flush, self._folder / file))
+        return hashes
+
+    def _kept(self, file: str) -> dict[str, str] | None:
+        """Return the hashes of a file that an earlier copy has finished; None unless it is intact."""
+        with contextlib.suppress(OSError, ValueError, ModelRefused):
+            noted = msgspec.json.decode(self._note(file).read_bytes(), type=dict[str, str])
+            _, tensors = read_raw_header(self._folder / file)
+            forms = [(each.name, each.dtype, each.shape, each.size_bytes) for each in tensors]
+            has_header = sorted(forms) == sorted(map(stored_form, self._files[file]))
+            if has_header and noted == {
+                each.name: hash_tensor(self._folder, each, new=self._new_total) for each in tensors
+            }:
+                return noted
+        return None
+
+    def _write(self, file: str) -> dict[str, str]:
+        def written(done_bytes: int) -> None:
+            if self._unwanted.is_set():
+                raise CancelledError
+            self._done_bytes[file] = done_bytes
+
+        delete_own(self._folder, [self._note(file), self._folder / file])
+        plans = [TensorPlan(*stored_form(each), partial(_read_once, each)) for each in self._files[file]]
+        hashes = write_safetensors(self._folder / file, plans, written, self._new_total)
+        self._note(file).write_bytes(msgspec.json.encode(hashes))
+        return hashes
+
+    def _note(self, file: str) -> Path:
+        return self._folder / f"{file}.done"
+
+
+def _read_once(tensor: GgufTensor) -> Iterator[bytes]:
+    """Yield a tensor's bytes, and then leave the page cache to the copy, which is loaded next."""
+    yield from tensor.pieces()
+    forget_cached(tensor.file, tensor.start, tensor.size_bytes)
