@@ -37,7 +37,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.models.eviction.service import Evictor
 from meshd.models.files import usable_bytes
-from meshd.models.formats.qspec import DRAFT_FILE
+from meshd.models.formats.qspec import DRAFT_FILE, REFUSED
 from meshd.models.names import find_model
 from meshd.models.spread import messages
 from meshd.models.spread.messages import Acknowledged, KeeperRequest, SharePiece, ShareState, TurnState
@@ -299,8 +299,10 @@ class KeeperService:
         command = module_command("meshd.inference.worker.record_qspec", folder, "--draft", folder / DRAFT_FILE)
         command += ["--layers", str(turn.layers.start), str(turn.layers.end)]
         result = await run_job(command, on_line=recorded, says_on_stdout=True)
-        if result.status == 1:
+        if result.status == REFUSED:
             raise ModelRefused(f"the qspec was not recorded: {result.last_words}")
         if result.status:
-            raise LocalError(f"the trial run of layers {turn.layers} has ended with {result.status}")
+            raise LocalError(
+                f"the trial run of layers {turn.layers} has ended with {result.status}: {result.last_words}"
+            )
         turn.progress = 1.0

@@ -17,7 +17,7 @@ from meshd.errors import LocalError
 from meshd.inference.engines import engine_of
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import QSPEC_FILE
-from meshd.models.formats.qspec import QspecFile
+from meshd.models.formats.qspec import REFUSED, QspecFile
 from meshd.models.hash_model import is_hash_model
 from meshd.models.storage import downloads
 from meshd.system.job_lines import JSON_LINES, JobLine
@@ -74,7 +74,7 @@ def record(
             if line.stage:
                 progress("qspec", line.percent * size // 100, size)
         said = child.stderr.read().strip().splitlines()
-    if draft is not None and child.returncode in (0, 1):  # finished, or refused as a retry would be
+    if draft is not None and child.returncode in (0, REFUSED):  # finished, or refused as a retry would be
         with contextlib.suppress(OSError):
             downloads.discard(draft.parent)
     if child.returncode != 0:

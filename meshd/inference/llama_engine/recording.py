@@ -47,7 +47,7 @@ def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: b
         later = [end for end in ends if end > start]
         here = LayerRange(start, max((end for end in later if end <= start + count), default=later[0]))
         start = here.end
-        stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise)
+        stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise, brief=True)
         _size_passes(stage)
         yield stage
         stage.close()

@@ -69,10 +69,10 @@ kernels, and in K- and I-quants they change theirs at 8 rows."""
 class LlamaStage:
     """A stage with ``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``.
 
-    ``kv_bytes`` is the most that sessions may take; ``precise`` computes in float32, as a qspec needs it. ``gpus`` get what
-    they hold of the weights, beside the KV of sessions with up to ``context`` tokens. ``kernels`` are meshd's own, for a
-    processor. With ``draft_head`` it is a `worker.stage.DraftingStage`. With ``disk`` it is a `worker.sleep.SleepingStage`,
-    whose weights stay there. Raises ModelRefused, WeightsDamaged, StoreFull.
+    ``kv_bytes`` is the most that sessions may take; ``precise`` computes in float32, as a qspec needs it. A ``brief`` stage
+    computes only a few prompts. ``gpus`` get what they hold of the weights, beside the KV of sessions with up to ``context``
+    tokens. ``kernels`` are meshd's own, for a processor. With ``draft_head`` it is a `worker.stage.DraftingStage`. With
+    ``disk`` it is a `worker.sleep.SleepingStage`, whose weights stay there. Raises ModelRefused, WeightsDamaged, StoreFull.
     """
 
     block_rows = PASS_ROWS
@@ -92,6 +92,7 @@ class LlamaStage:
         context: int = 0,
         exact: bool = True,
         precise: bool = False,
+        brief: bool = False,
         draft_head: bool = False,
         kernels: Kernels | None = None,
         packing_threads: int = 0,
@@ -121,6 +122,7 @@ class LlamaStage:
         self.mode = ComputeMode(
             exact=exact,
             precise=precise,
+            brief=brief,
             kv_type=kv_type,
             own_graphs=not gpus and tensors_are_known(),
             own_kernels=kernels is not None,

@@ -37,6 +37,7 @@ from meshd.models.sizes.offload import states_budget
 from meshd.vocabulary import LayerRange
 
 _SESSIONS: Final = 59  # one more costs a row of logits
+_EXPERTS: Final = "_exps"  # in the names of their tensors
 _FEWEST_CELLS: Final = 256  # the library makes no smaller pool
 _REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
 """Types that x86 computes faster if their weights are repacked; ARM needs that for most."""
@@ -52,6 +53,7 @@ class ComputeMode:
     own_graphs: bool  # meshd can change the library's graphs
     own_kernels: bool
     arm: bool
+    brief: bool = False  # it computes only a few prompts
     from_disk: bool = False
     gpus: bool = False  # they can borrow only weights that are not repacked
     gpu_bytes: int = 0
@@ -147,7 +149,7 @@ def plan_stage(
         edges=(layers.start, *sorted(inner_cuts), layers.end),
         repacked=_repacks(facts, mode),
         window=window if has_window else None,
-        expert_types=frozenset(kind for name, kind in facts.types.items() if "_exps" in name),
+        expert_types=frozenset(kind for name, kind in facts.types.items() if _EXPERTS in name),
         has_further_weights=any(kind in GGUF and kind not in COMMON_TYPES for kind in facts.types.values()),
         sessions=sessions,
         row_bytes=row_bytes,
@@ -175,5 +177,7 @@ def _most_sessions(kv_bytes: int, session_state_bytes: int, *, precise: bool) ->
 def _repacks(facts: GgufFacts, mode: ComputeMode) -> bool:
     """Whether the library repacks the weights."""
     if mode.precise or mode.from_disk or mode.own_kernels or mode.gpus:
+        return False
+    if mode.brief and any(_EXPERTS in name for name in facts.types):  # each would get only a few rows
         return False
     return not mode.exact or mode.arm or not _REPACKED.isdisjoint(facts.types.values())

@@ -6,13 +6,15 @@ when it is whole. On one device two recordings are equal byte for byte; other de
 (measured: 3e-6), far below what a probe allows. With ``--draft`` an interrupted recording leaves that file, and the next one
 resumes from its last whole layer.
 
-A quantised model then answers every prompt as it would in a probe. Its limits are set so that it passes with each choice of
-prompts, for each layer alone and for the layers up to it, from the start of each quarter of the model.
+A quantised model also answers every prompt as it would in a probe. Its limits are set so that it passes with each choice of
+prompts, for each layer alone and for the layers up to it, from the start of each quarter of the model. A few layers at a time
+are recorded and then measured, so the disk gives each byte once.
 
 Devices that have only some layers of a GGUF take turns, in the order of the layers: each gets the draft, its notes and the noise
 so far, and adds its ``--layers``. The result differs only in those last bits.
 
-stdout: a `JobLine` for each layer that was computed. stderr: one line, if it failed. Exit 0 or 1.
+stdout: a `JobLine` for each layer that was computed. stderr: one line, if it failed. The exit status is then `REFUSED` if the
+model is at fault. After any other, a later recording may succeed.
 """
 
 from __future__ import annotations
@@ -25,14 +27,15 @@ import os
 import sys
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
 from meshd import system
-from meshd.errors import MeshdError, ModelRefused
+from meshd.errors import MeshdError, ModelRefused, WeightsDamaged
 from meshd.inference.engines import engine_of
 from meshd.inference.tolerance import COMPARED, STEPS, later_starts, least_noise
 from meshd.inference.worker.rows import row_bytes
@@ -41,19 +44,23 @@ from meshd.models.dtypes import GGUF
 from meshd.models.files import FileLock, disk_errors, draft_of
 from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.manifest import read_facts, read_manifest
-from meshd.models.formats.qspec import QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
+from meshd.models.formats.qspec import REFUSED, QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
 from meshd.models.formats.spec import added_tokens
 from meshd.models.gguf.architectures import pieces_of, stride_of
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.storage import backup
+from meshd.system.deletion import delete_own
 from meshd.system.job_lines import JobLine
-from meshd.vocabulary import LayerRange, ModelSpec
+from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _LOCK_WAIT_S: Final = 600.0  # an interrupted recording first finishes its current layer
 _RIVALS: Final = 8  # the best ids, among which noise may change the order
 _SHIFT_FACTOR: Final = 2.0  # a margin must be so many times what noise does to it
 _HEAD_ROWS: Final = 48  # the logits of one row may take a megabyte
+_PART_BYTES = 256 * MB  # of weights, after which the work so far is saved
 _NICE: Final = 5  # serving takes priority
+_BACKGROUND_NICE: Final = 19
+_FAILED: Final = 75  # EX_TEMPFAIL
 
 
 def record(
@@ -93,11 +100,10 @@ def record(
                 record_pooled(recording.writer, prompts, folder, embedder)
             elif manifest.survey is not None and not manifest.survey.stride:
                 _fill_uncut(recording.writer, prompts, folder, spec, lambda part: progress(int(part * total), total))
+            elif quantised:
+                _fill_quantised(recording, prompts, _Share(folder, spec, layers), lambda done: progress(done, total))
             else:
-                share = _Share(folder, spec, layers)
-                rankings = _fill(recording, prompts, share, lambda done: progress(done, total))
-                if quantised:
-                    _measure_noise(recording, rankings, share, lambda done: progress(len(layers) + done, total))
+                _fill(recording, prompts, _Share(folder, spec, layers), lambda done: progress(done, total))
             if layers.end < spec.num_layers:
                 return path
             system.flush(path)
@@ -106,9 +112,8 @@ def record(
             whole = True
     finally:
         if whole or draft is None:
-            path.unlink(missing_ok=True)
-            notes.unlink(missing_ok=True)
-            lock.path.unlink(missing_ok=True)
+            saved_noise = (noise_of(path, boundary) for boundary in range(layers.start + 1, layers.end))
+            delete_own(path.parent, [path, notes, *saved_noise, lock.path])
     return out
 
 
@@ -143,6 +148,11 @@ class Recording:
             self.writer.residual(number, boundary, row_bytes(part))
         self._hashes[boundary:] = [self._hash(boundary)]  # one that is computed again may differ in its last bits
         self._notes.write_text("".join(f"{hashed}\n" for hashed in self._hashes))
+
+    def flush(self) -> None:
+        """Block until the recorded boundaries would survive a power cut."""
+        system.flush(self.writer.path)
+        system.flush(self._notes)
 
     def _hash(self, boundary: int) -> str:
         total = hashlib.sha256()
@@ -194,6 +204,15 @@ class _Share:
             return [LayerRange(layer, layer + 1) for layer in range(layers.start, layers.end)]
         return [piece for piece in pieces_of(read_facts(self.folder).values) if layers.covers(piece)]
 
+    def parts(self) -> Iterator[_Share]:
+        """Yield the shares into which this one is divided, each with about `_PART_BYTES` of weights or one larger piece."""
+        start = self.layers.start
+        for piece in self.pieces(self.layers):
+            is_full = sum(self.spec.layer_bytes[start : piece.end]) >= _PART_BYTES
+            if is_full or piece.end == self.layers.end:
+                yield replace(self, layers=LayerRange(start, piece.end))
+                start = piece.end
+
 
 @dataclass(slots=True)
 class _Measured:
@@ -225,6 +244,36 @@ class _Measured:
             arrays |= {f"rows.{start}.{number}": rows for number, rows in enumerate(prompts)}
         with path.open("wb") as file:
             np.savez(file, allow_pickle=False, **arrays)
+        system.flush(path)
+
+
+def _fill_quantised(
+    recording: Recording, prompts: tuple[tuple[int, ...], ...], share: _Share, progress: Callable[[int], None]
+) -> None:
+    """Record the layers and measure their noise, part by part. ``progress`` counts each layer twice."""
+    parts = list(share.parts())
+    saved = [at for at, part in enumerate(parts) if at and _may_resume(recording, part.layers.start, len(prompts))]
+
+    def tell(before: int, done: int) -> None:
+        progress(before + done)
+
+    for part in parts[max(saved, default=0) :]:
+        before = 2 * (part.layers.start - share.layers.start)
+        rankings = _fill(recording, prompts, part, partial(tell, before))
+        recording.flush()
+        _measure_noise(recording, rankings, part, partial(tell, before + len(part.layers)))
+        if before:
+            delete_own(recording.writer.path.parent, [noise_of(recording.writer.path, part.layers.start)])
+
+
+def _may_resume(recording: Recording, boundary: int, prompts: int) -> bool:
+    """Whether an earlier recording has saved the rows and the noise up to ``boundary``."""
+    writer = recording.writer
+    try:
+        _Measured.read(noise_of(writer.path, boundary), (0, *writer.starts), boundary, prompts)
+    except ModelRefused:
+        return False
+    return boundary < recording.boundaries
 
 
 def _fill(
@@ -411,14 +460,19 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--out", type=Path)
     parser.add_argument("--draft", type=Path)
     parser.add_argument("--layers", type=int, nargs=2)
+    parser.add_argument("--background", action="store_true", help="take only the time that answers leave")
     given = parser.parse_args(arguments)
-    system.lower_priority(_NICE)
+    system.lower_priority(_BACKGROUND_NICE if given.background else _NICE)
+    if given.background:
+        with contextlib.suppress(OSError):  # then only an engine that yields to the owner's programs is slowed
+            system.lower_session_priority(_BACKGROUND_NICE)
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # on a busy device, spinning threads take many times as long
     try:
         record(given.folder, given.out, _print_progress, given.draft, given.layers and LayerRange(*given.layers))
     except MeshdError as error:
         sys.stderr.write(f"{error.message}\n")
-        return 1
+        is_models_fault = isinstance(error, ModelRefused) and not isinstance(error, WeightsDamaged)
+        return REFUSED if is_models_fault else _FAILED
     return 0
 
 

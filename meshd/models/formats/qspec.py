@@ -47,6 +47,7 @@ from meshd.vocabulary import ModelSpec
 
 PROMPTS: Final = 12
 QSPEC_CAP_BYTES: Final = 256 << 20  # released versions take no larger file from a neighbour
+_SLOW_BYTES = 500 << 20  # from here on a trial run takes a PC more than five seconds
 _FEWEST_PROMPTS: Final = 5  # those of one probe
 _BESIDE_ROWS_BYTES: Final = 1 << 20  # header, ids and noise
 SHORTEST_TOKENS: Final = 9
@@ -69,6 +70,11 @@ def prompt_count(spec: ModelSpec) -> int:
     """How many of the golden prompts are recorded. A model that is both deep and wide gets fewer, as every node stores them."""
     counts = range(_FEWEST_PROMPTS, PROMPTS + 1)
     return max((count for count in counts if _size_bytes(spec, count) <= QSPEC_CAP_BYTES), default=_FEWEST_PROMPTS)
+
+
+def is_slow_to_record(spec: ModelSpec) -> bool:
+    """Whether a model is so large that a user who wants an answer should not wait for its trial run."""
+    return spec.dtype in GGUF and spec.weight_bytes(spec.whole) >= _SLOW_BYTES
 
 
 def qspec_bytes(spec: ModelSpec) -> int:
@@ -104,7 +110,8 @@ FORMAT: Final = "meshd qspec 1"
 _REVISION: Final = "2"
 PROMPTS_CAP: Final = 64
 _VALUE_BYTES: Final = 4
-DRAFT_FILE: Final = f".{QSPEC_FILE}.new"  # of a recording in which several devices take turns
+DRAFT_FILE: Final = f".{QSPEC_FILE}.new"
+REFUSED: Final = 1  # the exit status of a recording that the model itself has failed
 
 
 def notes_of(draft: Path) -> Path:
@@ -113,7 +120,7 @@ def notes_of(draft: Path) -> Path:
 
 
 def noise_of(draft: Path, boundary: int) -> Path:
-    """Return the path of the noise that was measured up to ``boundary``, for the device that records the following layers."""
+    """Return the path of the noise that was measured up to ``boundary``, for whoever records the following layers."""
     return draft.with_suffix(f".{boundary}")
 
 

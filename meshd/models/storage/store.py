@@ -39,6 +39,7 @@ from meshd.models.files import MIN_FREE_BYTES, FileLock, disk_errors
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.formats.forms import keep_form, take_form
 from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
+from meshd.models.formats.qspec import DRAFT_FILE
 from meshd.models.formats.spec import ModelFolder, open_folder, with_session_memory
 from meshd.models.gguf.architectures import GgufFacts, division_of, facts_of, stride_of, why_no_q8
 from meshd.models.gguf.division import TABLE
@@ -526,7 +527,7 @@ class ModelStore:
         """The path of a model's qspec while it is recorded; stable across interruptions."""
         key = f"recording {spec.digest}"
         with self.downloads.running(key, spec.name):
-            yield self.partial(key) / QSPEC_FILE
+            yield self.partial(key) / DRAFT_FILE
 
     def partial(self, key: str) -> Path:
         """The folder of a download (see `PartialDownloads`); stable across interruptions."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 from itertools import pairwise
 from pathlib import Path
 
@@ -11,8 +12,9 @@ import pytest
 
 from meshd.errors import ModelRefused
 from meshd.models.download.pull import pull
-from meshd.models.formats.qspec import DRAFT_FILE, QspecFile, noise_of, notes_of
+from meshd.models.formats.qspec import DRAFT_FILE, REFUSED, QspecFile, noise_of, notes_of
 from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange
 from tests.models.tiny_gguf import tiny_gguf
 
@@ -65,3 +67,37 @@ def test_a_turn_needs_all_that_came_before(model: StoredModel) -> None:
     noise_of(draft, 1).write_bytes(b"PK")
     with pytest.raises(ModelRefused, match="the noise of the layers before 1 cannot be read"):
         record(model.path, draft=draft, layers=LayerRange(1, 2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("torn", [False, True])
+def test_an_interrupted_recording_repeats_only_its_last_part(model, tmp_path, monkeypatch, torn):
+    monkeypatch.setattr("meshd.inference.worker.record_qspec._PART_BYTES", 1)
+    whole = record(model.path, tmp_path / "whole").read_bytes()
+    draft = tmp_path / "drafts" / DRAFT_FILE
+    draft.parent.mkdir()
+
+    def interrupt(done, _total):
+        if done == 5:  # the rows of layer 2 are recorded, and its noise is not
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        record(model.path, progress=interrupt, draft=draft)
+    if torn:
+        noise_of(draft, 2).write_bytes(b"PK")
+    told = []
+    assert record(model.path, progress=lambda done, _: told.append(done), draft=draft).read_bytes() == whole
+    assert told == list(range(1 if torn else 5, 9))
+    assert not list(draft.parent.iterdir())
+
+
+@pytest.mark.slow
+def test_nothing_is_recorded_of_damaged_weights(model):
+    file = model.path / "layer-00002.safetensors"
+    data = bytearray(file.read_bytes())
+    data[-1] ^= 1
+    file.write_bytes(data)
+    done = subprocess.run(module_command(record.__module__, model.path), capture_output=True, text=True, check=False)
+    assert done.returncode not in (0, REFUSED)  # so it is tried again after the repair
+    assert "blk.2" in done.stderr
+    assert not model.qspec.exists()
