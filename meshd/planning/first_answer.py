@@ -1,0 +1,92 @@
+"""Estimates the time until a model's first answer, over all phases on the way to it. Pure; times are in seconds.
+
+The phase that is under way counts at its measured pace. Later ones count at the speeds of a usual PC on a cable.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable, Sequence
+from typing import Final, NamedTuple
+
+from meshd.vocabulary import MB
+
+TRIAL_RUN: Final = "trial run"
+WINDOW_S: Final = 60.0  # over which a pace is measured
+_LEAST_SPAN_S: Final = 2.0
+_USUAL_MB_PER_S: Final = {"download": 30, TRIAL_RUN: 80, "fetching": 100, "loading": 600, "proving": 2000}
+_OTHER_MB_PER_S: Final = 400  # such as of a copy
+_START_S: Final = 2.0  # for the election and the first prompt, whatever the model's size
+
+
+class WaitPhase(NamedTuple):
+    """One phase of work on a model's weights, and the share of it that is done."""
+
+    name: str
+    size_bytes: int
+    share: float = 0.0
+
+    @property
+    def usual_s(self) -> float:
+        """The time that the rest of it usually takes."""
+        return (1 - self.share) * self.size_bytes / MB / _USUAL_MB_PER_S.get(self.name, _OTHER_MB_PER_S)
+
+
+def of_pull(stage: WaitPhase, capacity_mb: float) -> list[WaitPhase]:
+    """Return the phases from a pull's ``stage`` on, on a device that offers ``capacity_mb``."""
+    size_bytes = stage.size_bytes
+    needs_others = size_bytes > capacity_mb * MB
+    if not needs_others:
+        return [stage, WaitPhase("loading", size_bytes)]
+    if stage.name == TRIAL_RUN:
+        return [stage, *of_load(WaitPhase("fetching", size_bytes - int(capacity_mb * MB)))]
+    return [
+        stage,
+        WaitPhase(TRIAL_RUN, size_bytes),
+        WaitPhase("proving", size_bytes),
+    ]  # the others fetch and load meanwhile
+
+
+def of_load(stage: WaitPhase) -> list[WaitPhase]:
+    """Return the phases from a node's ``stage`` of loading its layers on."""
+    later = {"fetching": ("loading", "proving"), "proving": ()}.get(stage.name, ("proving",))
+    return [stage, *(WaitPhase(name, stage.size_bytes) for name in later)]
+
+
+class _Sample(NamedTuple):
+    at: float
+    phase: WaitPhase
+
+
+class Estimator:
+    """Measures the pace of any number of workers, and tells the time that each still needs."""
+
+    def __init__(self) -> None:
+        self._samples: dict[Hashable, deque[_Sample]] = {}
+
+    def left_s(self, worker: Hashable, phases: Sequence[WaitPhase], now: float) -> float | None:
+        """Return the seconds that ``phases`` still take, of which the first is under way. None if it has stalled."""
+        current, *later = phases
+        oldest = self._note(worker, _Sample(now, current))
+        span_s = now - oldest.at
+        gained = current.share - oldest.phase.share
+        if gained > 0 and span_s >= _LEAST_SPAN_S:
+            current_s = (1 - current.share) / gained * span_s
+        elif span_s < WINDOW_S:
+            current_s = current.usual_s
+        else:
+            return None
+        return current_s + sum(phase.usual_s for phase in later) + _START_S
+
+    def _note(self, worker: Hashable, sample: _Sample) -> _Sample:
+        """Add a sample, and return the one from which its pace is measured."""
+        self._samples = {each: kept for each, kept in self._samples.items() if sample.at - kept[-1].at < WINDOW_S}
+        samples = self._samples.setdefault(worker, deque([sample]))
+        last = samples[-1]
+        if last.phase.name != sample.phase.name or last.phase.share > sample.phase.share:
+            samples.clear()
+        if not samples or sample.at - last.at >= 1.0:
+            samples.append(sample)
+        while len(samples) > 1 and sample.at - samples[1].at >= WINDOW_S:
+            samples.popleft()
+        return samples[0]
