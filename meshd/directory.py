@@ -289,6 +289,12 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
     )
 
 
+def trial_share(members: Iterable[Member], digest: str) -> float | None:
+    """Return how much is done of the furthest trial run of a model on these members; None if none is under way."""
+    offers = (offer for member in members if member.is_here for offer in member.advert.offers)
+    return max((each.trial for each in offers if each.digest == digest and each.trial is not None), default=None)
+
+
 # --- building the directory -------------------------------------------------------------------------------------------
 # Pure. Gossip alone decides liveness. `--next` replicas (as candidates) and link events (as evidence) go through gossip too, so
 # each node has a single state.

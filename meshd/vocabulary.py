@@ -367,6 +367,7 @@ class Offer:
     divided: bool = False  # the model has two forms, and this is not the whole one of released nodes
     concealed: bool = False  # released nodes read it as that of an entry without memory
     kv_type: str = F16  # nodes with different ones share no answer
+    trial: float | None = None  # the share that is done, while the node records the model's qspec
 
     @property
     def guides(self) -> bool:

@@ -173,7 +173,7 @@ ALLOWED = {
     "upgrade": {"links", "identity", "inference", "install", "config"} | SEAMS,
 }
 # The shell of a package does its I/O, and may also import these.
-SHELLS = {"service", "memory"}
+SHELLS = {"service", "memory", "expectations", "trial_run"}
 FOR_SHELLS = {"links", "identity", "inference", "models", "sharing", "routing"}
 
 

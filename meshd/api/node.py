@@ -54,6 +54,10 @@ class OnDemand(Protocol):
         """The models of ``GET /mesh/models``."""
         ...
 
+    def ready_in_s(self) -> dict[str, int]:
+        """Return the estimated seconds until the first answer of each model that is on its way, by name."""
+        ...
+
     def unload(self, name: str) -> None:
         """Have a model of this node unloaded until its next request, even if it is the only one. Raises ModelNotFound."""
         ...

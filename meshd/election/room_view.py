@@ -150,6 +150,8 @@ class ViewHistory:
 
     def _loading(self, key: NodeId, now: float) -> LayerRange | None:
         loading, since = self._load_since.get(key, (None, now))
-        if loading is None or loading.stage == "claimed" or now - since >= self._settings.stalled_s:
+        if loading is None or loading.stage == "claimed":
             return None
-        return loading.layers
+        adverts = (advert for advert in (*self._adverts.values(), self.mine) if advert)
+        awaits_qspec = loading.stage == "proving" and any(advert.offer.trial is not None for advert in adverts)
+        return loading.layers if awaits_qspec or now - since < self._settings.stalled_s else None

@@ -84,9 +84,10 @@ async def fetch(
     layers: LayerRange | None = None,
     *,
     if_newer: bool = False,
+    for_answer: bool = False,
 ) -> None:
     """Run `meshd pull` as a job. ``layers`` limits the download. ``if_newer``: a stored model is left alone unless its source
-    has a newer one.
+    has a newer one. ``for_answer``: this node serves it next, and sees to a long trial run itself.
 
     Raises ModelRefused if a retry cannot help (no source has the model, or it cannot be served), else LocalError with the child's
     last line.
@@ -98,6 +99,8 @@ async def fetch(
         command += ["--layers", str(layers)]
     if if_newer:
         command.append("--if-newer")
+    if for_answer:
+        command.append("--for-answer")
     try:
         done = await run_job(command, on_line=on_line)
     except OSError as error:  # no memory or no descriptor is left
@@ -111,13 +114,14 @@ async def fetch(
 class SourcePull:
     """Runs `meshd pull` for one model, and logs its output.
 
-    ``progress``: the running pull's stage and the fraction that is done.
+    ``progress``: the running pull's stage and the fraction that is done. ``size_bytes``: what that stage works through.
     """
 
     def __init__(self, config: Config, log: EventLog) -> None:
         self._config = config
         self._log = log
         self.progress: tuple[str, float] | None = None
+        self.size_bytes = 0
         self._listeners: list[Callable[[float], None]] = []
 
     @contextlib.contextmanager
@@ -133,13 +137,14 @@ class SourcePull:
         """Pull a model or some of its layers with `fetch`, and keep ``progress`` up to date."""
         self.progress = "download", 0.0
         try:
-            await fetch(name, self._config, self._on_line, layers)
+            await fetch(name, self._config, self._on_line, layers, for_answer=True)
         finally:
             self.progress = None
 
     def _on_line(self, line: JobLine) -> None:
         if line.stage:
             self.progress = line.stage, line.percent / 100
+            self.size_bytes = line.size_mb * MB
         for listener in self._listeners if line.stage == "download" else ():
             listener(line.percent / 100)
         self._log.emit("pull", text=line.text)

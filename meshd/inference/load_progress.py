@@ -6,8 +6,9 @@ from typing import Final
 
 from meshd.vocabulary import Loading
 
+LOADED: Final = 0.95
 # Only the torch engine and a repair need "checking". Any other load checks the bytes as it reads them.
-_SPANS: Final = {"fetching": (0.0, 0.4), "checking": (0.4, 0.45), "loading": (0.45, 0.95), "proving": (0.95, 1.0)}
+_SPANS: Final = {"fetching": (0.0, 0.4), "checking": (0.4, 0.45), "loading": (0.45, LOADED), "proving": (LOADED, 1.0)}
 
 
 def overall(loading: Loading) -> float:

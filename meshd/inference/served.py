@@ -49,6 +49,7 @@ class ServedModel:
     stored: tuple[LayerRange, ...] = ()
     may_overflow: bool = False  # somebody has agreed that the layers which no memory holds run as spares
     has_lost_memory: bool = False  # the room has held the model, and now only its disks do
+    trial: float | None = None  # see `Offer`
 
     @property
     def overflows(self) -> bool:
@@ -122,6 +123,11 @@ class ServedModel:
             self.has_lost_memory = lost
             self.changed.emit()
 
+    def note_trial(self, share: float | None) -> None:
+        if share != self.trial:
+            self.trial = share
+            self.changed.emit()
+
     def take_projector(self, sha256: str) -> None:
         self.projector = sha256
         self.no_projector = ""
@@ -155,6 +161,7 @@ class ServedModel:
             overflows=self.overflows,
             divided=self.local.divided,
             kv_type=kv_type_of(spec),
+            trial=self.trial,
         )
         if self.engine is None:
             return (offer,)

@@ -16,9 +16,9 @@ from typing import Final
 import trio
 
 from meshd.config import Config
+from meshd.election.admission.expectations import recorded_model
 from meshd.election.admission.qspec import Expected
 from meshd.election.admission.self_check import ProvingLoader
-from meshd.election.admission.service import recorded_model
 from meshd.errors import EngineFailed, MeshdError, ModelRefused, UsageError
 from meshd.hosting.replica import placement
 from meshd.inference.engine import Engine, Run, Sampling

@@ -203,6 +203,7 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     reading: list[ReadingRow] = []
     last_read: list[ReadPrompt] = []  # the latest long prompts, oldest first
     agent_requests: dict[str, int] | UnsetType = UNSET  # by launched agent; older nodes do not count them
+    ready_in_s: dict[str, int] | UnsetType = UNSET  # by model, the estimated time until it can answer
     mdns: str = "off"
     beacon: str = "off"
     mesh: str = ""
@@ -397,6 +398,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     summary: str = ""
     from_disk: bool | UnsetType = UNSET  # `runs_from_disk` if true, for the dashboard
     loaded: float | UnsetType = UNSET  # `loaded_share` while layers arrive, for the dashboard
+    trial: float | UnsetType = UNSET  # the share that is done, while a node records the model's qspec
     gone: GoneReport | UnsetType = UNSET
     spares: list[SpareReport] | UnsetType = UNSET
     spare_pending: list[NodeRemark] | UnsetType = (

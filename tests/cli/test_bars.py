@@ -67,3 +67,12 @@ def test_a_terminal_gets_no_figures_for_a_stage_without_a_total(monkeypatch):
         progress("waiting", 0, 0)
     assert "waiting for another pull" in screen.getvalue()
     assert "bytes" not in screen.getvalue()
+
+
+def test_a_line_tells_the_time_until_the_first_answer():
+    written = []
+    left_s = {"copy": 185.0, "trial run": None, "loading": 3.0}
+    progress = lines(lambda line: written.append(line.text), of_bytes=False, time_left=lambda at: left_s[at.name])
+    for stage in ("copy", "qspec", "loading"):
+        progress(stage, 1, 4)
+    assert written == ["copy 25 %, first answer in about 3 min", "trial run 25 %", "loading 25 %"]

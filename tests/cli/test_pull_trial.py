@@ -44,3 +44,17 @@ def test_a_refused_template_leaves_no_weights(tmp_path):
     with pytest.raises(ModelRefused, match="--chat-template"):
         pull.fetch(str(tiny_gguf(tmp_path / "tiny.gguf", layers=2)), store, variant=Variant.of(None, template, None))
     assert not list(store.root.rglob("*.safetensors"))
+
+
+@pytest.mark.gguf
+@pytest.mark.parametrize(("is_large", "for_answer"), [(True, True), (True, False), (False, True)])
+def test_only_a_long_trial_run_before_an_answer_is_left_to_the_node(
+    tmp_path, monkeypatch, capsys, is_large, for_answer
+):
+    recorded = []
+    monkeypatch.setattr("meshd.inference.text.trial.try_chat", lambda _: TemplateFacts())
+    monkeypatch.setattr(pull, "record", lambda folder, **_: recorded.append(folder))
+    if is_large:
+        monkeypatch.setattr("meshd.models.formats.qspec._SLOW_BYTES", 1)
+    pull.fetch(str(tiny_gguf(tmp_path / "tiny.gguf", layers=2)), ModelStore.under(tmp_path), for_answer=for_answer)
+    assert len(recorded) == capsys.readouterr().err.count("trial run") == (0 if is_large and for_answer else 1)

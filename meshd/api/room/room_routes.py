@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from meshd.api.dialects import ollama
 from meshd.api.fields import read_json
@@ -42,6 +42,7 @@ class RoomRoutes:
         self, node: ApiNode, lookup: ModelLookup, in_flight: Callable[[], int], on_demand: OnDemand | None
     ) -> None:
         self._node, self._lookup, self._in_flight = node, lookup, in_flight
+        self._on_demand = on_demand
         self._room = RoomDocumentCache(node, self._status, on_demand)
         self._agent_requests: dict[str, int] = {}  # the agent that asked last stands last
 
@@ -83,7 +84,8 @@ class RoomRoutes:
 
     def _status(self) -> StatusDocument:
         status = views.status_document(self._node.models(), self._in_flight())
-        return structs.replace(status, agent_requests=self._agent_requests)
+        ready_in_s = self._on_demand.ready_in_s() if self._on_demand else {}
+        return structs.replace(status, agent_requests=self._agent_requests, ready_in_s=ready_in_s or UNSET)
 
     async def peers(self, request: Request, _writer: Writer) -> Response:
         members = views.members_of(self._node.models(), self._lookup.queried(request))

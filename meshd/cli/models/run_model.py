@@ -42,6 +42,7 @@ from meshd.cli.shared.common import (
     Json,
     NodeUrl,
     StateDir,
+    TimeLeft,
     connect_with_fallbacks,
     plain_table,
     show,
@@ -67,6 +68,7 @@ from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.presets import has_presets
 from meshd.models.storage.store import LocalModel
 from meshd.models.typed_names import label, note_typed
+from meshd.planning.first_answer import Estimator, WaitPhase, of_pull
 from meshd.planning.footprint import cut_note
 from meshd.planning.verdict import Shortage, TooLarge, judge
 from meshd.status.documents import PeersDocument
@@ -484,7 +486,10 @@ class Launch:
                 wanted = seeing_form(wanted)
             self._check_source(wanted, resources, [*served, *self._store.names()])
             accept = partial(self._accept_file if is_on_disk(wanted) else self._accept, base)
-            model = pull.fetch(wanted, self._store, accept=accept, reuse=True, state=self._folder)
+            time_left = self._time_left()
+            model = pull.fetch(
+                wanted, self._store, accept=accept, reuse=True, state=self._folder, for_answer=True, time_left=time_left
+            )
         engine = DTYPES[model.spec.dtype].engine
         require_engine(self._with_engine(self.resources(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:
@@ -495,6 +500,20 @@ class Launch:
         if has_presets(self._store, model.spec.digest):  # then its names are not interchangeable
             twins = []
         return next(iter(twins), model.name), model.spec.digest if pulled and self._settings.dtype == "auto" else ""
+
+    def _time_left(self) -> TimeLeft:
+        """Return what estimates the time until the first answer during a pull."""
+        estimator = Estimator()
+
+        @cache
+        def own_mb() -> float:
+            resources = self.resources()  # late, as the pull may install the engine
+            return resources.room().only(resources.own_id).weights_mb
+
+        def left_s(stage: WaitPhase) -> float | None:
+            return estimator.left_s("pull", of_pull(stage, own_mb()), time.monotonic())
+
+        return left_s
 
     def _check_source(self, given: str, resources: Resources, known: Sequence[str]) -> None:
         """Refuse, without a network, a model that has no source or cannot run here."""
@@ -542,7 +561,7 @@ class Launch:
         verdict = _shortage_of_memory(resources, name, SizedModel.estimated(name, size_bytes, engine))
         if verdict and not self._from_disk:
             _note(f"the room is at least {short_text(verdict)} for this file")
-            _note("it is stored and tested now, and loads by itself when another device joins")
+            _note("it is stored now, and loads by itself when another device joins")
         require_engine(self._with_engine(resources, engine), name, engine)
 
     def _with_engine(self, resources: Resources, engine: str) -> Resources:

@@ -15,7 +15,7 @@ import typer
 
 from meshd.cli.pulling.qspec import can_record, record
 from meshd.cli.shared import background
-from meshd.cli.shared.common import Json, ModelsDir, StateDir, bars, state_dir, warn
+from meshd.cli.shared.common import Json, ModelsDir, StateDir, TimeLeft, bars, state_dir, warn
 from meshd.cli.shared.reach import last_known_list
 from meshd.config_parsers import layer_range
 from meshd.errors import MeshdError, ModelRefused, UsageError
@@ -23,6 +23,8 @@ from meshd.inference.engines import ENGINES, engine_of
 from meshd.models.catalog import is_short_name, name_to_pull
 from meshd.models.dtypes import file_format
 from meshd.models.formats.manifest import read_manifest
+from meshd.models.formats.qspec import is_slow_to_record
+from meshd.models.gguf.embedder import embedder_in
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.storage.spare_files import spare_layers
 from meshd.models.storage.store import ModelStore, StoredModel
@@ -68,6 +70,7 @@ def pull(
         bool, typer.Option("--allow-zeros", help="Take a finished file whose zeros look like an unfinished download.")
     ] = False,
     if_newer: Annotated[bool, typer.Option("--if-newer", hidden=True)] = False,  # how a node updates a model
+    for_answer: Annotated[bool, typer.Option("--for-answer", hidden=True)] = False,  # how it fetches one to serve
     state: StateDir = None,
     models_dir: ModelsDir = None,
     as_json: Json = False,
@@ -93,6 +96,7 @@ def pull(
             update=update,
             state=state_dir(state),
             allow_zeros=allow_zeros,
+            for_answer=for_answer,
         )
     except MeshdError as error:
         if as_json:
@@ -150,10 +154,13 @@ def fetch(
     state: Path | None = None,
     may_spread: bool = True,
     allow_zeros: bool = False,
+    for_answer: bool = False,
+    time_left: TimeLeft | None = None,
 ) -> StoredModel:
     """Pull a model with progress and warnings on stderr.
 
     If this disk is too small, the spares of the node in ``state`` give way, and the model ``may_spread`` over that node's room.
+    ``for_answer``: that node is to serve it next, so a long trial run is left to the node.
     """
     from meshd.cli.pulling.engine_advice import engine_advice
     from meshd.cli.pulling.eviction import evict_for
@@ -168,12 +175,14 @@ def fetch(
     with suppress(InstallFailed, KeyError):  # the hub's client reads only variables
         os.environ.setdefault("PIP_CERT", pip_settings(Path(sys.executable))["cert"])
     before = store.digests()
-    with bars() as shown, ExitStack() as stack:
+    with bars(time_left=time_left) as shown, ExitStack() as stack:
         progress = SharedProgress(shown)  # that of the trial run too
 
         def prove(folder: Path) -> None:
             spec = read_manifest(folder).spec
-            if can_record(spec.dtype):
+            is_left_to_node = for_answer and is_slow_to_record(spec) and embedder_in(folder) is None
+            if can_record(spec.dtype) and not is_left_to_node:
+                progress("qspec", 0, 0)
                 with store.qspec_draft(spec) as draft:
                     record(folder, progress=progress, draft=draft)
 
@@ -219,7 +228,7 @@ def fetch(
         warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")
     if model.manifest.missing_files:
         warn(f"{', '.join(model.manifest.missing_files)} missing: only the other layers can be served, and not proven")
-    elif layers is None and not model.qspec.is_file():
+    elif layers is None and not model.qspec.is_file() and not can_record(model.spec.dtype):
         missing = engine_of(model.spec.dtype).missing(model.spec.dtype)
         warn(f"{model.name} is stored, but has had no trial run: {missing}")
     return model

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final
 from urllib.parse import quote
 
 import typer
+from msgspec import UNSET
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.measure import Measurement
 from rich.table import Column, Table
@@ -186,6 +187,8 @@ def hive_table(document: HiveDocument) -> RenderableType:
     notes += [spare.words() for spare in document.spares or ()]
     notes += document.no_spare_words()
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
+    if document.trial is not UNSET:
+        notes.append(f"the model's trial run is at {document.trial:.0%}; devices can share answers once it has ended")
     notes += [f"{refused.name} not admitted: {refused.reason}" for refused in document.not_admitted]
     notes += [f"{node.name} takes no part: {node.reason}" for node in document.left_out]
     notes += [f"{name} is too busy for new work" for name in document.jammed]

@@ -12,13 +12,14 @@ from typing import Final, TypeVar
 import typer
 
 from meshd.cli.shared import embedders
-from meshd.cli.shared.common import bars, warn
+from meshd.cli.shared.common import TimeLeft, bars, warn
 from meshd.cli.shared.patience import Waiting, waiting_for, waiting_for_listed
 from meshd.cli.shared.reach import order
 from meshd.cli.shared.reports import hive_of, listed_in, model_among, peers_of, status_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import DoesNotFit, Forbidden, LocalError, MeshdError
 from meshd.models.names import find_model
+from meshd.planning.first_answer import WaitPhase
 from meshd.planning.settings import ELECTION_S
 from meshd.status.doctor.models import short_context
 from meshd.status.documents import ListedEntry, OwnModel
@@ -132,12 +133,16 @@ def _pass_on_warnings(client: Client, name: str) -> None:
 
 
 def _until_it_answers(client: Client, name: str, poll: Poll[_Model]) -> _Model:
-    model, idle = _wait(poll)
+    def time_left(_stage: WaitPhase) -> float | None:
+        estimates = status_of(client).ready_in_s or {}
+        return estimates.get(find_model(name, estimates) or "")
+
+    model, idle = _wait(poll, time_left)
     if idle:
         _note(f"{name} waits for memory; an unused model makes room for it, and returns when it is asked")
         waking = threading.Thread(target=_wake, args=(client, name), daemon=True)
         waking.start()
-        model, _ = _wait(poll, waking.is_alive)
+        model, _ = _wait(poll, time_left, waking.is_alive)
     return model
 
 
@@ -153,10 +158,10 @@ def _wake(client: Client, name: str) -> None:
             client.ask("Hi", model=name, max_tokens=1)
 
 
-def _wait(poll: Poll[_Model], waking: Callable[[], bool] = lambda: False) -> tuple[_Model, bool]:
+def _wait(poll: Poll[_Model], time_left: TimeLeft, waking: Callable[[], bool] = lambda: False) -> tuple[_Model, bool]:
     """Show progress until the model answers or stays idle. Returns its document, and whether it is idle."""
     before, since, loaded = None, 0.0, False
-    with bars(of_bytes=False) as progress:
+    with bars(of_bytes=False, time_left=time_left) as progress:
         while True:
             (model, waiting, idle), now = poll(), time.monotonic()
             if waiting is None:

@@ -43,7 +43,9 @@ from meshd.errors import MeshdError, StateError, UsageError
 from meshd.links.identity import local_key, mesh_key
 from meshd.models.files import Progress
 from meshd.models.names import without_host
+from meshd.planning.first_answer import TRIAL_RUN, WaitPhase
 from meshd.status.documents import PeerEntry, PeersDocument
+from meshd.status.prompts import duration_words
 from meshd.system.job_lines import JobLine
 from meshd.system.terminal import printable, unfiltered
 from meshd.vocabulary import MB, Endpoint, is_model_name
@@ -299,7 +301,11 @@ def show(
 
 LINE_EVERY_S: Final = 5.0
 # For stages whose names mean nothing to a new user.
-_LABELS: Final = {"qspec": "trial run", "waiting": "waiting for another pull"}
+_LABELS: Final = {"qspec": TRIAL_RUN, "waiting": "waiting for another pull"}
+_WORTH_TELLING_S: Final = 5.0
+
+TimeLeft = Callable[[WaitPhase], float | None]
+"""Returns the seconds until the first answer, given the stage that is under way; None if they are not known."""
 
 
 class _IfCounted(ProgressColumn):
@@ -314,30 +320,33 @@ class _IfCounted(ProgressColumn):
 
 
 @contextmanager
-def bars(*, of_bytes: bool = True) -> Iterator[Progress]:
+def bars(*, of_bytes: bool = True, time_left: TimeLeft | None = None) -> Iterator[Progress]:
     """Show progress for each stage of work on a model: bars on a terminal, otherwise occasional lines.
 
     Writes to stderr, so ``--json`` stays one document. Output starts with the first progress, so an early error stays one line.
+    With ``time_left``, the time shown is that until the first answer, and not that of a stage.
     """
     if not notes.is_terminal:
-        yield lines(_say, of_bytes=of_bytes)
+        yield lines(_say, of_bytes=of_bytes, time_left=time_left)
         return
-    figures = (
-        (_IfCounted(DownloadColumn(binary_units=True)), _IfCounted(TransferSpeedColumn()), TimeRemainingColumn())
-        if of_bytes
-        else (TaskProgressColumn(), TimeElapsedColumn())
-    )
-    shown = Bars(TextColumn("{task.description:12s}"), BarColumn(), *figures, console=notes)
+    sizes = _IfCounted(DownloadColumn(binary_units=True)), _IfCounted(TransferSpeedColumn())
+    figures = sizes if of_bytes else (TaskProgressColumn(),)
+    own_time = TimeRemainingColumn() if of_bytes else TimeElapsedColumn()
+    time_column = TextColumn("{task.fields[left]}") if time_left else own_time
+    shown = Bars(TextColumn("{task.description:12s}"), BarColumn(), *figures, time_column, console=notes)
     tasks: dict[str, TaskID] = {}
 
     def progress(stage: str, done_bytes: int, total_bytes: int) -> None:
         if not tasks:
             shown.start()
         if stage not in tasks:
-            tasks[stage] = shown.add_task(_LABELS.get(stage, stage), total=total_bytes or None)
+            tasks[stage] = shown.add_task(_LABELS.get(stage, stage), total=total_bytes or None, left="")
         shown.update(tasks[stage], completed=done_bytes, total=total_bytes or None)
-        for task in shown.tasks:  # a stage without a total would pulse for ever
-            shown.update(task.id, visible=task.total is not None or task.id == tasks[stage])
+        left = _left_words(time_left, stage, done_bytes, total_bytes)
+        for task in shown.tasks:
+            is_current = task.id == tasks[stage]
+            is_visible = is_current or task.total is not None  # a stage without a total would pulse for ever
+            shown.update(task.id, visible=is_visible, left=left if is_current else "")
 
     try:
         yield progress
@@ -346,8 +355,19 @@ def bars(*, of_bytes: bool = True) -> Iterator[Progress]:
             shown.stop()
 
 
+def _left_words(time_left: TimeLeft | None, stage: str, done_bytes: int, total_bytes: int) -> str:
+    """Return ``first answer in about 3 min``; "" if that is unknown or at hand."""
+    phase = WaitPhase(_LABELS.get(stage, stage), total_bytes, done_bytes / max(total_bytes, 1))
+    left_s = time_left(phase) if time_left else None
+    return f"first answer in about {duration_words(left_s)}" if left_s and left_s >= _WORTH_TELLING_S else ""
+
+
 def lines(
-    write: Callable[[JobLine], None], clock: Callable[[], float] = time.monotonic, *, of_bytes: bool = True
+    write: Callable[[JobLine], None],
+    clock: Callable[[], float] = time.monotonic,
+    *,
+    of_bytes: bool = True,
+    time_left: TimeLeft | None = None,
 ) -> Progress:
     """Progress as text: a line when a stage begins, when it is done, and every few seconds between if it has a total."""
     shown: dict[str, tuple[float, bool]] = {}  # stage -> when its last line was written, and whether it was done then
@@ -363,12 +383,14 @@ def lines(
             return
         shown[stage] = now, done
         label = _LABELS.get(stage, stage)
+        left = _left_words(time_left, stage, done_bytes, total_bytes)
+        ending = f", {left}" if left else ""
         if not total_bytes:
-            write(JobLine(label))
+            write(JobLine(label + ending))
             return
         percent = 100 * done_bytes // total_bytes
         size_mb = round(total_bytes / MB) if of_bytes else 0
         size = f" of {size_mb} MB" if of_bytes else ""
-        write(JobLine(f"{label} {percent} %{size}", label, min(percent, 100), size_mb))
+        write(JobLine(f"{label} {percent} %{size}{ending}", label, min(percent, 100), size_mb))
 
     return progress

@@ -5,6 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
+from msgspec import UNSET
+
+from meshd.inference.load_progress import LOADED
+from meshd.planning.first_answer import TRIAL_RUN
 from meshd.planning.settings import ELECTION_S
 from meshd.status.coverage import in_words
 from meshd.status.documents import HiveDocument, ListedEntry, OwnModel
@@ -41,7 +45,8 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
     if own.state.is_halted and not all_is_arriving:
         return Waiting("starting", None, 0.0, f"{own.model} cannot be loaded: {own.reason}")
     if hive is not None and hive.arriving and not own.pull:
-        return Waiting("loading", _percent(hive.loaded_share), STALL_S, _stalled(own.model), share=hive.loaded_share)
+        loading = Waiting("loading", _percent(hive.loaded_share), STALL_S, _stalled(own.model), share=hive.loaded_share)
+        return _on_trial(own.model, hive) or loading
     if own.pull or own.reason_code == ReasonCode.FETCHING:
         stage = own.pull.stage if own.pull else "download"
         percent = round(100 * own.pull.progress) if own.pull else None
@@ -49,6 +54,15 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
     if hive is None or own.state.is_on_its_way:
         return Waiting("starting", None, STALL_S, _stalled(own.model))
     return Waiting("starting", None, ELECTION_S, _untaken(own, hive))
+
+
+def _on_trial(name: str, hive: HiveDocument | None) -> Waiting | None:
+    """Return the wait of a model whose layers are loaded, and lack only the trial run's result."""
+    if hive is None or hive.trial is UNSET or not hive.arriving or hive.absent:
+        return None
+    if any(arrival.progress < LOADED for arrival in hive.arriving):
+        return None
+    return Waiting(TRIAL_RUN, _percent(hive.trial), STALL_S, _stalled(name))
 
 
 def _untaken(own: OwnModel, hive: HiveDocument) -> str:
@@ -73,6 +87,8 @@ def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocumen
         return None
     if row.state.is_halted:
         return _halted(row)
+    if on_trial := _on_trial(row.name, hive):
+        return on_trial
     share = row.progress or 0.0
     percent = _percent(share)
     if row.digest is None or row.reason:

@@ -147,6 +147,13 @@ class VerdictBook:
         entry.failures += 1
         return True
 
+    def retry(self) -> None:
+        """Make the probes due that could not run so far, as their obstacle has gone."""
+        for subject, entry in self._entries.items():
+            if entry.misses and subject not in self._out:
+                entry.due = 0.0
+                entry.misses = 0
+
     def deadline(self, digest: str) -> float:
         """Return when to call `next_probe` again."""
         if not self._enabled:

@@ -1,8 +1,11 @@
 """Self-check: a node probes its own engine before it advertises any layers.
 
 The probe is the one that neighbours send, and runs between "loaded" and "ready". A device with broken arithmetic or damaged
-weights therefore takes no traffic. If neither this node nor a neighbour has a qspec, the engine is used unproven and that is
-logged. Neighbours judge it when they can.
+weights therefore takes no traffic.
+
+While the qspec is still being recorded, the node waits for it. Only the device that records it answers meanwhile, if it holds
+all layers: it is probed when the qspec is there, and no other node uses it before. If there is no qspec and nobody can make one,
+the engine is used unproven and that is logged. Neighbours judge it when they can.
 
 A stored model's weights are checked at every load. So a deterministic engine that has passed once is not probed again at the
 next start (`inference/passed_checks.py`); its neighbours still probe it.
@@ -12,16 +15,18 @@ Errors: EngineFailed with the cause. The engine is then closed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from random import Random
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
 from meshd.election.admission.book import Subject
 from meshd.election.admission.probe_server import sit
 from meshd.election.admission.prober import ExpectationSource, judged, request_for
-from meshd.election.admission.qspec import sitting_s
+from meshd.election.admission.qspec import Expected, sitting_s
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.engine import Engine
 from meshd.inference.passed_checks import PassedChecks
@@ -30,12 +35,58 @@ from meshd.vocabulary import Q8, LayerRange, NodeId
 
 EXPECTATION_S: Final = 15.0  # a qspec may have to come from a neighbour
 ANSWER_S: Final = 60.0  # for one step, added to the engine's measured compute time for all
+RETRY_S: Final = 5.0  # a late probe may find the engine full
+_MOST_LATE: Final = 8
+
+Progress = Callable[[str, float], None]
+
+
+class TrialState(Protocol):
+    """The state of the trial run that makes a missing qspec: see `expectations.Expectations`."""
+
+    @property
+    def records_here(self) -> bool: ...
+
+    @property
+    def refusal(self) -> str: ...
+
+    async def await_trial(self, progress: Callable[[float], None] = ...) -> None: ...
+
+
+class LateProofs:
+    """Probes the engines that answer before the trial run has ended, and closes those that fail. Run it in a nursery.
+
+    The next load of their layers then fails with the same cause, which ``log`` gets too.
+    """
+
+    def __init__(self, log: Callable[[str], None]) -> None:
+        self._log = log
+        self._add, self._added = trio.open_memory_channel[tuple[Engine, Callable[[], Awaitable[str]]]](_MOST_LATE)
+
+    async def add(self, engine: Engine, find_fault: Callable[[], Awaitable[str]]) -> None:
+        """Take an engine. ``find_fault`` returns what is wrong with it, or "". It raises MeshdError to be called again."""
+        await self._add.send((engine, find_fault))
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            async for engine, find_fault in self._added:
+                nursery.start_soon(self._prove, engine, find_fault)
+
+    async def _prove(self, engine: Engine, find_fault: Callable[[], Awaitable[str]]) -> None:
+        while engine.health().alive:
+            with suppress(MeshdError):
+                if fault := await find_fault():
+                    self._log(fault)
+                    await engine.aclose()
+                return
+            await trio.sleep(RETRY_S)
 
 
 class ProvingLoader:
     """A `Loader` whose engines have passed a probe. ``enabled`` False (``--no-admit``): the probe is skipped.
     ``passed`` remembers probes; give it only where the weights are checked. ``on_failure`` is called if one fails.
-    ``transfer_s`` is what the bytes of a missing qspec may take to come."""
+    ``transfer_s`` is what the bytes of a missing qspec may take to come. Without ``trial`` and ``later``, no qspec is waited
+    for."""
 
     def __init__(
         self,
@@ -49,7 +100,11 @@ class ProvingLoader:
         passed: PassedChecks | None = None,
         on_failure: Callable[[], None] = lambda: None,
         transfer_s: float = 0.0,
+        trial: TrialState | None = None,
+        later: LateProofs | None = None,
     ) -> None:
+        self._trial = trial
+        self._later = later
         self._transfer_s = transfer_s
         self._on_failure = on_failure
         self._passed = passed
@@ -60,13 +115,14 @@ class ProvingLoader:
         self._rng = rng
         self._log = log
 
-    async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+    async def __call__(self, layers: LayerRange, generation: int, progress: Progress) -> Engine:
         engine = await self._load(layers, generation, progress)
         if not self._enabled:
             return engine
         progress("proving", 0.0)
         try:
-            await self._prove(engine)
+            if fault := await self._find_fault(engine, progress, may_defer=True):
+                raise EngineFailed(fault)
         except BaseException:
             with trio.CancelScope(shield=True):
                 await engine.aclose()
@@ -74,19 +130,43 @@ class ProvingLoader:
         progress("proving", 1.0)
         return engine
 
-    async def _prove(self, engine: Engine) -> None:
+    async def _find_fault(self, engine: Engine, progress: Progress, *, may_defer: bool) -> str:
+        """Return what is wrong with an engine; "" if it may be used. Raises MeshdError if it does not answer."""
         info = engine.info
         passed = self._passed if info.deterministic else None
         check = "probe", info.spec.digest, str(info.layers), info.dtype, info.arith, info.version, info.build
         if passed is not None and await trio.to_thread.run_sync(passed.has, *check):
-            return
-        try:
-            with trio.fail_after(EXPECTATION_S + self._transfer_s):
-                expected = await self._expectations(info.spec.digest)
-        except (MeshdError, trio.TooSlowError) as error:
-            why = error.message if isinstance(error, MeshdError) else "no neighbour answered in time"
-            self._log(f"layers {info.layers} are not proven: {why}")
-            return
+            return ""
+        expected = await self._expected(info.spec.digest)
+        if isinstance(expected, str) and self._trial is not None:
+            answers_alone = self._trial.records_here and info.layers == info.spec.whole
+            if may_defer and answers_alone and self._later is not None:
+                self._log(f"layers {info.layers} answer on this device alone until the trial run has proven them")
+                await self._later.add(engine, partial(self._find_fault, engine, lambda *_: None, may_defer=False))
+                return ""
+            await self._trial.await_trial(partial(progress, "proving"))
+            if self._trial.refusal:
+                return f"{info.spec.name} has failed its trial run: {self._trial.refusal}"
+            expected = await self._expected(info.spec.digest)
+        if isinstance(expected, str):
+            self._log(f"layers {info.layers} are not proven: {expected}")
+            return ""
+        fault = await self._probe(engine, expected)
+        if passed is not None and not fault:
+            await trio.to_thread.run_sync(passed.add, *check)
+        return fault
+
+    async def _expected(self, digest: str) -> Expected | str:
+        """Return the reference outputs, or why there are none."""
+        with trio.move_on_after(EXPECTATION_S + self._transfer_s):
+            try:
+                return await self._expectations(digest)
+            except MeshdError as error:
+                return error.message
+        return "no neighbour answered in time"
+
+    async def _probe(self, engine: Engine, expected: Expected) -> str:
+        info = engine.info
         cases = await trio.to_thread.run_sync(expected.cases, info.layers, info.dtype, self._rng)
         subject = Subject(self._node_id, 0, info.generation, info.layers, info.spec.digest)
         limit_s = ANSWER_S + sitting_s(info.layers, info.layer_ms_64)
@@ -102,9 +182,8 @@ class ProvingLoader:
                 f"layers {info.layers} did not answer this node's own probe in {limit_s:.0f} s"
             ) from None
         judgement = await trio.to_thread.run_sync(judged, answer, cases, expected, info.dtype, info.kv_type)
-        if not judgement.passed:
-            self._on_failure()
-            hint = "; q8 may be too coarse for this model's KV: try `--kv-type f16`" if info.kv_type == Q8 else ""
-            raise EngineFailed(f"this node computes layers {info.layers} wrongly: {judgement.reason}{hint}")
-        if passed is not None:
-            await trio.to_thread.run_sync(passed.add, *check)
+        if judgement.passed:
+            return ""
+        self._on_failure()
+        hint = "; q8 may be too coarse for this model's KV: try `--kv-type f16`" if info.kv_type == Q8 else ""
+        return f"this node computes layers {info.layers} wrongly: {judgement.reason}{hint}"

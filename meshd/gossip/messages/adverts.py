@@ -131,6 +131,7 @@ class _Advert(Struct, omit_defaults=True):
     divided: bool = field(name="X", default=False)
     concealed: _Concealed | None = field(name="H", default=None)
     kv_type: _Word | None = field(name="q", default=None)
+    trial_percent: Annotated[int, Meta(ge=0, le=100)] | None = field(name="Q", default=None)
 
 
 _More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
@@ -285,6 +286,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         overflows=offer.overflows,
         divided=offer.divided,
         kv_type=None if offer.kv_type == F16 else offer.kv_type,
+        trial_percent=None if offer.trial is None else round(100 * offer.trial),
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -326,6 +328,7 @@ def _offer(read: _Advert) -> Offer:
         overflows=read.overflows,
         divided=read.divided,
         kv_type=read.kv_type or F16,
+        trial=None if read.trial_percent is None else read.trial_percent / 100,
         concealed=read.concealed is not None,
     )
 

@@ -14,7 +14,7 @@ from msgspec import UNSET, structs
 from meshd.chain.context import best_route, context_with_q8
 from meshd.chain.routing.gone import gone_holders, gone_report
 from meshd.chain.routing.splits import can_split
-from meshd.directory import Directory, Member
+from meshd.directory import Directory, Member, trial_share
 from meshd.hosting.hosted_model import HostedModel, NodeFacts
 from meshd.hosting.reports import spare_report
 from meshd.hosting.reports.hive import Hive, hive_of, present_members, room_digest, view_of
@@ -53,6 +53,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
     present = present_members(directory.focused(hive.digest))
     serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
     left_out = facts.left_out(hive.digest)
+    trial = trial_share(serving, hive.digest)
     loads = _coming(serving)
 
     def name(member: Member) -> str:
@@ -92,6 +93,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
         others=_others(present, hive.digest),
         arriving=arriving(hive.missing, [*loads, *spare_report.starting(directory, hive, loads)]),
         spares=list(spare_report.spares(directory, hive)) or UNSET,
+        trial=UNSET if trial is None else trial,
         spare_pending=list(spare_report.pending(directory, hive)) or UNSET,
         no_spare=list(spare_report.no_spare(directory, hive)) or UNSET,
     )

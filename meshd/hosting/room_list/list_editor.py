@@ -303,7 +303,7 @@ class ListEditor:
             raise LocalError(f"no node has {name}, and this node's setting `offline` forbids the hub")
 
         addition.begin_download()
-        await model.fetch(name, self._config, addition.note_line)
+        await model.fetch(name, self._config, addition.note_line, for_answer=addition.ask)
         if (found := await self._stored(name)) is None:
             raise LocalError(f"{name} was pulled under another name: `meshd list` shows it")
         return found

@@ -34,6 +34,7 @@ from meshd.hosting.room_list.list_editor import ListEditor
 from meshd.hosting.room_list.listed_status import HostingNode, ListedJudge, ListedStatus
 from meshd.hosting.wakeup import Wakeup
 from meshd.models.names import find_model
+from meshd.planning.first_answer import TRIAL_RUN
 from meshd.planning.layout import working
 from meshd.planning.settings import ELECTION_S, load_step_s
 from meshd.status.coverage import absent
@@ -46,7 +47,7 @@ FAILED_S: Final = 5.0  # the reports of other nodes may be older than the reques
 HURRY_S: Final = 0.1  # between looks at the plan, which depends on the time
 USE_S: Final = 60.0  # between two notes that a model is in use
 
-_Load = tuple[NodeId, str, LayerRange, str]  # a node, a digest, layers, and the stage of their load
+_Load = tuple[NodeId, str, LayerRange | None, str]  # a node, a digest, layers, and the stage of their load
 
 
 class _Wait:
@@ -355,9 +356,12 @@ def _unspared(host: ModelHost, gaps: list[LayerRange]) -> list[LayerRange]:
 
 
 def _loads(directory: Directory) -> dict[_Load, float]:
-    return {
-        (member.node_id, offer.digest, offer.loading.layers, offer.loading.stage): offer.loading.progress
-        for member in working(directory)
-        for offer in member.advert.offers
-        if offer.loading is not None
-    }
+    """Return the progress of the room's loads and trial runs."""
+    found: dict[_Load, float] = {}
+    for member in working(directory):
+        for offer in member.advert.offers:
+            if offer.loading is not None:
+                found[member.node_id, offer.digest, offer.loading.layers, offer.loading.stage] = offer.loading.progress
+            if offer.trial is not None:
+                found[member.node_id, offer.digest, None, TRIAL_RUN] = offer.trial
+    return found

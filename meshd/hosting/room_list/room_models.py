@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import trio
 from msgspec import UNSET, structs
 
 from meshd.chain.context import advertised_context
@@ -12,6 +13,7 @@ from meshd.config import Config
 from meshd.gossip.room_list.messages import MAX_RECORDS, ListEntry, ListRecord, PullState
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.lifecycle.service import HostingService
+from meshd.hosting.room_list.first_answers import FirstAnswers
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.room_list.list_editor import ListEditor
 from meshd.hosting.room_list.listed_status import HostingNode, ListedJudge, ListedStatus
@@ -44,6 +46,7 @@ class RoomModels:
         self._left_out = left_out
         self._judge = ListedJudge(node, config=config, model_list=model_list, hosts=hosting.hosts, left_out=left_out)
         self._readiness = Readiness(model_list=model_list, hosting=hosting, editor=editor, judge=self._judge)
+        self._first_answers = FirstAnswers(node, model_list=model_list, hosts=hosting.hosts)
         self._typed: dict[str, str] = {}
 
     async def known(self, *, unlisted: bool) -> Sequence[ListEntry]:
@@ -120,6 +123,9 @@ class RoomModels:
             reason_code=status.reason.code or UNSET,
             gone=gone_report(status.gone),
         )
+
+    def ready_in_s(self) -> dict[str, int]:
+        return self._first_answers.left_s(trio.current_time())
 
     def unload(self, name: str) -> None:
         self._editor.orders.keep_alive(name, 0.0)

@@ -219,17 +219,17 @@ def test_a_download_has_a_percentage_before_the_room_knows_the_model(page: Page)
     assert (shown["label"], shown["progress"]) == ("Downloading", 0.4)
 
 
-def test_the_time_left_follows_the_progress_of_the_current_phase(page: Page) -> None:
-    def headline(*samples: list[object]) -> str:
-        return page.js(f"""import('/dashboard/room/room.js').then((room) => {{
-          const seen = {list(samples)}.map(([seconds, label, progress]) => ({{ seconds, label, progress }}));
-          return room.headline(seen.at(-1), seen.reduce((kept, each) => room.withSample(kept, each, each.seconds * 1000), []));
-        }})""")
+def test_the_time_left_is_the_nodes_estimate_for_the_first_answer(page: Page) -> None:
+    def headline(ready_in_s: dict[str, int]) -> str:
+        return page.js(f"""import('/dashboard/room/room.js').then((room) => room.headline(room.viewOf({{
+          hive: {{ model: null, arriving: [] }},
+          peers: {{ peers: [] }},
+          status: {{ ready_in_s: {ready_in_s}, models: [{{ model: 'm', pull: {{ stage: 'download', progress: 0.4 }} }}] }},
+        }}).status))""")
 
-    assert headline([0, "Loading", 0.3], [20, "Loading", 0.4]) == "Loading, 40 %, about 2 minutes"
-    assert headline([0, "Loading", 0.4], [20, "Loading", 0.8]) == "Loading, 80 %, about 10 seconds"
-    assert headline([0, "Downloading", 0.3], [20, "Loading", 0.4]) == "Loading, 40 %"
-    assert headline([0, "Loading", 0.1], [9, "Loading", 0.4], [65, "Loading", 0.4]) == "Loading, 40 %"  # stalled
+    assert headline({"m": 125}) == "Downloading, 40 %, first answer in about 2 minutes"
+    assert headline({"m": 11, "other": 125}) == "Downloading, 40 %, first answer in about 10 seconds"
+    assert headline({}) == "Downloading, 40 %"  # it has stalled, or the node is an older one
 
 
 def test_any_ranges_are_laid_out_in_order_and_without_overlap(page: Page) -> None:

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
+from meshd.election.admission.expectations import recorded_model
 from meshd.election.admission.qspec import COMPARED, PromptOutcome, judge  # after the check for the extra
-from meshd.election.admission.service import recorded_model
 from meshd.errors import ContextLengthExceeded, ModelRefused, WeightsDamaged
 from meshd.inference.llama_engine.embedder import LlamaEmbedder
 from meshd.inference.pooling import probe_inputs

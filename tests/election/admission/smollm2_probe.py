@@ -9,10 +9,10 @@ from random import Random
 import trio
 
 from meshd.election.admission.book import Subject
+from meshd.election.admission.expectations import recorded_model
 from meshd.election.admission.probe_server import sit
 from meshd.election.admission.prober import judged, request_for
 from meshd.election.admission.qspec import Judgement, PromptOutcome, RecordedModel, judge
-from meshd.election.admission.service import recorded_model
 from meshd.inference.tolerance import PROMPTS
 from meshd.inference.worker.record_qspec import record
 from meshd.models.dtypes import wire_dtype

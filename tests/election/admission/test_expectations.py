@@ -12,13 +12,14 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.election.admission.expectations import TRIAL_STALL_S, Expectations
 from meshd.election.admission.qspec import RecordedModel, RehearsalModel
-from meshd.election.admission.service import ASK_AGAIN_S, Expectations
 from meshd.errors import BadTensor, ModelNotFound
 from meshd.inference.engines import EngineKind
 from meshd.inference.served import ServedModel
+from meshd.inference.supervisor import StageState
 from meshd.models.download.pull import pull
-from meshd.models.formats.qspec import QspecFile
+from meshd.models.formats.qspec import REFUSED, QspecFile
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.system.jobs import JobResult
 from meshd.vocabulary import LayerRange
@@ -34,14 +35,14 @@ def stored(tmp_path: Path) -> StoredModel:
 
 
 class Node:
-    def __init__(self, model: StoredModel, *, neighbour_has: bool = False) -> None:
+    def __init__(self, model: StoredModel, *, neighbour_has: bool = False, peers_trial=lambda: None) -> None:
         self.model = model
         self.log: list[str] = []
         self.asked = 0
         self._neighbour_has = neighbour_has
-        served = LocalModel(model.spec, model.path)
+        self.served = ServedModel(LocalModel(model.spec, model.path))
         store = ModelStore(model.path.parent)
-        self.expected = Expectations(store, ServedModel(served), self.bring, self.log.append)
+        self.expected = Expectations(store, self.served, self.bring, self.log.append, peers_trial)
 
     async def bring(self, digest: str) -> None:
         await trio.lowlevel.checkpoint()
@@ -98,6 +99,7 @@ def test_a_neighbour_is_not_asked_for_every_probe(stored: StoredModel, monkeypat
     trio.run(scenario)
 
 
+@pytest.mark.usefixtures("inline_threads")
 def test_where_nobody_has_one_it_is_recorded_here_once(stored: StoredModel, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("torch", reason="needs the engine extra")
     commands: list[list[str]] = []
@@ -110,24 +112,90 @@ def test_where_nobody_has_one_it_is_recorded_here_once(stored: StoredModel, monk
         write_qspec(stored)
         return JobResult(0, b"", "")
 
-    monkeypatch.setattr("meshd.election.admission.service.run_job", recorder)
+    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
     node = Node(stored)
-    clock = trio.testing.MockClock()  # it stands still while threads work
 
     async def scenario() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.expected.run)
-            for said in ("no qspec: no memory is left", "the qspec is recorded"):
-                with pytest.raises(ModelNotFound, match="no neighbour"):
-                    await node.expected(stored.spec.digest)
-                await trio.testing.wait_all_tasks_blocked()
-                assert node.log[-1] == said
-                clock.jump(ASK_AGAIN_S)
+            with pytest.raises(ModelNotFound, match="trial run is under way"):
+                await node.expected(stored.spec.digest)
+            await node.expected.await_trial()
+            assert node.log[1:] == ["no qspec: no memory is left", "the qspec is recorded"]
             assert isinstance(await node.expected(stored.spec.digest), RecordedModel)
             nursery.cancel_scope.cancel()
 
-    trio.run(scenario, clock=clock)
-    assert [command[-1] for command in commands] == [str(stored.path)]
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert [str(stored.path) in command for command in commands] == [True]
+
+
+@pytest.mark.usefixtures("inline_threads")
+def test_a_model_that_fails_its_trial_run_is_not_tried_again(stored, monkeypatch):
+    async def recorder(_command, **_):
+        await trio.lowlevel.checkpoint()
+        return JobResult(REFUSED, b"", "the model's own result is not finite")
+
+    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
+    monkeypatch.setattr(EngineKind, "installed", True)
+    node = Node(stored)
+
+    async def scenario():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.expected.run)
+            for _ in range(2):
+                with pytest.raises(ModelNotFound):
+                    await node.expected(stored.spec.digest)
+                await node.expected.await_trial()
+            nursery.cancel_scope.cancel()
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert node.expected.refusal == "the model's own result is not finite"
+    assert len(node.log) == 2
+
+
+@pytest.mark.usefixtures("inline_threads")
+def test_a_trial_run_steps_back_only_while_its_node_can_answer(stored, monkeypatch):
+    in_background = []
+
+    async def recorder(command, **_):
+        in_background.append("--background" in command)
+        await trio.sleep_forever()
+
+    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
+    monkeypatch.setattr(EngineKind, "installed", True)
+    node = Node(stored)
+
+    async def scenario():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.expected.run)
+            with pytest.raises(ModelNotFound):
+                await node.expected(stored.spec.digest)
+            for layers in (None, stored.spec.whole, LayerRange(0, 1)):
+                node.served.stage = StageState(layers=layers)
+                await trio.sleep(2)
+            nursery.cancel_scope.cancel()
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert in_background == [False, True, False]
+
+
+@pytest.mark.usefixtures("inline_threads")
+def test_a_peers_trial_run_is_waited_for_while_it_advances(stored, monkeypatch):
+    def peers_trial():
+        return min(trio.current_time() // 600, 3) / 100
+
+    monkeypatch.setattr(EngineKind, "installed", True)
+    monkeypatch.setattr("meshd.election.admission.expectations._POLL_S", 10.0)
+    node = Node(stored, peers_trial=peers_trial)
+
+    async def scenario():
+        with pytest.raises(ModelNotFound, match="trial run is under way"):
+            await node.expected(stored.spec.digest)
+        assert not node.expected.records_here
+        await node.expected.await_trial()
+        assert trio.current_time() == pytest.approx(1800 + TRIAL_STALL_S, abs=20)
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 @pytest.mark.parametrize("adds_begin_token", [True, False])
@@ -140,9 +208,11 @@ def test_a_dated_qspec_is_used_until_it_can_be_replaced(stored, monkeypatch, sou
         write_qspec(stored)
         return JobResult(0, b"", "")
 
-    monkeypatch.setattr("meshd.election.admission.service.run_job", recorder)
+    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
     monkeypatch.setattr(EngineKind, "installed", source == "recording")
-    monkeypatch.setattr("meshd.election.admission.service.read_json", lambda _path: {"add_bos_token": adds_begin_token})
+    monkeypatch.setattr(
+        "meshd.election.admission.expectations.read_json", lambda _path: {"add_bos_token": adds_begin_token}
+    )
     write_qspec(stored)
     make_dated(stored.qspec)
     node = Node(stored, neighbour_has=source == "neighbour")

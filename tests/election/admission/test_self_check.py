@@ -10,10 +10,10 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.election.admission.expectations import Expectations
 from meshd.election.admission.probe_server import sit
 from meshd.election.admission.qspec import RehearsalModel
-from meshd.election.admission.self_check import ProvingLoader
-from meshd.election.admission.service import Expectations
+from meshd.election.admission.self_check import LateProofs, ProvingLoader
 from meshd.errors import EngineFailed, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine.arithmetic import HashArithmetic
@@ -171,3 +171,73 @@ def test_a_failure_with_kv_in_q8_names_that_as_a_possible_cause(tmp_path: Path, 
             await node.load()
 
     run(scenario)
+
+
+class OnTrial:
+    """A node whose qspec comes when `end` is called."""
+
+    def __init__(self, state, stage=None, *, records_here):
+        self.node = Node(state, stage)
+        self.records_here = records_here
+        self.refusal = ""
+        self._ended = trio.Event()
+        self.late = LateProofs(self.node.log.append)
+        wiring = {"enabled": True, "rng": Random(1), "log": lambda _text: None, "trial": self, "later": self.late}
+        self._load = ProvingLoader(self.node.make, ME, self._expected, **wiring)
+
+    async def _expected(self, _digest):
+        await trio.lowlevel.checkpoint()
+        if self.refusal or not self._ended.is_set():
+            raise ModelNotFound("the model's trial run is under way")
+        return RehearsalModel(MODEL.num_layers, MODEL.seed)
+
+    async def await_trial(self, progress):
+        progress(0.5)
+        await self._ended.wait()
+
+    async def load(self, layers):
+        return await self._load(layers, 1, lambda *told: self.node.told.append(told))
+
+    async def end(self, after_s):
+        await trio.sleep(after_s)
+        self.records_here = False
+        self._ended.set()
+
+
+@pytest.mark.usefixtures("inline_threads")
+@pytest.mark.parametrize(
+    ("fault", "refusal", "said"), [("", "", ""), ("skip", "", "wrongly"), ("", "not finite", "failed its trial run")]
+)
+def test_a_device_that_answers_during_its_trial_run_is_proven_after_it(tmp_path, fault, refusal, said):
+    async def scenario():
+        trial = OnTrial(tmp_path, FaultyStage(fault, 5), records_here=True)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trial.late.run)
+            engine = await trial.load(SPEC.whole)
+            await trio.sleep(3600)
+            assert engine.health().alive
+            trial.refusal = refusal
+            await trial.end(0)
+            await trio.sleep(60)
+            assert engine.health().alive == (not said)
+            assert [said in line for line in trial.node.log] == [True] * bool(said)
+            if said:
+                with pytest.raises(EngineFailed, match=said):
+                    await trial.load(SPEC.whole)
+            nursery.cancel_scope.cancel()
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.usefixtures("inline_threads")
+@pytest.mark.parametrize(("layers", "records_here"), [(SPEC.whole, False), (LAYERS, True), (LAYERS, False)])
+def test_any_other_waits_for_the_trial_run(tmp_path, layers, records_here):
+    async def scenario():
+        trial = OnTrial(tmp_path, FaultyStage("skip", 5), records_here=records_here)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trial.end, 3600)
+            with pytest.raises(EngineFailed, match="wrongly"):
+                await trial.load(layers)
+        assert ("proving", 0.5) in trial.node.told
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -12,8 +12,8 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.chain.request import GenerationRequest
 from meshd.cli.local_room import LocalRoom
+from meshd.election.admission.expectations import recorded_model
 from meshd.election.admission.self_check import ProvingLoader  # after the check for the extra
-from meshd.election.admission.service import recorded_model
 from meshd.inference.engine import Sampling
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.record_qspec import record

@@ -2,8 +2,6 @@
 
 import { count, duration, percent, pick, range } from "../dom.js";
 
-const RATE_WINDOW_MS = 60000;
-const RATE_MIN_MS = 2000;
 const ASK_NOW = "You can ask now. The answer starts as soon as the model is ready.";
 const IDLE = { kind: "idle", label: "Not loaded", text: "This model loads when you ask, so the first answer takes longer." };
 
@@ -67,12 +65,15 @@ export function viewOf(room, wanted) {
   const devices = peers.map((peer) => ({ ...deviceOf(peer, hive), ownModels: own(peer) }));
   const models = modelsOf(peers, hive, listed);
   const line = unserved ?? listed.find(({ digest, state }) => digest === hive.digest && !SHOWN_BY_COVERAGE.includes(state));
-  const status = line ? statusOfListed(line) : statusOf(room, devices);
+  const state = line ? statusOfListed(line) : statusOf(room, devices);
+  const model = unserved?.name ?? hive.model ?? "";
+  const readyIn = pick(room.status.ready_in_s ?? {}, model || room.status.models?.[0]?.model, undefined);
+  const status = state.kind === "loading" ? { ...state, readyIn } : state;
   const losses = (name) =>
     [hive, ...room.other_hives]
       .filter((each) => slowdownsOf(each).has(name))
       .map((each) => ({ model: each.model, slowdown: slowdownsOf(each).get(name) }));
-  return { model: unserved?.name ?? hive.model ?? "", models, listed, self: room.status.node_id, hive, devices, status, losses };
+  return { model, models, listed, self: room.status.node_id, hive, devices, status, losses };
 }
 
 // Device -> how many times slower answers are without it; null if they end.
@@ -155,22 +156,9 @@ function redundancy(hive, present) {
   return `${devices}. Any one can fail, and the room answers from a disk, ${slower(Math.max(...slowdowns.values()))}.`;
 }
 
-// --- time left ---
-
-// Returns the recent progress samples with this one. They start again when loading enters another phase.
-export function withSample(samples, { label, progress }, now) {
-  if (progress === undefined) return [];
-  const last = samples.at(-1);
-  const kept = last?.label === label && last.progress <= progress ? samples : [];
-  return [...kept.filter((sample) => now - sample.now <= RATE_WINDOW_MS), { label, progress, now }];
-}
-
-// "Loading, 40 %, about 2 minutes". There is no estimate until progress has been seen.
-export function headline({ label, progress }, samples) {
-  if (progress === undefined) return label;
-  if (progress >= 1) return `${label}, almost done`;
-  const [first, last] = [samples[0], samples.at(-1)];
-  const [gained, elapsed] = [last.progress - first.progress, last.now - first.now];
-  if (gained <= 0 || elapsed < RATE_MIN_MS) return `${label}, ${percent(progress)}`;
-  return `${label}, ${percent(progress)}, about ${duration(((1 - progress) / gained) * (elapsed / 1000))}`;
+// "Loading, 40 %, first answer in about 2 minutes". The time is the node's estimate until the first answer, over all phases.
+export function headline({ label, progress, readyIn }) {
+  const done = progress === undefined || progress >= 1 ? "" : percent(progress);
+  const left = readyIn === undefined ? "" : `first answer in about ${duration(readyIn)}`;
+  return [label, done, left || (progress >= 1 && "almost done")].filter(Boolean).join(", ");
 }

@@ -3,13 +3,11 @@
 import { $, count, el, keyed, patch, prose, say } from "../dom.js";
 import { isGuest } from "../key.js";
 import { openModels } from "../manage/models.js";
-import { headline, isLoopback, isPresent, shownName, withSample } from "./room.js";
+import { headline, isLoopback, isPresent, shownName } from "./room.js";
 import { announce, button } from "../widgets.js";
 
 const MAX_LINKS = 8;
 const ADD = { name: "Add or remove models…" }; // the picker's last entry
-let samples = [];
-let sampledModel = "";
 
 export function startPicker({ current, choose }) {
   $("model").addEventListener("change", () => {
@@ -19,9 +17,7 @@ export function startPicker({ current, choose }) {
   });
 }
 
-export function showStatus({ model, models, devices, status }, chosen) {
-  samples = withSample(model === sampledModel ? samples : [], status, performance.now());
-  sampledModel = model;
+export function showStatus({ models, devices, status }, chosen) {
   const present = count(devices.filter(isPresent).length, "device");
   const ready = status.kind === "ready";
   picker(models, chosen);
@@ -29,7 +25,7 @@ export function showStatus({ model, models, devices, status }, chosen) {
   say($("room-words"), ready ? status.text : `${present}.`);
   $("notice").hidden = ready;
   patch($("notice"), [
-    el("b", {}, headline(status, samples)),
+    el("b", {}, headline(status)),
     el("p", {}, prose(status.text)),
     status.progress !== undefined && el("progress", { value: status.progress, "aria-label": status.label }),
     status.kind === "empty" && !isGuest() && button("Add a model", openModels),
