@@ -27,7 +27,7 @@ from meshd.election.admission.book import Subject
 from meshd.election.admission.probe_server import sit
 from meshd.election.admission.prober import ExpectationSource, judged, request_for
 from meshd.election.admission.qspec import Expected, sitting_s
-from meshd.errors import EngineFailed, MeshdError
+from meshd.errors import EngineFailed, MeshdError, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.supervisor import Loader
@@ -35,7 +35,7 @@ from meshd.vocabulary import Q8, LayerRange, NodeId
 
 EXPECTATION_S: Final = 15.0  # a qspec may have to come from a neighbour
 ANSWER_S: Final = 60.0  # for one step, added to the engine's measured compute time for all
-RETRY_S: Final = 5.0  # a late probe may find the engine full
+RETRY_S: Final = 10.0  # a late probe may find the engine full, or still no qspec
 _MOST_LATE: Final = 8
 
 Progress = Callable[[str, float], None]
@@ -56,11 +56,11 @@ class TrialState(Protocol):
 class LateProofs:
     """Probes the engines that answer before the trial run has ended, and closes those that fail. Run it in a nursery.
 
-    The next load of their layers then fails with the same cause, which ``log`` gets too.
+    The next load of their layers then fails with the same cause. ``report`` gets the layers, and that cause or "".
     """
 
-    def __init__(self, log: Callable[[str], None]) -> None:
-        self._log = log
+    def __init__(self, report: Callable[[LayerRange, str], None]) -> None:
+        self._report = report
         self._add, self._added = trio.open_memory_channel[tuple[Engine, Callable[[], Awaitable[str]]]](_MOST_LATE)
 
     async def add(self, engine: Engine, find_fault: Callable[[], Awaitable[str]]) -> None:
@@ -75,8 +75,9 @@ class LateProofs:
     async def _prove(self, engine: Engine, find_fault: Callable[[], Awaitable[str]]) -> None:
         while engine.health().alive:
             with suppress(MeshdError):
-                if fault := await find_fault():
-                    self._log(fault)
+                fault = await find_fault()
+                self._report(engine.info.layers, fault)
+                if fault:
                     await engine.aclose()
                 return
             await trio.sleep(RETRY_S)
@@ -149,6 +150,8 @@ class ProvingLoader:
                 return f"{info.spec.name} has failed its trial run: {self._trial.refusal}"
             expected = await self._expected(info.spec.digest)
         if isinstance(expected, str):
+            if not may_defer:
+                raise ModelNotFound(expected)  # so it is tried again
             self._log(f"layers {info.layers} are not proven: {expected}")
             return ""
         fault = await self._probe(engine, expected)

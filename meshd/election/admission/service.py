@@ -27,7 +27,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.models.formats.qspec import is_slow_to_record, qspec_bytes
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store import ModelStore
-from meshd.vocabulary import NodeId, Route, slowest_s
+from meshd.vocabulary import LayerRange, NodeId, Route, slowest_s
 
 
 class AdmissionService:
@@ -56,7 +56,7 @@ class AdmissionService:
         self._expectations = Expectations(
             store, served, fetcher.qspec, lambda text: log.emit("qspec", level="warning", text=text), self._peers_trial
         )
-        self._late_proofs = LateProofs(lambda text: log.emit("failed", level="error", reason=text))
+        self._late_proofs = LateProofs(self._on_late_proof)
         self._book = VerdictBook(node_id, enabled=enabled)
         self._server = ProbeServer(lambda: served.engine)
         self._prober = Prober(
@@ -115,6 +115,12 @@ class AdmissionService:
         if (spec := self._served.spec) is not None and is_slow_to_record(spec):
             with contextlib.suppress(MeshdError):
                 await self._expectations(spec.digest)
+
+    def _on_late_proof(self, layers: LayerRange, fault: str) -> None:
+        if fault:
+            self._log.emit("failed", level="error", reason=fault)
+        else:
+            self._log.emit("qspec", text=f"layers {layers} are proven")
 
     def _on_event(self, event: Event) -> None:
         if event["ev"] == "bad_rows":  # rows that no honest stage makes

@@ -181,7 +181,7 @@ class OnTrial:
         self.records_here = records_here
         self.refusal = ""
         self._ended = trio.Event()
-        self.late = LateProofs(self.node.log.append)
+        self.late = LateProofs(lambda _layers, fault: self.node.log.append(fault))
         wiring = {"enabled": True, "rng": Random(1), "log": lambda _text: None, "trial": self, "later": self.late}
         self._load = ProvingLoader(self.node.make, ME, self._expected, **wiring)
 
@@ -220,7 +220,9 @@ def test_a_device_that_answers_during_its_trial_run_is_proven_after_it(tmp_path,
             await trial.end(0)
             await trio.sleep(60)
             assert engine.health().alive == (not said)
-            assert [said in line for line in trial.node.log] == [True] * bool(said)
+            (verdict,) = trial.node.log
+            assert said in verdict
+            assert bool(said) == bool(verdict)
             if said:
                 with pytest.raises(EngineFailed, match=said):
                     await trial.load(SPEC.whole)
