@@ -53,6 +53,14 @@ class UncachedReader:
                 raise
         return self._read(path, start, size, system.open_movable)
 
+    def read_sparing(self, path: Path, start: int, size: int, *, from_cache: bool) -> memoryview:
+        """As `read`, but bytes that the system's cache has stay there. With ``from_cache`` they also come from there."""
+        is_cached = _is_cached(path, start, size)
+        self._evicts = not is_cached
+        if is_cached and from_cache:
+            return self._read(path, start, size, system.open_movable)
+        return self.read(path, start, size)
+
     def _read(self, path: Path, start: int, size: int, opener: Callable[[str, int], int]) -> memoryview:
         before = start % _SECTOR
         wanted = before + size

@@ -5,6 +5,7 @@ import io
 import os
 import random
 import sys
+from unittest import mock
 
 import pytest
 
@@ -78,3 +79,20 @@ def test_a_scrub_leaves_the_cache_as_it_is_and_a_single_read_leaves_nothing_ther
         pytest.skip("this folder is in memory")
     reads = (disk.read_uncached, disk.read_once, disk.read_cached, disk.read_uncached, disk.read_once)
     assert list(map(is_cached_after, reads)) == [False, False, True, True, False]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what its cache holds")
+def test_a_sparing_read_uses_the_cache_but_neither_fills_nor_empties_it(file):
+    def reads_the_disk(*, from_cache):
+        was_cached = disk._is_cached(file, 0, len(DATA))
+        with mock.patch.object(system, "open_uncached", wraps=system.open_uncached) as direct:
+            assert UncachedReader().read_sparing(file, 5, 49_000, from_cache=from_cache) == DATA[5:49_005]
+        assert disk._is_cached(file, 0, len(DATA)) == was_cached
+        return direct.called
+
+    system.flush(file)
+    assert [reads_the_disk(from_cache=False), reads_the_disk(from_cache=True)] == [True, False]
+    forget_cached(file)
+    if disk._is_cached(file, 0, len(DATA)):
+        pytest.skip("this folder is in memory")
+    assert reads_the_disk(from_cache=True)

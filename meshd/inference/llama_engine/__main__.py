@@ -99,6 +99,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         calibration = Calibration(0.0, 0.0, [])
     else:
         calibration = calibrate(stage, PassedChecks(Path(config.folder).parent), config.digest, config.missed_share)
+    if disk:
+        disk.use_system_cache()
     warnings = [*calibration.warnings, *stage.loading_warnings]
     warnings += filter_warnings() if config.gpus else choice.warnings(stage.inexact)
     facts = read_facts(Path(config.folder))

@@ -110,6 +110,10 @@ class WeightStreamer:
         multiplier = PieceMultiplier(backend, self._kernels, threads)
         return replace(piece, parts=parts), partial(DiskProducts, streamed, self.cache, multiplier, self._progressed)
 
+    def use_system_cache(self) -> None:
+        """Take from the system's cache what it happens to have. Until then, checks and timings are those of the disk itself."""
+        self._tensors.uses_cache = True
+
     def rows(self, table: TensorInfo, ids: Array) -> bytes:
         """Read the token table's rows for ``ids`` from the disk."""
         with _fatal():

@@ -81,10 +81,12 @@ def _height(tensor: TensorInfo) -> int:
 class CheckedTensors:
     """Reads ``tensors`` of the model in ``folder``, and checks what it reads.
 
-    ``checksums`` has those that are proven already, and `prove` adds the others.
+    ``checksums`` has those that are proven already, and `prove` adds the others. Once ``uses_cache`` is set, the pieces that
+    the system's cache happens to have come from there.
     """
 
     def __init__(self, folder: Path, tensors: Sequence[TensorInfo], checksums: Checksums) -> None:
+        self.uses_cache = False
         self._folder = folder
         self._checksums = checksums
         self.stripes: Mapping[TensorInfo, list[Stripe]] = {tensor: stripes_of(tensor) for tensor in tensors}
@@ -156,7 +158,8 @@ class CheckedTensors:
         reader: UncachedReader = self._of_thread.reader
         with disk_errors(self._folder):
             try:
-                return reader.read(self._folder / stripe.tensor.file, stripe.start_of(matrix), stripe.size_bytes)
+                path = self._folder / stripe.tensor.file
+                return reader.read_sparing(path, stripe.start_of(matrix), stripe.size_bytes, from_cache=self.uses_cache)
             except OSError as error:
                 if error.errno not in ROTTEN:
                     raise
