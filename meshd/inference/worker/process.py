@@ -110,6 +110,8 @@ class _Worker:
         used_before_s = time.thread_time()
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
+            if config.from_disk:  # a spare is prepared beside answers, and must not take their cores
+                _lower_priority(config)
             stage, loaded = self._load(self._begin_threads(config), _Progress(link, call.number))
             loop, kv_tokens = _loop(stage, loaded, link, config, self.vitals, may_run_ahead=link.may_run_ahead)
             loaded = structs.replace(loaded, kv_tokens=kv_tokens)
@@ -118,8 +120,9 @@ class _Worker:
             _wait_for_end(link)
         if self._governor:  # a load that has not waited for a core shows that the first prompt may take all
             self._governor.record(time.monotonic(), time.thread_time() - used_before_s)
-        # Loading keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
-        _lower_priority(config)
+        # Any other load keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
+        if not config.from_disk:
+            _lower_priority(config)
         link.reply(call.number, loaded.message())
         return self._work(stage, loop, config, loaded)
 
