@@ -37,6 +37,7 @@ from meshd.inference.marks import Marks, marks_up_to
 from meshd.inference.served import ServedModel
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Links, Stream
+from meshd.models.sizes.experts import has_experts
 from meshd.vocabulary import MB, Hop, NodeId
 
 ACK_S: Final = 20.0  # a standby's engine stores a piece between two of its own steps
@@ -310,6 +311,8 @@ class CopySender:
             behind = one.hop.final - min((feed.snapshot_at for feed in one.feeds.values()), default=one.hop.final)
             if one.unread_rows:
                 due = one.spacing.due_in_prompt(behind, one.unread_rows, engine.info.snapshot_bytes)
+            elif has_experts(engine.info.spec) and any(standby.from_disk for standby in one.feeds):
+                due = one.spacing.due_for_experts_on_disk(behind)
             else:
                 due = one.spacing.due(behind)
             owes_marks = any(marks_up_to(feed.lacking, one.hop.final) for feed in one.feeds.values())
@@ -473,6 +476,7 @@ class CopySender:
                 feed.snapshot_at = position
         if (passed_rows := one.hop.final - max(position, one.hop.transcript.prompt_len)) >= 0:
             one.spacing.passed_rows = passed_rows
+            one.spacing.is_timed = True
 
     @contextmanager
     def _failures(self, one: _Replicated, standby: Hop) -> Iterator[None]:

@@ -19,6 +19,8 @@ from meshd.vocabulary import MB, LayerRange, SessionId
 SNAPSHOT_PIECE_BYTES: Final = 8 * MB  # or one layer's state, if that is larger
 REPLAY_ROWS: Final = 104  # the aim is 128: the sender looks only every 16 steps, and transfers vary
 _TIGHT_ROWS: Final = 120  # where only a busy link can meet that aim
+_ROWS_FOR_DISK: Final = 12  # so at each of the sender's looks
+_REST_FOR_DISK: Final = 3  # times the rows that a snapshot takes
 _READING_MS_PER_MB: Final = 100.0  # a prompt's rows are cheap, so there the compute at stake decides too
 
 
@@ -27,12 +29,13 @@ class SnapshotSpacing:
     """Decides when a hop's next snapshot of recurrent state is due, from the cost of its last one.
 
     ``passed_rows`` were written while it travelled, and ``owed_ms`` computed since. ``fresh``: it was a standby's first,
-    which also waited for that standby's memory and for the link's slow start.
+    which also waited for that standby's memory and for the link's slow start. ``is_timed``: ``passed_rows`` was measured.
     """
 
     passed_rows: int = REPLAY_ROWS // 3  # until it is measured
     owed_ms: float = 0.0
     fresh: bool = False
+    is_timed: bool = False
 
     def due(self, behind_rows: int) -> bool:
         """Whether to send the next snapshot now, so that it arrives before the last is `REPLAY_ROWS` rows old.
@@ -43,6 +46,14 @@ class SnapshotSpacing:
         if rested <= _TIGHT_ROWS:
             rested = min(rested, _TIGHT_ROWS - self.passed_rows)
         return behind_rows >= max(REPLAY_ROWS - self.passed_rows, rested)
+
+    def due_for_experts_on_disk(self, behind_rows: int) -> bool:
+        """As `due`, for a spare of a mixture of experts, but as often as a link that mostly rests can carry one.
+
+        Each row that such a spare replays makes it read further experts, and a hundred rows reach nearly all.
+        """
+        rested = _REST_FOR_DISK * self.passed_rows if self.is_timed and not self.fresh else 0
+        return behind_rows >= max(_ROWS_FOR_DISK, rested) or self.due(behind_rows)
 
     def due_in_prompt(self, behind_rows: int, unread_rows: int, size_bytes: int) -> bool:
         """Whether to send the next snapshot during prefill.

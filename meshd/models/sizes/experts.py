@@ -51,6 +51,11 @@ def with_experts(spec: ModelSpec, experts: Experts | None) -> ModelSpec:
     return PlannedSpec(**spec_fields(spec), experts=experts)
 
 
+def has_experts(spec: ModelSpec) -> bool:
+    """Whether the spec is that of a mixture of experts."""
+    return isinstance(spec, PlannedSpec) and spec.experts is not None
+
+
 def with_table(spec: ModelSpec, table_bytes: int) -> ModelSpec:
     """Return the spec with a look-up table of ``table_bytes`` taken off the embedding's memory."""
     planned = spec if isinstance(spec, PlannedSpec) else PlannedSpec(**spec_fields(spec))

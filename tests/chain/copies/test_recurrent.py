@@ -87,6 +87,13 @@ def test_a_snapshot_sets_out_before_a_long_prompt_ends_and_finds_the_link_free(b
     assert SnapshotSpacing(owed_ms=owed_ms).due_in_prompt(behind, unread, 63 * MB) == due
 
 
+@pytest.mark.parametrize(("travel_rows", "period"), [(0, 12), (4, 12), (10, 30), (30, 74), (100, 200)])
+def test_a_spare_of_experts_gets_snapshots_as_often_as_a_resting_link_allows(travel_rows, period):
+    spacing = SnapshotSpacing(passed_rows=travel_rows, is_timed=True)
+    assert next(rows for rows in range(1000) if spacing.due_for_experts_on_disk(rows)) == period
+    assert SnapshotSpacing().due_for_experts_on_disk(12)
+
+
 def test_a_slow_first_snapshot_is_followed_at_once():
     assert SnapshotSpacing(passed_rows=85, fresh=True).due(85)
 
