@@ -61,6 +61,7 @@ COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 
 COMPANION_CAP_BYTES: Final = QSPEC_CAP_BYTES
 _NOTE_EVERY_BYTES: Final = 32 << 20
+_FEW_TENSORS: Final = 256  # a note of more is not written anew for each of them
 _INSTALL_WAIT_S: Final = 3600.0  # for another node of this store, which hashes what it has fetched
 _NOTES: Final = "progress.json"
 
@@ -183,7 +184,8 @@ class IncomingShard:
             right = self._hashing.proves(tensor, self.manifest.tensors[name].sha256)
             if not right:
                 del self._have[name]
-            self._note(0)
+            is_note_short = len(self._have) <= _FEW_TENSORS
+            self._note(0 if is_note_short or not right else _NOTE_EVERY_BYTES)
         if not right:
             raise ModelRefused(f"tensor {name!r} came damaged: its SHA-256 is not the manifest's")
         return True

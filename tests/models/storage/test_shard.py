@@ -222,3 +222,12 @@ def test_some_layers_do_not_replace_a_file_with_all_that_was_cut_short(store, tm
     shard = begin(store, other)
     transfer(shard, other, LayerRange(0, 1))
     assert shard.install(own.name, LayerRange(0, 1)).open().held() == (WHOLE,)
+
+
+def test_a_long_note_of_progress_is_not_written_for_every_tensor(neighbour, store, monkeypatch):
+    monkeypatch.setattr("meshd.models.storage.shard._FEW_TENSORS", 5)
+    shard = begin(store, neighbour)
+    count = len(shard.wanted(WHOLE))
+    transfer(shard, neighbour, WHOLE)
+    assert len(begin(store, neighbour).wanted(WHOLE)) == count - 5
+    assert verify_shard(shard.install("m", WHOLE).path, WHOLE)
