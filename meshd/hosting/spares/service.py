@@ -54,7 +54,10 @@ _REST: Final = 9.0  # times as long as the last piece took
 _QUIET_S: Final = 2.0  # a shorter pause between two requests does not make a room idle
 RETRY_S: Final = (5.0, 1800.0)  # after a failure; the time doubles from the first to the second
 FORMER_S: Final = 600.0  # the files of former spares stay so long while the disk has space, as they may be needed again
-COVER_S: Final = 60.0  # the longest that a reload waits for its layers to become a spare
+COVER_S: Final = 60.0  # a reload waits so long for its layers to become a spare
+_COVER_READS: Final = (
+    8  # and as long as its disk needs to read them so often: for their check, the timing and the probe
+)
 
 
 class _Spare:
@@ -190,10 +193,11 @@ class SpareService:
         if not (is_needed and has_place and self._store.enabled):
             return None
         spare = _Spare(layers)
+        began = trio.current_time()
         with trio.move_on_after(COVER_S) as waiting:
-            await self._start_cover(spare)
+            await self._start_cover(spare, waiting)
         if waiting.cancelled_caught:
-            self._emit_uncovered(spare, f"they were not ready in {COVER_S:g} s")
+            self._emit_uncovered(spare, f"they were not ready in {waiting.deadline - began:.0f} s")
         if spare.engine is None:
             return None
         if layers in self._spares or len(self._spares) >= MAX_SPARES:  # the plan has taken its place meanwhile
@@ -381,10 +385,11 @@ class SpareService:
         else:
             self._emit(spare.layers, "ready", "are a spare on this node's disk")
 
-    async def _start_cover(self, spare: _Spare) -> None:
+    async def _start_cover(self, spare: _Spare, waiting: trio.CancelScope) -> None:
         bytes_per_s = await disk_bytes_per_s(self._local)
         least_bytes_per_s = slowest_bytes_per_s(self._local.spec, spare.layers)
         if bytes_per_s >= least_bytes_per_s:
+            waiting.deadline += _COVER_READS * self._local.spec.weight_bytes(spare.layers) / bytes_per_s
             await self._start(spare)
         elif not bytes_per_s:
             self._emit_uncovered(spare, "they cannot run from this disk")

@@ -10,6 +10,7 @@ from meshd.hosting.spares.spare_store import SpareStore
 from meshd.vocabulary import LayerRange
 from tests.sim.whole.asking import Wish, administer, call
 from tests.sim.whole.models import SIZES, flag, story
+from tests.sim.whole.node import SlowLoader
 from tests.sim.whole.room import ask
 
 pytestmark = pytest.mark.slow
@@ -152,6 +153,23 @@ async def test_a_reload_does_not_wait_for_a_disk_that_is_too_slow_to_cover_it(sc
     (warning,) = (line for line in script.room.trace if "no spare while this node reloads" in line)
     assert last.name in warning
     assert "the disk is too slow: it reads 2 MB/s" in warning
+
+
+@story
+async def test_a_reload_waits_for_its_cover_as_long_as_the_size_of_its_layers_demands(script):
+    first, middle, last = await thirds(script)
+    middle.disk.bytes_per_s = 3000e6
+    last.disk.bytes_per_s = 5e6
+    await spared(script, first)
+    with mock.patch.object(service, "COVER_S", 1.0), mock.patch.object(SlowLoader, "from_disk", slowly):
+        await middle.kill()
+        await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 90)
+    assert not [line for line in script.room.trace if "no spare while this node reloads" in line and last.name in line]
+
+
+async def slowly(*arguments, from_disk=SlowLoader.from_disk):
+    await trio.sleep(5.0)
+    return await from_disk(*arguments)
 
 
 @story
