@@ -103,12 +103,12 @@ class TrialRun:
 
     async def _run_at_one_priority(self, command: list[str]) -> JobResult | None:
         """Run the recorder, but end it with None if it needs the other priority: only root could raise that of a process."""
-        in_background = self._answers_alone()
+        in_background = self._steps_back()
         flags = ["--background"] if in_background else []
         done: JobResult | OSError | None = None
 
         async def watch() -> None:
-            while self._answers_alone() == in_background:  # it needs no hurry
+            while self._steps_back() == in_background:  # it needs no hurry
                 await trio.sleep(_POLL_S)
             nursery.cancel_scope.cancel()
 
@@ -123,11 +123,13 @@ class TrialRun:
             raise done
         return done
 
-    def _answers_alone(self) -> bool:
-        """Whether this node holds or loads all layers."""
+    def _steps_back(self) -> bool:
+        """Whether this node can answer alone, or loads layers: it then times them, and the room plans by that speed."""
+        spec = self._served.spec
         stage = self._served.stage
         layers = stage.layers or (stage.loading and stage.loading.layers)
-        return self._served.spec is not None and layers == self._served.spec.whole
+        is_loading = stage.loading is not None and stage.loading.stage == "loading"
+        return is_loading or (spec is not None and layers == spec.whole)
 
     def _on_line(self, line: JobLine) -> None:
         if line.stage:

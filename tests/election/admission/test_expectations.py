@@ -22,7 +22,7 @@ from meshd.models.download.pull import pull
 from meshd.models.formats.qspec import REFUSED, QspecFile
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.system.jobs import JobResult
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import LayerRange, Loading
 from tests.election.admission.qspec_file import write_qspec
 from tests.election.admission.room import MODEL, SPEC, until
 from tests.inference.qspec.dated import make_dated
@@ -170,13 +170,15 @@ def test_a_trial_run_steps_back_only_while_its_node_can_answer(stored, monkeypat
             nursery.start_soon(node.expected.run)
             with pytest.raises(ModelNotFound):
                 await node.expected(stored.spec.digest)
-            for layers in (None, stored.spec.whole, LayerRange(0, 1)):
-                node.served.stage = StageState(layers=layers)
+            part = LayerRange(0, 1)
+            loading = (StageState(loading=Loading(part, stage, 0.5)) for stage in ("loading", "proving"))
+            for stage in (StageState(), *loading, StageState(layers=stored.spec.whole), StageState(layers=part)):
+                node.served.stage = stage
                 await trio.sleep(2)
             nursery.cancel_scope.cancel()
 
     trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert in_background == [False, True, False]
+    assert in_background == [False, True, False, True, False]
 
 
 @pytest.mark.usefixtures("inline_threads")
