@@ -1,5 +1,7 @@
 """A GGUF with layers of Qwen3.6-35B-A3B's shape and random weights. Three of four are recurrent. Each has 256 experts, 0.5 GB."""
 
+from functools import partial
+
 import gguf
 import numpy as np
 
@@ -8,6 +10,8 @@ HEAD, HEADS, KV_HEADS = 256, 16, 2
 STATE, STATE_HEADS, STATE_GROUPS = 128, 32, 16
 INNER, MIXED = STATE_HEADS * STATE, (STATE_HEADS + 2 * STATE_GROUPS) * STATE
 KIND = gguf.GGMLQuantizationType.Q4_K
+_BLOCK_BYTES = 144
+_STOCK_BLOCKS = 3_000_017  # matrices are cut from this, each from a place of its own
 
 _MATRICES = {
     "ffn_gate_exps": (EXPERTS, FEED, HIDDEN),
@@ -61,8 +65,10 @@ def random_experts(folder, tokenizer_of, layers=LAYERS):
 
 
 def _write(path, fields, layers):
-    writer = gguf.GGUFWriter(path, "qwen35moe", use_temp_file=True)
+    writer = gguf.GGUFWriter(path, "qwen35moe")
     rng = np.random.default_rng(1)
+    stock = np.frombuffer(rng.bytes(_STOCK_BLOCKS * _BLOCK_BYTES), np.uint8).reshape(-1, _BLOCK_BYTES)
+    contents = []  # a function for each tensor, so that only one is in memory at a time
     for key, value in (_SIZES | {"block_count": layers}).items():
         getattr(writer, f"add_{key}")(value)
     writer.add_array("qwen35moe.rope.dimension_sections", [11, 11, 10, 0])
@@ -71,15 +77,23 @@ def _write(path, fields, layers):
             writer.add_key_value(key, field.contents(), *field.types)
 
     def floats(name, shape, value=1.0):
-        writer.add_tensor(name, np.full(shape, value, np.float32))
+        values = np.full(shape, value, np.float32)
+        writer.add_tensor_info(name, values.shape, values.dtype, values.nbytes)
+        contents.append(lambda: values)
+
+    def blocks(count, spread):
+        cut = np.take(stock, np.arange(count) + rng.integers(len(stock)), axis=0, mode="wrap")
+        scale = spread / (4.6 * 32)
+        cut[:, :4] = np.array([scale, 7.5 * scale], np.float16).view(np.uint8)
+        cut[:, 4:16] = [0xA0] * 8 + [0] * 4  # all scales and minimums are 32
+        return cut
 
     def matrix(name, shape, spread):
         """Its weights have the mean 0 and the standard deviation ``spread``."""
-        blocks = np.frombuffer(rng.bytes(int(np.prod(shape)) // 256 * 144), np.uint8).reshape(-1, 144).copy()
-        scale = spread / (4.6 * 32)
-        blocks[:, :4] = np.array([scale, 7.5 * scale], np.float16).view(np.uint8)
-        blocks[:, 4:16] = [0xA0] * 8 + [0] * 4  # all scales and minimums are 32
-        writer.add_tensor(f"{name}.weight", blocks.reshape(*shape[:-1], -1), raw_dtype=KIND)
+        count = int(np.prod(shape)) // 256
+        stored = (*shape[:-1], shape[-1] // 256 * _BLOCK_BYTES)
+        writer.add_tensor_info(f"{name}.weight", stored, np.dtype(np.uint8), count * _BLOCK_BYTES, KIND)
+        contents.append(partial(blocks, count, spread))
 
     vocabulary = len(fields["tokenizer.ggml.tokens"].data)
     matrix("token_embd", (vocabulary, HIDDEN), 1.0)
@@ -91,7 +105,9 @@ def _write(path, fields, layers):
         for name, shape in (_MATRICES | (_ATTENTION if attends else _RECURRENT)).items():
             calm = 0.3 if shape[-2] == HIDDEN else 1.0  # else the model is too chaotic to be proven
             matrix(block + name, shape, calm * shape[-1] ** -0.5)
-        writer.add_tensor(block + "ffn_gate_inp.weight", rng.standard_normal((EXPERTS, HIDDEN), np.float32) / 45)
+        floats(
+            block + "ffn_gate_inp.weight", (EXPERTS, HIDDEN), rng.standard_normal((EXPERTS, HIDDEN), np.float32) / 45
+        )
         floats(block + "ffn_gate_inp_shexp.weight", HIDDEN, 0.0)
         norms = {"attn_q_norm": HEAD, "attn_k_norm": HEAD} if attends else {"ssm_norm": STATE}
         for name, width in (norms | {"attn_norm": HIDDEN, "post_attention_norm": HIDDEN}).items():
@@ -102,6 +118,8 @@ def _write(path, fields, layers):
             floats(block + "ssm_a", STATE_HEADS, -0.05)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
+    writer.write_ti_data_to_file()
+    for content in contents:
+        writer.write_tensor_data(content())
     writer.close()
     return path

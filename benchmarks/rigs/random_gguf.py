@@ -20,6 +20,7 @@ _STOCK_BYTES = 64 * MB  # matrices are cut from this, each from a place of its o
 SHAPES = {
     "1B": {"layers": 16, "hidden": 2048, "feed": 8192},
     "8B": {"layers": 32, "hidden": 4096, "feed": 14336, "tied": False},
+    "16B": {"layers": 48, "hidden": 5120, "feed": 15360, "tied": False},
 }
 
 

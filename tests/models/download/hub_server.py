@@ -7,6 +7,7 @@ import hashlib
 import http.server
 import json
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from meshd.models.files import file_sha256
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 LARGE_BYTES = 16 << 20  # a larger file is hashed once, and sent in pieces of this size
+PACED_BYTES = 1 << 20
 
 
 class Hub(http.server.ThreadingHTTPServer):
@@ -38,6 +40,8 @@ class Hub(http.server.ThreadingHTTPServer):
         self.tokens: list[tuple[str, str | None]] = []
         self.asked: list[tuple[str, str, str | None]] = []
         self.sent_bytes = 0  # of files
+        self.bytes_per_s = 0  # of all connections together; 0: no limit
+        self._free_at = 0.0
         self.counting = threading.Lock()
         self._large_etags: dict[tuple[Path, int], str] = {}
 
@@ -63,6 +67,12 @@ class Hub(http.server.ThreadingHTTPServer):
         if key not in self._large_etags or path.stat().st_size <= LARGE_BYTES:
             self._large_etags[key] = file_sha256(path)
         return self._large_etags[key]
+
+    def pace(self, size_bytes: int) -> None:
+        """Wait until a line of ``bytes_per_s`` has carried so many more bytes. It saves up for no burst."""
+        with self.counting:
+            self._free_at = until = max(self._free_at, time.monotonic()) + size_bytes / self.bytes_per_s
+        time.sleep(max(0.0, until - time.monotonic()))
 
     def fetched(self, name: str) -> list[str | None]:
         """The Range headers with which ``name`` was asked for."""
@@ -137,8 +147,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         rotten = path.stat().st_size - 2 if path.name == self.server.rot else end
         with path.open("rb") as file:
             file.seek(start)
-            for at in range(start, until, LARGE_BYTES):
-                piece = file.read(min(LARGE_BYTES, until - at))
+            step = PACED_BYTES if self.server.bytes_per_s else LARGE_BYTES
+            for at in range(start, until, step):
+                piece = file.read(min(step, until - at))
+                if self.server.bytes_per_s:
+                    self.server.pace(len(piece))
                 piece = piece[: max(rotten - at, 0)].ljust(len(piece), b"\0")
                 piece = self._flipped(piece, path.name, at)
                 if self.server.damage and path_is_weights(path.name) and at + len(piece) == end:
