@@ -740,8 +740,11 @@ def test_wide_frames_go_only_on_a_bulk_connection_whose_peer_reads_them(is_relea
             link = await a.pool.get(b.node_id)
             for bulk in (False, True):
                 longest.clear()
-                (await link.open(Message("x", {}, bytes(3 * MAX_DATA_BYTES)), bulk=bulk)).cancel()
-                assert (max(longest) > MAX_DATA_BYTES) == (bulk and not is_released)
+                with await link.open(Message("x", {}, bytes(3 * MAX_DATA_BYTES)), bulk=bulk) as stream:
+                    assert (max(longest) > MAX_DATA_BYTES) == (bulk and not is_released)
+                    await stream.end()
+                    while await stream.receive() is not None:
+                        pass
 
     monkeypatch.setattr(multiplex, "encode", noting)
     run(test)
