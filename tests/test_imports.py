@@ -53,7 +53,7 @@ PURE = [
         "chain.copies.": "messages placement pacing catalog",
         "chain.drafts.": "guesses head_drafts lookup pass_costs pipeline",
         "chain.embeddings.": "spread",
-        "chain.entry.": "places session timing replicas hiccups attempts contacts handover hop_caches request_clock "
+        "chain.entry.": "request_limit session timing replicas hiccups attempts contacts handover hop_caches request_clock "
         "rerouter step_window",
         "chain.relay.": "hop hops memory_queue",
         "chain.routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",

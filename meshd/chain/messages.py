@@ -75,8 +75,8 @@ class Plan(Struct, frozen=True, dict=True):
     ``route`` begins with the receiver; ``origin`` is the range of the sending hop (None: the entry). A plan travels as one value
     of bytes in every step. Both ends cache it: the sender its encoded bytes, the receiver the decoded object.
 
-    ``rank`` orders sessions when a hop is full (`places.py`); it is 0 if a released node made or passed on the plan. ``queues``:
-    the entry has found no other replica, so a hop without memory keeps the step until it has some. ``answers``
+    ``rank`` orders sessions when a hop is full (`request_limit.py`); it is 0 if a released node made or passed on the plan.
+    ``queues``: the entry has found no other replica, so a hop without memory keeps the step until it has some. ``answers``
     belongs to the schedule (`inference/schedule.py`); a released node neither reads it nor passes it on.
     """
 

@@ -43,7 +43,7 @@ class GenerationRequest:
     drafts: bool = True  # speculative decoding; changes the speed, never the answer
     constraint: Constraint | None = None
     score_prompt: bool = False  # see `Tokens.prompt`
-    rank: int = 0  # set by the entry (`places.py`)
+    rank: int = 0  # set by the entry (`request_limit.py`)
     answers: Answers | None = None  # `TurnMarks.answers`; None: no chat, so its answer is not cached
     pictures: PromptPictures = field(default_factory=PromptPictures)
     marks: Marks = ()

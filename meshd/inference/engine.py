@@ -323,7 +323,7 @@ PairingKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 _Port = Annotated[int, Meta(ge=1, le=65535)]
 
 
-class Lend(Packed, frozen=True):
+class BePartner(Packed, frozen=True):
     """Makes an engine the partner of the leader that connects to ``host`` with ``key``."""
 
     KIND = "lend"
@@ -332,8 +332,8 @@ class Lend(Packed, frozen=True):
     key: PairingKey
 
 
-class Lent(Packed, frozen=True):
-    """The reply to `Lend`: the port on which a tensor-parallel partner waits for its leader."""
+class PartnerPort(Packed, frozen=True):
+    """The reply to `BePartner`: the port on which a tensor-parallel partner waits for its leader."""
 
     KIND = "pair.lent"
 
@@ -543,7 +543,7 @@ class Embedding(Protocol):
 class Pairing(Protocol):
     """Tensor parallelism: an engine (the leader) has a replica's engine (the partner) compute a part of its products."""
 
-    async def lend(self, ask: Lend) -> Lent:
+    async def be_partner(self, ask: BePartner) -> PartnerPort:
         """Become a partner. Raises Busy."""
         ...
 

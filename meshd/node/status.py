@@ -30,7 +30,7 @@ from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.hosted_model import Embeddings, NodeFacts
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
-from meshd.hosting.lifecycle.kv_types import KvTypeFollower
+from meshd.hosting.lifecycle.kv_types import KvTypeSwitcher
 from meshd.hosting.lifecycle.observer import HOST_COUNTERS, Observer
 from meshd.hosting.lifecycle.residency import ResidencyService
 from meshd.hosting.lifecycle.situation import SlotPhase
@@ -113,7 +113,7 @@ class ThisNode:
         network: Network,
         hosts: HostTable,
         left_out: LeftOut,
-        kv_types: KvTypeFollower,
+        kv_types: KvTypeSwitcher,
         residency: ResidencyService,
         planner: Planner,
         metrics: Callable[[], Response],

@@ -7,7 +7,7 @@ import trio
 
 from meshd.chain.context import HOLD_S
 from meshd.chain.copies.settings import CopySettings
-from meshd.chain.entry.places import Places
+from meshd.chain.entry.request_limit import RequestLimit
 from meshd.chain.request import GenerationRequest
 from meshd.errors import Busy, ContextLengthExceeded, StageUnavailable
 from meshd.inference.engine import Sampling
@@ -128,7 +128,7 @@ def test_a_guest_that_takes_everything_keeps_nobody_out_and_loses_no_answer(scar
 
 
 def test_many_keys_cannot_take_more_than_twice_the_places_and_the_owner_still_gets_in():
-    places = Places(4)
+    places = RequestLimit(4)
     ranks = [places.take(f"key {number}", 100.0) for number in range(8)]
     with pytest.raises(Busy):
         places.take("one more", 100.0)

@@ -27,9 +27,9 @@ from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.drafts.pass_costs import RowCost
 from meshd.chain.drafts.pipeline import Speculation
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
-from meshd.chain.entry.places import Places
 from meshd.chain.entry.prewarm import Prewarmer
 from meshd.chain.entry.replicas import DirectoryReplicas, spare_start_s
+from meshd.chain.entry.request_limit import RequestLimit
 from meshd.chain.entry.route_choice import RouteChooser, RouteWait, WarmRoute, head_layers
 from meshd.chain.entry.session import Session
 from meshd.chain.entry.shared_prefill import Reader, SharedPrefills
@@ -229,7 +229,7 @@ class Entry:
     def __init__(self, parts: EntryParts) -> None:
         self._parts = parts
         self._driven: dict[SessionId, _Driven] = {}
-        self._places = Places(parts.max_sessions)
+        self._limit = RequestLimit(parts.max_sessions)
         self._context = AnnouncedContext(parts.planned_context)
         parts.roster.changed.subscribe(self._update_context)
         self._unheard: dict[NodeId, float] = {}  # nodes that requests have lost, and when
@@ -247,7 +247,7 @@ class Entry:
     @property
     def in_flight(self) -> int:
         """Number of running requests."""
-        return len(self._places)
+        return len(self._limit)
 
     def context_length(self, spec: ModelSpec) -> int:
         """The most tokens that a prompt and its answer may have together."""
@@ -324,7 +324,7 @@ class Entry:
         if request.guided and not _keeps_window(request.sampling, spec, self._parts.roster.directory):
             # Under a guide, a released exit counts the whole answer. Then all must, or a takeover would change tokens.
             request = replace(request, sampling=structs.replace(request.sampling, penalty_window=0))
-        request = replace(request, rank=self._places.take(request.tenant, time.time()))
+        request = replace(request, rank=self._limit.take(request.tenant, time.time()))
         answer = _Answer(self._new_id(), request, spec, observed)
         answer.prefilled(0, 0, ())
         self._prewarmer.give_way()
@@ -407,7 +407,7 @@ class Entry:
             log.exception("request %s", answer.session)
             answer.put(MeshdError(f"internal error ({type(error).__name__})"))
         finally:
-            self._places.leave(answer.request.tenant)
+            self._limit.leave(answer.request.tenant)
             answer.close()
 
     async def _one_session(self, answer: _Answer, request: GenerationRequest, session: SessionId) -> None:

@@ -11,10 +11,10 @@ Abandoned sessions are evicted on demand:
    whose transcript has a part of the answer stay for a resume.
 2. When slots or engine memory run out, the session that was silent longest goes first.
 
-Live sessions share memory by *wound-wait* (Rosenkrantz et al., 1978), in the order of their ranks (`places.py`). A session that
-the engine refuses preempts the last of those after it, which loses its state here and is computed again later. If only earlier
-ones hold memory, it is sent to look for another replica, and then waits here. Nobody after it begins meanwhile. A session thus
-waits only for earlier ones, at every hop alike, so the first always goes on: there is no deadlock and no livelock. Slots are
+Live sessions share memory by *wound-wait* (Rosenkrantz et al., 1978), in the order of their ranks (`request_limit.py`). A session
+that the engine refuses preempts the last of those after it, which loses its state here and is computed again later. If only
+earlier ones hold memory, it is sent to look for another replica, and then waits here. Nobody after it begins meanwhile. A session
+thus waits only for earlier ones, at every hop alike, so the first always goes on: there is no deadlock and no livelock. Slots are
 preempted in the same order. Sessions without a rank come from released nodes: they neither wait, preempt nor are preempted.
 """
 

@@ -189,7 +189,7 @@ def hive_table(document: HiveDocument) -> RenderableType:
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
     if document.trial is not UNSET:
         notes.append(f"the model's trial run is at {document.trial:.0%}; devices can share answers once it has ended")
-    notes += [f"{refused.name} not admitted: {refused.reason}" for refused in document.not_admitted]
+    notes += [f"{refused.name} gets no work: {refused.reason}" for refused in document.not_admitted]
     notes += [f"{node.name} takes no part: {node.reason}" for node in document.left_out]
     notes += [f"{name} is too busy for new work" for name in document.jammed]
     notes += [f"{name} steps back for its owner's programs" for name in document.yielding]

@@ -28,7 +28,7 @@ from meshd.errors import BadFrame, NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting.lifecycle.alarms import GapWatch, OverclaimWatch
 from meshd.hosting.lifecycle.forms import FormService
-from meshd.hosting.lifecycle.kv_change import Retirement, followers, retirement
+from meshd.hosting.lifecycle.kv_change import Retirement, retirement, switching_members
 from meshd.hosting.prompts.board import PromptBoard
 from meshd.hosting.prompts.watch import PromptWatch
 from meshd.hosting.replica.draft_sources import DraftService
@@ -207,7 +207,7 @@ class ModelHost:
         self.served.changed.emit()
 
     def _next_retirement(self, now: float) -> Retirement:
-        members = followers(self.roster.directory, self.digest)
+        members = switching_members(self.roster.directory, self.digest)
         peers = (member.advert for member in members if member.node_id != self.roster.self_id)
         return retirement(
             owned=self.usage.running,

@@ -31,8 +31,8 @@ class Retirement(IntEnum):
     DONE = auto()
 
 
-def followers(view: Directory, digest: str) -> list[Member]:
-    """Return the present members that serve a model and follow its KV type. ``view`` is focused on it."""
+def switching_members(view: Directory, digest: str) -> list[Member]:
+    """Return the present members that serve a model and can switch its KV type. ``view`` is focused on it."""
     return [
         member
         for member in view.members.values()
@@ -71,7 +71,7 @@ class KvChange:
     _seen: set[object] = field(default_factory=set)
 
     def see(self, members: list[Member], kv_type: str, now: float, *, judged: bool, is_ready_here: bool) -> None:
-        """Decide from the model's `followers` whether requests still wait."""
+        """Decide from the model's `switching_members` whether requests still wait."""
         changed = [member for member in members if member.advert.offer.kv_type == kv_type]
         offers = [member.advert.offer for member in changed]
         outdated = len(members) - len(changed)

@@ -9,7 +9,7 @@ from meshd.directory import Directory, Roster
 from meshd.gossip.room_list.messages import ModelSettings
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting.lifecycle.hosts import HostTable
-from meshd.hosting.lifecycle.kv_change import KvChange, Retirement, followers
+from meshd.hosting.lifecycle.kv_change import KvChange, Retirement, switching_members
 from meshd.hosting.lifecycle.situation import SlotPhase
 from meshd.hosting.lifecycle.slot import Slot
 from meshd.models.names import find_model
@@ -18,7 +18,7 @@ from meshd.planning.layout import working
 from meshd.vocabulary import Q8
 
 
-class KvTypeFollower:
+class KvTypeSwitcher:
     """Gives new hosts their KV type, retires those with an outdated one, and says which requests wait meanwhile."""
 
     def __init__(self, roster: Roster, *, config: Config, hosts: HostTable, model_list: ListService) -> None:
@@ -66,7 +66,7 @@ class KvTypeFollower:
         names = change.names if change else ()
         slot = next((each for each in self._hosts.slots if each.digest == digest or each.name in names), None)
         host = slot.host if slot else None
-        members = followers(host.roster.directory if host else room, digest)
+        members = switching_members(host.roster.directory if host else room, digest)
         has_outdated = _retires(slot) or any(member.advert.offer.kv_type != kv_type for member in members)
         if change is None and not has_outdated:
             return None

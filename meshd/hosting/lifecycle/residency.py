@@ -21,7 +21,7 @@ from meshd.election.demand import RECENT_S, ModelTurn
 from meshd.election.elector import ReplicaState
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
-from meshd.hosting.lifecycle.kv_change import followers
+from meshd.hosting.lifecycle.kv_change import switching_members
 from meshd.hosting.lifecycle.slot import Slot
 from meshd.hosting.lifecycle.tokenizers import tokenizers_needed
 from meshd.hosting.replica.replica import NodeMemory, Replica
@@ -272,7 +272,8 @@ class ResidencyService:
     def _has_heard_all(self, digest: str) -> bool:
         """Whether every node that may serve a model has advertised the memory that it has for it."""
         members = working(self._roster.directory)
-        kv_types = {each.advert.offer.kv_type for each in followers(self._roster.directory.focused(digest), digest)}
+        switching = switching_members(self._roster.directory.focused(digest), digest)
+        kv_types = {each.advert.offer.kv_type for each in switching}
         if len(kv_types) > 1:  # some are about to change theirs
             return False
         return not (self._others_join(digest) or any(_is_changing(member, digest) for member in members))

@@ -24,7 +24,7 @@ from meshd.hosting.lifecycle.deletions import Delete, deletion_by_peer, deletion
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.kept_models import OwnModels
-from meshd.hosting.lifecycle.kv_types import KvTypeFollower
+from meshd.hosting.lifecycle.kv_types import KvTypeSwitcher
 from meshd.hosting.lifecycle.participation import Participation
 from meshd.hosting.lifecycle.reconcile import Adopt, Effect, Fetch, Find, Rename, Restart, Start, Stop, reconcile
 from meshd.hosting.lifecycle.search import NameSearch
@@ -87,7 +87,7 @@ class HostingService:
         self.hosts = hosts
         self.own_models = OwnModels(config, log)
         self.participation = Participation(config, model_list, hosts)
-        self.kv_types = KvTypeFollower(roster, config=config, hosts=hosts, model_list=model_list)
+        self.kv_types = KvTypeSwitcher(roster, config=config, hosts=hosts, model_list=model_list)
         self.reader = StoreReader(store)
         self.fetcher = self._new_fetcher()
         self.writer = StoreWriter(log, reader=self.reader, model_list=model_list, fetcher=self.fetcher, evictor=evictor)

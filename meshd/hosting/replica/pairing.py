@@ -1,4 +1,4 @@
-"""Pairing for tensor parallelism (``--tensor-parallel``): finds this node's engine a partner, and lends it to other nodes.
+"""Pairing for tensor parallelism (``--tensor-parallel``): finds this node's engine a partner, and offers it as one to others.
 
 The daemons only introduce their workers, which then talk directly (`inference/llama_engine/tensor_parallel`). A pairing is
 one-way, so two replicas make two. It ends with either engine, and when the partner is no longer a proven, living replica. A peer
@@ -20,7 +20,7 @@ from meshd.directory import Directory, Member, Roster
 from meshd.errors import MeshdError, NotReady, PeerError
 from meshd.eventlog import EventLog
 from meshd.hosting.wakeup import Wakeup
-from meshd.inference.engine import Borrow, Lend, Lent, Pairing, PairingKey
+from meshd.inference.engine import BePartner, Borrow, Pairing, PairingKey, PartnerPort
 from meshd.inference.served import ServedModel
 from meshd.links.codec import Digest, Packed
 from meshd.links.interface import Links, Message, Stream
@@ -35,7 +35,7 @@ _Engine = tuple[NodeId, int, int]  # a peer's, by epoch and generation
 
 
 class PairRequest(Packed, frozen=True):
-    """Asks a replica to be this node's partner. The answer is `Lent`."""
+    """Asks a replica to be this node's partner. The answer is `PartnerPort`."""
 
     KIND = "pair.request"
 
@@ -104,7 +104,7 @@ class PairingService:
         if not any((offer.digest, offer.arith) == (ask.digest, ask.arith) for offer in offers):
             raise NotReady("it does not know this node as a proven replica")
         with trio.move_on_after(ASK_S):
-            await stream.send((await engine.lend(Lend(self._config.mesh.host, ask.key))).message())
+            await stream.send((await engine.be_partner(BePartner(self._config.mesh.host, ask.key))).message())
             await stream.end()
             return
         stream.cancel()
@@ -149,7 +149,7 @@ class PairingService:
         answer = await ask_peer(self._links, member.node_id, PairRequest(offer.digest, offer.arith, key).message())
         if answer is None or not addresses:
             raise PeerError("it named no address")
-        return Borrow(addresses[0].host, Lent.read_untrusted(answer).port, key, layers)
+        return Borrow(addresses[0].host, PartnerPort.read_untrusted(answer).port, key, layers)
 
     async def _keep(self, engine: Pairing, partner: _Engine) -> str:
         """Keep the pairing alive; return why it ends."""

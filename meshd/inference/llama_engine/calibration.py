@@ -134,7 +134,7 @@ def _in_bulk(stage: LlamaStage, rows: Array, block_ms: float) -> float:
     layers = stage.layers
     prompt_len = _BULK_ROWS + 2 * PASS_ROWS
     has_space = stage.memory.segments.first.kv.pool.cells >= 2 * prompt_len
-    if not (stage.gpus and stage.gpus.lends and has_space) or block_ms * len(layers) > _SLOW_BLOCK_MS:
+    if not (stage.gpus and stage.gpus.uploads_weights and has_space) or block_ms * len(layers) > _SLOW_BLOCK_MS:
         return block_ms
     item = Item(stage.state(layers), 0, _BULK_ROWS, 0, prompt_len, rows[np.arange(_BULK_ROWS) % len(rows)])
     began = time.perf_counter()

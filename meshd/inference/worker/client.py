@@ -24,6 +24,7 @@ import trio
 from meshd.errors import BadFrame, DoesNotFit, EngineFailed, LinkLost, MeshdError, ModelRefused
 from meshd.inference.engine import (
     BeginCopy,
+    BePartner,
     Borrow,
     Borrowed,
     Computed,
@@ -32,10 +33,9 @@ from meshd.inference.engine import (
     Export,
     Exported,
     ExportSnapshot,
-    Lend,
-    Lent,
     MarkCopy,
     Opening,
+    PartnerPort,
     Ran,
     Restore,
     Run,
@@ -403,8 +403,8 @@ class WorkerEngine(WorkerClient):
         await self._child.gone.wait()
         return self._why()
 
-    async def lend(self, ask: Lend) -> Lent:
-        return Lent.read_untrusted(await self._call(ask.message()))
+    async def be_partner(self, ask: BePartner) -> PartnerPort:
+        return PartnerPort.read_untrusted(await self._call(ask.message()))
 
     async def borrow(self, ask: Borrow) -> Borrowed:
         return Borrowed.read_untrusted(await self._call(ask.message()))

@@ -278,7 +278,7 @@ class Loop:
         has_other_stages = any(len(running.run.layers) < self._ends for running in self._runs.values())
         decoding = window.share(began, waiting) if has_other_stages else waiting
         most = chunk_rows(self._ms_64, self._prefill_rows, step_ms, self._stage.block_rows)
-        short_chunks_help = others_decode and not (self._gpus and self._gpus.lends)
+        short_chunks_help = others_decode and not (self._gpus and self._gpus.uploads_weights)
         fewest = self._fewest_rows if short_chunks_help else max(self._fewest_rows, self._bulk_rows)
         slices = self._batcher.take(max(most, fewest), decoding)
         if not slices:

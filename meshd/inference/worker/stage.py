@@ -207,7 +207,7 @@ class Offloading(Protocol):
         ...
 
     @property
-    def lends(self) -> bool:
+    def uploads_weights(self) -> bool:
         """Whether a pass of a prompt copies weights to a GPU, so that a short one takes nearly as long as a long one."""
         ...
 

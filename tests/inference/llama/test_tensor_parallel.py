@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import BadFrame, Busy, EngineFailed  # after the check for the extra
-from meshd.inference.engine import Borrow, Borrowed, Lend, Lent
+from meshd.inference.engine import BePartner, Borrow, Borrowed, PartnerPort
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.tensor_parallel import balance, leader, partner
 from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
@@ -62,12 +62,12 @@ def stages(model, theirs=WHOLE, **options):
         yield ours, other
 
 
-def lend(stage):
-    return Lent.read_untrusted(stage.pair(Lend(HOST, KEY).message())).port
+def be_partner(stage):
+    return PartnerPort.read_untrusted(stage.pair(BePartner(HOST, KEY).message())).port
 
 
 def pair(ours, other, port=None):
-    ours.pair(Borrow(HOST, port or lend(other), KEY, other.layers).message())
+    ours.pair(Borrow(HOST, port or be_partner(other), KEY, other.layers).message())
     until(ours._products._leader._caught_up, "the first ping is answered")  # until then the leader computes alone
 
 
@@ -195,7 +195,7 @@ def test_a_pairing_survives_a_new_cut_on_both_sides(tmp_path):
 
 def test_strangers_at_the_port_do_not_keep_the_leader_out(model):
     with stages(model) as (ours, other):
-        port = lend(other)
+        port = be_partner(other)
         with socket.create_connection((HOST, port)) as browser:
             browser.sendall(b"GET / HTTP/1.1\r\n\r\n")
         with pytest.raises(EngineFailed):
@@ -214,9 +214,9 @@ def test_a_slow_link_is_refused(model, monkeypatch):
 
 def test_too_many_leaders_are_refused(model):
     with stages(model) as (ours, other):
-        ports = [lend(other) for _ in range(partner.MAX_LEADERS)]
+        ports = [be_partner(other) for _ in range(partner.MAX_LEADERS)]
         with pytest.raises(Busy):
-            lend(other)
+            be_partner(other)
         for port in ports:  # the places that were given still serve
             pair(ours, other, port)
         answers_right(ours, model)

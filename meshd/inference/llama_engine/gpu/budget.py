@@ -54,7 +54,7 @@ class GpuBudget:
         self.segments: dict[LayerRange, SegmentOffload | None] = {}  # None until it is loaded
         self.placement: tuple[DeviceShare, ...] = ()
         self.warning = ""
-        self.lends = False  # for a prompt, weights in RAM are copied to a GPU
+        self.uploads_weights = False  # for a prompt, weights in RAM are copied to a GPU
         self._layers = layers
         self._limits = [limit.size_mb * MB for limit in limits]
         self._margins = [min(_MARGIN_BYTES, int(size * _MARGIN_SHARE)) for size in self._limits]
@@ -141,7 +141,7 @@ class GpuBudget:
         return [each for _, each in sorted(self.segments.items()) if each is not None]
 
     def describe(self) -> None:
-        """Update ``placement``, ``warning`` and ``lends`` (`worker.stage.Offloading`), once all segments are loaded."""
+        """Update ``placement``, ``warning`` and ``uploads_weights`` (`worker.stage.Offloading`), once all segments are loaded."""
         loaded = self._loaded
         if len(loaded) < len(self.segments):
             return
@@ -153,7 +153,7 @@ class GpuBudget:
         table_bytes = self.spec.embed_bytes if self._layers.start == 0 else 0
         self.placement = shares_of(self.names, self._layers, sizes, places, table_bytes)
         self.warning = self._why_less()
-        self.lends = any(each.in_ram and each.on_gpus for each in loaded)
+        self.uploads_weights = any(each.in_ram and each.on_gpus for each in loaded)
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,14 +272,14 @@ class SegmentOffload:
         standing = standing_tokens(self._sizes.token_bytes, self._budget.context, max(sum(space), 0))
         ample = max(cells, standing + -standing % GRAIN)
         for size in (ample, cells):
-            fit = self._offload(size, space, lent_bytes=0)
+            fit = self._offload(size, space, upload_bytes=0)
             if not self._in_ram(fit):
                 return fit
-        return self._offload(ample, space, lent_bytes=self._lent_bytes)
+        return self._offload(ample, space, upload_bytes=self._upload_bytes)
 
-    def _offload(self, cells: int, space: Sequence[int], *, lent_bytes: int) -> _Fit:
+    def _offload(self, cells: int, space: Sequence[int], *, upload_bytes: int) -> _Fit:
         left = [size - self._buffer_bytes(cells) for size in space]
-        left[0] -= lent_bytes
+        left[0] -= upload_bytes
         layers = self._sizes.layers(cells)
         whole = sum(layer.fixed + sum(layer.experts) for layer in layers)
         allowed = [min(size, int(share * whole)) for size, share in zip(left, self._budget.shares, strict=True)]
@@ -297,15 +297,15 @@ class SegmentOffload:
         size = held.fixed + sum(held.experts)
         if not size:
             return 0
-        lent_bytes = self._lent_bytes if gpu == 0 and self._in_ram(fit) else 0
-        return size + self._buffer_bytes(fit.cells) + lent_bytes
+        upload_bytes = self._upload_bytes if gpu == 0 and self._in_ram(fit) else 0
+        return size + self._buffer_bytes(fit.cells) + upload_bytes
 
     def _in_ram(self, fit: _Fit) -> int:
         return weights_on(RAM, self.layer_bytes, fit.places)
 
     @property
-    def _lent_bytes(self) -> int:
-        """The memory that a GPU needs for weights from RAM, which it borrows one tensor at a time."""
+    def _upload_bytes(self) -> int:
+        """The memory that a GPU needs for weights from RAM, which it gets one tensor at a time."""
         return self._sizes.largest_bytes
 
     def _buffer_bytes(self, cells: int) -> int:

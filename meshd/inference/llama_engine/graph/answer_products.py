@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from meshd.errors import Conflict
-from meshd.inference.engine import Borrow, Borrowed, Lend, Lent
+from meshd.inference.engine import BePartner, Borrow, Borrowed, PartnerPort
 from meshd.inference.llama_engine.ggml import Array, CpuBackend, GgmlTensor
 from meshd.inference.llama_engine.graph.matmul import MatmulPlan, Matrix, Multiplier
 from meshd.inference.worker.calls.messages import EndBorrow
@@ -100,8 +100,8 @@ class AnswerProducts:
         """Answer a call of `inference.engine.Pairing`."""
         with self.lock:
             match message.kind:
-                case Lend.KIND:
-                    return self._lend(Lend.read_untrusted(message)).message()
+                case BePartner.KIND:
+                    return self._be_partner(BePartner.read_untrusted(message)).message()
                 case Borrow.KIND:
                     self._borrow(Borrow.read_untrusted(message))
                 case EndBorrow.KIND:
@@ -112,12 +112,12 @@ class AnswerProducts:
             leader.keep_alive()
             return Borrowed(leader.round_trip_ms, leader.products, leader.fault).message()
 
-    def _lend(self, ask: Lend) -> Lent:
+    def _be_partner(self, ask: BePartner) -> PartnerPort:
         from meshd.inference.llama_engine.tensor_parallel.partner import Partner  # noqa: PLC0415  # brings cryptography
 
         self._partner = self._partner or Partner(self._divisible, self._multiplier, self.lock)
         self.reload()
-        return Lent(self._partner.lend(ask.host, ask.key))
+        return PartnerPort(self._partner.listen(ask.host, ask.key))
 
     def _borrow(self, ask: Borrow) -> None:
         from meshd.inference.llama_engine.tensor_parallel.leader import Leader  # noqa: PLC0415  # brings cryptography

@@ -37,7 +37,7 @@ class Partner:
         self._matrices, self._multiplier, self._lock = matrices, multiplier, lock
         self._threads: list[threading.Thread] = []
 
-    def lend(self, host: str, key: bytes) -> int:
+    def listen(self, host: str, key: bytes) -> int:
         """Listen on ``host`` for the one leader that has ``key``; return the port. Raises Busy, EngineFailed."""
         self._threads = [thread for thread in self._threads if thread.is_alive()]
         if len(self._threads) >= MAX_LEADERS:

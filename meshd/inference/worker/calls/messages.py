@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from meshd.inference.engine import Borrow, Computed, Lend, SessionName
+from meshd.inference.engine import BePartner, Borrow, Computed, SessionName
 from meshd.inference.marks import Marks
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
 from meshd.models.sizes.offload import DeviceShare, GpuLimit
@@ -210,7 +210,7 @@ class EndBorrow(Packed, frozen=True):
     KIND = "end_borrow"
 
 
-PAIRING_KINDS: Final = frozenset(shape.KIND for shape in (Lend, Borrow, ReadBorrowed, EndBorrow))
+PAIRING_KINDS: Final = frozenset(shape.KIND for shape in (BePartner, Borrow, ReadBorrowed, EndBorrow))
 
 
 class ReadBoundary(Packed, frozen=True):

@@ -256,7 +256,7 @@ def test_the_logits_are_those_of_the_library_with_the_same_placement(models, gpu
     folder = models("qwen3moe")
     with staged(folder, gpu_build.name, size_mb=34) as stage:
         logits = answer(stage, stage.state(WHOLE), 64)
-        assert stage.gpus.lends
+        assert stage.gpus.uploads_weights
         (offload,) = stage.gpus.segments.values()
         in_ram = "|".join(pattern for pattern, _ in offload.split.overrides)
     truth = tiny.whole_logits(folder.with_suffix(".gguf"), IDS[:66].tolist(), prompt=64, in_ram=in_ram)

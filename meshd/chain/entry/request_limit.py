@@ -20,7 +20,7 @@ HEAD_START_S: Final = 600.0
 hold up the others, and is not starved by them either."""
 
 
-class Places:
+class RequestLimit:
     """Limits an entry to ``most`` requests at a time, each of which takes a place."""
 
     def __init__(self, most: int) -> None:
