@@ -26,7 +26,7 @@ class FixedCargo(Cargo):
 def cargo(place: Path, metadata: str = "") -> Cargo:
     with zipfile.ZipFile(place / "meshd-1-py3-none-any.whl", "w") as wheel:
         wheel.writestr("meshd-1.dist-info/METADATA", metadata)
-    return FixedCargo(place / "meshd-1-py3-none-any.whl")
+    return FixedCargo(place / "meshd-1-py3-none-any.whl", is_supplied=True)
 
 
 class Asker:

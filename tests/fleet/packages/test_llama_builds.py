@@ -60,7 +60,10 @@ class Machine(Asker):
 
 def test_one_compiler_serves_its_kind_and_later_runs(tmp_path, monkeypatch):
     monkeypatch.setattr("meshd.fleet.actions.rolling.restart", lambda worker, *_, **__: worker.read_node().node)
-    cargo, wish = Cargo(tmp_path / "meshd-1-py3-none-any.whl"), Wish(model="m", gguf=True, system_site_packages=True)
+    cargo, wish = (
+        Cargo(tmp_path / "meshd-1-py3-none-any.whl", is_supplied=True),
+        Wish(model="m", gguf=True, system_site_packages=True),
+    )
     with zipfile.ZipFile(cargo.own, "w") as wheel:
         wheel.writestr("meshd-1.dist-info/RECORD", "")
         wheel.writestr("meshd-1.dist-info/METADATA", 'Requires-Dist: llama-cpp-python<0.4; extra == "gguf"\n')
@@ -106,7 +109,7 @@ class Reached(Machine):
 def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_path, monkeypatch):
     pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
     monkeypatch.setattr("meshd.fleet.actions.rolling.restart", lambda worker, *_, **__: worker.read_node().node)
-    path, cargo, ledger = tmp_path / "llama.tar.gz", Cargo(tmp_path / WHEEL_NAME), Ledger(tmp_path)
+    path, cargo, ledger = tmp_path / "llama.tar.gz", Cargo(tmp_path / WHEEL_NAME, is_supplied=True), Ledger(tmp_path)
     sha256 = real_archive(path) if works else write_archive(path, {"libggml-base.so": b"for another system"})
     monkeypatch.setenv("MESHD_LLAMA_ARCHIVE", f"{path}#sha256={sha256}")
     (tmp_path / "bindings").write_bytes(pack("llama.dist-info", {"llama.dist-info/METADATA": b""}))
