@@ -559,7 +559,8 @@ async def _load(
 
 def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
     """Return the worker's environment. The math libraries read it at import, so it cannot be set later."""
-    threads, adapting = str(config.threads), config.adapts and device.core_wait_s() > 0.0
+    threads = str(config.threads)
+    adapting = config.adapts and device.core_wait_s() > 0.0 and not config.from_disk  # its readers need the cores
     return {
         # Threads that spin while they wait take the processor from the daemon and from other workers (measured: 137 ms
         # at the 90th percentile instead of 20).
