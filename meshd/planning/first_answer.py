@@ -14,7 +14,14 @@ from meshd.vocabulary import MB
 TRIAL_RUN: Final = "trial run"
 WINDOW_S: Final = 60.0  # over which a pace is measured
 _LEAST_SPAN_S: Final = 2.0
-_USUAL_MB_PER_S: Final = {"download": 30, TRIAL_RUN: 80, "fetching": 100, "loading": 600, "proving": 2000}
+_USUAL_MB_PER_S: Final = {
+    "download": 30,
+    "check": 10_000,
+    TRIAL_RUN: 80,
+    "fetching": 100,
+    "loading": 500,
+    "proving": 3000,
+}
 _OTHER_MB_PER_S: Final = 400  # such as of a copy
 _START_S: Final = 2.0  # for the election and the first prompt, whatever the model's size
 
@@ -83,7 +90,9 @@ class Estimator:
         self._samples = {each: kept for each, kept in self._samples.items() if sample.at - kept[-1].at < WINDOW_S}
         samples = self._samples.setdefault(worker, deque([sample]))
         last = samples[-1]
-        if last.phase.name != sample.phase.name or last.phase.share > sample.phase.share:
+        is_new_phase = last.phase.name != sample.phase.name or last.phase.share > sample.phase.share
+        has_just_begun = last.phase.share == 0 < sample.phase.share  # until then, a process may only have started
+        if is_new_phase or has_just_begun:
             samples.clear()
         if not samples or sample.at - last.at >= 1.0:
             samples.append(sample)

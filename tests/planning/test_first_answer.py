@@ -25,6 +25,10 @@ def test_a_new_phase_does_not_inherit_the_pace_of_the_last():
     assert follow((0, "download", 0.3), (50, "loading", 0.4)) == follow((0, "loading", 0.4))
 
 
+def test_the_wait_for_a_phases_first_progress_is_no_pace():
+    assert follow((0, "loading", 0), (9, "loading", 0.01), (13, "loading", 0.21)) == pytest.approx(16, abs=3)
+
+
 def test_a_pace_that_has_changed_is_forgotten():
     quick = [(at, "download", at / 200) for at in range(100)]
     slow = [(100 + at, "download", 0.5 + at / 2000) for at in range(100)]
