@@ -5,7 +5,8 @@
     install   `sh install.sh` in a fresh clone, and `pipx install` of its git URL
     file      `meshd run FILE` to the first token, against `cp` and the start of ``llama-server`` (``LLAMA_BIN``).
               Then a second start
-    room      two devices, of which one has an empty disk. ``REAL_SIZE_AGAINST`` names an earlier checkout that does the same
+    room      7 GB from a neighbour. Then two devices, of which one has an empty disk; ``REAL_SIZE_AGAINST`` names an earlier
+              checkout that does the same
     hub       `meshd run` from a hub on loopback at 100 MB/s, against the time of those bytes
     faults    a pull that is killed 20 times, and a flipped bit in each phase
 
@@ -52,6 +53,7 @@ MODELS = os.environ.get("REAL_SIZE_MODELS", "experts dense").split()
 AGAINST = os.environ.get("REAL_SIZE_AGAINST")
 QUESTION = "What is the capital of France?"
 HUB_BYTES_PER_S = 100_000_000
+FETCHED_BYTES = 7_000_000_000
 KILLS = 20
 PATIENCE_S = 3600.0
 _ESTIMATE = re.compile(r"first answer in about (\d+) (s|min)")
@@ -181,6 +183,8 @@ def _server_s(file: Path) -> float:
 
 def _in_room(row, device: _Device) -> None:
     measure = partial(two_devices.measure, device.store.root, device.model.name, later=False)
+    _uncache(*device.model.path.iterdir())
+    row(what="from a neighbour", **two_devices.transfer(device.store.root, device.model.name, FETCHED_BYTES))
     _uncache(*device.model.path.iterdir())
     row(what="two devices", **asdict(measure()))
     if AGAINST:

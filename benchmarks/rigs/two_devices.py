@@ -11,7 +11,8 @@ import statistics
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -72,12 +73,28 @@ def measure(
     `TwoDevices.early_speed`.
     """
     spec = ModelStore(store).get(model).spec
+    with _room(store, model, code, "--capacity-mb", str(int(capacity * spec.stored_bytes(spec.whole) / MB))) as room:
+        return _play(room, questions_s, later=later)
+
+
+def transfer(store: Path, model: str, size_bytes: int, code: Path = ROOT) -> dict[str, float]:
+    """Measure how a device fetches and packs about so much of a model, from one that does nothing else."""
+    spec = ModelStore(store).get(model).spec
+    layers = min(spec.num_layers, round(size_bytes / spec.layer_bytes[0]))
+    with _room(store, model, code) as room:
+        sender = room.add("n1", "--capacity-mb", "0")
+        room.store = None
+        return _speeds(*_watch_transfer(sender, room.add("n2", "--layers", f"0..{layers}")))
+
+
+@contextmanager
+def _room(store: Path, model: str, code: Path, *more: str) -> Iterator[LocalRoom]:
     with tempfile.TemporaryDirectory(dir=store.parent) as folder, code_from(code):
         key = new_mesh_key(Path(folder))
-        flags = [*key, "--offline", "--capacity-mb", str(int(capacity * spec.stored_bytes(spec.whole) / MB))]
+        flags = [*key, "--offline", *more]
         api_key = mesh_key.load(Path(key[1])).api_keys()[0]
         with LocalRoom(model, store, common=flags, key=api_key, home=Path(folder) / "room") as room:
-            return _play(room, questions_s, later=later)
+            yield room
 
 
 def _play(room: LocalRoom, questions_s: float, *, later: bool) -> TwoDevices:
@@ -94,13 +111,9 @@ def _play(room: LocalRoom, questions_s: float, *, later: bool) -> TwoDevices:
     while not early or time.monotonic() < answered_at + questions_s:
         early.append(_answer(room, 1 + len(early)))
     struck = _answer(room, 1, on_token=lambda tokens: tokens == STRUCK_AT and room.kill("n2"))
-    gb = (after.size_bytes - before.size_bytes) / _GB
     return TwoDevices(
         first_answer_s=answered_at - began,
-        fetched_gb=after.size_bytes / _GB,
-        mb_per_s=gb * _GB / MB / (after.at - before.at),
-        sender_s_per_gb=(after.sender_s - before.sender_s) / gb,
-        receiver_s_per_gb=(after.receiver_s - before.receiver_s) / gb,
+        **_speeds(before, after),
         spare_ready_s=spared_at[0] - answered_at if spared_at else None,
         tokens_per_s=_tokens_per_s(early),
         early_speed=_tokens_per_s(early) / _tokens_per_s(_later_answers(room)) if later else None,
@@ -116,6 +129,16 @@ class _Moment(NamedTuple):
     size_bytes: int
     sender_s: float
     receiver_s: float
+
+
+def _speeds(before: _Moment, after: _Moment) -> dict[str, float]:
+    gb = (after.size_bytes - before.size_bytes) / _GB
+    return {
+        "fetched_gb": after.size_bytes / _GB,
+        "mb_per_s": gb * _GB / MB / (after.at - before.at),
+        "sender_s_per_gb": (after.sender_s - before.sender_s) / gb,
+        "receiver_s_per_gb": (after.receiver_s - before.receiver_s) / gb,
+    }
 
 
 def _watch_transfer(sender: LocalNode, receiver: LocalNode) -> tuple[_Moment, _Moment]:
