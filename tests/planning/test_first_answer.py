@@ -42,9 +42,9 @@ def test_work_that_has_stalled_has_no_estimate():
 def test_the_estimate_counts_down_through_all_phases():
     estimator = Estimator()
     copying = [of_pull(WaitPhase("copy", SIZE, at / 30), 20_000) for at in range(30)]
-    loading = [of_load(WaitPhase("loading", SIZE, at / 20)) for at in range(20)]
+    loading = [of_load(WaitPhase("loading", SIZE, at / 24)) for at in range(24)]
     estimates = [estimator.left_s("n1", phases, at) for at, phases in enumerate([*copying, *loading])]
-    assert all(abs(left - (50 - at)) < 10 for at, left in enumerate(estimates))
+    assert all(abs(left - (54 - at)) < 10 for at, left in enumerate(estimates))
     assert all(later < earlier + 6 for earlier, later in pairwise(estimates))
 
 
