@@ -193,11 +193,7 @@ class SpareService:
         if not (is_needed and has_place and self._store.enabled):
             return None
         spare = _Spare(layers)
-        began = trio.current_time()
-        with trio.move_on_after(COVER_S) as waiting:
-            await self._start_cover(spare, waiting)
-        if waiting.cancelled_caught:
-            self._emit_uncovered(spare, f"they were not ready in {waiting.deadline - began:.0f} s")
+        await self._start_cover(spare)
         if spare.engine is None:
             return None
         if layers in self._spares or len(self._spares) >= MAX_SPARES:  # the plan has taken its place meanwhile
@@ -375,7 +371,8 @@ class SpareService:
         with trio.move_on_after(min(max(_REST * worked_s, _LEAST_REST_S), BUSY_S)):
             while not may_go_on():
                 await self._room_changed.until(may_go_on)
-                await trio.sleep(0.0 if self._is_last(spare.layers) else _QUIET_S)
+                with trio.move_on_after(_QUIET_S):
+                    await self._room_changed.until(lambda: self._is_last(spare.layers) or not may_go_on())
 
     async def _start(self, spare: _Spare) -> None:
         try:
@@ -385,12 +382,17 @@ class SpareService:
         else:
             self._emit(spare.layers, "ready", "are a spare on this node's disk")
 
-    async def _start_cover(self, spare: _Spare, waiting: trio.CancelScope) -> None:
-        bytes_per_s = await disk_bytes_per_s(self._local)
+    async def _start_cover(self, spare: _Spare) -> None:
+        bytes_per_s = 0.0
+        with trio.move_on_after(COVER_S):
+            bytes_per_s = await disk_bytes_per_s(self._local)
         least_bytes_per_s = slowest_bytes_per_s(self._local.spec, spare.layers)
         if bytes_per_s >= least_bytes_per_s:
-            waiting.deadline += _COVER_READS * self._local.spec.weight_bytes(spare.layers) / bytes_per_s
-            await self._start(spare)
+            limit_s = COVER_S + _COVER_READS * self._local.spec.weight_bytes(spare.layers) / bytes_per_s
+            with trio.move_on_after(limit_s) as waiting:
+                await self._start(spare)
+            if waiting.cancelled_caught:
+                self._emit_uncovered(spare, f"they were not ready in {limit_s:.0f} s")
         elif not bytes_per_s:
             self._emit_uncovered(spare, "they cannot run from this disk")
         else:
