@@ -69,6 +69,7 @@ class Expectations:
         self._peers_trial = peers_trial
         self._trial = TrialRun(store, served, log)
         self._renew, self._to_renew = trio.open_memory_channel[str](1)
+        self._finding = trio.Lock()
         self._not_renewed: set[str] = set()
         self._ask_from: dict[str, float] = {}
 
@@ -78,7 +79,8 @@ class Expectations:
             return RehearsalModel(served.rehearsal.num_layers, served.rehearsal.seed)
         known = self._known
         if known is None or known.file.digest != digest or await trio.to_thread.run_sync(known.file.is_replaced):
-            known = self._known = await self._find(digest)
+            async with self._finding:  # so that no caller learns of a lack before the trial run has begun
+                known = self._known = await self._find(digest)
         if known.lacks_begin_token:
             self.doubt()
         return known.expected

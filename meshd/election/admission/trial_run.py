@@ -15,7 +15,6 @@ import trio
 from meshd.errors import LocalError, MeshdError, ModelRefused
 from meshd.inference.served import ServedModel
 from meshd.models.formats.qspec import REFUSED
-from meshd.models.storage import downloads
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import JobResult, run_job
@@ -90,7 +89,7 @@ class TrialRun:
             while (done := await self._run_at_one_priority(command)) is None:
                 pass
             if done.status in (0, REFUSED):
-                await trio.to_thread.run_sync(downloads.discard, draft.parent)
+                await trio.to_thread.run_sync(self._store.finish_qspec_draft, model.manifest.spec)
         except OSError as error:  # such as for lack of memory or descriptors
             raise LocalError(error.strerror or str(error)) from error
         finally:
@@ -108,7 +107,7 @@ class TrialRun:
         done: JobResult | OSError | None = None
 
         async def watch() -> None:
-            while self._steps_back() == in_background:  # it needs no hurry
+            while self._steps_back() == in_background:
                 await trio.sleep(_POLL_S)
             nursery.cancel_scope.cancel()
 

@@ -25,6 +25,7 @@ import hashlib
 import importlib
 import os
 import sys
+import traceback
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -60,6 +61,7 @@ _HEAD_ROWS: Final = 48  # the logits of one row may take a megabyte
 _PART_BYTES = 256 * MB  # of weights, after which the work so far is saved
 _NICE: Final = 5  # serving takes priority
 _BACKGROUND_NICE: Final = 19
+_OOM_SCORE: Final = "1000"  # it can resume, and an engine beside it would lose its answers
 _FAILED: Final = 75  # EX_TEMPFAIL
 
 
@@ -466,6 +468,8 @@ def main(arguments: list[str]) -> int:
     if given.background:
         with contextlib.suppress(OSError):  # then only an engine that yields to the owner's programs is slowed
             system.lower_session_priority(_BACKGROUND_NICE)
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE)
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # on a busy device, spinning threads take many times as long
     try:
         record(given.folder, given.out, _print_progress, given.draft, given.layers and LayerRange(*given.layers))
@@ -473,6 +477,9 @@ def main(arguments: list[str]) -> int:
         sys.stderr.write(f"{error.message}\n")
         is_models_fault = isinstance(error, ModelRefused) and not isinstance(error, WeightsDamaged)
         return REFUSED if is_models_fault else _FAILED
+    except Exception:  # noqa: BLE001  # such as for lack of memory: Python's own status would blame the model
+        traceback.print_exc()
+        return _FAILED
     return 0
 
 

@@ -525,9 +525,12 @@ class ModelStore:
     @contextlib.contextmanager
     def qspec_draft(self, spec: ModelSpec) -> Iterator[Path]:
         """The path of a model's qspec while it is recorded; stable across interruptions."""
-        key = f"recording {spec.digest}"
-        with self.downloads.running(key, spec.name):
-            yield self.partial(key) / DRAFT_FILE
+        with self.downloads.running(_recording_key(spec), spec.name):
+            yield self.partial(_recording_key(spec)) / DRAFT_FILE
+
+    def finish_qspec_draft(self, spec: ModelSpec) -> None:
+        """Have what is left of a recording deleted at the end of `qspec_draft`."""
+        self.downloads.finish(_recording_key(spec))
 
     def partial(self, key: str) -> Path:
         """The folder of a download (see `PartialDownloads`); stable across interruptions."""
@@ -712,3 +715,7 @@ def remove_slices(folder: Path) -> None:
             with contextlib.suppress(OSError), open(path, "rb", opener=system.open_movable) as file:
                 if system.try_lock(file.fileno()):
                     delete_own(folder, [path])
+
+
+def _recording_key(spec: ModelSpec) -> str:
+    return f"recording {spec.digest}"
