@@ -77,7 +77,7 @@ def test_a_model_that_cannot_come_ends_the_node(
     """A network, or a neighbour that was named, may come later: it goes on trying (None)."""
     tries: list[float] = []
 
-    async def fetch(*_: object) -> None:
+    async def fetch(*_: object, **_options: object) -> None:
         tries.append(trio.current_time())
         raise error
 

@@ -81,7 +81,7 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
 def test_a_load_for_a_request_never_pulls_from_the_source(tmp_path, monkeypatch, allowed):
     pulls = []
 
-    async def pull(*args):
+    async def pull(*args, **_options):
         pulls.append(args)
 
     async def fetch(*_args):

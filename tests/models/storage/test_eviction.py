@@ -90,7 +90,8 @@ def callers(name):
 DELETERS = {
     "what the gate has let go": "eviction.notices.carry_out",
     "a whole folder, see below": "storage.store._discard",
-    "an unfinished download": "storage.downloads._delete storage.downloads.discard spread.share.check",
+    "an unfinished download": """
+        storage.downloads._delete storage.downloads.discard spread.share.check gguf.layer_copy._write""",
     "no weights of the model": """
         eviction.notices.take_down formats.forms.take_form storage.spare_files.unmark_spare storage.store._served
         storage.store.remove_slices download.shared_progress.turn storage.downloads._delete_stale_progress

@@ -224,7 +224,7 @@ async def test_a_load_that_no_source_has_leaves_the_node_serving(script):
 
 @story
 async def test_status_shows_the_progress_of_a_download_until_it_ends(script):
-    async def fetch(_name, _state, log, _layers):
+    async def fetch(_name, _state, log, _layers, **_options):
         lines(log)("download", 400, 1000)
         log(JobLine("warning: the hub is slow"))
         await trio.sleep(3.0)

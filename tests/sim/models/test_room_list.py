@@ -167,7 +167,7 @@ async def test_a_device_that_left_with_layers_is_named_until_it_returns(script):
 async def test_a_model_that_is_asked_for_on_two_nodes_is_pulled_by_one(script):
     pulling = []
 
-    async def fetch(name, config, log):
+    async def fetch(name, config, log, **_options):
         pulling.append(config.name)
         lines(log)("download", 400 * MB, 1000 * MB)
         await trio.sleep(10.0)
