@@ -86,9 +86,14 @@ def read_cached(path: Path, start: int, size: int, piece_bytes: int) -> Iterator
             yield piece
 
 
-def read_uncached(path: Path, start: int, size: int, piece_bytes: int) -> Iterator[bytes]:
-    """A `ReadPieces` from the disk itself, which leaves the system's cache as it is. The disk reads ahead of the caller."""
-    block_bytes = max(1, READ_BYTES // piece_bytes) * piece_bytes
+def read_uncached(
+    path: Path, start: int, size: int, piece_bytes: int, *, ahead_bytes: int = READ_BYTES
+) -> Iterator[bytes]:
+    """A `ReadPieces` from the disk itself, which leaves the system's cache as it is.
+
+    The disk reads about ``ahead_bytes`` ahead of the caller, and at least a piece. That takes twice as much memory.
+    """
+    block_bytes = max(1, ahead_bytes // piece_bytes) * piece_bytes
     evicts = not _is_cached(path, start, size)
     readers = [UncachedReader(min(block_bytes, size), evicts=evicts) for _ in range(2)]
 

@@ -357,7 +357,7 @@ def _checks(folder: Path) -> TensorChecks:
 
 def _is_sound_on_disk(folder: Path, checks: TensorChecks, tensor: TensorInfo) -> bool:
     with disk_errors(folder):
-        return checks.is_sound(tensor, read_uncached)
+        return checks.is_sound(tensor, partial(read_uncached, ahead_bytes=0))  # the daemon stays small
 
 
 def _verify_small_files(folder: Path) -> None:
