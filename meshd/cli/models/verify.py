@@ -21,10 +21,11 @@ from meshd.cli.shared.common import Json, ModelsDir, StateDir, bars, model_name,
 from meshd.errors import LocalError, MeshdError
 from meshd.models.files import Progress, disk_errors, forget_cached
 from meshd.models.formats.checkpoint import QSPEC_FILE
-from meshd.models.formats.digest import damaged_tensors, new_sha256, verify_small_files
+from meshd.models.formats.digest import damaged_tensors, verify_small_files
 from meshd.models.formats.sidecars import sidecars_of
 from meshd.models.formats.spec import open_folder
 from meshd.models.storage import backup, repair_log
+from meshd.models.storage.checksums import CHECKSUMS_FILE, Sha256WithChecksum, repair_checksums
 from meshd.models.storage.store import ModelStore
 from meshd.models.unfinished.holes import HoleSearch
 from meshd.models.unfinished.stored import searching, why_unfinished
@@ -109,7 +110,11 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
         tensors = stored.checkpoint.tensors
         report.bytes = sum(tensor.size_bytes for tensor in tensors.values())
         search = HoleSearch()
-        report.damaged = damaged_tensors(path, manifest, tensors.values(), progress, searching(search, new_sha256))
+        totals = {name: Sha256WithChecksum() for name in tensors}
+        new_hash = searching(search, lambda tensor: totals[tensor.name])
+        report.damaged = damaged_tensors(path, manifest, tensors.values(), progress, new_hash)
+        if repair_checksums(path, totals.values(), {record.sha256 for record in manifest.tensors.values()}):
+            repair_log.append(path, "repaired", [CHECKSUMS_FILE], "the weights")
         unfinished = why_unfinished(manifest, search, report.damaged)
         if report.damaged:
             found = repair_log.append(path, "damaged", report.damaged)

@@ -32,6 +32,7 @@ from meshd.models.formats.spec import open_folder
 from meshd.models.sources.source import Filled, PullContext, Settle, Source
 from meshd.models.sources.table import remember_source
 from meshd.models.spread.download import SpreadDownload
+from meshd.models.storage.checksums import save_checksums
 from meshd.models.storage.shard import free_name
 from meshd.models.storage.store import StoredModel
 from meshd.models.tokenizer.tokenizer_json import (
@@ -164,8 +165,7 @@ def _finish(
     if filled.spread is not None:
         filled.spread.record()
         return
-    for checksum in filled.checksums:
-        checksum.save(folder)
+    save_checksums(folder, filled.checksums, set(filled.hashes.values()))
     tensors = list(opened.checkpoint.tensors.values())
     total, done = sum(tensor.size_bytes for tensor in tensors), 0
 

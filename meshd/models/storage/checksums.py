@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -57,8 +57,35 @@ def copy_checksums(source: Path, target: Path, sha256s: Iterable[str]) -> None:
     _append(target, {sha256: known[sha256] for sha256 in sha256s if sha256 in known})
 
 
+def save_checksums(folder: Path, totals: Iterable[Sha256WithChecksum], sha256s: Container[str]) -> None:
+    """Add the checksums of those ``totals`` that are among ``sha256s`` to the model in ``folder``."""
+    _append(folder, _found_in(totals, sha256s))
+
+
+def repair_checksums(folder: Path, totals: Iterable[Sha256WithChecksum], sha256s: Container[str]) -> bool:
+    """Write a model's checksums again if a line is damaged, and return whether one was. Raises OSError.
+
+    ``totals`` are fresh hashes of its stored tensors, and ``sha256s`` those of its manifest.
+    """
+    path = folder / CHECKSUMS_FILE
+    noted = {sha256: checksum for sha256, checksum in read_checksums(folder).items() if sha256 in sha256s}
+    sound = _lines(noted | _found_in(totals, sha256s))
+    is_damaged = path.is_file() and not {b"", *sound.split(b"\n")}.issuperset(path.read_bytes().split(b"\n"))
+    if is_damaged:
+        path.write_bytes(sound)
+    return is_damaged
+
+
+def _found_in(totals: Iterable[Sha256WithChecksum], sha256s: Container[str]) -> dict[str, str]:
+    return {total.hexdigest(): total.checksum.hexdigest() for total in totals if total.hexdigest() in sha256s}
+
+
+def _lines(checksums: Mapping[str, str]) -> bytes:
+    """Return the lines for the file. Each begins with its break, as the one before may have been cut."""
+    return "".join(f"\n{sha256} {checksum}" for sha256, checksum in sorted(checksums.items())).encode()
+
+
 def _append(folder: Path, checksums: Mapping[str, str]) -> None:
-    lines = "".join(f"\n{sha256} {checksum}" for sha256, checksum in checksums.items())  # a line may have been cut
-    if lines:
+    if checksums:
         with contextlib.suppress(OSError), (folder / CHECKSUMS_FILE).open("ab") as file:
-            file.write(lines.encode())
+            file.write(_lines(checksums))
