@@ -83,7 +83,7 @@ def test_a_device_that_is_too_busy_has_another_colour_than_a_ready_one(browser):
 def test_a_device_that_steps_back_and_a_models_typed_name_are_shown(browser):
     busy = replace(member(N2, "n2", (15, 30)), health=Health(jammed=True, yielding=True))
     rig = Rig(directory=Directory(N1).replace([member(N1, "n1", (0, 15)), busy]))
-    rig.on_demand = Mock(rows=list, shown_names=lambda names: dict.fromkeys(names, "short"))
+    rig.on_demand = Mock(rows=list, ready_in_s=dict, shown_names=lambda names: dict.fromkeys(names, "short"))
     with served(rig) as url:
         page = browser.page(url)
         room_is(page, "ready")
