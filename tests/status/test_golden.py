@@ -49,8 +49,8 @@ def as_text(value, indent=""):
 
 
 def printed_as_for_older(name):
-    """What the commands print, but for the reasons that an older node does not know."""
-    return printed(without_added(live(name), {"no_spare"}))
+    """What the commands print, but for the reasons and the estimate that an older node does not know."""
+    return printed(without_added(live(name), {"no_spare", "ready_in_s"}))
 
 
 @pytest.mark.slow
@@ -97,3 +97,8 @@ if __name__ == "__main__":
     for name in sys.argv[1:]:
         (GOLDEN / f"{name}.json").write_text(as_text(without_added(live(name))) + "\n", encoding="utf-8")
         (GOLDEN / f"{name}.txt").write_text(printed_as_for_older(name), encoding="utf-8")
+
+
+@pytest.mark.parametrize("name", ["fetching", "fetching_for_the_list"])
+def test_run_tells_the_nodes_estimate(name):
+    assert "download 40 %, first answer in about 35 s" in printed(live(name))
