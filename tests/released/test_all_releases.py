@@ -9,6 +9,7 @@ from tests.released.checkout import (
     FOURTH_RELEASE,
     RELEASED,
     SECOND_RELEASE,
+    SIXTH_RELEASE,
     THIRD_RELEASE,
     code_from,
     first_release_loses_a_peer,
@@ -22,7 +23,8 @@ OLDER = {
     "second": (SECOND_RELEASE, "10..20"),
     "third": (THIRD_RELEASE, "20..25"),
     "fourth": (FOURTH_RELEASE, "25..28"),
-    "fifth": (FIFTH_RELEASE, "28..30"),
+    "fifth": (FIFTH_RELEASE, "28..29"),
+    "sixth": (SIXTH_RELEASE, "29..30"),
 }
 
 
@@ -37,7 +39,7 @@ def test_every_version_answers_through_all_the_others_and_ours_takes_over(tmp_pa
         for name, (_, layers) in OLDER.items():
             with code_from(code[name]):
                 room.add(name, "--layers", layers)
-        room.wait(nodes=6, replicas=2, timeout_s=PATIENCE_S)
+        room.wait(nodes=len(room.nodes), replicas=2, timeout_s=PATIENCE_S)
         for entry in room.nodes:
             with room.client(entry) as client:
                 assert streamed(client, max_tokens=32, route=list(OLDER)).tokens == tokens

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 from unittest import mock
@@ -13,8 +14,9 @@ import pytest
 from meshd.cli.local_room import LocalRoom
 from meshd.inference.llama_engine import devices, location
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
+from meshd.models.storage.store import ModelStore
 from tests.models.tiny_gguf import tiny_gguf
-from tests.released.checkout import FIFTH_RELEASE, RELEASES, SECOND_RELEASE, code_from
+from tests.released.checkout import FIFTH_RELEASE, RELEASES, SECOND_RELEASE, SIXTH_RELEASE, code_from
 from tests.released.public_surface import answer, listed
 from tests.rooms import PATIENCE_S, ended, kv_types, meshd, noise, streamed, tried, until
 
@@ -107,4 +109,29 @@ def test_a_models_kv_type_and_an_agents_instructions_outlast_the_upgrade(code_of
         room.start("n1")
         again, loaded = ask_as_an_agent()
         assert (again, cached, loaded >= 640) == (text, 0, True)
+        assert "Traceback" not in noise(room, "n1")
+
+
+PULL_WITHOUT_TRIAL_RUN = """
+import pathlib, sys
+from meshd.models.download.pull import pull
+from meshd.models.storage.store import ModelStore
+pull(sys.argv[1], ModelStore.under(pathlib.Path(sys.argv[2])), quantised=True)
+"""
+
+
+@pytest.mark.gguf
+def test_a_model_that_was_stored_unproven_gets_its_trial_run_after_the_upgrade(code_of, tmp_path):
+    source = tiny_gguf(tmp_path / "tiny.gguf")
+    with code_from(code_of(SIXTH_RELEASE)):
+        subprocess.run([sys.executable, "-c", PULL_WITHOUT_TRIAL_RUN, source, tmp_path], check=True)
+    store = ModelStore.under(tmp_path)
+    model = store.find("tiny")
+    assert not model.qspec.exists()
+
+    with LocalRoom("tiny", store=store.root, common=["--threads", "1", "--offline"]) as room:
+        room.add("n1")
+        until(model.qspec.exists, "the trial run is recorded", PATIENCE_S)
+        with room.client() as client:
+            assert answer(client, tokens=[3, 4, 5])["digest"] == model.spec.digest
         assert "Traceback" not in noise(room, "n1")
