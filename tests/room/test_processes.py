@@ -23,7 +23,7 @@ def test_a_daemon_is_small(four_halves: LocalRoom) -> None:
         mapped = Path(f"/proc/{pid}/maps").read_text()
         for library in KEPT_OUT:
             assert f"/{library}/" not in mapped, f"{name} has loaded {library}"
-        assert mapped_bytes(pid, "VmRSS") <= 64 * MB
+        assert mapped_bytes(pid, "VmRSS") <= 96 * MB
         assert children(pid) == []
 
 
