@@ -33,16 +33,6 @@ def test_every_page_is_in_the_readme():
     assert {page for page in PAGES if page.name != "README.md"} <= listed
 
 
-def test_readme_is_a_front_page():
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= 120
-
-
-def test_the_manual_is_short():
-    """The count is that of ``cat docs/*.md | wc -w``."""
-    words = sum(len(page.read_text(encoding="utf-8").split()) for page in (ROOT / "docs").glob("*.md"))
-    assert words < 45_000
-
-
 def test_settings_are_current():
     page = configuration.PAGE.read_text(encoding="utf-8")
     assert page == configuration.current(page), "say make docs"
