@@ -9,6 +9,7 @@ SLOW := (daemon or netns or browser or model or torch or slow)
 # Of ten thousand modules only those that are used are compiled, by an import after the installation.
 PIP_INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-compile -c constraints.txt
 BUILD_KERNELS = $(BIN)/python -m meshd.install.kernels --install
+PREBUILT_LLAMA := test .venv/gguf -nt .venv/base || .ci/gguf --ready
 # Hundreds of processes are started; each would compile everything anew.
 unexport PYTHONDONTWRITEBYTECODE
 # What differs between builds of Python: TLS and the end of its links, signals, and a worker with llama.cpp.
@@ -53,7 +54,7 @@ help: ## what can be made
 	@.ci/gguf
 
 demo: .venv/base ## four daemons on loopback answer a question while one is killed
-	@test .venv/gguf -nt .venv/base || .ci/gguf --ready || $(MAKE) --silent .venv/torch
+	@$(PREBUILT_LLAMA) || $(MAKE) --silent .venv/torch
 	@$(BIN)/meshd demo
 
 kernels: .venv/base ## compile this device's kernels again after a change of their C source
@@ -69,13 +70,15 @@ wheel: kernels-all ## a wheel for release, with the kernels of every device, in 
 model: .venv/ready .venv/gguf kernels
 	@$(BIN)/python -m tests.environment pull smollm2-135m@bf16
 
-test: model ## the quick tests, or all that TESTS names
+# Compiling llama.cpp would take longer than the quick tests. Without a prebuilt one, those that need it are skipped.
+test: $(if $(TESTS),model,.venv/ready kernels) ## the quick tests, or all that TESTS names
+	@$(PREBUILT_LLAMA) || echo "== skipping the tests that need it; make test-all compiles it and runs them"
 	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak$(if $(TESTS),, and not $(SLOW))" $(TESTS)
 
 test-slow: model kernels-all ## the tests with daemons, a browser, torch or a real model (among TESTS)
 	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak and $(SLOW)" $(TESTS)
 
-test-all: test test-slow ## both
+test-all: model test test-slow ## both
 
 test-system: .venv/system/ready ## the tests of links, and five rooms, under the system's own Python
 	.venv/system/bin/python -m pytest -q -n $(JOBS) -m "not soak" tests/links $(SYSTEM_ROOMS)
