@@ -10,6 +10,8 @@ deadlines.
 
 from __future__ import annotations
 
+import hmac
+import secrets
 import ssl
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
@@ -21,7 +23,7 @@ import trio
 from msgspec import structs
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, WrongPeer
-from meshd.links.identity.mesh_key import KeyRing
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.links.identity.node_key import NodeKey
 from meshd.links.interface import Message, Way
 from meshd.links.multiplex import Arrived, Event, Multiplexer, StreamFailed, StreamOpened
@@ -46,7 +48,7 @@ class NoPlainLink(WrongPeer):
 # Mutual TLS 1.3 proves membership (the certificate chains to a CA of our key ring) and identity (its key hashes to the node id).
 #
 # Key rotation: our leaf is signed under the ring's first key, and certificates under any of its keys are accepted. Contexts are
-# built once per ring. Open links outlive a ring change: dropping a key affects only new connections.
+# built once per ring. The pool applies a ring change to the connections that are already open.
 #
 # Session tickets are off: links stay open, and a resumed session would skip the certificates.
 
@@ -59,6 +61,7 @@ class LinkTls:
         # X.509 takes over a megabyte, which a node without a mesh key need not spend.
         from meshd.links.identity.certificates import authority_pem, leaf_pem, secret_file  # noqa: PLC0415
 
+        self.ring = ring
         authorities = "".join(authority_pem(mesh_key).decode() for mesh_key in ring.keys)
         with secret_file(leaf_pem(key, ring.first) + key.pem()) as shown:
             self._server = _context(ssl.PROTOCOL_TLS_SERVER, shown, authorities)
@@ -68,6 +71,15 @@ class LinkTls:
     def wrap(self, stream: trio.abc.Stream, *, dialler: bool) -> TlsTransport:
         """Wrap the stream in TLS; no handshake yet."""
         return TlsTransport(stream, self._client if dialler else self._server, server_side=not dialler)
+
+    def peer_key(self, stream: TlsTransport) -> MeshKey:
+        """Return the mesh key that the peer proved in `prove`. Raises WrongPeer if that key is not in this ring."""
+        from meshd.links.identity.certificates import issuer_of  # noqa: PLC0415  # as above
+
+        mesh_key = issuer_of(stream.certificate(), self.ring.keys)
+        if mesh_key is None:
+            raise WrongPeer("the peer's mesh key was dropped during the handshake")
+        return mesh_key
 
 
 def _context(protocol: int, shown: Path, authorities: str) -> ssl.SSLContext:
@@ -235,11 +247,15 @@ BULK: Final = "bulk"
 _WIDE: Final = "wide"  # a hello says that its sender reads wide frames
 _CIRCUITS: Final = "circuits"  # and that it takes circuits
 _ANEW: Final = "anew"  # and that it dials because its main connections to the peer are lost or stuck
+_RUN_TOKEN: Final = "run_token"  # noqa: S105 - the name of a field
 
 
 @dataclass(frozen=True, slots=True)
 class Guest:
-    """A connection after the handshake: peer id, hello, role, and the state its link starts from."""
+    """A connection after the handshake: peer id, hello, role, and the state its link starts from.
+
+    ``mesh_key`` is the key that the peer proved, or None on a plain connection.
+    """
 
     node_id: NodeId
     hello: Hello
@@ -247,6 +263,15 @@ class Guest:
     stream: trio.abc.Stream
     greeting: Greeting
     way: Way
+    mesh_key: MeshKey | None
+
+    @property
+    def run_token(self) -> object:
+        """A secret that is equal on all connections from one peer process to this node. Older releases send none.
+
+        Unlike the node id and the boot id, it is unknown to somebody who has a copy of the peer's disk.
+        """
+        return self.hello.get(_RUN_TOKEN)
 
     @property
     def has_lost_links(self) -> bool:
@@ -278,6 +303,7 @@ class LinkHandshake:
         self._on_hello = on_hello
         self._is_lost = is_lost
         self._barred = barred
+        self._run_secret = secrets.token_bytes(32) if security else b""
 
     async def welcome(self, transport: trio.abc.Stream, way: Way) -> Guest:
         """Handshake on an inbound connection. Raises LinkLost, WrongPeer, BadFrame, or the error of ``on_hello``."""
@@ -293,9 +319,9 @@ class LinkHandshake:
         except MeshdError as error:
             await greeting.refuse(error)
             raise
-        await greeting.answer(self._mine(MAIN))
+        await greeting.answer({**self._mine(MAIN), **self._run_token(proven)})
         role = BULK if theirs.get("role") == BULK else MAIN
-        return Guest(node_id, theirs, role, stream, greeting, _with_abilities(way, theirs))
+        return Guest(node_id, theirs, role, stream, greeting, _with_abilities(way, theirs), self._peer_key(stream))
 
     async def call(self, transport: trio.abc.Stream, way: Way, expect: NodeId | None, role: str) -> Guest:
         """Handshake on an outbound connection. Raises LinkLost, WrongPeer, or the error of ``on_hello``."""
@@ -305,11 +331,13 @@ class LinkHandshake:
         greeting = Greeting(stream, dialler=True)
         anew = {_ANEW: True} if expect is not None and role == MAIN and self._is_lost(expect) else {}
         try:
-            theirs = await greeting.ask({**self._mine(role), **anew}, keyed=proven is not None)
+            theirs = await greeting.ask(
+                {**self._mine(role), **self._run_token(proven), **anew}, keyed=proven is not None
+            )
         except SameNodeId:
             theirs = {"node_id": self.node_id}  # older versions refuse a clone without their hello
         node_id = self._check(theirs, proven, expect, way.dialled)
-        return Guest(node_id, theirs, role, stream, greeting, _with_abilities(way, theirs))
+        return Guest(node_id, theirs, role, stream, greeting, _with_abilities(way, theirs), self._peer_key(stream))
 
     def admit(self, node_id: NodeId, expect: NodeId | None) -> None:
         """Raise WrongPeer if the id is our own, blocked or unexpected."""
@@ -326,8 +354,18 @@ class LinkHandshake:
         stream = self.security.wrap(transport, dialler=dialler)
         return stream, await prove(stream)
 
+    def _peer_key(self, stream: trio.abc.Stream) -> MeshKey | None:
+        """Return the peer's mesh key. Call this after the last wait, since the ring can change during a handshake."""
+        if self.security is None or not isinstance(stream, TlsTransport):
+            return None
+        return self.security.peer_key(stream)
+
     def _mine(self, role: str) -> Hello:
         return {**self._say_hello(), "node_id": self.node_id, "role": role, _WIDE: True, _CIRCUITS: True}
+
+    def _run_token(self, proven: NodeId | None) -> Hello:
+        """Return the hello's field for `Guest.run_token`, which only an authenticated peer gets."""
+        return {_RUN_TOKEN: hmac.digest(self._run_secret, proven.encode(), "sha256")} if proven else {}
 
     def _check(self, theirs: Hello, proven: NodeId | None, expect: NodeId | None, source: Endpoint | None) -> NodeId:
         claimed = claimed_id_untrusted(theirs)

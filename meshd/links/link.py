@@ -25,6 +25,7 @@ import trio
 
 from meshd.errors import BadFrame, LinkLost, StreamCancelled
 from meshd.links.cork import CORK
+from meshd.links.identity.mesh_key import MeshKey
 from meshd.links.interface import REPLACED, LinkReplaced, Message, Way
 from meshd.links.multiplex import (
     Arrived,
@@ -75,12 +76,15 @@ class PeerLink:
         peer: NodeId,
         *,
         run_id: object = None,
+        run_token: object = None,
         way: Way | None = None,
         accept: Callable[[PeerStream], None],
         early: Iterable[Event] = (),
         timing: LinkTiming | None = None,
     ) -> None:
         self.run_id = run_id  # names the peer's process, so that a restart is noticed
+        self.run_token = run_token  # See `meshd.links.handshake.Guest.run_token`.
+        self.mesh_keys: set[MeshKey] = set()  # The peer's process proved these keys, on this or a later connection.
         self.way = way or Way()
         self.bypassed = False  # a connection to a better address was tried
         # Dials the second connection, for large transfers.

@@ -3,7 +3,7 @@
 A stranger gets little time, memory and processor, and cannot keep members out by holding places:
 * A connection costs no TLS state until it sends something. On Linux the kernel keeps it until then, for some seconds.
 * Silent connections and running handshakes are bounded apart. A newcomer displaces the oldest of the host that has the most.
-* Hosts whose handshakes have lately failed take turns, so that noise and replays cost a few per cent of a core.
+* Hosts whose handshakes have lately failed or named an invite take turns, so that noise and replays cost little CPU time.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Listener:
         self._settings = settings
         self._silent = _Places(settings.max_silent)
         self._greeting = _Places(settings.max_greeting)
-        self._failed_at: dict[str, float] = {}  # by host, the latest last
+        self._throttled_at: dict[str, float] = {}  # by host, the latest last
         self._turn = trio.Lock()
         self._next_turn = -math.inf
         self._scope = trio.CancelScope()
@@ -77,6 +77,13 @@ class Listener:
 
     def stop(self) -> None:
         self._scope.cancel()
+
+    def throttle(self, host: str) -> None:
+        """Apply the shared rate limit to a host's next handshakes, because its last one proved no membership."""
+        self._throttled_at.pop(host, None)
+        self._throttled_at[host] = trio.current_time()
+        if len(self._throttled_at) > _MAX_DOUBTED:
+            del self._throttled_at[next(iter(self._throttled_at))]
 
     async def _accept(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
         while True:
@@ -108,7 +115,7 @@ class Listener:
         """Wait for a connection's first bytes, and for its turn if its host is doubted."""
         if isinstance(stream, trio.SocketStream):
             await trio.lowlevel.wait_readable(stream.socket)
-        if trio.current_time() < self._failed_at.get(host, -math.inf) + _DOUBTED_S:
+        if trio.current_time() < self._throttled_at.get(host, -math.inf) + _DOUBTED_S:
             async with self._turn:
                 await trio.sleep_until(self._next_turn)
                 self._next_turn = trio.current_time() + _TURN_S
@@ -117,10 +124,7 @@ class Listener:
         try:
             await self._welcome(stream, host)
         except BaseException:
-            self._failed_at.pop(host, None)
-            self._failed_at[host] = trio.current_time()
-            if len(self._failed_at) > _MAX_DOUBTED:
-                del self._failed_at[next(iter(self._failed_at))]
+            self.throttle(host)
             raise
 
 

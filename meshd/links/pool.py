@@ -9,6 +9,9 @@ Invariants:
   the network has dropped out, so the pair's other silent connections go with it.
 * A circuit is a last resort. While it is the newest, the direct way is tried again and again. Then it ends with its last stream.
 * A lost link that this node had dialled is dialled again once the peer is heard, because the peer may be unable to.
+* A connection ends within `PoolSettings.reauthenticate_s` once the ring has none of the keys that its peer proved. A handshake
+  counts for all open connections of the same peer process, so a key rotation interrupts no stream between members. This needs
+  no message of its own, and therefore works with every release.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import errno
 import logging
 from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
+from typing import Final
 
 import trio
 
@@ -28,6 +32,7 @@ from meshd.links.circuit import CALL_BACK, INCOMING, PREFIX, Circuit, Connect
 from meshd.links.dialler import DIRECT, Dialler
 from meshd.links.gateway import Gateway
 from meshd.links.handshake import BULK, MAIN, Guest, Hello, LinkHandshake, endpoint_of
+from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.interface import REPLACED, Message, Way
 from meshd.links.link import PeerLink
 from meshd.links.listener import Listener
@@ -35,6 +40,9 @@ from meshd.links.settings import PoolSettings
 from meshd.links.stream import PeerStream
 from meshd.signals import Signal
 from meshd.vocabulary import Endpoint, NodeId
+
+KEY_DROPPED: Final = "its mesh key was dropped"
+_REAUTHENTICATE_RETRY_S: Final = 0.25
 
 _log = logging.getLogger(__name__)
 
@@ -77,7 +85,6 @@ class LinkPool:
         raises (a MeshdError) refuses the peer. ``on_lost`` is called when the last main link to a node goes, unless closed here
         or replaced. ``on_refused`` is called when a node's device answers that nothing listens at its best address.
         ``gateways`` returns the members through which to try a node, best first.
-        ``security`` may be replaced at any time: it counts for the next connection.
         """
         self.changed: Signal[[]] = Signal()
         self.divert: Callable[[trio.SocketStream], Awaitable[bool]] | None = None  # may take an unread connection
@@ -117,17 +124,22 @@ class LinkPool:
 
     @property
     def security(self) -> handshake.LinkTls | None:
-        """The TLS contexts for the next connection; open connections keep theirs."""
+        """The TLS contexts and their key ring. Replacing them reauthenticates the peers that are connected."""
         return self._door.security
 
     @security.setter
     def security(self, security: handshake.LinkTls | None) -> None:
         self._door.security = security
+        if security is None or self._nursery is None or self._closing:
+            return
+        for node_id in self._links:
+            if any(security.ring.first not in link.mesh_keys for link in self._links_to(node_id)):
+                self._nursery.start_soon(self._reauthenticate, node_id, security.ring)
 
     @property
     def peers(self) -> list[NodeId]:
-        """The peers with a usable link."""
-        return [node_id for node_id in self._links if self.live(node_id) is not None]
+        """The peers with any open connection, including a bulk connection or one that takes no new streams."""
+        return list(self._links)
 
     @property
     def ways(self) -> dict[NodeId, Way]:
@@ -167,8 +179,7 @@ class LinkPool:
         A node that restarted has closed its links, so the two runs are on two devices: a cloned disk.
         """
         now = trio.current_time()
-        links = [link for links in self._links.get(node_id, {}).values() for link in links]
-        return any(link.answers(now) for link in links if link.run_id != run_id)
+        return any(link.answers(now) for link in self._links_to(node_id) if link.run_id != run_id)
 
     def close(self, node_id: NodeId, reason: str = "closed here") -> None:
         """Drop every connection to a node; its loss is not reported."""
@@ -237,6 +248,7 @@ class LinkPool:
         self._close_stuck(pair, dropped_out=guest.has_lost_links)
         links = pair[guest.role]
         links.append(link)
+        self._record_key(guest)
         if len(links) > self._settings.max_per_pair:
             min(links[:-1], key=lambda other: other.streams).give_way()
         self._dialler.adopted(link, guest.role)
@@ -255,6 +267,7 @@ class LinkPool:
 
     async def _welcome(self, stream: trio.SocketStream, host: str) -> None:
         if self.divert is not None and await self.divert(stream):
+            self._listener.throttle(host)  # Anybody can replay the beginning of an invite's handshake.
             return
         self._check_space()
         self.adopt(await self._door.welcome(stream, Way(host)))
@@ -302,6 +315,41 @@ class LinkPool:
             return
         raise LinkLost("no hello came")
 
+    # --- key changes --------------------------------------------------------------------------------------------------
+
+    def _record_key(self, guest: Guest) -> None:
+        """Credit the key of a new connection to all connections of the same peer process."""
+        for link in self._links_to(guest.node_id):
+            if guest.mesh_key is not None and link.run_token == guest.run_token:
+                link.mesh_keys.add(guest.mesh_key)
+
+    async def _reauthenticate(self, node_id: NodeId, ring: KeyRing) -> None:
+        """Have a peer prove its current key, and close its connections that are then left without a key of ``ring``.
+
+        This dials a bulk connection, which also reaches a peer behind NAT or a gateway. It runs as soon as a new key is used,
+        so most members have proved that key before the old one is dropped.
+        """
+        links = self._links_to(node_id)
+
+        def revoked() -> list[PeerLink]:
+            return [link for link in links if link.mesh_keys.isdisjoint(ring.keys)]
+
+        with trio.move_on_after(self._settings.reauthenticate_s):
+            while not await self._try_handshake(node_id) and revoked():
+                await trio.sleep(_REAUTHENTICATE_RETRY_S)  # The peer may not have read its new key yet.
+        for link in revoked():
+            link.close(KEY_DROPPED)
+
+    async def _try_handshake(self, node_id: NodeId) -> bool:
+        """Dial a new bulk connection regardless of any backoff, and return whether that succeeded."""
+        try:
+            self._dialler.heard(node_id)
+            await self._dialler.dial(node_id, BULK, self._settings.connect_s)
+        except MeshdError as error:
+            _log.debug("reauthenticating %s failed: %s", node_id, error)
+            return False
+        return True
+
     # --- the life of a connection -------------------------------------------------------------------------------------
 
     def _link(self, guest: Guest) -> PeerLink:
@@ -312,6 +360,7 @@ class LinkPool:
             guest.greeting.mux,
             guest.node_id,
             run_id=guest.hello.get("boot"),
+            run_token=guest.run_token,
             way=guest.way,
             accept=self._offer,
             early=guest.greeting.early,
@@ -379,6 +428,9 @@ class LinkPool:
             except MeshdError as error:
                 _log.debug("no bulk link to %s: %s", main.peer, error)
         return self.newest(main.peer, BULK) or self.live(main.peer) or main
+
+    def _links_to(self, node_id: NodeId) -> list[PeerLink]:
+        return [link for links in self._links.get(node_id, {}).values() for link in links]
 
     def _all(self) -> list[PeerLink]:
         return [link for pair in self._links.values() for links in pair.values() for link in links]

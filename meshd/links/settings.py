@@ -19,6 +19,7 @@ class PoolSettings:
     retire_s: float = 600.0  # how long a circuit's streams may run on beside a direct link
     fresh_wait_s: float = 0.25  # how long a caller waits for a new connection where the old one does not answer
     bulk_wait_s: float = 1.0  # how long a bulk stream waits for its own connection before it takes the main one
+    reauthenticate_s: float = 3.0  # A peer has this long to prove another key after its own was dropped.
     max_links: int = 1024
     max_silent: int = 128  # accepted connections whose handshake has not begun
     max_greeting: int = 64

@@ -47,9 +47,15 @@ def test_a_crowd_from_one_host_displaces_only_itself():
     run(test)
 
 
-def test_a_host_whose_handshakes_fail_has_to_take_turns():
+@pytest.mark.parametrize("is_invite", [False, True])
+def test_a_host_that_proves_no_membership_has_to_take_turns(is_invite):
+    async def divert(stream):
+        await stream.aclose()
+        return True
+
     async def test():
         desk = Node(KEYS[0], RING, {})
+        desk.pool.divert = divert if is_invite else None
         async with room(desk):
             began = trio.current_time()
             for _ in range(12):

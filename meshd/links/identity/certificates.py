@@ -10,13 +10,13 @@ from __future__ import annotations
 import datetime
 import ssl
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -61,6 +61,18 @@ def leaf_pem(node_key: NodeKey, mesh_key: MeshKey) -> bytes:
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key()), critical=False)
     )
     return builder.sign(issuer, None).public_bytes(Encoding.PEM)
+
+
+def issuer_of(certificate_der: bytes, mesh_keys: Iterable[MeshKey]) -> MeshKey | None:
+    """Return the mesh key whose CA signed a certificate that `node_id_untrusted` has accepted, or None."""
+    certificate = x509.load_der_x509_certificate(certificate_der)
+    for mesh_key in mesh_keys:
+        try:
+            _authority_key(mesh_key).public_key().verify(certificate.signature, certificate.tbs_certificate_bytes)
+        except InvalidSignature:
+            continue
+        return mesh_key
+    return None
 
 
 def node_id_untrusted(certificate_der: bytes | None) -> NodeId:
