@@ -1,4 +1,4 @@
-"""The README's plain way, typed on two devices. Their settings replace multicast and the usual ports, and make them small."""
+"""The README's manual setup, typed on two devices. Their settings replace multicast and the usual ports, and make them small."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from tests.quick_start import Newcomer
 from tests.rooms import TORCH_PATIENCE_S, tried, until
 
 README = ROOT / "README.md"
-SECTION = README.read_text(encoding="utf-8").partition("## The plain way")[2].partition("\n## ")[0]
+SECTION = README.read_text(encoding="utf-8").partition("## Manual setup")[2].partition("\n## ")[0]
 
 
 def shortened(answer, shown):
