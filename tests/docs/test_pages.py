@@ -1,9 +1,10 @@
-"""Links lead somewhere, the README and the manual stay short, and the table of settings is the code's."""
+"""Links lead somewhere, the index is complete, and the generated tables and charts are current."""
 
 import re
 
 import pytest
 
+from benchmarks.charts import charts
 from tests.docs import configuration
 from tests.docs.pages import PAGES, ROOT, anchors, blocks, links
 
@@ -29,8 +30,14 @@ def test_commands_can_be_pasted_into_zsh(page):
 
 
 def test_every_page_is_in_the_readme():
-    listed = {(ROOT / link).resolve() for link in links(ROOT / "README.md") if "://" not in link}
+    assert "docs/README.md" in links(ROOT / "README.md")
+    listed = {(ROOT / "docs" / link).resolve() for link in links(ROOT / "docs/README.md") if "://" not in link}
     assert {page for page in PAGES if page.name != "README.md"} <= listed
+
+
+def test_charts_show_the_committed_results():
+    drawn = {path: path.read_text(encoding="utf-8") for path in ROOT.glob("benchmarks/results/headline-*.svg")}
+    assert drawn == charts(), "run make docs"
 
 
 def test_settings_are_current():
