@@ -57,7 +57,7 @@ class LinkTls:
     """This node's TLS contexts, as client and as server, under one key ring."""
 
     def __init__(self, key: NodeKey, ring: KeyRing) -> None:
-        """Build both contexts. Raises StateError when there is no temporary folder: ssl reads keys from files only."""
+        """Build both contexts. Raises StateError if `secret_file` does."""
         # X.509 takes over a megabyte, which a node without a mesh key need not spend.
         from meshd.links.identity.certificates import authority_pem, leaf_pem, secret_file  # noqa: PLC0415
 

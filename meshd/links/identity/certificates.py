@@ -8,10 +8,10 @@ CA certificate byte-identical everywhere.
 from __future__ import annotations
 
 import datetime
-import ssl
+import os
 import tempfile
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -90,17 +90,44 @@ def node_id_untrusted(certificate_der: bytes | None) -> NodeId:
 
 @contextmanager
 def secret_file(pem: bytes) -> Iterator[Path]:
-    """Yield a temporary file with ``pem``, since ssl reads keys from files only. Raises StateError without a folder for it."""
-    try:
-        with tempfile.TemporaryDirectory(prefix="meshd-") as folder:  # 0700
-            file = Path(folder) / "leaf.pem"
-            file.touch(mode=0o600)
-            file.write_bytes(pem)
+    """Yield a private file with ``pem``, since ssl reads keys from files only. Raises StateError if none can be written.
+
+    On Linux the file exists only in memory. Elsewhere it is in the temporary folder or, failing that, in the home folder.
+    """
+    problem = ""
+    for place in (_file_in_memory(), _file_in_folder(None), _file_in_folder(Path("~"))):
+        with ExitStack() as stack:
+            try:
+                file = stack.enter_context(place)
+                file.write_bytes(pem)
+            except (OSError, RuntimeError) as error:  # A user without a home folder causes a RuntimeError.
+                problem = str(error)
+                continue
             yield file
-    except ssl.SSLError:
-        raise
-    except OSError as error:
-        raise StateError(f"no temporary folder can be used ({error.strerror or error}); set TMPDIR") from error
+            return
+    raise StateError(f"no temporary folder can be used ({problem}); set TMPDIR")
+
+
+@contextmanager
+def _file_in_memory() -> Iterator[Path]:
+    create = getattr(os, "memfd_create", None)
+    if create is None:
+        raise OSError("this system has no memfd_create")
+    descriptor = create("meshd-key")
+    try:
+        yield Path(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _file_in_folder(parent: Path | None) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(
+        prefix="meshd-", dir=parent and parent.expanduser()
+    ) as folder:  # Its mode is 0700.
+        file = Path(folder) / "leaf.pem"
+        file.touch(mode=0o600)
+        yield file
 
 
 def _authority_key(mesh_key: MeshKey) -> Ed25519PrivateKey:
