@@ -526,7 +526,16 @@ def _from_file(path: Path, *, required: bool) -> dict[str, Any]:
             found[key] = _parse_value(key, value, f"{path}: {key}")
         except UsageError as problem:
             raise UsageError(problem.message + line) from None
+        if _FIELDS[key].metadata["parse"] is parsers.key_file:
+            found[key] = _relative_to_settings(found[key], path)
     return found
+
+
+def _relative_to_settings(file: Path, settings: Path) -> Path:
+    """Resolve a path from a settings file against that file's folder, unless only the working directory has it."""
+    beside = settings.absolute().parent / file
+    is_only_in_cwd = os.access(file, os.F_OK) and not os.access(beside, os.F_OK)
+    return file if is_only_in_cwd else beside
 
 
 def _meant(given: str, raw: Any) -> tuple[str | None, Any]:
@@ -608,6 +617,8 @@ def settled(config: Config) -> Config:
     for endpoint in config.join:
         if endpoint.port == http.port and http.port:
             raise UsageError(f"--join: {endpoint} is the HTTP port; give the mesh port, {mesh.port} here")
+    if config.tls_cert and config.tls_cert.suffix.lower() in (".pfx", ".p12"):
+        config = replace(config, tls_key=config.tls_key or config.tls_cert)
     _check_tls(config)
     yields = device.is_personal() if config.yield_ is None else config.yield_
     return replace(config, http=http, mesh=mesh, name=config.name or default_name(), yield_=yields)

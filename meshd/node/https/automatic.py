@@ -8,11 +8,13 @@ never share one. A name gets one without addresses, since some clients cannot ch
 from __future__ import annotations
 
 import datetime
+import logging
 import ssl
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import lru_cache
+from pathlib import Path
 from typing import Final
 
 from meshd.api.http.tls import ServerCertificate, TlsCall
@@ -27,6 +29,12 @@ from meshd.vocabulary import Endpoint
 
 RENEWAL_S: Final = 30 * 86400  # a certificate also begins so long before it is first shown, for clocks that differ
 _KEPT: Final = 32
+# A correct clock is past this date, at which the code already existed.
+_KNOWN_PAST: Final = datetime.datetime(2026, 12, 1, tzinfo=datetime.UTC)
+# A node whose clock is behind by one more renewal period than this signs certificates that have already expired.
+_MAX_CLOCK_LAG_S: Final = https_authority.LEAF_DAYS * 86400 - 3 * RENEWAL_S
+
+_log = logging.getLogger(__name__)
 
 
 class RoomCertificates:
@@ -43,9 +51,39 @@ class RoomCertificates:
         self._names = spelled(names)
         self._mesh_key = mesh_key
         self._directory = directory
+        self._unpermitted = {name for name in self._names if not self.covers(name)}
+        self._known_past_s = _KNOWN_PAST.timestamp()
+        for file in (Path(__file__), config.mesh_key_path):
+            with suppress(OSError):  # A node has no mesh key before its first invite.
+                self._known_past_s = max(self._known_past_s, file.stat().st_mtime)
+
+    @property
+    def warnings(self) -> list[str]:
+        """A warning if this device's clock is so far behind that its certificates expire."""
+        now = time.time()
+        if self._known_past_s - now < _MAX_CLOCK_LAG_S:
+            return []
+        today = time.strftime("%Y-%m-%d", time.gmtime(now))
+        warning = (
+            f"this device's clock says {today}, long before the date of meshd's own files, so clients may refuse"
+            " its HTTPS certificates as expired: set the clock"
+        )
+        return [warning]
+
+    def covers(self, host: str) -> bool:
+        """Return whether a client that trusts the room's CA accepts this node as ``host``, which is one of its own."""
+        permitted = {"localhost", *self._given, *filter(is_private, self._names)}
+        return is_literal(host) or not permitted.isdisjoint(spelled([host]))
 
     def choose(self, call: TlsCall) -> ServerCertificate:
         """Return the certificate for the host that was called. Raises StateError."""
+        if (name := call.name.lower()) in self._unpermitted:
+            self._unpermitted.remove(name)
+            _log.warning(
+                "the room's CA does not cover https://%s: use this node's IP address or .local name,"
+                " or add the name to --host-names and install the CA again",
+                name,
+            )
         return _signed(self._mesh_key(), self._hosts(call), int(time.time()) // RENEWAL_S)
 
     def _hosts(self, call: TlsCall) -> tuple[str, ...]:

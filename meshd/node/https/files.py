@@ -12,24 +12,32 @@ import stat
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from meshd.api.http.tls import ServerCertificate, TlsCall
-from meshd.errors import LocalError
+from meshd.errors import LocalError, StateError
 from meshd.eventlog import EventLog
+from meshd.links.identity.certificates import secret_file
+from meshd.node.https.formats import FormatError, ordered_chain, parse_certificates, parse_private_key
 from meshd.vocabulary import MB
 
 POLL_S: Final = 2.0
 _MAX_BYTES: Final = MB
+_EXPIRY_NOTICE: Final = datetime.timedelta(days=14)
+
+_Parsed = TypeVar("_Parsed")
 
 
 @dataclass(frozen=True, slots=True)
 class CertificatePair:
-    """A certificate with its key, ready to be shown. ``hosts``: those that it is for, without wildcards, and names first."""
+    """A certificate chain with its private key.
+
+    ``hosts`` are its subject alternative names, including wildcards. It ends when the certificate or its issuer expires.
+    """
 
     served: ServerCertificate
     hosts: tuple[str, ...]
@@ -39,21 +47,22 @@ class CertificatePair:
     @classmethod
     def load(cls, chain: Path, key: Path) -> CertificatePair:
         """Load both files. Raises LocalError naming the flag, the file and the cause."""
-        leaf, hosts = _leaf(chain)
-        secret = _read(key, "--tls-key")
-        if b"PRIVATE KEY-----" not in secret:
-            raise LocalError(f"--tls-key: {key} holds no private key in PEM")
-        if b"ENCRYPTED PRIVATE KEY" in secret or b"4,ENCRYPTED" in secret:
-            raise LocalError(f"--tls-key: {key} needs a password; `openssl pkey -in FILE -out NEW` removes it")
+        found = _parse(parse_certificates, chain, "--tls-cert")
+        secret = _parse(parse_private_key, key, "--tls-key")
+        ordered = ordered_chain(found, secret)
+        if not ordered:
+            raise LocalError(f"--tls-key: {key} is not the key of the first certificate in {chain}, nor of any other")
+        leaf = ordered[0]
+        pem = b"".join(each.public_bytes(Encoding.PEM) for each in ordered)
         try:
-            served = ServerCertificate.load(leaf.public_bytes(Encoding.DER), chain, key)
-        except OSError as error:
-            reason = getattr(error, "reason", None)
-            if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
-                raise LocalError(f"--tls-key: {key} is not the key of the first certificate in {chain}") from None
-            why = (reason or "one is damaged") if isinstance(error, ssl.SSLError) else error.strerror
+            with secret_file(pem + secret.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())) as file:
+                served = ServerCertificate.load(leaf.public_bytes(Encoding.DER), file, file)
+        except ssl.SSLError as error:
+            why = error.reason or "one is damaged"
             raise LocalError(f"--tls-cert, --tls-key: {chain} and {key} cannot be used: {why}") from None
-        return cls(served, hosts, leaf.not_valid_before_utc, leaf.not_valid_after_utc)
+        # Above the issuer, clients may know another path to a root.
+        end = min(each.not_valid_after_utc for each in ordered[:2] if each is leaf or each.subject == leaf.issuer)
+        return cls(served, _hosts(leaf), leaf.not_valid_before_utc, end)
 
 
 class CertificateFiles:
@@ -65,7 +74,9 @@ class CertificateFiles:
         self._log = log
         self._loaded = self._contents()
         self._pair = CertificatePair.load(chain, key)
-        self._problem = ""
+        self._rejection = ""
+        self._is_renewed_in_time = False
+        self.warnings: list[str] = []
         self._on_change = on_change
 
     @property
@@ -84,48 +95,68 @@ class CertificateFiles:
             await trio.sleep(POLL_S)
 
     def look(self, now: datetime.datetime) -> None:
-        """Take up changed files. A problem is logged once."""
+        """Load changed files and update ``warnings``. Each warning is logged once."""
         try:
-            self._reload()
+            self._reload(now)
         except LocalError as error:
-            problem = f"kept the certificate in use for now: {error.message}"
+            problem = error.message
         else:
-            problem = self._out_of_date(now)
-        if problem and problem != self._problem:
-            self._log.emit("tls", level="warning", text=problem)
-        self._problem = problem
+            problem = self._rejection
+        warnings = [f"kept the certificate in use for now: {problem}"] if problem else []
+        warnings += self._validity_warnings(now)
+        for warning in warnings:
+            if warning not in self.warnings:
+                self._log.emit("tls", level="warning", text=warning)
+        self.warnings = warnings
 
-    def _reload(self) -> None:
+    def _reload(self, now: datetime.datetime) -> None:
         contents = self._contents()
-        if contents != self._loaded:
+        if contents == self._loaded:
+            return
+        former = self._pair
+        try:
             self._pair = CertificatePair.load(self._chain, self._key)
-            self._loaded = contents
+        except StateError:
+            raise  # The files are not at fault, so the next poll tries them again.
+        except LocalError as error:
+            self._rejection = error.message
+        else:
+            self._rejection = ""
+            self._is_renewed_in_time = now < former.end < self._pair.end
             self._log.emit("tls", text=f"loaded {self._chain}, which is valid until {self._pair.end:%Y-%m-%d}")
             self._on_change()
+        self._loaded = contents
 
-    def _out_of_date(self, now: datetime.datetime) -> str:
-        if self._pair.begin <= now <= self._pair.end:
-            return ""
-        valid = f"from {self._pair.begin:%Y-%m-%d} to {self._pair.end:%Y-%m-%d}"
-        return f"--tls-cert: {self._chain} is valid only {valid}, so clients refuse it: renew it, or set this clock"
+    def _validity_warnings(self, now: datetime.datetime) -> list[str]:
+        begin = self._pair.begin
+        end = self._pair.end
+        subject = f"--tls-cert: the certificate from {self._chain}"
+        if now < begin:
+            return [f"{subject} is not valid until {begin:%Y-%m-%d}: check this device's clock"]
+        if now > end:
+            return [f"{subject} expired on {end:%Y-%m-%d}, so clients refuse it: renew it, or set this clock"]
+        # A certificate that lasts only days would otherwise cause a permanent warning, although its renewal works.
+        notice = min(_EXPIRY_NOTICE, (end - begin) / 4) if self._is_renewed_in_time else _EXPIRY_NOTICE
+        return [f"{subject} expires on {end:%Y-%m-%d}: renew it"] if end - now < notice else []
 
     def _contents(self) -> tuple[bytes, bytes]:
         return _read(self._chain, "--tls-cert"), _read(self._key, "--tls-key")
 
 
-def _leaf(chain: Path) -> tuple[x509.Certificate, tuple[str, ...]]:
-    """Return the first certificate of a file, and its hosts."""
+def _hosts(leaf: x509.Certificate) -> tuple[str, ...]:
     try:
-        leaf = x509.load_pem_x509_certificates(_read(chain, "--tls-cert"))[0]
-        values = [extension.value for extension in leaf.extensions]
-    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
-        raise LocalError(f"--tls-cert: {chain} holds no certificate in PEM, or a damaged one") from None
-    hosts: list[str] = []
-    for value in values:
-        if isinstance(value, x509.SubjectAlternativeName):
-            hosts += [name.lower() for name in value.get_values_for_type(x509.DNSName) if "*" not in name]
-            hosts += map(str, value.get_values_for_type(x509.IPAddress))
-    return leaf, tuple(hosts)
+        names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return ()
+    hosts = (*names.get_values_for_type(x509.DNSName), *names.get_values_for_type(x509.IPAddress))
+    return tuple(str(host).lower() for host in hosts)
+
+
+def _parse(parse: Callable[[bytes], _Parsed], path: Path, flag: str) -> _Parsed:
+    try:
+        return parse(_read(path, flag))
+    except FormatError as error:
+        raise LocalError(f"{flag}: {path} {error}") from None
 
 
 def _read(path: Path, flag: str) -> bytes:

@@ -14,11 +14,11 @@ from meshd.config import Config
 from meshd.directory import Directory
 from meshd.errors import LocalError, NotFound
 from meshd.eventlog import EventLog
-from meshd.gossip.addresses import is_literal
 from meshd.links.identity.https_authority import fingerprint
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.node.https.automatic import RoomCertificates
 from meshd.node.https.files import CertificateFiles, CertificatePair
+from meshd.node.https.names import covers, own_host
 from meshd.vocabulary import AUTHORITY_PATH, Endpoint
 
 _STEPS: Final = (
@@ -58,6 +58,8 @@ class HttpsService:
         check(config)
         self._log = log
         self._ring = ring
+        self._names = names
+        self._given = (*config.host_names, *config.given_hosts)
         keys = ring()
         self._mesh_id = keys.mesh_id() if keys else ""
         self._source: CertificateFiles | RoomCertificates
@@ -86,14 +88,41 @@ class HttpsService:
     def with_own_names(self, guards: Guards) -> Guards:
         """Return guards that also answer to the names in the certificate's file."""
         hosts = self._source.hosts if isinstance(self._source, CertificateFiles) else ()
-        return replace(guards, names=guards.names.union(hosts))
+        return replace(guards, names=guards.names.union(host for host in hosts if "*" not in host))
 
-    def url(self, http: Endpoint) -> str:
-        """Return the URL at which a browser accepts this node's certificate: at ``http``, or else at a name in its file."""
-        hosts = self._source.hosts if isinstance(self._source, CertificateFiles) else ()
-        named = [host for host in hosts if not Endpoint(host, 0).is_loopback]
-        is_replaced = named and is_literal(http.host) and http.host not in hosts
-        return f"https://{Endpoint(named[0], http.port) if is_replaced else http}"
+    def certified(self, *addresses: Endpoint) -> Endpoint:
+        """Return the first of this node's ``addresses`` that its certificate covers, else its name in that certificate.
+
+        Without either, the first address is returned, and `name_warning` says what to do.
+        """
+        first = addresses[0]
+        hosts = [address.host for address in addresses]
+        if isinstance(self._source, CertificateFiles):
+            hosts += filter(None, [own_host(self._source.hosts, self._given, self._names)])
+        if first.is_loopback:
+            hosts.append("localhost")
+        return Endpoint(next(filter(self._covers, hosts), first.host), first.port)
+
+    def _covers(self, host: str) -> bool:
+        source = self._source
+        return covers(source.hosts, host) if isinstance(source, CertificateFiles) else source.covers(host)
+
+    def url(self, *addresses: Endpoint) -> str:
+        """Return the URL of the `certified` address."""
+        return self.certified(*addresses).url(https=True)
+
+    def name_warning(self, http: Endpoint) -> str:
+        """Return a warning if no URL of the node at ``http`` is valid for its certificate, else ""."""
+        if self._covers(self.certified(http).host):
+            return ""
+        return (
+            f"Browsers refuse https://{http}, and no name in the certificate is known to be this node's:"
+            " give its name with --host-names."
+        )
+
+    def warnings(self, http: Endpoint) -> list[str]:
+        """Return the reasons why clients refuse the certificate of the node at ``http``, or soon will."""
+        return [*self._source.warnings, *filter(None, [self.name_warning(http)])]
 
     def trust(self, http: Endpoint, bound: Endpoint) -> dict[str, str] | None:
         """Return how a phone comes to trust this node at ``http``; None for a certificate from files.

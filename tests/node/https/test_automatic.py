@@ -3,6 +3,7 @@
 import datetime as dt
 import time
 from dataclasses import replace
+from pathlib import Path
 
 import msgpack
 import pytest
@@ -14,7 +15,7 @@ from meshd.directory import Directory
 from meshd.errors import LocalError
 from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
 from meshd.links.identity.https_authority import authority_pem, public_hosts
-from meshd.links.identity.mesh_key import KeyRing
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.node.https.automatic import RoomCertificates
 from meshd.vocabulary import Advert, Endpoint
 from tests.api.rig import TWO, member
@@ -116,3 +117,48 @@ def test_an_advert_hides_an_address_for_https_from_released_nodes():
     blob = encode_advert(advert)
     assert advert_untrusted(blob, ME, 1, 0) == advert
     assert "h" not in msgpack.unpackb(blob)
+
+
+@pytest.mark.parametrize("has_memfd", [True, False])
+def test_a_handshake_needs_no_temporary_folder(tmp_path, monkeypatch, has_memfd):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    if not has_memfd:
+        monkeypatch.delattr("os.memfd_create", raising=False)
+    key = MeshKey.generate()
+    assert objection(authority_pem(key), certificates(lambda: key).choose(AT_HOME).context, AT_HOME.local) == ""
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("called", "chosen"), [("desk", AT_HOME.local), ("desk.lan", AT_HOME.local), ("desk.local", "desk.local")]
+)
+def test_a_url_has_a_host_that_the_ca_permits(called, chosen):
+    assert https_service().url(Endpoint(called, 8090), Endpoint(AT_HOME.local, 8090)) == f"https://{chosen}:8090"
+
+
+def test_the_bare_name_is_explained_once_and_works_with_host_names(caplog):
+    call = replace(AT_HOME, name="desk")
+    named = RoomCertificates(Config(host_names=("desk",)), ("desk",), lambda: KEY, lambda: Directory(ME))
+    assert objection(named.authority(Endpoint(call.local, 8090)), named.choose(call).context, "desk") == ""
+    unnamed = certificates()
+    for _ in range(2):
+        unnamed.choose(call)
+    (message,) = caplog.messages
+    assert "--host-names" in message
+
+
+def test_a_clock_that_is_a_year_behind_is_a_warning_until_it_is_set(tmp_path, monkeypatch):
+    (tmp_path / "mesh.key").touch()
+    https = https_service(Config(tls="auto", state_dir=tmp_path))
+    http = Endpoint(AT_HOME.local, 8090)
+    last_year = time.time() - 365 * 86400
+    with monkeypatch.context() as behind:
+        behind.setattr(time, "time", lambda: last_year)
+        assert "set the clock" in https.warnings(http)[0]
+    assert https.warnings(http) == []
+
+
+def test_the_ca_that_phones_have_installed_from_a_release_stays_valid():
+    released = Path(__file__).with_name("released_ca.crt").read_bytes()
+    assert objection(released, certificates().choose(AT_HOME).context, AT_HOME.local) == ""

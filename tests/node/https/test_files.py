@@ -119,3 +119,37 @@ def test_a_guest_is_sent_to_a_name_in_the_certificate(tmp_path):
 def test_wrong_settings_are_named(tmp_path, flags, said):
     with pytest.raises(UsageError, match=said):
         load(["--state-dir", str(tmp_path), *flags], {})
+
+
+@pytest.mark.parametrize(("days", "said"), [(-5, "not valid until"), (390, "expires on"), (400, "expired on")])
+def test_the_validity_is_reported_beside_a_failed_renewal_until_both_are_fixed(tmp_path, days, said):
+    chain, key = write_pair(tmp_path / "pair", "a.example")
+    files = CertificateFiles(chain, key, event_log(), list)
+    matching = key.read_bytes()
+    key.write_bytes(other_kind_of_key())
+    files.look(NOW + dt.timedelta(days=days))
+    assert re.search(f"is not the key.*{said}", " ".join(files.warnings))
+    key.write_bytes(matching)
+    files.look(NOW)
+    assert files.warnings == []
+
+
+@pytest.mark.parametrize(
+    ("hosts", "given", "chosen"),
+    [
+        (("example.org", "*.example.org"), ("proxy.test", "llm.example.org"), "llm.example.org"),
+        (("example.org", "llm.example.org"), ("llm.example.org",), "llm.example.org"),
+        (("mini.example.org", "desk.example.org"), (), "desk.example.org"),
+        (("llm.example.org",), (), "llm.example.org"),
+        (("example.org", "*.example.org"), (), None),
+        (("desk.org", "*.desk.org"), (), None),
+        (("*.example.org",), ("a.b.example.org",), None),
+        (("example.org", "llm.example.org"), (), None),
+    ],
+)
+def test_a_url_never_names_another_host_of_the_certificate(tmp_path, hosts, given, chosen):
+    chain, key = write_pair(tmp_path / "pair", *hosts)
+    https = https_service(Config(tls_cert=chain, tls_key=key, host_names=given))
+    http = Endpoint("10.0.0.1", 8090)
+    assert https.url(http) == f"https://{chosen or http.host}:8090"
+    assert ("--host-names" in " ".join(https.warnings(http))) is (chosen is None)

@@ -1,0 +1,125 @@
+"""Parses certificates and private keys from PEM, DER, PKCS #7 and PKCS #12, and puts a chain in order.
+
+OpenSSL silently skips a PEM block that does not start its line, so it only gets what was parsed and encoded again here.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+from cryptography.hazmat.primitives.serialization import load_der_private_key, pkcs7, pkcs12
+
+_PEM_MARKER: Final = re.compile(rb"--\s*(?:BEGIN|END)")
+_PEM_BLOCK: Final = re.compile(rb"--\s*BEGIN ([A-Z0-9 ]+)-+([^-]*)-+\s*END \1--")
+_PEM_ENCRYPTED: Final = re.compile(rb"Proc-Type: *4,ENCRYPTED\s+DEK-Info: *\S+")
+# A SEQUENCE whose first item is the version number 3.
+_PKCS12: Final = re.compile(rb"\x30(\x80|\x82..|\x83...)\x02\x01\x03", re.DOTALL)
+# A SEQUENCE whose length takes one or two bytes. No text starts like this.
+_DER_SEQUENCE: Final = re.compile(rb"\x30(?:\x81(.)|\x82(..))", re.DOTALL)
+_PARSE_ERRORS: Final = (
+    ValueError,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
+_NEEDS_PASSWORD: Final = "needs a password; `openssl pkey -in FILE -out NEW` removes it"  # noqa: S105 - a message
+
+
+class FormatError(Exception):
+    """A file cannot be parsed. The message completes a sentence that starts with the file's name."""
+
+
+def parse_certificates(data: bytes) -> list[x509.Certificate]:
+    """Return all certificates of a file, of which there is at least one. Raises FormatError."""
+    with suppress(*_PARSE_ERRORS):
+        if _PKCS12.match(data):
+            found = _parse_pkcs12(data)[1]
+        else:
+            found = [each for der in _der_objects(data, b"CERTIFICATE", b"PKCS7") for each in _parse_der(der)]
+        # The library parses these fields lazily, so reading them finds damage now.
+        if [(each.subject, each.issuer, each.extensions, each.public_key()) for each in found]:
+            return found
+    raise FormatError("holds no certificate in PEM, or a damaged one; DER, .p7b and .pfx are accepted too")
+
+
+def parse_private_key(data: bytes) -> PrivateKeyTypes:
+    """Return the first private key of a file. Raises FormatError."""
+    text = _without_encoding(data)
+    if _PEM_ENCRYPTED.search(text):
+        raise FormatError(_NEEDS_PASSWORD)
+    if _PKCS12.match(data) and (key := _parse_pkcs12(data)[0]):
+        return key
+    try:
+        der = next(_der_objects(data, b"PRIVATE KEY"), data)
+        # The key is the owner's, and testing its primes would block a slow node for seconds.
+        return load_der_private_key(der, None, unsafe_skip_rsa_key_validation=True)
+    except TypeError:
+        raise FormatError(_NEEDS_PASSWORD) from None
+    except _PARSE_ERRORS:
+        is_damaged = b"PRIVATE KEY" in text
+        raise FormatError("is damaged and cannot be used" if is_damaged else "holds no private key") from None
+
+
+def ordered_chain(certificates: Sequence[x509.Certificate], key: PrivateKeyTypes) -> list[x509.Certificate]:
+    """Return the certificate of ``key`` that expires last, followed by its issuers; [] if the key has no certificate."""
+    latest_first = sorted(certificates, key=lambda each: each.not_valid_after_utc, reverse=True)
+    leaves = [each for each in latest_first if each.public_key() == key.public_key()]
+    others = [each for each in dict.fromkeys(latest_first) if each not in leaves]
+    if not leaves:
+        return []
+    chain = leaves[:1]
+    while issuer := next((each for each in others if each.subject == chain[-1].issuer), None):
+        chain.append(issuer)
+        others.remove(issuer)
+    return chain + others  # Some clients need the cross-signed certificates among the rest.
+
+
+def _parse_pkcs12(data: bytes) -> tuple[PrivateKeyTypes | None, list[x509.Certificate]]:
+    try:
+        key, leaf, others = pkcs12.load_key_and_certificates(data, None)
+    except _PARSE_ERRORS:
+        raise FormatError(
+            "needs a password, or is damaged; `openssl pkcs12 -in FILE -nodes -out NEW.pem` converts it"
+        ) from None
+    return key, [leaf, *others] if leaf else others
+
+
+def _parse_der(der: bytes) -> list[x509.Certificate]:
+    try:
+        # A TRUSTED CERTIFICATE block has OpenSSL's trust settings after the certificate.
+        return [x509.load_der_x509_certificate(der[: _sequence_length(der)])]
+    except ValueError:
+        return pkcs7.load_der_pkcs7_certificates(der)
+
+
+def _der_objects(data: bytes, *labels: bytes) -> Iterator[bytes]:
+    """Yield the DER objects at the start of a file, then its PEM blocks with these labels. Raises ValueError."""
+    while length := _sequence_length(data):
+        yield data[:length]
+        data = data[length:]
+    text = _PEM_ENCRYPTED.sub(b"", _without_encoding(data))
+    rest = _PEM_BLOCK.sub(b"", text)
+    if _PEM_MARKER.search(rest) or b"\x30\x82" in rest:
+        raise ValueError("a PEM block is incomplete, or DER follows it")
+    for label, body in _PEM_BLOCK.findall(text):
+        if label.endswith(labels):
+            yield base64.b64decode(body)
+
+
+def _sequence_length(data: bytes) -> int:
+    """Return the size in bytes of the DER sequence at the start of ``data``; 0 if there is none."""
+    header = _DER_SEQUENCE.match(data)
+    return header.end() + int.from_bytes(header[1] or header[2]) if header else 0
+
+
+def _without_encoding(data: bytes) -> bytes:
+    """Return PEM without the zero bytes of UTF-16, and without the escaped line breaks of a JSON string."""
+    return re.sub(rb"\\[rn]", b"\n", data.replace(b"\0", b""))
