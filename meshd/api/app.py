@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import dropwhile
+from typing import Protocol
 
 from meshd.api import tokens
 from meshd.api.assets import asset, assets
@@ -31,6 +32,7 @@ from meshd.api.generation.completion_request import read_chat, read_completion
 from meshd.api.generation.instructions import AGENT_HEADER
 from meshd.api.generation.openai import CHAT, COMPLETION, answer_openai
 from meshd.api.generation.overflow import log_truncated
+from meshd.api.http.address_proof import is_valid_challenge, proof_headers
 from meshd.api.http.budget import Budget
 from meshd.api.http.connection import RequestPlan, ResponseStyle
 from meshd.api.http.guards import Guards, Right, stranger
@@ -52,7 +54,7 @@ from meshd.api.room.model_lookup import ModelLookup
 from meshd.api.room.room_routes import MODEL_PATH, RoomRoutes
 from meshd.errors import Forbidden, MethodNotAllowed, NotFound
 from meshd.hosting.hosted_model import HostedModel
-from meshd.vocabulary import HTTPS_HEADER
+from meshd.vocabulary import HTTPS_HEADER, Endpoint
 
 MAX_EVENT_STREAMS = 32
 TENSOR_BODY_BYTES = 64 << 20
@@ -89,6 +91,12 @@ class HttpsRequired(Forbidden):
     code = "https_required"
 
 
+class HttpsUrls(Protocol):
+    """Builds URLs that are valid for this node's HTTPS certificate, from the addresses at which it was reached."""
+
+    def url(self, *addresses: Endpoint) -> str: ...
+
+
 class App:
     """The application that `HttpServer` serves. ``on_demand`` has the models that no node serves until they are asked for."""
 
@@ -100,7 +108,9 @@ class App:
         more_routes: Iterable[Route] = (),
         on_demand: OnDemand | None = None,
         pdfs: PdfService | None = None,
+        https: HttpsUrls | None = None,
     ) -> None:
+        self._https = https
         self._node = node
         self._on_demand = on_demand
         self.guards = guards or Guards()
@@ -138,7 +148,7 @@ class App:
             Route("GET", "/readyz", none, room.readyz, health=True),
             Route("GET", "/health", none, room.health, health=True),
             Route("GET", "/status", read, room.status, health=True),
-            Route("GET", "/mesh/caller", read, _caller),
+            Route("GET", "/mesh/caller", read, self._caller),
             Route("GET", "/mesh/peers", read, room.peers),
             Route("GET", "/mesh/hive", read, room.hive),
             Route("GET", "/mesh/model", read, room.model),
@@ -179,19 +189,21 @@ class App:
     # --- before the handler -------------------------------------------------------------------------------------------
 
     def style(self, head: Request) -> ResponseStyle:
-        """Return the error format of the request's dialect, its CORS headers, and whether it should come by HTTPS."""
+        """Return the error format of the request's dialect, and the headers for CORS, HTTPS and the address proof."""
         https = ((HTTPS_HEADER, "required"),) if head.exposed else ()
-        return ResponseStyle(service.error_format(self._canonical(head.path)), (*self.guards.cors(head), *https))
+        headers = proof_headers(head, self.guards.access) or self.guards.cors(head)
+        return ResponseStyle(service.error_format(self._canonical(head.path)), (*headers, *https))
 
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
         """Return a request's handler and body limit. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
         if allowed := self.guards.preflight(head):
             return RequestPlan(0, partial(_preflight, allowed), tenant=stranger(head))
-        self.guards.page(head, authority)
+        if not is_valid_challenge(head, self.guards.access):
+            self.guards.page(head, authority)
         path = self._canonical(head.path)
         route = self._find(replace(head, path=path))
         if head.exposed and route.needs:
-            raise HttpsRequired(f"this node answers other devices only by HTTPS: use {_origin(head)}")
+            raise HttpsRequired(f"this node answers other devices only by HTTPS: use {self._url(head)}")
         caller = self.guards.access.caller(head, route.needs)
 
         async def answer(request: Request, writer: Writer) -> Response | None:
@@ -212,6 +224,17 @@ class App:
             tenant=caller.tenant if route.needs or caller.keyed else stranger(head),
             recheck=recheck if caller.keyed else None,
         )
+
+    def _url(self, request: Request) -> str:
+        """Return this node's base URL for a caller. With HTTPS, the certificate covers its host."""
+        origin = _origin(request)
+        if self._https is None or request.scheme != "https":
+            return origin
+        try:
+            called = Endpoint.parse(origin.removeprefix("https://"), 443)
+        except ValueError:
+            return origin
+        return self._https.url(called, Endpoint(request.local, called.port))
 
     def _room_sees(self) -> bool:
         """Whether any model takes pictures, be it on another node or not loaded. A body does not name its model in advance."""
@@ -239,14 +262,14 @@ class App:
             raise NotFound(f"meshd takes no files from Ollama's clients. {PULL_FIRST}")
         if methods is None:
             meant = nearest_path(head.path, self._routes)
-            hint = f"use {_origin(head)}{meant}" if meant else "in a browser, GET / lists what there is"
+            hint = f"use {self._url(head)}{meant}" if meant else "in a browser, GET / lists what there is"
             raise NotFound(f"no such path: {head.path[:200]}; {hint}")
         route = methods.get("GET" if head.method == "HEAD" else head.method)
         if route is None or (route.live and head.method == "HEAD"):
             allow = ", ".join(sorted(methods) + (["HEAD"] if "GET" in methods and not methods["GET"].live else []))
             hint = f"{head.method} is not possible on {head.path[:200]}, only {allow}"
             if path == "/chain":
-                hint = chain_api.GET_HINT.format(origin=_origin(head))
+                hint = chain_api.GET_HINT.format(origin=self._url(head))
             raise WrongMethod(hint, allow)
         return route
 
@@ -316,7 +339,7 @@ class App:
         """Return the dashboard to a browser, and to a program the words by which it knows Ollama's API."""
         is_browser = "text/html" in request.headers.get("accept", "")
         if is_browser and request.exposed:  # before the page can send a key
-            return Response(307, headers=(("Location", f"{_origin(request)}/"),))
+            return Response(307, headers=(("Location", f"{self._url(request)}/"),))
         page = await self._asset(request, writer) if is_browser else _RUNNING
         return replace(page, headers=(*page.headers, ("Vary", "Accept")))
 
@@ -334,6 +357,10 @@ class App:
 
         compute = {"/embed": tensors.embed, "/forward": tensors.forward, "/lm-head": tensors.lm_head}[request.path]
         return await compute(self._lookup.queried_here(request).engine(), request)
+
+    async def _caller(self, request: Request, _writer: Writer) -> Response:
+        url = {"url": self._url(request)} if request.certificate and not request.is_from_https_proxy else {}
+        return json_response({"right": request.right.name.lower(), "proven": request.proven, **url})
 
     async def _drain(self, request: Request, _writer: Writer) -> Response:
         _no_body(request)
@@ -367,10 +394,6 @@ def nearest_path(path: str, known: Iterable[str]) -> str | None:
     from difflib import get_close_matches  # noqa: PLC0415 - only a mistyped path needs it
 
     return next(iter(get_close_matches("/" + "/".join(words), known, 1, cutoff=0.85)), None)
-
-
-async def _caller(request: Request, _writer: Writer) -> Response:
-    return json_response({"right": request.right.name.lower(), "proven": request.proven})
 
 
 async def _preflight(allowed: Headers, _request: Request, _writer: Writer) -> Response:

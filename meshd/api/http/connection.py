@@ -418,6 +418,7 @@ class Connection:
             user=self._user,
             certificate=self._certificate,
             exposed=self._is_exposed,
+            local=self._local,
         )
         out.style = self._app.style(request)
         plan = self._app.plan(request, authority)

@@ -74,6 +74,12 @@ class Request:
     recorder: Recorder | None = None
     certificate: bytes = b""
     exposed: bool = False
+    local: str = ""  # This node's IP address on the connection.
+
+    @property
+    def is_from_https_proxy(self) -> bool:
+        """Whether a reverse proxy says that it received the request over HTTPS."""
+        return self.headers.get("x-forwarded-proto", "").lower().startswith("https")
 
     @property
     def scheme(self) -> str:

@@ -23,7 +23,7 @@ from meshd.cli.launch.trust import trusting
 from meshd.cli.models.run_model import Launch
 from meshd.cli.shared import own_node
 from meshd.cli.shared.common import NodeUrl, StateDir, api_key, can_ask, state_dir, text_of, urls_of, warn
-from meshd.cli.shared.https import authority_of, served_url
+from meshd.cli.shared.https import authority_of, certified_url, served_url
 from meshd.cli.shared.reach import default_url, foreign_urls
 from meshd.cli.shared.reports import status_of
 from meshd.client import Client, NoEntry
@@ -67,6 +67,7 @@ def launch(
         facts = describe(client, chosen) if only_print else prepare(client, chosen)
         status = status_of(client)
         authority = authority_of(client) if address.lower().startswith("https:") else ""
+        address = certified_url(client, address)
     lacks = shortcomings(agent, facts, advice)
     for lack in lacks:
         warn(lack)

@@ -11,7 +11,7 @@ import typer
 
 from meshd.cli.shared import own_node
 from meshd.cli.shared.common import NodeUrl, StateDir, api_key, state_dir, urls_of
-from meshd.cli.shared.https import served_url
+from meshd.cli.shared.https import certified_url, served_url
 from meshd.client import Client, RequestFailed
 from meshd.errors import NotFound, Unauthorized
 
@@ -27,7 +27,9 @@ def dashboard(
 ) -> None:
     """Open the dashboard in a browser, with the key if one is needed."""
     base = served_url(urls_of(url)[0] if url else own_node.url(state_dir(state), state))
-    right = "some" if _takes_key_by_https(base, state_dir(state)) else _keyless_right(base)
+    verified = _verified_https_url(base, state_dir(state))
+    right = "some" if verified else _keyless_right(base)
+    base = verified or base
     # The address is an argument of the browser, which other users can see. So it carries the key only where that adds a right.
     key = "" if right == "all" else api_key(state_dir(state))
     if key is None and right == "none":
@@ -41,13 +43,13 @@ def dashboard(
         typer.echo(f"opened {base}/")
 
 
-def _takes_key_by_https(base: str, state: Path) -> bool:
-    """Whether ``base`` is HTTPS and this device has a key, by which alone it can check the node. Raises if that check fails."""
+def _verified_https_url(base: str, state: Path) -> str | None:
+    """Check an HTTPS node with this device's key, and return its URL for a browser. None without HTTPS or a key."""
     if not base.lower().startswith("https:") or (key := api_key(state)) is None:
-        return False
+        return None
     with Client(base, key=key, timeout_s=_ANSWER_S) as client:
         client.get("/status")
-    return True
+        return certified_url(client, base)
 
 
 def _keyless_right(base: str) -> Literal["all", "some", "none"]:

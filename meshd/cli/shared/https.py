@@ -25,6 +25,19 @@ def served_url(url: str) -> str:
     return str(https_url(httpx.URL(url))) if HTTPS_HEADER in answer.headers else url
 
 
+def certified_url(client: Client, url: str) -> str:
+    """Return the URL of the node at ``url`` with a host that its certificate covers, as browsers and agents require."""
+    if not url.lower().startswith("https:"):
+        return url
+    try:
+        caller = client.get("/mesh/caller")
+    except RequestFailed as error:
+        if error.http_status != NotFound.status:  # An older node behind a proxy lacks the route.
+            raise
+        return url
+    return str(caller.get("url", url)) if isinstance(caller, dict) else url
+
+
 def authority_of(client: Client) -> str:
     """Return the certificate of the authority behind a node's HTTPS, in PEM; "" if it has none."""
     try:

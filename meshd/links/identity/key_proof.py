@@ -18,6 +18,8 @@ from typing import Final
 PATH: Final = "/mesh/certificate"
 CERTIFICATE_HEADER: Final = "X-Mesh-Certificate"  # DER in base64
 PROOF_HEADER: Final = "X-Mesh-Proof"
+ADDRESS_PATH: Final = "/healthz"
+UNKNOWN_KEY: Final = "unknown-key"  # A node sends this in place of an address proof.
 NONCE_BYTES: Final = 16
 
 
@@ -34,6 +36,11 @@ def challenge(digest: bytes, nonce: bytes) -> str:
 def proof(digest: bytes, asked: str, certificate: bytes) -> str:
     """Return the proof of a certificate in DER for a challenge, in hexadecimal."""
     return hmac.digest(digest, b"meshd certificate" + asked.encode() + certificate, "sha256").hex()
+
+
+def address_proof(digest: bytes, asked: str) -> str:
+    """Return the response to a challenge over plain HTTP, in hexadecimal. The dashboard's proof.js computes the same."""
+    return hmac.digest(digest, b"meshd address" + asked.encode(), "sha256").hex()
 
 
 def challenger_untrusted(asked: str, digests: Iterable[bytes]) -> bytes | None:

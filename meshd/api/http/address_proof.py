@@ -1,0 +1,36 @@
+"""Proves to a plain HTTP client that this node knows its API key, before the client sends that key.
+
+The challenge is a parameter of ``/healthz``, which older nodes ignore. `meshd.client.key_policy` describes the client's side.
+"""
+
+from __future__ import annotations
+
+from meshd.api.http.guards import Access
+from meshd.api.http.message import Headers, Request
+from meshd.links.identity import key_proof
+
+
+def proof_headers(request: Request, access: Access) -> Headers:
+    """Return the response headers for a request's challenge; none if it has no challenge."""
+    if not (challenge := _challenge(request)):
+        return ()
+    digest = key_proof.challenger_untrusted(challenge, (key.digest for key in access.valid_keys()))
+    if digest is None:
+        return ((key_proof.PROOF_HEADER, key_proof.UNKNOWN_KEY),)
+    # Another node's dashboard reads the proof before it hands over its key. Only a page with that key gets this far.
+    return (
+        (key_proof.PROOF_HEADER, key_proof.address_proof(digest, challenge)),
+        ("Access-Control-Allow-Origin", "*"),
+        ("Access-Control-Expose-Headers", key_proof.PROOF_HEADER),
+    )
+
+
+def is_valid_challenge(request: Request, access: Access) -> bool:
+    """Return whether a request is a challenge that was made with a valid key. It may have any Host and Origin."""
+    return "Access-Control-Allow-Origin" in dict(proof_headers(request, access))
+
+
+def _challenge(request: Request) -> str:
+    # HTTPS clients need no proof, and a stranger could relay a challenge through a public HTTPS proxy.
+    is_plain = not (request.certificate or request.is_from_https_proxy)
+    return request.query.get("challenge", "") if is_plain and request.path == key_proof.ADDRESS_PATH else ""
