@@ -21,7 +21,15 @@ from meshd.api.parsing.conversation import read_messages
 from meshd.api.parsing.parameters import PLAIN_IF_BASE, supported
 from meshd.api.parsing.presets import is_instruction, with_opening
 from meshd.api.parsing.tools import read_tools
-from meshd.api.parsing.truncation import OLDEST_TURNS, answer_space, cuts, from_cut
+from meshd.api.parsing.truncation import (
+    OLDEST_TURNS,
+    answer_space,
+    first_kept_turn,
+    from_cut,
+    turn_group,
+    turn_starts,
+    turn_text,
+)
 from meshd.chain.steps import tenant_key
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry
 from meshd.hosting.hosted_model import HostedModel
@@ -156,20 +164,31 @@ async def chat_prompt(fields: Fields, owner: EntryModel, notes: Notes | None = N
                 return prompt
         return None
 
-    if best := await fitting(0):
-        return best
-    places = cuts(messages, step=context // 4)  # characters: about a sixteenth of the context in tokens
-    low, high, cut = 0, len(places) - 1, max(places, default=0)
+    if whole := await fitting(0):
+        return whole
+    starts = turn_starts(messages)
+    last = len(starts) - 1
+    low = 0
+    high = last
     while low < high:
         middle = (low + high) // 2
-        if prompt := await fitting(places[middle]):
-            best, cut, high = prompt, places[middle], middle
+        if await fitting(starts[middle]):
+            high = middle
         else:
             low = middle + 1
-    kept = from_cut(messages, cut)
+    sizes = [await _turn_tokens(messages[starts[turn] : starts[turn + 1]], owner) for turn in turn_group(low, last)]
+    kept = from_cut(messages, starts[first_kept_turn(low, last, sizes, most)])
     if len(kept) < len(messages):
         notes.name(OLDEST_TURNS)
-    return best or await _prompt(kept, tools, fields, owner)
+    return await _prompt(kept, tools, fields, owner)
+
+
+async def _turn_tokens(turn: Sequence[ChatMessage], owner: EntryModel) -> int:
+    """Return the number of tokens in a turn's text, at most the context length."""
+    try:
+        return len(await owner.text.encode(turn_text(turn), limit=owner.spec.context))
+    except ContextLengthExceeded:
+        return owner.spec.context
 
 
 async def _prompt(

@@ -1,12 +1,14 @@
 """Dropping the oldest turns of a conversation that is too long, as Ollama does. Pure.
 
-Instructions and the last question always stay, and a tool's result goes with its call. Turns go in steps whose places depend only
-on the beginning of the conversation. So the next turns mostly begin alike, and find their prompt cached.
+Instructions and the last question always stay, and a tool's result goes with its call. Dropping a turn changes the start of the
+prompt, so the whole prompt needs a new prefill. Turns are therefore dropped in large steps, whose positions depend only on the
+dropped turns. The following requests cut at the same position on any node, and hit the prefix cache.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from meshd.api.fields import Fields
@@ -16,6 +18,11 @@ from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import ChatMessage
 
 OLDEST_TURNS: Final = "messages.oldest"  # their name in ``X-Mesh-Ignored``
+
+# Steps restart after this many turns, which bounds the number of turns that a request has to tokenize.
+_GROUP_TURNS: Final = 64
+# A step of long turns grows until it has this many, because only the first of its requests misses the cache.
+_STEP_TURNS: Final = 6
 
 
 def answer_space(fields: Fields, template: TemplateFacts, context: int) -> int:
@@ -31,21 +38,54 @@ def answer_space(fields: Fields, template: TemplateFacts, context: int) -> int:
     return max(1, min(wanted, context // 2))
 
 
-def cuts(messages: Sequence[ChatMessage], step: int) -> list[int]:
-    """Return the ascending message indexes at which old turns may be cut off, about ``step`` characters apart.
-
-    The last keeps the least.
-    """
+def turn_starts(messages: Sequence[ChatMessage]) -> list[int]:
+    """Return the ascending message indexes at which the conversation may be cut. There is at least one."""
     question = _last_question(messages)
-    found, size, due, latest = [], 0, step, 0
-    for at, message in enumerate(messages):
-        if message["role"] == "user" or (at > question and message["role"] == "assistant" and "tool_calls" in message):
-            latest = at
-            if size >= due:
-                found.append(at)
-                due = size + step
-        size += len(message["content"]) + len(str(message.get("tool_calls", "")))
-    return sorted({*found, max(question, 0), latest} - {0})
+    starts = [
+        at
+        for at, message in enumerate(messages)
+        if message["role"] == "user" or (at > question and message["role"] == "assistant" and "tool_calls" in message)
+    ]
+    return starts or [0]
+
+
+def turn_group(first_fitting: int, last: int) -> range:
+    """Return the turns whose sizes `first_kept_turn` needs."""
+    start = first_fitting - first_fitting % _GROUP_TURNS
+    return range(start, min(start + _GROUP_TURNS, last))
+
+
+def turn_text(turn: Sequence[ChatMessage]) -> str:
+    """Return the text that leaves the prompt when these messages are dropped, without the chat template's markup."""
+    dropped = (message for message in turn if not is_instruction(message))
+    return "\n".join(message["content"] + str(message.get("tool_calls", "")) for message in dropped)
+
+
+def first_kept_turn(first_fitting: int, last: int, turn_tokens: Sequence[int], budget: int) -> int:
+    """Return the turn at which the shortened conversation starts.
+
+    The turns from ``first_fitting`` to ``last`` fit into ``budget`` tokens. ``turn_tokens`` has the sizes of the `turn_group`.
+    At least a third of the earlier turns that fit are kept, so steps are smaller where instructions or images fill the context.
+    """
+    group_start = turn_group(first_fitting, last).start
+    latest = last - math.ceil((last - first_fitting) / 3)
+    while budget:
+        for offset in _step_offsets(turn_tokens, budget):
+            if first_fitting <= group_start + offset <= latest:
+                return group_start + offset
+        budget //= 2
+    return first_fitting
+
+
+def _step_offsets(turn_tokens: Sequence[int], budget: int) -> Iterator[int]:
+    """Yield the offsets in a group at which steps start or end. A step has a quarter to a half of ``budget`` tokens."""
+    start = 0
+    yield start
+    for end in range(1, len(turn_tokens) + 1):
+        enough_tokens = budget // 4 if end - start >= _STEP_TURNS else budget // 2
+        if sum(turn_tokens[start:end]) >= enough_tokens or end == _GROUP_TURNS:
+            start = end
+            yield start
 
 
 def from_cut(messages: Sequence[ChatMessage], cut: int) -> list[ChatMessage]:

@@ -1,10 +1,13 @@
 """What becomes of a conversation on its way into the prompt, in each dialect."""
 
 import json
+from itertools import pairwise
 
 import pytest
 
 from meshd.api.dialects.ollama_context import as_context
+from meshd.chain.steps import pack_ids
+from meshd.inference.schedule import same_ids
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
 from tests.api.dialects.conversations import (
@@ -15,6 +18,7 @@ from tests.api.dialects.conversations import (
     OLLAMA,
     RESPONSES,
     USED,
+    Recording,
     asked,
     recording,
     result,
@@ -84,6 +88,34 @@ def test_ollama_drops_the_oldest_turns_in_steps():
     answer, prompt = asked(OLLAMA, {"messages": talk(10)})
     assert "user 0" in prompt
     assert "x-mesh-ignored" not in answer.headers
+
+
+@pytest.mark.parametrize(
+    ("token_chars", "turn_tokens", "system_tokens"), [(1, 350, 0), (5, 350, 0), (5, 500, 0), (5, 60, 0), (5, 200, 2400)]
+)
+def test_turns_of_a_chat_with_a_full_context_share_a_prefix(monkeypatch, token_chars, turn_tokens, system_tokens):
+    token = "x" * token_chars
+
+    async def encode(_self, text, **_):
+        return list(text.replace(token, "x").encode())
+
+    async def chat(self, messages, *_, **__):
+        return await encode(self, "".join(f"{message['content']}\n" for message in messages))
+
+    monkeypatch.setattr(Recording, "encode", encode)
+    monkeypatch.setattr(Recording, "chat", chat)
+    messages = [{"role": "system", "content": token * system_tokens}]
+    _, rig = recording(context=4096)
+    with client(rig) as http:
+        for turn in range(140):
+            messages.append({"role": "user", "content": f"{turn} {token * turn_tokens}"})
+            if turn >= 119:
+                http.post(OLLAMA, json={"model": "tiny", "stream": False, "messages": messages}).raise_for_status()
+            messages.append({"role": "assistant", "content": "ok"})
+    prompts = [list(request.prompt) for request in rig.chain.requests]
+    shared = sum(same_ids(*pair) for pair in pairwise(map(pack_ids, prompts)))
+    assert shared >= 0.6 * sum(map(len, prompts[1:]))
+    assert all(system_tokens + (3584 - system_tokens) / 3 < len(prompt) <= 3584 for prompt in prompts)
 
 
 THINKS = TemplateFacts(frozenset({"enable_thinking"}), thinks=True)
