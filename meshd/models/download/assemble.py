@@ -78,14 +78,26 @@ def assemble(
         if stored is not None:
             filled = Filled(share_files(stored, folder), stored.manifest.survey)
             source = replace(source, revision=stored.manifest.revision)
-            begin(folder)
+            with context.watch.guarding(()):
+                begin(folder)
         else:
-            filled = source.fill(folder, scratch, begin, context)
+            with context.watch.guarding(source.local_files()):
+                filled = source.fill(folder, scratch, begin, context)
             source = source.pinned()
         _finish(source, folder, filled, context.report, record, projector=projector, draft_head=draft_head)
         if filled.spread is not None:
             return _install_spread(folder, source.name, filled.spread, context)
+        _refuse_incomplete_update(folder, source, store.find(source.name))
         return store.install(folder, source.name, context.warn, flushed=filled.flushed)
+
+
+def _refuse_incomplete_update(folder: Path, source: Source, former: StoredModel | None) -> None:
+    """Refuse to give the name of a complete model to one that lacks a shard, as an export does while it is written."""
+    is_complete = former is not None and not former.manifest.missing_files
+    if is_complete and (missing := read_manifest(folder).missing_files):
+        raise ModelRefused(
+            f"{source.place} lacks {missing[0]}, so the stored {source.name} stays: add that file, or pull with --name"
+        )
 
 
 def _install_spread(folder: Path, name: str, spread: SpreadDownload, context: PullContext) -> StoredModel:

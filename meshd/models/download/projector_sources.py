@@ -53,8 +53,10 @@ class ProjectorSource(SidecarSource):
                 cure = "it with --quantize Q8_0" if has_projector(config) else "a GGUF of it that has an mmproj file"
                 self._context.warn(f"a checkpoint reads only text; for pictures, pull {cure}")
             return None
-        if given is not None and (fault := _fault(open_gguf(given), config)):
-            raise ModelRefused(f"{given.name} cannot be used: {fault}")
+        if given is not None:
+            self._context.watch.add(given)
+            if fault := _fault(open_gguf(given), config):
+                raise ModelRefused(f"{given.name} cannot be used: {fault}")
         target.unlink(missing_ok=True)  # it may be a hard link to that of a stored model
         if given is not None:
             copy_checked(given, target, self._source.hashes, self._context)

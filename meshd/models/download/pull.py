@@ -35,6 +35,7 @@ from meshd.models.gguf.embedder import embedder_in
 from meshd.models.names import find_model, is_imported
 from meshd.models.presets import NO_PRESET, set_preset
 from meshd.models.repair import repair_from_source
+from meshd.models.source_watch import SourceChanged
 from meshd.models.sources.other_programs import (
     found_source,
     has_changed,
@@ -304,13 +305,15 @@ class _Pull:
                     model = self._take_once(source, self.store.receipt(fingerprint))
                 else:
                     model = self._take_current(source, seeks_new=seeks_new)
-            except (ModelRefused, StoreFull):
-                if source.local and not source.mixture:  # a mere copy of the user's file
+            except (ModelRefused, StoreFull) as error:
+                is_mere_copy = source.local and not source.mixture
+                if is_mere_copy or (source.local and isinstance(error, SourceChanged)):
                     self._discard_download(source)
                 raise
             if fingerprint and (self.options.reuse or self.options.variant is None):
                 with suppress(OSError):  # a receipt only saves time
-                    self.store.receipt(fingerprint).write_bytes(model.spec.digest.encode())
+                    if source.fingerprint() == fingerprint:  # else the model may be of a later version
+                        self.store.receipt(fingerprint).write_bytes(model.spec.digest.encode())
             self._discard_download(source)
             return model
 

@@ -51,7 +51,8 @@ class SidecarSource(ABC):
             return model
         with self._context.store.new_folder() as scratch:
             try:
-                found = self.bring(model.path, scratch)
+                with self._context.watch.guarding(()):
+                    found = self.bring(model.path, scratch)
             except (LocalError, ModelNotFound):
                 if wanted is not None:
                     raise

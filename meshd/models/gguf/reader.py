@@ -8,7 +8,6 @@ needs that package for the sizes of blocks, so the daemon never calls it. Errors
 
 from __future__ import annotations
 
-import mmap
 import re
 import struct
 from collections.abc import Iterator, Mapping
@@ -16,12 +15,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from math import prod
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 from meshd.errors import ModelRefused
 from meshd.models.unfinished.holes import HOLE_BYTES, unfinished
 
 _HEADER_CAP: Final = 256 << 20
+_READ_AHEAD_BYTES: Final = 256 << 10
 _MAX_VALUES: Final = 4 << 20  # each takes up to 100 bytes here; the largest vocabularies have 1.3 million
 _NAMED_TOKENS: Final = tuple(f"tokenizer.ggml.{name}_token_id" for name in ("bos", "eos", "unknown", "padding"))
 _VERSIONS: Final = (2, 3)
@@ -139,8 +139,8 @@ def _read(path: Path, full_size: int | None) -> Gguf:
     """Read the header of one GGUF file."""
     size = path.stat().st_size
     try:
-        with path.open("rb") as file, mmap.mmap(file.fileno(), min(size, _HEADER_CAP), access=mmap.ACCESS_READ) as data:
-            header = _Header(data)
+        with path.open("rb") as file:
+            header = _Header(file, min(size, _HEADER_CAP))
             with header.refusing_holes(path):
                 return header.read(path, full_size or size)
     except _UNPARSABLE as error:
@@ -168,10 +168,15 @@ def _drop_unknown_tokens(metadata: dict[str, Any]) -> None:
 
 
 class _Header:
-    """GGUF header parser. Truncated or invalid input raises ValueError, IndexError or struct.error."""
+    """GGUF header parser. Truncated or invalid input raises ValueError, IndexError or struct.error.
 
-    def __init__(self, data: mmap.mmap) -> None:
-        self._data = data
+    It reads the file instead of mapping it: a mapping kills the process with SIGBUS if another program truncates the file.
+    """
+
+    def __init__(self, file: BinaryIO, limit_bytes: int) -> None:
+        self._file = file
+        self._limit_bytes = limit_bytes
+        self._data = bytearray()
         self._at = 0
         self._values = 0
         self._is_parsed = False
@@ -183,6 +188,7 @@ class _Header:
             yield
         except _UNPARSABLE as error:
             latest_start = max(self._at - struct.calcsize("Q"), 0)  # any number may end in zeros
+            self._read_up_to(latest_start + HOLE_BYTES)
             if not self._is_parsed and self._data.find(bytes(HOLE_BYTES), 0, latest_start + HOLE_BYTES) >= 0:
                 raise ModelRefused(unfinished(path.name, "its header")) from error
             raise
@@ -246,8 +252,8 @@ class _Header:
         return inner, list(struct.unpack(form, self._bytes(struct.calcsize(form))))
 
     def _number(self, form: str) -> Any:
-        (value,) = struct.unpack_from(f"<{form}", self._data, self._at)
-        self._at += struct.calcsize(f"<{form}")
+        layout = f"<{form}"
+        (value,) = struct.unpack(layout, self._bytes(struct.calcsize(layout)))
         return value
 
     def _count(self, form: str, weight: int = 1) -> int:
@@ -262,9 +268,15 @@ class _Header:
         """Read a string. llama.cpp takes any bytes, and some files have their name in Latin-1."""
         return self._bytes(self._number("Q")).decode(errors="replace")
 
-    def _bytes(self, size: int) -> bytes:
-        data = self._data[self._at : self._at + size]
-        if len(data) != size:
+    def _bytes(self, size: int) -> bytearray:
+        end = self._at + size
+        if len(self._data) < end <= self._limit_bytes:
+            self._read_up_to(end + _READ_AHEAD_BYTES)
+        if len(self._data) < end:
             raise ValueError("it is cut off")
-        self._at += size
+        data = self._data[self._at : end]
+        self._at = end
         return data
+
+    def _read_up_to(self, end: int) -> None:
+        self._data += self._file.read(max(min(end, self._limit_bytes) - len(self._data), 0))

@@ -35,6 +35,7 @@ from meshd.models.quantize.blocks import quantize
 from meshd.models.quantize.conversion import SourcePart, plan_conversion, size_of
 from meshd.models.quantize.embedders import is_embedder_checkpoint, plan_embedder
 from meshd.models.quantize.sentence_transformers import CheckpointFiles
+from meshd.models.source_watch import version_of
 from meshd.models.storage import downloads
 from meshd.models.storage.shard import IncomingShard
 from meshd.models.unfinished.local_files import local_tensors
@@ -77,7 +78,7 @@ class Quantizer:
             conversion = plan_conversion(scratch, lambda: read_headers(origin), mixture, scratch)
         names = sorted({part.source.file for part in conversion.parts})
         if isinstance(origin, Path):
-            version = repr([(its.st_size, its.st_mtime_ns) for its in ((origin / name).stat() for name in names)])
+            version = ascii([version_of(origin / name) for name in ("config.json", *names)])
         else:
             version = repr([origin.require(name).etag for name in names])
         self._conversion, self._parts = conversion, [part for part in conversion.parts if not is_shared(part.tensor)]

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -21,6 +22,7 @@ from meshd.models.formats.spec import open_folder, read_spec
 from meshd.models.gguf.architectures import SECTION, Survey
 from meshd.models.gguf.reader import GgufTensor
 from meshd.models.quantize.embedders import is_embedder_checkpoint
+from meshd.models.quantize.sentence_transformers import CheckpointFiles
 from meshd.models.side_files import is_side_file
 from meshd.models.sources.paths import fingerprint_of, name_from, passes, path_hint, typed_path
 from meshd.models.sources.source import Filled, PullContext, Settle, Source
@@ -31,6 +33,18 @@ from meshd.vocabulary import is_model_name
 
 _CACHED: Final = "models--"
 _SMALL: Final = (".json", ".jinja", ".txt", ".model")
+_MODEL_FILES: Final = (
+    *(
+        *SMALL_FILES,
+        SENTENCEPIECE_FILE,
+        SINGLE_FILE,
+        INDEX_FILE,
+        MANIFEST_FILE,
+        "vocab.txt",
+        "preprocessor_config.json",
+    ),
+    *("modules.json", "sentence_bert_config.json", "config_sentence_transformers.json"),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +88,14 @@ class FolderSource(Source):
     def has_hubs_hashes(self) -> bool:
         files = [file for file in self.checkpoint.glob("*.safetensors") if not is_side_file(file.name)]
         return bool(files) and all(has_hubs_hash(file, {}) for file in files)
+
+    def local_files(self) -> Iterable[Path]:
+        """Return the model's files, but not the logs and further checkpoints that a training run writes beside them."""
+        folders = {self.checkpoint}
+        with suppress(ModelRefused):  # `fill` reports an invalid list of modules if it needs them
+            folders.update(self.checkpoint / folder for _, folder in CheckpointFiles(self.checkpoint).modules())
+        weights = [file for file in self.checkpoint.glob("*.safetensors") if not is_side_file(file.name)]
+        return [*weights, *(folder / name for folder in sorted(folders) for name in _MODEL_FILES)]
 
     def fill(self, folder: Path, _scratch: Path, settle: Settle, context: PullContext) -> Filled:
         _refuse_damaged(self.checkpoint, context.report)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +18,7 @@ from meshd.models.gguf.ollama_dialect import ollama_mark
 from meshd.models.gguf.reader import Gguf, gguf_name, gguf_parts, open_gguf
 from meshd.models.gguf.survey import survey_gguf
 from meshd.models.side_files import is_side_file
+from meshd.models.source_watch import version_of
 from meshd.models.sources.paths import fingerprint_of, name_from, passes, path_hint, typed_path
 from meshd.models.sources.source import FilesBeside, Filled, PullContext, ReadTensor, Settle, Source
 from meshd.models.sources.steps import existing_path, link_all, read_local
@@ -56,6 +57,9 @@ class GgufFileSource(Source):
     def has_hubs_hashes(self) -> bool:
         return all(has_hubs_hash(part, self.hashes) for part in gguf_parts(Path(self.place)))
 
+    def local_files(self) -> Iterable[Path]:
+        return gguf_parts(Path(self.place))
+
     def weight_bytes(self, _context: PullContext) -> int:
         with suppress(ModelRefused):  # `fill` refuses an unreadable file
             return sum(tensor.size_bytes for tensor in open_gguf(Path(self.place)).tensors)
@@ -63,7 +67,7 @@ class GgufFileSource(Source):
 
     def fill(self, folder: Path, _scratch: Path, settle: Settle, context: PullContext) -> Filled:
         require_stated(gguf_parts(Path(self.place)), self.hashes, context.report)
-        model = open_local_gguf(Path(self.place), trusts_zeros=self.origin.trusts_zeros)
+        model = open_local_gguf(Path(self.place), context.watch, trusts_zeros=self.origin.trusts_zeros)
         refuse_dialect(model)
         if self.quantised:
             return self._fill_kept(model, folder, settle, context)
@@ -93,9 +97,7 @@ class GgufFileSource(Source):
 
     def _place_of_copy(self, context: PullContext) -> Path:
         """Return the folder for a copy of the files as they are now. What was copied of former ones is deleted."""
-        parts = gguf_parts(Path(self.place))
-        stamps = [(its.st_size, its.st_mtime_ns, its.st_ctime_ns) for its in map(Path.stat, parts)]
-        version = ascii([self.origin.trusts_zeros, stamps])
+        version = ascii([self.origin.trusts_zeros, *map(version_of, self.local_files())])
         place = context.partial_folder(self) / hashlib.sha256(version.encode()).hexdigest()[:16]
         for former in version_folders(place.parent):
             if former != place:
@@ -132,13 +134,16 @@ class _FolderFiles:
         return False
 
     def header(self, name: str) -> Gguf:
-        return open_gguf(self.model.with_name(name))
+        path = self.model.with_name(name)
+        self.context.watch.add(path)
+        return open_gguf(path)
 
     def copy(self, name: str, target: Path) -> None:
         copy_checked(self.model.with_name(name), target, self.hashes, self.context)
 
     def open(self, name: str, _scratch: Path) -> tuple[Gguf, ReadTensor]:
         path = self.model.with_name(name)
+        self.context.watch.add(path)
         if path != self.model:
             require_stated([path], self.hashes, self.context.report)
         return _open_side_file(path, self.hashes, self.context), lambda tensor: tensor.pieces()
@@ -152,7 +157,7 @@ def copy_checked(path: Path, target: Path, hashes: Mapping[Path, str], context: 
 
 
 def _open_side_file(path: Path, hashes: Mapping[Path, str], context: PullContext) -> Gguf:
-    return open_local_gguf(path, trusts_zeros=context.allow_zeros or has_hubs_hash(path, hashes))
+    return open_local_gguf(path, context.watch, trusts_zeros=context.allow_zeros or has_hubs_hash(path, hashes))
 
 
 def refuse_dialect(model: Gguf) -> None:

@@ -22,6 +22,7 @@ from meshd.models.files import Progress
 from meshd.models.formats.manifest import Manifest, Provenance
 from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.reader import Gguf, GgufTensor
+from meshd.models.source_watch import SourceWatch
 from meshd.models.spread.download import KeeperRoom, SpreadDownload
 from meshd.models.storage.checksums import Sha256WithChecksum
 from meshd.models.storage.store import ModelStore, StoredModel
@@ -43,6 +44,7 @@ class PullContext:
     endpoint: str | None = None  # the hub's address, if not the usual one
     keepers: KeeperRoom | None = None  # the devices that store the layers which this disk cannot hold
     allow_zeros: bool = False  # the user says that local files are finished
+    watch: SourceWatch = field(default_factory=SourceWatch)
 
     def download_key(self, source: Source) -> str:
         """Return the name of a source's download in the store."""
@@ -140,6 +142,10 @@ class Source(ABC):
     def has_hubs_hashes(self) -> bool:
         """Return whether the weights are local files that `fill` compares with the hub's hashes."""
         return False
+
+    def local_files(self) -> Iterable[Path]:
+        """Return the files on this device that `fill` may read. The pull is refused if one changes meanwhile."""
+        return ()
 
     def weight_bytes(self, _context: PullContext, /) -> int:
         """Return the size of the weights without transferring them; 0 if it is not known yet."""

@@ -6,14 +6,15 @@ Errors: ModelRefused, OSError.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from meshd.errors import ModelRefused
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, TensorInfo
-from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
+from meshd.models.gguf.reader import Gguf, GgufTensor, gguf_parts, open_gguf
+from meshd.models.source_watch import SourceWatch
 from meshd.models.unfinished.holes import HOLE_BYTES, HoleSearch, unfinished, unfinished_tensor
 
 _ZEROS_OF_NO_TEXT: Final = 16  # UTF-16 has single ones
@@ -22,9 +23,13 @@ _TOKEN_TYPE_BYTES: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class _SearchedTensor(GgufTensor):
-    """A tensor that is searched for holes as it is read."""
+    """A tensor that is searched for holes as it is read.
+
+    Its file is checked for changes after the read, so that a resumable import never saves bytes of another version as finished.
+    """
 
     search: HoleSearch | None
+    watch: SourceWatch
 
     def pieces(self) -> Iterator[bytes]:
         at = 0
@@ -35,22 +40,26 @@ class _SearchedTensor(GgufTensor):
                     raise ModelRefused(unfinished_tensor(self.file.name, self.name))
             at += len(piece)
             yield piece
+        self.watch.check(self.file)
 
 
-def open_local_gguf(path: Path, *, trusts_zeros: bool) -> Gguf:
+def open_local_gguf(path: Path, watch: SourceWatch, *, trusts_zeros: bool) -> Gguf:
     """Open a GGUF whose tensors refuse to be read where it is unfinished."""
+    watch.add(*gguf_parts(path))
     model = open_gguf(path)
     if _has_hole_in_header(model):
         raise ModelRefused(unfinished(path.name, "its header"))
     search = None if trusts_zeros else HoleSearch()
-    tensors = (_SearchedTensor(t.name, t.kind, t.shape, t.file, t.start, t.end, search) for t in model.tensors)
+    tensors = (_SearchedTensor(t.name, t.kind, t.shape, t.file, t.start, t.end, search, watch) for t in model.tensors)
     return replace(model, tensors=tuple(tensors))
 
 
-def local_tensors(folder: Path, tensors: Iterable[TensorInfo], *, trusts_zeros: bool) -> list[GgufTensor]:
+def local_tensors(folder: Path, tensors: Collection[TensorInfo], *, trusts_zeros: bool) -> list[GgufTensor]:
     """Return the ``tensors`` of a checkpoint as ones that refuse to be read where it is unfinished."""
     search = None if trusts_zeros else HoleSearch()
-    return [_SearchedTensor(t.name, t.dtype, t.shape, folder / t.file, t.start, t.end, search) for t in tensors]
+    watch = SourceWatch()
+    watch.add(*{folder / tensor.file for tensor in tensors})
+    return [_SearchedTensor(t.name, t.dtype, t.shape, folder / t.file, t.start, t.end, search, watch) for t in tensors]
 
 
 def copy_file(path: Path, tensors: Iterable[GgufTensor], target: Path, copied: Callable[[int], None]) -> None:

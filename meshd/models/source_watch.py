@@ -1,0 +1,93 @@
+"""Detects local files that change during an import, so that a stored model never mixes two versions of its source.
+
+An import opens its files many times, in several threads and processes. Keeping them open would protect it from a rename, but not
+from a write in place. So it compares each file's metadata before the first read and after the last. Blocking.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from time import sleep, time_ns
+from typing import Final, NamedTuple
+
+from meshd.errors import ModelRefused
+
+_SECOND_NS: Final = 10**9
+# The resolution of timestamps is one kernel tick on most file systems, and up to two seconds on those without fractions (FAT).
+_FINE_RESOLUTION_NS: Final = 16 * 10**6
+_COARSE_RESOLUTION_NS: Final = 2 * _SECOND_NS
+
+
+class SourceChanged(ModelRefused):
+    """A file was modified, replaced or deleted while it was being imported."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(
+            f"{path} changed during the import, so nothing was stored: try again when it is no longer being written"
+        )
+
+
+class FileVersion(NamedTuple):
+    """The metadata that identifies a file's content. It omits the inode, which is not stable on FAT and on some shares."""
+
+    real_path: str
+    size_bytes: int
+    mtime_ns: int
+    ctime_ns: int
+
+
+def version_of(path: Path) -> FileVersion | None:
+    """Return the current version of a file, or None if it does not exist or is inaccessible."""
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return FileVersion(os.path.realpath(path), status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+
+
+class SourceWatch:
+    """Remembers the versions of the files that an import reads, and raises SourceChanged if one differs later."""
+
+    def __init__(self) -> None:
+        self._versions: dict[Path, FileVersion | None] = {}
+
+    def add(self, *paths: Path) -> None:
+        """Start to watch files, which need not exist. Call this before their first read."""
+        added = {path: version_of(path) for path in paths if path not in self._versions}
+        self._versions |= added
+        if wait_ns := max((_racy_ns(version) for version in added.values() if version), default=0):
+            sleep(wait_ns / _SECOND_NS)
+
+    def check(self, path: Path) -> None:
+        """Raise SourceChanged if a watched file has changed."""
+        if version_of(path) != self._versions[path]:
+            raise SourceChanged(path)
+
+    @contextmanager
+    def guarding(self, paths: Iterable[Path]) -> Iterator[None]:
+        """Watch ``paths``, and the files that are added inside this block, and check them all at its end.
+
+        SourceChanged replaces any other error of the block, because a half-written file can break a parser in any way.
+        """
+        self._versions = {}
+        self.add(*paths)
+        try:
+            yield
+        except Exception:
+            self._check_all()
+            raise
+        self._check_all()
+
+    def _check_all(self) -> None:
+        for path in self._versions:
+            self.check(path)
+
+
+def _racy_ns(version: FileVersion) -> int:
+    """Return for how much longer a write to a new file could leave its timestamps unchanged."""
+    resolution_ns = _FINE_RESOLUTION_NS if version.mtime_ns % _SECOND_NS else _COARSE_RESOLUTION_NS
+    age_ns = time_ns() - version.mtime_ns
+    return resolution_ns - age_ns if abs(age_ns) < resolution_ns else 0
