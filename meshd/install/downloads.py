@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import IO, Any, Final
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import urlsplit
 
 from meshd.install.bootstrap import PROGRESS_S, InstallFailed, note, pinned_context, pip_settings, trusted_certificates
 
@@ -118,8 +118,11 @@ class Downloads:
                 raise _Damaged(f"its SHA-256 is {found[:16]}…, not the expected {sha256[:16]}…")
             part.replace(self.folder / sha256)
 
-    def fetch(self, place: str, sha256: str, *, proxy: bool = True) -> Path:
-        """Return the cached file with this hash, first fetching it from ``place`` (a URL or a path) if need be."""
+    def fetch(self, place: str, sha256: str, *, proxy: bool = True, pin: str | None = None) -> Path:
+        """Return the cached file with this hash, first fetching it from ``place`` (a URL or a path) if need be.
+
+        With a ``pin``, the server must show the invite certificate with that hash, instead of one that a trusted CA signed.
+        """
         if found := self.find(sha256):
             return found
         if _host(place) in self._silent:
@@ -129,7 +132,7 @@ class Downloads:
         try:
             with self.receiving(sha256, resume=is_url) as incoming:
                 if is_url:
-                    _Transfer(place, incoming, proxy=proxy).run()
+                    _Transfer(place, incoming, proxy=proxy, pin=pin).run()
                 else:
                     _copy(Path(place).expanduser(), incoming)
         except Unreachable:
@@ -138,7 +141,7 @@ class Downloads:
         except _Damaged:
             if not resumes:
                 raise
-            return self.fetch(place, sha256, proxy=proxy)  # the old beginning may have been the wrong part
+            return self.fetch(place, sha256, proxy=proxy, pin=pin)  # the old beginning may have been the wrong part
         except (OSError, ValueError) as error:
             where = getattr(error, "filename", None) or self.folder
             raise InstallFailed(f"{where if isinstance(error, OSError) else place}: {_reason(error)}") from None
@@ -169,11 +172,12 @@ def _copy(path: Path, incoming: Incoming) -> None:
 class _Transfer:
     """A download from a URL that resumes after interruptions for as long as it makes progress."""
 
-    def __init__(self, url: str, incoming: Incoming, *, proxy: bool) -> None:
+    def __init__(self, url: str, incoming: Incoming, *, proxy: bool, pin: str | None) -> None:
         self._url = url
         self._host = _host(url)
         self._incoming = incoming
         self._proxy = proxy
+        self._pin = pin
         self._began = self._shown = time.monotonic()
 
     def run(self) -> None:
@@ -217,7 +221,7 @@ class _Transfer:
         rest = {"Range": f"bytes={self._incoming.size}-"} if self._incoming.size else {}
         try:
             request = urllib.request.Request(self._url, headers=rest)  # noqa: S310 - the hash decides, whatever the scheme
-            return _respond(request, proxy=self._proxy)
+            return _respond(request, proxy=self._proxy, pin=self._pin)
         except urllib.error.HTTPError as error:
             error.close()
             if rest and error.code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
@@ -236,25 +240,25 @@ class _Transfer:
 
 
 class _Https(urllib.request.HTTPSHandler):
-    """An HTTPS handler that trusts the same certificates as pip, or only the ``pin`` in the URL of an invite's offer.
+    """An HTTPS handler that trusts the same certificates as pip, or only the invite certificate with the hash ``pin``.
 
     It reads them only for an HTTPS request, because that takes a small board a second.
     """
 
-    def __init__(self, settings: Mapping[str, str]) -> None:
+    def __init__(self, settings: Mapping[str, str], pin: str | None) -> None:
         urllib.request.AbstractHTTPHandler.__init__(self)
         self._settings = settings
+        self._pin = pin
 
     def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
         try:
-            pins = parse_qs(urlsplit(req.full_url).query).get("pin")
-            context = pinned_context(pins[0]) if pins else trusted_certificates(self._settings)
+            context = pinned_context(self._pin) if self._pin else trusted_certificates(self._settings)
         except OSError as error:
             raise InstallFailed(f"the certificates that pip is set to use cannot be read: {_reason(error)}") from None
         return self.do_open(http.client.HTTPSConnection, req, context=context)
 
 
-def _respond(request: urllib.request.Request, *, proxy: bool) -> http.client.HTTPResponse:
+def _respond(request: urllib.request.Request, *, proxy: bool, pin: str | None = None) -> http.client.HTTPResponse:
     """Send a request. A thread does the waiting, because no timeout of a socket covers the look-up of a name."""
     events: queue.SimpleQueue[http.client.HTTPResponse | Exception | None] = queue.SimpleQueue()
 
@@ -264,7 +268,7 @@ def _respond(request: urllib.request.Request, *, proxy: bool) -> http.client.HTT
             return super().redirect_request(*arguments, **named)
 
     settings = pip_settings(Path(sys.executable))
-    handlers: list[urllib.request.BaseHandler] = [Redirects(), _Https(settings)]
+    handlers: list[urllib.request.BaseHandler] = [Redirects(), _Https(settings, pin)]
     if not proxy:
         handlers.append(urllib.request.ProxyHandler({}))
     elif "proxy" in settings:

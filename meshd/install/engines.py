@@ -18,6 +18,7 @@ from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import Final
+from urllib.parse import parse_qsl, urlsplit
 
 from meshd import system
 from meshd.config import Config
@@ -300,9 +301,11 @@ class _Supply:
 
     def offered(self) -> str:
         address, _, sha256 = str(self._sources.offer).rpartition("=")
+        # Only this URL may carry a pin, because the installer builds it from the invite that the user pasted.
+        pin = dict(parse_qsl(urlsplit(address).query)).get("pin")
 
         def fetch(sha256: str) -> Path:
-            return self._downloads.fetch(f"{address}={sha256}", sha256, proxy=False)
+            return self._downloads.fetch(f"{address}={sha256}", sha256, proxy=False, pin=pin)
 
         offered, machine = offer.read_untrusted(fetch(sha256).read_bytes()), archives.this_platform()
         if misfit := offered.misfit(machine, offer.processor_features()):

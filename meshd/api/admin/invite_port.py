@@ -7,8 +7,9 @@ invite's own certificate, and reaches nothing but the routes that are given here
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import cached_property, partial
 from typing import Final
 
 import trio
@@ -19,8 +20,8 @@ from meshd.api.http.guards import stranger
 from meshd.api.http.message import Request
 from meshd.api.http.server import HttpServer
 from meshd.api.http.tls import ServerCertificate, TlsAcceptor, TlsCall
-from meshd.errors import NotFound
-from meshd.gossip.invites.certificate import certificate_of
+from meshd.errors import Forbidden, NotFound
+from meshd.gossip.invites.certificate import InviteCertificate, certificate_of
 from meshd.install.bootstrap import invite_host, pin_of
 from meshd.links.identity.certificates import secret_file
 
@@ -30,18 +31,30 @@ _TLS_HANDSHAKE: Final = b"\x16"
 _LIMITS: Final = HttpLimits(connections=16, reserve=1)
 
 
-@dataclass(slots=True)
+@dataclass
 class _Served:
-    """An invite's name in a handshake, and when it was last known to be open."""
+    """An invite's certificate, and when the invite was last known to be open."""
 
-    host: str
+    certificate: InviteCertificate
     open_at: float
+
+    @cached_property
+    def host(self) -> str:
+        """The name (SNI) by which a handshake asks for this invite."""
+        return invite_host(pin_of(self.certificate.der))
+
+    @cached_property
+    def loaded(self) -> ServerCertificate:
+        """The certificate with its TLS context, which all handshakes for this invite share."""
+        with secret_file(self.certificate.pem) as file:
+            return ServerCertificate.load(self.certificate.der, file, file)
 
 
 class InvitePort:
-    """Serves ``routes`` to the holders of invites."""
+    """Serves ``routes`` to the holders of invites, until ``is_withdrawn`` is true for an invite's key."""
 
-    def __init__(self, routes: Iterable[Route]) -> None:
+    def __init__(self, routes: Iterable[Route], is_withdrawn: Callable[[bytes], bool] = lambda _key: False) -> None:
+        self._is_withdrawn = is_withdrawn
         self._routes = {(route.method, route.path): route for route in routes}
         self._served: dict[bytes, _Served] = {}  # by invite key
         self._server = HttpServer(self, [], _LIMITS, tls=TlsAcceptor(self._certificate))
@@ -53,13 +66,15 @@ class InvitePort:
     def renew(self, open_keys: Iterable[bytes], now: float) -> bool:
         """Serve these invites, and those that were open within `LINGER_S`. Return whether there are any."""
         for key in open_keys:
-            host = self._served[key].host if key in self._served else invite_host(self.pin(key))
-            self._served[key] = _Served(host, now)
-        self._served = {key: each for key, each in self._served.items() if now < each.open_at + LINGER_S}
+            if key not in self._served:
+                self._served[key] = _Served(certificate_of(key), now)
+            self._served[key].open_at = now
+        self._served = {
+            key: each
+            for key, each in self._served.items()
+            if now < each.open_at + LINGER_S and not self._is_withdrawn(key)
+        }
         return bool(self._served)
-
-    def revoke(self) -> None:
-        self._served.clear()
 
     async def take(self, stream: trio.SocketStream, nursery: trio.Nursery) -> bool:
         """Serve a new connection in ``nursery`` if it names an invite, and else leave it unread. Raises OSError."""
@@ -72,12 +87,16 @@ class InvitePort:
         return is_invited
 
     def _certificate(self, call: TlsCall) -> ServerCertificate:
-        key = next((key for key, each in self._served.items() if each.host == call.name), None)
-        if key is None:
+        served = next((each for each in self._served.values() if each.host == call.name), None)
+        if served is None:
             raise NotFound("a handshake on the mesh port names no invite")
-        certificate = certificate_of(key)
-        with secret_file(certificate.pem) as file:
-            return ServerCertificate.load(certificate.der, file, file)
+        return served.loaded
+
+    def _check_invite(self, head: Request) -> None:
+        """Raise Forbidden if the invite with which a request's connection was opened is no longer served."""
+        key = next((key for key, each in self._served.items() if each.certificate.der == head.certificate), None)
+        if key is None or self._is_withdrawn(key):
+            raise Forbidden("this invite has expired or was revoked; `meshd invite` makes a new one")
 
     # --- `Application` ------------------------------------------------------------------------------------------------
 
@@ -88,4 +107,6 @@ class InvitePort:
         route = self._routes.get((head.method, head.path))
         if route is None:
             raise NotFound("the mesh port serves only what an invited device needs")
-        return RequestPlan(route.body_bytes or 0, route.handler, tenant=stranger(head))
+        return RequestPlan(
+            route.body_bytes or 0, route.handler, tenant=stranger(head), recheck=partial(self._check_invite, head)
+        )

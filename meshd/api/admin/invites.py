@@ -16,7 +16,7 @@ import trio
 
 from meshd.api.app import Route
 from meshd.api.fields import read_json
-from meshd.api.http.guards import ApiKey, Right, key_refused
+from meshd.api.http.guards import ApiKey, Right, given_keys, key_refused
 from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.node import ApiNode
 from meshd.config import Config
@@ -58,6 +58,7 @@ _NO_COMPILER: Final = (
     "This node lacks the kernels of other kinds of devices, and is set to fetch no compiler."
     " Such a device will fetch one itself, or else compute more slowly."
 )
+_OTHER_KEY: Final = "Your API key belongs to a mesh key that is not in use. This invite ends when that key is dropped."
 _ENDED: Final = "this invite was used, has expired or was revoked; `meshd invite` makes a new one"
 _LOCAL: Final = (
     "The invite works on this device only. For others, connect this device to a network, and start its node without a"
@@ -104,6 +105,7 @@ class InviteApi:
         self._building = trio.Lock()
         self._compiling = trio.Lock()
         self._port: InvitePort | None = None
+        self._spent: set[bytes] = set()  # The digests of the invites with which a device has joined.
 
     def routes(self) -> list[Route]:
         """Return the routes for the API's table."""
@@ -142,8 +144,14 @@ class InviteApi:
     def _invite_port(self) -> InvitePort:
         from meshd.api.admin.invite_port import InvitePort  # noqa: PLC0415 - most rooms are closed to the internet
 
-        self._port = self._port or InvitePort(self._for_newcomers())
+        self._port = self._port or InvitePort(self._for_newcomers(), self._is_withdrawn)
         return self._port
+
+    def _is_withdrawn(self, key: bytes) -> bool:
+        """Return whether an invite allows no more downloads. A device that has just joined with it still needs its engine."""
+        digest = exchange.digest_of(key)
+        has_joined = digest in self._spent and digest in self._table
+        return not has_joined and digest not in self._table.open(self._invites.now())
 
     @property
     def _remote(self) -> Endpoint | None:
@@ -154,6 +162,7 @@ class InviteApi:
     # --- for members --------------------------------------------------------------------------------------------------
 
     async def _invite(self, request: Request, _writer: Writer) -> Response:
+        callers_key = _callers_key(request, self._table.ring)  # The ring can change during the waits below.
         fields = read_json(request.body.strip() or b"{}")
         # A misspelled ask_only must not yield the invite that allows more.
         if unknown := sorted(fields.document.keys() - {"ask_only", "ttl_s", "vpn"}):
@@ -167,7 +176,10 @@ class InviteApi:
         wheel = b"" if ask_only else await self._own_wheel()
         lacks_kernels = not (ask_only or self._config.may_install or await trio.to_thread.run_sync(_can_supply_all))
         advertises_router = await _is_routers(self._config.advertise, present)
-        room_key = (self._table.ring or self._make_key()).first
+        ring = self._table.ring or self._make_key()
+        if callers_key is not None and callers_key not in ring.keys:
+            raise key_refused("this key was dropped")
+        room_key = callers_key or ring.first
         inside = None if advertises_router else self._config.advertise
         outside = self._remote or (advertised(self._mesh, self._config.advertise, ())[0] if advertises_router else None)
         mesh = () if ask_only or vpn or outside is None else (outside, *advertised(self._mesh, inside, present)[:1])
@@ -192,6 +204,7 @@ class InviteApi:
         notices = (
             (self._keyless, _KEYED if self._http.is_loopback else _OPENED),
             (local, _LOCAL),
+            (room_key != ring.first, _OTHER_KEY),
             (mesh, f"This invite works at home, and from outside through {outside}."),
             (
                 ask_only and outside and not vpn,
@@ -268,8 +281,7 @@ class InviteApi:
     async def _revoke(self, request: Request, _writer: Writer) -> Response:
         read_json(request.body.strip() or b"{}")
         count = self._table.revoke(self._invites.now())
-        if self._port is not None:
-            self._port.revoke()
+        self._spent.clear()
         unreached = await self._invites.spread()
         answer = {"revoked": count, "unreached": unreached}
         try:
@@ -303,6 +315,7 @@ class InviteApi:
             raise CallerError(f"not a request of `meshd join`: {error}") from None
         # No await lies between the check and the end, and the end is on the disk before the key leaves.
         self._table.end(asked.digest, self._invites.now())
+        self._spent.add(asked.digest)
         await self._invites.save()
         self.redeemed.emit()
         self._node.events.emit("invite", text=f"used by {request.client}")
@@ -379,6 +392,18 @@ class InviteApi:
         engine = {"safetensors": "torch", "gguf": "gguf", None: None}[file_format(spec.dtype)] if spec else "auto"
         offered = next(iter(self._offer), "") if engine in ("gguf", "auto") else ""
         return install_line(f"{origin}/{WHEEL_NAME}", hashlib.sha256(wheel).hexdigest(), engine, link, offered, pin=pin)
+
+
+def _callers_key(request: Request, ring: KeyRing | None) -> MeshKey | None:
+    """Return the mesh key from which the request's API key is derived, or None.
+
+    An invite is bound to that key. Otherwise a stolen API key could obtain the new mesh key during a rotation.
+    """
+    for given in filter(str.isascii, given_keys(request.headers)):
+        for key in ring.keys if ring else ():
+            if secrets.compare_digest(given, key.api_key()):
+                return key
+    return None
 
 
 async def _is_routers(advertise: Endpoint | None, present: list[Interface]) -> bool:

@@ -141,20 +141,18 @@ class ApiKey:
 
 def parse_key_file(text: str, source: str) -> list[ApiKey]:
     """The lines ``infer|read|admin KEY`` of a key file; blank lines and ``#`` comments are skipped. Raises UsageError."""
-    keys = []
-    for number, line in user_text.entries(text):
-        word, _, key = " ".join(line.split()).partition(" ")
-        rights = {"read": Right.READ, "infer": Right.INFER, "admin": Right.ADMIN}
-        if word not in rights or not key or any(char.isspace() for char in key):
-            raise UsageError(
-                f"{source} line {number}: expected 'infer KEY', 'read KEY' or 'admin KEY' (--api-key-file)"
-            )
-        if len(key) < 16:
-            raise UsageError(
-                f"{source} line {number}: a key shorter than 16 characters can be guessed (--api-key-file)"
-            )
-        keys.append(ApiKey.of(key, rights[word]))
-    return keys
+    return [parse_key_line(line, f"{source} line {number}") for number, line in user_text.entries(text)]
+
+
+def parse_key_line(line: str, where: str) -> ApiKey:
+    """Return the key on one line of a key file. Raises UsageError, whose message begins with ``where``."""
+    word, _, key = " ".join(line.split()).partition(" ")
+    rights = {"read": Right.READ, "infer": Right.INFER, "admin": Right.ADMIN}
+    if word not in rights or not key or any(char.isspace() for char in key):
+        raise UsageError(f"{where}: expected 'infer KEY', 'read KEY' or 'admin KEY' (--api-key-file)")
+    if len(key) < 16:
+        raise UsageError(f"{where}: a key shorter than 16 characters can be guessed (--api-key-file)")
+    return ApiKey.of(key, rights[word])
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +183,7 @@ class Access:
         key = self.key_of(request)
         if key is not None and key.right >= needs:
             return Caller(key.right, key.tenant, keyed=True)
-        keyless, given = self._keyless(request), _given_keys(request.headers)
+        keyless, given = self._keyless(request), given_keys(request.headers)
         link_ended = key is None and any(each.startswith("mesh-ask-") for each in given)
         if link_ended and keyless.right is Right.INFER:  # behind a proxy that adds no header
             keyless = self._stranger(request)
@@ -222,7 +220,7 @@ class Access:
 
     def key_of(self, request: Request) -> ApiKey | None:
         """Return the request's valid key, if it has one."""
-        return next(filter(None, map(self._find, _given_keys(request.headers))), None)
+        return next(filter(None, map(self._find, given_keys(request.headers))), None)
 
     def tenants(self) -> list[str]:
         """Return the tenants of the keys that are valid now."""
@@ -253,7 +251,7 @@ def key_refused(problem: str) -> KeyRefused:
     )
 
 
-def _given_keys(headers: Mapping[str, str]) -> list[str]:
+def given_keys(headers: Mapping[str, str]) -> list[str]:
     """Return the API keys in a request's headers.
 
     Anthropic's clients send ``x-api-key``, and may send a placeholder in one of the two headers.

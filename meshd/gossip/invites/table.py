@@ -57,6 +57,9 @@ class InviteTable:
     def __len__(self) -> int:
         return len(self._invites)
 
+    def __contains__(self, digest: bytes) -> bool:
+        return digest in self._invites
+
     def open(self, now: float) -> dict[bytes, Invite]:
         """Return the invites that have not ended."""
         return {digest: invite for digest, invite in self._invites.items() if invite.ends > now}

@@ -9,10 +9,12 @@ import sys
 import zipfile
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import trio
 
+from meshd.api.admin import invite_port
 from meshd.api.admin.invite_port import LINGER_S, InvitePort
 from meshd.api.app import Route
 from meshd.api.http.message import Response, Right
@@ -20,7 +22,7 @@ from meshd.cli.room import inviting_node
 from meshd.errors import LocalError, UsageError
 from meshd.gossip.invites.exchange import invite_key
 from meshd.gossip.invites.link import JoinLink, ShortLink, install_line
-from meshd.install import bootstrap
+from meshd.install import bootstrap, downloads
 from meshd.install.downloads import Downloads
 from meshd.vocabulary import Endpoint
 
@@ -119,13 +121,35 @@ def test_the_installer_and_the_engine_take_files_only_under_the_pin(tmp_path, mo
         pin = port.pin(invite_key(LINK.secret))
         url = f"https://{address}/meshd.whl"
         assert bootstrap._install_pinned(f"{url}#sha256={SHA256}", pin) == WHEEL
-        assert Downloads(tmp_path).fetch(f"{url}?pin={pin}&sha256={SHA256}", SHA256, proxy=False).read_bytes() == WHEEL
+        assert Downloads(tmp_path).fetch(url, SHA256, proxy=False, pin=pin).read_bytes() == WHEEL
         with pytest.raises(bootstrap.InstallFailed, match="not the node that made this invite"):
             bootstrap._install_pinned(f"{url}#sha256={SHA256}", pin[:16] + "0" * 16)
         with pytest.raises(bootstrap.InstallFailed, match="wrong hash"):
             bootstrap._install_pinned(f"{url}#sha256={'0' * 64}", pin)
 
     with_port(use)
+
+
+def test_a_pin_in_a_url_does_not_replace_the_check_of_the_ca(monkeypatch):
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+
+    def use(port, address):
+        with pytest.raises(bootstrap.InstallFailed):
+            downloads.read(f"https://{address}/meshd.whl?pin={port.pin(invite_key(LINK.secret))}", 100)
+
+    assert len(with_port(use)) == 1
+
+
+def test_handshakes_share_one_certificate(monkeypatch):
+    signed = Mock(wraps=invite_port.certificate_of)
+    monkeypatch.setattr(invite_port, "certificate_of", signed)
+
+    def use(_port, address):
+        for _ in range(3):
+            inviting_node.found(replace(LINK, mesh=(address,)))
+
+    with_port(use)
+    assert signed.call_count == 1
 
 
 @pytest.mark.slow
