@@ -7,7 +7,7 @@ import re
 import shutil
 import zipfile
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Final
@@ -42,8 +42,16 @@ def files_untrusted(sent: BuildWheel) -> dict[str, bytes]:
     return files
 
 
-def prepare(sent: BuildWheel, config: Config, argv: Sequence[str]) -> Path:
-    """Return the overlay of a build that can be imported, and accepts the settings in ``argv``."""
+def prepare(sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Callable[[], str]) -> Path:
+    """Return the overlay of a build that can be imported, and accepts the settings in ``argv``.
+
+    ``refusal`` returns why the owner no longer allows the build, or "". It is checked around each step that runs foreign code.
+    """
+
+    def require_consent() -> None:
+        if reason := refusal():
+            raise InstallFailed(reason)
+
     files, place = files_untrusted(sent), None
     try:
         place = overlay.make(config.state)
@@ -55,8 +63,11 @@ def prepare(sent: BuildWheel, config: Config, argv: Sequence[str]) -> Path:
         needs = [
             line for found in metadata.distributions(name="meshd", path=[str(site)]) for line in found.requires or ()
         ]
-        _add_packages(python, set(needs) - set(metadata.requires("meshd") or ()), config)
+        require_consent()
+        _add_packages(python, set(needs) - set(metadata.requires("meshd") or ()), config, require_consent)
+        require_consent()
         shell.must([python, "-P", "-c", _CHECK, *argv], "it does not run here", timeout_s=600)
+        require_consent()
     except (InstallFailed, OSError, metadata.PackageNotFoundError) as error:
         if place is not None:
             shutil.rmtree(place, ignore_errors=True)
@@ -64,12 +75,13 @@ def prepare(sent: BuildWheel, config: Config, argv: Sequence[str]) -> Path:
     return place
 
 
-def _add_packages(python: Path, changed: Iterable[str], config: Config) -> None:
+def _add_packages(python: Path, changed: Iterable[str], config: Config, require_consent: Callable[[], None]) -> None:
     """Install the requirements that are new in a build: its own, and those of the engines that are here."""
     if own := sorted(line for line in changed if "extra ==" not in line):
         bootstrap.ensure_pip(python)
         bootstrap.pip_install(python, "its dependencies", [*(["--no-index"] if config.offline else []), *own])
     for kind in ENGINES.values():
         if kind.installed and any(f'extra == "{kind.extra}"' in line for line in changed):
+            require_consent()
             words = ["install", kind.choice, "--no-restart", "--state-dir", str(config.state)]
             shell.must(module_command("meshd", *words, python=python), f"its engine {kind.choice}", timeout_s=PIP_S)

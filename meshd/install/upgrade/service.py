@@ -128,6 +128,18 @@ class UpgradeService:
         except MeshdError as error:
             raise Conflict(f"its settings cannot be read: {error.message}") from None
 
+    def _withdrawal(self, sender: NodeId) -> str:
+        """Return why an upgrade that ``sender`` has begun may not continue, or "". Blocks."""
+        if sender == self._roster.self_id:
+            return ""
+        try:
+            settings = self._settings()
+        except Conflict:
+            return (
+                ""  # A rollback could not start with these settings either. The next order is refused and names them.
+            )
+        return consent.refusal(settings, sender, keyed=self._keyed)
+
     async def _follow_untrusted(self, sender: NodeId, order: Message, *, refusal: str) -> Message:
         if order.kind == AskWheel.KIND:
             wheel = await trio.to_thread.run_sync(lambda: with_kernels(own_wheel(), build.TARGETS))
@@ -138,29 +150,29 @@ class UpgradeService:
                 self._log_line(f"refused an order of {by}: {refusal}", "warning")
                 raise Forbidden(refusal)
             if order.kind == BuildWheel.KIND:
-                self._begin(BuildWheel.read_untrusted(order), by)
+                self._begin(BuildWheel.read_untrusted(order), sender, by)
             elif order.kind == TryBuild.KIND:
-                self._try(TryBuild.read_untrusted(order), by)
+                self._try(TryBuild.read_untrusted(order), sender, by)
             else:
                 self._judge(BuildVerdict.read_untrusted(order), by)
         refusal, failure, trouble = (text[:1000] for text in (refusal, self._failure, self._trouble()))
         return NodeBuild(__version__, own_build(), self._phase, refusal, failure, trouble, _own_kernels()).message()
 
-    def _begin(self, sent: BuildWheel, by: str) -> None:
+    def _begin(self, sent: BuildWheel, sender: NodeId, by: str) -> None:
         if self._phase not in ("idle", "prepared"):
             raise Conflict("it is being upgraded already")
         self._log_line(f"installing {sent.version} (build {sent.build[:12]}), sent by {by}")
         self._phase, self._failure = "preparing", ""
-        self._nursery.start_soon(self._prepare, sent)
+        self._nursery.start_soon(self._prepare, sent, functools.partial(self._withdrawal, sender))
 
-    async def _prepare(self, sent: BuildWheel) -> None:
+    async def _prepare(self, sent: BuildWheel, refusal: Callable[[], str]) -> None:
         from meshd.install.upgrade import builds  # noqa: PLC0415 - upgrades are rare, and the daemon must stay small
 
         if self._prepared is not None:  # by a command that was interrupted
             await trio.to_thread.run_sync(shutil.rmtree, self._prepared[1], True)
         try:
             place = await trio.to_thread.run_sync(
-                builds.prepare, sent, self._config, self._argv, abandon_on_cancel=True
+                builds.prepare, sent, self._config, self._argv, refusal, abandon_on_cancel=True
             )
         except Exception as error:  # noqa: BLE001 - whatever a build holds, the running one goes on
             self._phase, self._prepared = "idle", None
@@ -169,10 +181,10 @@ class UpgradeService:
         else:
             self._phase, self._prepared = "prepared", (sent.build, place)
 
-    def _try(self, order: TryBuild, by: str) -> None:
+    def _try(self, order: TryBuild, sender: NodeId, by: str) -> None:
         if self._phase != "prepared" or self._prepared is None or self._prepared[0] != order.build:
             raise Conflict("it has not prepared that build")
-        self.trial = trial.BuildTrial(self._prepared[1], order.trial_s)
+        self.trial = trial.BuildTrial(self._prepared[1], order.trial_s, functools.partial(self._withdrawal, sender))
         self._leave(f"trying build {order.build[:12]}, as {by} asks")
 
     def _judge(self, verdict: BuildVerdict, by: str) -> None:

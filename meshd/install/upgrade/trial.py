@@ -30,15 +30,20 @@ KEPT, REFUSED = "kept", "refused"
 LISTEN_S: Final = 60.0  # its modules are compiled already
 HAND_OVER_S: Final = 600.0  # for the answers that run when a node restarts
 _POLL_S: Final = 0.1
+_CONSENT_POLL_S: Final = 1.0
 _WATCHER_FOLDER: Final = "trial"  # has only the lock
 
 
 @dataclass(frozen=True, slots=True)
 class BuildTrial:
-    """A trial run of a new build: the folder of its overlay, and the seconds within which it must be confirmed."""
+    """A trial run of a new build: the folder of its overlay, and the seconds within which it must be confirmed.
+
+    ``refusal`` returns why the device's owner no longer allows this build, or "".
+    """
 
     place: Path
     limit_s: float
+    refusal: Callable[[], str] = str
 
 
 class TrialStopped(Exception):
@@ -68,6 +73,7 @@ def run(
     command = module_command("meshd", "start", *argv, python=overlay.python_of(trial.place))
     handlers = {number: signal.signal(number, lambda each, _: signals.append(each)) for number in system.STOP_SIGNALS}
     before, began = shell.read(state / ADDRESS_FILE), time.monotonic()
+    refusal = _throttled(trial.refusal)
 
     def overdue(start: WorkLimit) -> str:
         passed_s = time.monotonic() - began
@@ -75,7 +81,7 @@ def run(
             return f"it did not start within {LISTEN_S:g} s"
         if passed_s > trial.limit_s + (HAND_OVER_S if verdict.exists() else 0):
             return f"it was not confirmed within {trial.limit_s:g} s"
-        return "stopped" if signals else ""
+        return "stopped" if signals else refusal()
 
     try:
         with (
@@ -102,6 +108,20 @@ def run(
     if signals:
         raise TrialStopped
     return failure
+
+
+def _throttled(refusal: Callable[[], str]) -> Callable[[], str]:
+    """Return a function that calls ``refusal`` at most once in `_CONSENT_POLL_S`, and returns "" in between."""
+    due = time.monotonic()
+
+    def poll() -> str:
+        nonlocal due
+        if time.monotonic() < due:
+            return ""
+        due = time.monotonic() + _CONSENT_POLL_S
+        return refusal()
+
+    return poll
 
 
 def _watch(child: subprocess.Popen[bytes], overdue: Callable[[], str], alive: Callable[[], None]) -> str:

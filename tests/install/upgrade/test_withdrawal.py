@@ -1,0 +1,67 @@
+"""Withdrawing consent stops an upgrade that has already begun."""
+
+import os
+import sys
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+
+from meshd.config import load
+from meshd.install import bootstrap, overlay
+from meshd.install.upgrade import builds, consent, trial
+from meshd.install.upgrade.messages import BuildWheel, TryBuild
+from meshd.install.upgrade.service import UpgradeService
+from tests.install.upgrade.test_rules import ADA, BUILD, WHEEL
+
+SEND = BuildWheel("1", BUILD, WHEEL)
+
+
+def follow(state, *orders):
+    """Return the service of a device that has consented, after it has carried out these orders from a peer."""
+    consent.record(state, allowed=True)
+    argv = ["--state-dir", str(state)]
+
+    async def play():
+        async with trio.open_nursery() as nursery:
+            service = UpgradeService(
+                Mock(), Mock(), Mock(), nursery, config=load(argv), argv=argv, keyed=True, failure="", trouble=str
+            )
+            for order in orders:
+                await service.serve(ADA, order.message(), AsyncMock())
+                while nursery.child_tasks:
+                    await trio.sleep(0.01)
+        return service
+
+    return trio.run(play)
+
+
+@pytest.fixture
+def place(tmp_path, monkeypatch):
+    """An empty overlay for the build."""
+    folder = bootstrap.new_place(overlay.link_of(tmp_path))
+    overlay.python_of(folder).parent.mkdir(parents=True)
+    monkeypatch.setattr(overlay, "make", lambda _state: folder)
+    monkeypatch.setattr(bootstrap, "sites", lambda _place: [folder / "site"])
+    monkeypatch.setattr(builds.shell, "must", Mock())
+    return folder
+
+
+def test_a_build_that_is_being_installed_never_runs(tmp_path, monkeypatch, place):
+    monkeypatch.setattr(builds, "_add_packages", lambda *_: consent.record(tmp_path, allowed=False))
+    follow(tmp_path, SEND)
+    builds.shell.must.assert_not_called()
+    assert not place.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="the build is a shell script")
+@pytest.mark.parametrize("setting", ["allow_upgrades = false", f'upgrades_from = ["{"b" * 32}"]'])
+def test_a_build_on_trial_is_stopped_and_removed(tmp_path, place, setting):
+    python = overlay.python_of(place)
+    python.write_text(f"#!/bin/sh\necho '{setting}' > '{tmp_path}/meshd.toml'\nexec sleep 20\n")
+    python.chmod(0o755)
+    service = follow(tmp_path, SEND, TryBuild(BUILD, 60.0))
+    assert setting.split()[0] in trial.run(service.trial, tmp_path, [], sockets=(), alive=lambda: None)
+    assert not place.exists()
+    assert not os.path.lexists(overlay.link_of(tmp_path))
