@@ -281,8 +281,7 @@ async def _keep(links: Links, endpoint: Endpoint, log: EventLog) -> None:
 
 
 # --- the block list ---------------------------------------------------------------------------------------------------
-# The list is checked when a link opens, but a device reported stolen already has links. Unless they are closed, it stays a member
-# through any key rotation.
+# The list is checked when a link opens, but a device reported stolen already has links, which must be closed too.
 
 BLOCK_LIST_POLL_S: Final = 2.0
 
@@ -307,11 +306,13 @@ async def watch_bars(links: Closable, barred: Container[NodeId], log: EventLog) 
 
 
 # --- key rotation -----------------------------------------------------------------------------------------------------
-# The mesh key is reloaded at run time, so a rotation drops no link or request. `meshd key add | use | drop` rewrite the file,
-# which is polled every two seconds. A damaged or missing file, or an unusable key, is logged once and retried at each poll. The
+# The mesh key is reloaded at run time, so a rotation costs members no request. `meshd key add | use | drop` rewrite the file,
+# which is polled twice a second. A damaged or missing file, or an unusable key, is logged once and retried at each poll. The
 # current keys stay in use, so a half-written file cannot stop the room.
 
-KEY_POLL_S: Final = 2.0
+KEY_POLL_S: Final = (
+    0.5  # Together with `PoolSettings.reauthenticate_s`, this bounds how long a dropped key still works.
+)
 
 
 async def watch_key(path: Path, ring: KeyRing, use: Callable[[KeyRing], None], log: EventLog) -> None:
