@@ -54,7 +54,7 @@ PURE = [
         "chain.drafts.": "guesses head_drafts lookup pass_costs pipeline",
         "chain.embeddings.": "spread",
         "chain.entry.": "request_limit session timing replicas hiccups attempts contacts handover hop_caches request_clock "
-        "rerouter step_window",
+        "rerouter step_window admission_wait",
         "chain.relay.": "hop hops memory_queue",
         "chain.reuse.": "affinity kv_space locations messages prefix_lookup thresholds",
         "chain.routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",

@@ -18,6 +18,7 @@ from typing import Final
 
 import trio
 
+from meshd.chain.entry.admission_wait import ADMISSION_WAIT_S, AdmissionWait
 from meshd.chain.entry.replicas import (
     DirectoryReplicas,
     LoadingPace,
@@ -40,10 +41,10 @@ from meshd.errors import DeadlineExceeded, StageUnavailable
 from meshd.hope import Hope
 from meshd.inference.served import ServedModel
 from meshd.models.dtypes import chunk_rows_of
-from meshd.vocabulary import ModelSpec, NodeStatus, Route
+from meshd.vocabulary import ModelSpec, Route
 
 _MOST_SLOWING: Final = 2.0  # for free memory: an evicted chat costs about as much again
-_REACH_S: Final = 3.0  # to find the way to a holder, through a gateway too, and to prove it
+_ADMISSION_SHARE: Final = 0.3  # The rest of the time to a deadline is left for running from spares.
 SETTLE_S: Final = 15.0  # an election takes 2 to 4 s, on a busy device several times that
 
 
@@ -63,6 +64,11 @@ class RouteWait:
             return None
         return max(0.0, self._began + self._deadline_s - trio.current_time())
 
+    def admission_s(self) -> float:
+        """Return how long the request may wait for a replica's admission while spares could run it."""
+        left_s = self.left_s()
+        return ADMISSION_WAIT_S if left_s is None else min(ADMISSION_WAIT_S, _ADMISSION_SHARE * left_s)
+
     def saw_layers_arrive(self, progress: float, now: float) -> None:
         """Extend the wait, because the missing layers are on their way. ``progress`` is 1 once only their proof is missing."""
         self.waits_for_load |= progress < 1.0
@@ -78,6 +84,7 @@ class RouteChooser:
         self._served = served
         self._guessing = guessing
         self._pace = LoadingPace()
+        self._admission = AdmissionWait()
         self.warm = WarmRoutes(roster)
 
     async def choose(
@@ -85,28 +92,18 @@ class RouteChooser:
     ) -> PlannedRoute:
         """Return a route, after a wait for missing layers if that is worth it. Raises StageUnavailable, DeadlineExceeded."""
         proven_by = trio.current_time() + PENDING_S
-        reached_by = trio.current_time() + _REACH_S
+        admitted_by = trio.current_time() + wait.admission_s()
         while True:
             now = trio.current_time()
             try:
                 planned = self._best(spec, request, warm, now)
-                if now >= reached_by or wait.left_s() == 0.0 or not self._awaits_holder(spec, planned.hops):
+                awaits_replica = self._admission.should_wait(self._roster.directory, spec.digest, planned.hops, now)
+                if now >= admitted_by or not awaits_replica:
                     self.warm.note_choice(request, planned.hops)
                     return self._with_able_nodes(planned, request, spec, now)
             except StageUnavailable as gap:
                 self._wait_or_raise(spec, wait, gap, now, proven_by=proven_by)
             await trio.sleep(RETRY_S)
-
-    def _awaits_holder(self, spec: ModelSpec, route: Route) -> bool:
-        """Whether a route runs layers from a disk whose holder this node is still reaching for the first time."""
-        spared = [hop.layers for hop in route if hop.from_disk]
-        return bool(spared) and any(
-            member.state is NodeStatus.ALIVE and member.admitted is None and not member.one_way
-            for member in self._roster.directory.peers
-            if member.last_heard_s is None or member.gateway is not None
-            if (offer := member.advert.offer).digest == spec.digest and offer.layers is not None
-            if any(map(offer.layers.overlaps, spared))
-        )
 
     def _best(self, spec: ModelSpec, request: GenerationRequest, warm: WarmRoute, now: float) -> PlannedRoute:
         """Return the best route for a request now.

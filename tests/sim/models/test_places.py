@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from meshd.election.admission.probe_server import ProbeServer
 from tests.sim.models.rooms import names_on_route
 from tests.sim.models.spared import SPARES, A, answer_during, halves, spared
 from tests.sim.whole.asking import call
@@ -78,3 +79,32 @@ async def test_an_idle_room_outlives_its_router_s_memory(script):
     assert not called_dead(script)
     for entry in (front, back):
         assert await script.answered(entry, A) < 1.0
+
+
+@pytest.mark.parametrize(("probe_s", "is_admitted"), [(3.5, True), (1000.0, False)])
+def test_the_first_request_after_coming_home_waits_for_admission_but_only_once(monkeypatch, probe_s, is_admitted):
+    serve = ProbeServer.serve
+
+    async def serve_slowly(*arguments):
+        await trio.sleep(probe_s)
+        await serve(*arguments)
+
+    async def play(script):
+        holders = await halves(script)
+        laptop = script.add(0, *SPARES, models=(A,))
+        await trio.sleep(1.0)
+        await spared(script, laptop)
+
+        def peers():
+            return laptop.host.roster.directory.peers
+
+        ways = [way for each in holders for way in ((each.name, laptop.name), (laptop.name, each.name))]
+        with script.net.silence(ways):
+            await script.until(lambda: all(peer.admitted is None for peer in peers()), 120.0)
+            monkeypatch.setattr(ProbeServer, "serve", serve_slowly)
+        await script.until(lambda: all(peer.state == "alive" for peer in peers()), 60.0)
+        route = (await script.ask(laptop, A)).route
+        assert [hop.get("from_disk", False) for hop in route] == [not is_admitted] * 2
+        assert await script.answered(laptop, A) < 3.0
+
+    story(play)()

@@ -1,0 +1,35 @@
+"""Decides whether a request waits for a replica's admission instead of running from a spare. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshd.directory import Directory
+from meshd.vocabulary import NodeId, NodeStatus, Route
+
+# This allows for dialling a replica, also through a gateway, and for a probe that has to be retried.
+ADMISSION_WAIT_S: Final = 10.0
+
+
+class AdmissionWait:
+    """One timeout for each pending replica, shared by all requests, so a replica that cannot be probed delays only the first."""
+
+    def __init__(self) -> None:
+        self._expires: dict[tuple[NodeId, int, int], float] = {}  # The key is the node, its epoch and its generation.
+
+    def should_wait(self, directory: Directory, digest: str, route: Route, now: float) -> bool:
+        """Return whether ``route`` runs layers from a disk that a replica is about to serve from memory."""
+        spared = [hop.layers for hop in route if hop.from_disk]
+        if not spared and not self._expires:
+            return False
+        pending = {
+            (peer.node_id, peer.advert.epoch, offer.generation): offer.layers
+            for peer in directory.peers
+            if peer.state is NodeStatus.ALIVE and peer.admitted is None and not peer.one_way
+            if (offer := peer.advert.offer).digest == digest and offer.layers is not None
+        }
+        self._expires = {replica: at for replica, at in self._expires.items() if replica in pending}
+        needed = [replica for replica, layers in pending.items() if any(map(layers.overlaps, spared))]
+        for replica in needed:
+            self._expires.setdefault(replica, now + ADMISSION_WAIT_S)
+        return any(now < self._expires[replica] for replica in needed)
