@@ -391,6 +391,7 @@ class Offer:
     overflows: bool = False  # the layers which no memory holds run as spares: by consent, or because devices are gone
     divided: bool = False  # the model has two forms, and this is not the whole one of released nodes
     concealed: bool = False  # released nodes read it as that of an entry without memory
+    local_only: bool = False  # The layers serve only this node's requests. Peers are sent an offer without them.
     kv_type: str = F16  # nodes with different ones share no answer
     trial: float | None = None  # the share that is done, while the node records the model's qspec
 

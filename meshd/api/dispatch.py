@@ -31,6 +31,7 @@ from meshd.api.node import ApiNode, OnDemand
 from meshd.api.parsing.body import EntryModel, not_ready, owner, read_keep_alive
 from meshd.api.parsing.parameters import Dialect
 from meshd.api.parsing.presets import read_with_preset
+from meshd.api.resume import EntriesLost, ResumedWriter
 from meshd.api.room.model_lookup import ModelLookup
 from meshd.errors import ContextLengthExceeded, NoOtherEntry, Reloading, StageUnavailable
 from meshd.hosting.hosted_model import HostedModel
@@ -194,24 +195,52 @@ class Dispatcher:
             local = self._lookup.local(meant)
             if local and (own := owner(local, request.tenant)):
                 if _goes_home(operation, request, local, own):
-                    with suppress(NoOtherEntry, StageUnavailable):  # then this node knows best what to wait for
+                    try:
                         return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
-                own = await self._as_named(call, own, local)
-                fields = _parameters(operation, call, own)
+                    except (NoOtherEntry, StageUnavailable):
+                        pass  # This node knows best what to wait for.
+                    except EntriesLost as lost:
+                        return await self._resume_here(operation, call, local, writer, lost)
                 try:
-                    async with nullcontext() if operation.task is None else local.using(call.keep_s, left_s):
-                        return await operation.run(fields, own, local, call.request_now(), writer)
+                    return await self._run_here(operation, call, local, own, writer)
                 except Reloading:
                     continue
-                except ContextLengthExceeded as error:
-                    if operation.task == "":
-                        log_refused(self._node.events, local, own.spec.context, error)
-                    raise
             try:
                 return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
             except (NoOtherEntry, StageUnavailable):
                 if request.passed_on or not await start.until_news(meant, local, left_s):
                     raise
+
+    async def _run_here(
+        self, operation: _Operation, call: _Call, local: HostedModel, own: EntryModel, writer: Writer
+    ) -> Response | None:
+        """Run the request with this node as its entry, once the model is loaded. Raises Reloading."""
+        own = await self._as_named(call, own, local)
+        fields = _parameters(operation, call, own)
+        left_s = call.left_s(call.request_now())
+        try:
+            async with nullcontext() if operation.task is None else local.using(call.keep_s, left_s):
+                return await operation.run(fields, own, local, call.request_now(), writer)
+        except ContextLengthExceeded as error:
+            if operation.task == "":
+                log_refused(self._node.events, local, own.spec.context, error)
+            raise
+
+    async def _resume_here(
+        self, operation: _Operation, call: _Call, local: HostedModel, writer: Writer, lost: EntriesLost
+    ) -> Response | None:
+        """Finish a request that was forwarded to a site which is now unreachable. Raises ``lost`` if this node cannot."""
+        own = owner(local, call.request.tenant)
+        if own is None or _goes_home(operation, call.request, local, own):
+            raise lost
+        resumed = ResumedWriter(writer, lost.journal)
+        call = replace(call, request=replace(call.request, recorder=resumed.recorder))
+        try:
+            response = await self._run_here(operation, call, local, own, resumed)
+        except StageUnavailable as gap:
+            raise lost from gap
+        resumed.recorder.check_replayed()
+        return response
 
     async def _ready(self, model: str, request: Request, deadline_s: float | None) -> str:
         if not self._on_demand:

@@ -32,6 +32,7 @@ from meshd.api.http.message import Headers, Request, Response, Writer, error_res
 from meshd.api.http.sse import is_comment, refusal_event, send_error
 from meshd.api.journal import ALL_NOTES_BYTES, Journal, JournalKeeper, Recorder
 from meshd.api.parsing.parameters import SUPPORTED_PARAMETERS
+from meshd.api.resume import EntriesLost
 from meshd.chain.entry.request_clock import PAUSED_S
 from meshd.chain.recovery import SILENCE_S
 from meshd.directory import Directory, Member
@@ -52,6 +53,7 @@ from meshd.hope import RETURN_S, Hope
 from meshd.hosting.prompts.board import PromptBoard
 from meshd.links.codec import Count, Payload
 from meshd.links.interface import Link, Links, Message, Stream
+from meshd.planning.away import can_answer_alone
 from meshd.vocabulary import F16, NodeId
 
 LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
@@ -137,7 +139,7 @@ class RequestForwarder:
         gone = ""
         hope = Hope()
         left = deque(entries(self._directory(), digest))
-        while left or (busy is None and (left := await self._after_hiccup(again, hope))):
+        while left or (busy is None and (left := await self._after_hiccup(again, hope, digest))):
             member, had = left.popleft(), way_out.kept.parts
             entry, tried_at = member.node_id, trio.current_time()
             link = None
@@ -165,20 +167,25 @@ class RequestForwarder:
                     again.add(entry)
                     left.append(member)
         if gone:
-            raise NotReady(f"{gone}; no other node could continue the answer")
+            raise EntriesLost(f"{gone}; no other node could continue the answer", way_out.kept.journal())
         if busy is not None:  # carries Retry-After
             raise busy
         if unsupported is not None:
             return await way_out.whole(unsupported)
         if isinstance(last, PeerError):
-            raise NotReady(f"this node lets another node answer, and that one did not: {last.message}")
+            raise EntriesLost(f"this node lets another node answer, and that one did not: {last.message}", Journal())
         if last is not None:
             raise NotReady(last.message)
         raise NoOtherEntry("no node of this room can take requests for this model now")
 
-    async def _after_hiccup(self, lost: Collection[NodeId], hope: Hope) -> deque[Member]:
-        """Wait, and return the ``lost`` entries that are worth another try; none once the hope is over."""
+    async def _after_hiccup(self, lost: Collection[NodeId], hope: Hope, digest: str) -> deque[Member]:
+        """Wait, and return the ``lost`` entries that are worth another try.
+
+        There are none after the timeout, or once this node has loaded the model itself.
+        """
         while expected := hope.renew(_lost_entries(self._directory(), lost), trio.current_time()):
+            if can_answer_alone(self._directory(), digest):
+                break
             await trio.sleep(RETURN_S)
             if present := deque(filter(_present, expected)):
                 return present

@@ -16,7 +16,7 @@ the gap by a move that loads beside its old range.
 Layers that make way for another model get a hold, unless their whole model leaves. Then they drain: the advert withdraws them,
 so that entries send no new answers, and they are dropped once the running ones have ended. Until then they can return at no cost.
 Layers leave in the same way when the device's owner needs the memory, and stay away for as long as other nodes serve the model.
-So they do when the device is away from its room.
+So they do when the device is away from its room, unless they are the whole model.
 """
 
 from __future__ import annotations
@@ -147,6 +147,11 @@ class Elector:
     def shares(self) -> bool:
         """Whether the planner sets this model's share of the node's memory, instead of the model having all of it."""
         return self._watch.shares and self._pinned is None
+
+    @property
+    def is_local_only(self) -> bool:
+        """Whether this node's layers serve only its own requests: it is away, and the others serve every layer."""
+        return self._around.standalone and not missing(self._watch.served(), self._spec.whole)
 
     # --- what happens -------------------------------------------------------------------------------------------------
 
@@ -300,6 +305,9 @@ class Elector:
         self.decision = Decision(held, "stay")
         if self._pinned is not None:
             return []
+        if self._around.standalone:
+            is_evicted = self.shares and self._planned_layers(now) is None
+            return self._leave(held, now) if is_evicted else []
         if not self.shares or self._planned_layers(now) == held:
             return self._consider_move(now)
         return self._leave(held, now) if self._must_leave(now) else []

@@ -26,6 +26,7 @@ class Surroundings:
 
     ``vacant_bytes``: the memory that other models do not occupy here at this moment. ``busy``: answers run through its layers.
     ``wanted_back``: the owner's programs need the memory. ``aside``: see `planning.away.stands_aside`.
+    ``standalone`` replaces ``aside`` on a device that has the whole model, and so keeps it for its own requests.
     """
 
     layout: Layout = EMPTY
@@ -34,6 +35,7 @@ class Surroundings:
     wanted_back: bool = False
     confined_to: tuple[LayerRange, ...] = ()  # its disk is read-only or full of last copies, and has these layers
     aside: bool = False
+    standalone: bool = False
 
 
 ALONE: Final = Surroundings()

@@ -97,7 +97,7 @@ class ElectionService:
         self._answers: dict[int, HoldAnswer] = {}
         self.last = last
         self._changed_range = trio.Event()
-        self._shown = NO_REASON, self.elector.state
+        self._shown = NO_REASON, self.elector.state, False
         self.claim: Loading | None = None
         supervisor.report_to(self)
 
@@ -144,7 +144,7 @@ class ElectionService:
         self._carry([])
 
     def _show_state(self) -> None:
-        if (shown := (self.reason, self.elector.state)) != self._shown:
+        if (shown := (self.reason, self.elector.state, self.elector.is_local_only)) != self._shown:
             self._shown = shown
             self.changed.emit()
 

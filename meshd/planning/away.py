@@ -41,7 +41,7 @@ def _is_portable(member: Member) -> bool:
 
 
 def stands_aside(directory: Directory, model: Footprint, settings: ElectionSettings) -> bool:
-    """Whether this node should hold no layers of a model, because it is away and the others do not need it.
+    """Whether this node should offer the room no layers of a model, because it is away and the others do not need it.
 
     The layers of a member that has just died still count if the room's spares stand in for them.
     """
@@ -73,3 +73,11 @@ def has_current_entry(directory: Directory, digest: str) -> bool:
     """Whether another node can own a request as this one would. An older one lacks routes, and ignores newer settings."""
     offers = (peer.advert.offer for peer in directory.peers if peer.is_here and peer.advert.entry)
     return any(offer.digest == digest and offer.capability_version >= CAPABILITY_VERSION for offer in offers)
+
+
+def can_answer_alone(directory: Directory, digest: str) -> bool:
+    """Whether this node has the tokenizer and all layers of a model. An empty ``digest`` means its first model."""
+    if directory.me is None:
+        return False
+    advert = directory.me.advert.focused(digest)
+    return advert.entry and advert.offer.layers is not None and len(advert.offer.layers) == advert.offer.num_layers

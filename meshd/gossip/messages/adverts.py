@@ -222,6 +222,8 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
 
 
 def _conceal(packed: _Advert, offer: Offer) -> _Advert:
+    if offer.local_only:
+        packed = _without_layers(packed)
     if not offer.concealed:
         return packed
     return structs.replace(
@@ -232,6 +234,27 @@ def _conceal(packed: _Advert, offer: Offer) -> _Advert:
         residence=packed.residence and Residence(),
         capability=None,
         own_capability=packed.own_capability and _Capability(),
+    )
+
+
+def _without_layers(packed: _Advert) -> _Advert:
+    """Return the offer of an entry without memory, so that no peer of any version plans with it or routes to it."""
+    residence = packed.residence
+    return structs.replace(
+        packed,
+        layers=None,
+        loading=None,
+        residence=residence and Residence(residence.demand, residence.used, residence.keep_s, idle=residence.idle),
+        capability=None,
+        own_capability=packed.own_capability and _Capability(),
+        memories=None,
+        own_memories=None,
+        kv_tokens=0,
+        split_tokens=0,
+        projector="",
+        spares=(),
+        spare_disk=None,
+        stored=(),
     )
 
 

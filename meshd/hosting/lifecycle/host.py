@@ -175,6 +175,8 @@ class ModelHost:
         """Yield the model's offer, once its device is chosen. ``alone``: the node has no other."""
         for offer in self.served.offers():
             shown = replace(offer, residence=self.residence, age_s=self._age_s, concealed=self.forms.conceals)
+            if self.serving.replica is not None and self.serving.replica.is_local_only:
+                shown = replace(shown, local_only=True)
             if self.hidden or self.closing or self.retirement >= Retirement.WITHDRAWN:
                 shown = replace(shown, layers=None, loading=None)
             yield shown if alone else replace(shown, own_capability=self.serving.capability, own_entry=self.entry)

@@ -225,6 +225,11 @@ class Replica:
         return self._elector is not None and self._elector.decision.why == ASIDE
 
     @property
+    def is_local_only(self) -> bool:
+        """Whether its layers serve only this node's requests, because the device is away."""
+        return self._elector is not None and self._elector.is_local_only
+
+    @property
     def capability(self) -> Capability:
         """Its device, without memory while it `is_aside`: no plan is to count on it."""
         if self.is_aside:
@@ -340,14 +345,7 @@ class Replica:
             supervisor=self.supervisor,
             remember=partial(write_last_range, config.state, spec.digest),
             worker_bytes=self.footprint.worker_bytes,
-            surroundings=lambda: Surroundings(
-                self._layout,
-                self._memory.vacant_bytes(self),
-                self._busy(),
-                self._memory.wanted_back(),
-                self._disk.confined_to,
-                config.layers is None and stands_aside(self._roster.directory, self.footprint, settings),
-            ),
+            surroundings=partial(self._surroundings, settings),
         )
         self.election.changed.subscribe(self._show)
         try:
@@ -361,6 +359,20 @@ class Replica:
     @property
     def _elector(self) -> Elector | None:
         return self.election.elector if self.election else None
+
+    def _surroundings(self, settings: ElectionSettings) -> Surroundings:
+        is_unneeded = self._config.layers is None and stands_aside(self._roster.directory, self.footprint, settings)
+        last = self.election.last if self.election else self._last  # It outlasts a restart and an engine's crash.
+        has_whole_model = last is not None and last.loaded and last.layers == self.footprint.spec.whole
+        return Surroundings(
+            self._layout,
+            self._memory.vacant_bytes(self),
+            self._busy(),
+            self._memory.wanted_back(),
+            self._disk.confined_to,
+            aside=is_unneeded and not has_whole_model,
+            standalone=is_unneeded and has_whole_model,
+        )
 
     def _show(self) -> None:
         served = self._served
