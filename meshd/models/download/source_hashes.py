@@ -59,8 +59,13 @@ class FileCheck:
         self._at = end
 
     @property
+    def digest(self) -> str:
+        """The hash of the bytes so far."""
+        return self._hash.hexdigest()
+
+    @property
     def passed(self) -> bool:
-        has_hash = not is_hash(self._stated) or self._hash.hexdigest() == self._stated
+        has_hash = not is_hash(self._stated) or self.digest == self._stated
         return has_hash and all(before == now for before, now in self._excerpts)
 
     def read(self, path: Path, tell: Progress | None = None) -> bool:

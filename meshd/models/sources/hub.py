@@ -145,14 +145,16 @@ class HubSource(Source):
         if not self.revision:
             followed = Provenance((model.manifest.origin or Provenance()).revision)
             return model, replace(source, revision=model.manifest.revision, origin=followed)
-        commit = HubRepository(self.place, context.partial_folder(self), context.endpoint, self.revision).find_commit()
+        commit = self.opened(context).checkpoint.find_commit()
         return model if model.manifest.revision == commit else None, source
 
     def opened(self, context: PullContext) -> HubSource:
         partial = context.partial_folder(self)
-        return replace(
-            self, connection=HubRepository(self.place, partial, context.endpoint, self.revision, context.warn)
+        is_stored = context.store.find(context.store.name_of(self.name)) is not None
+        repository = HubRepository(
+            self.place, partial, context.endpoint, self.revision, context.warn, optional=is_stored
         )
+        return replace(self, connection=repository)
 
     def resolved(self, context: PullContext) -> Source | None:
         return self._with_tag(context) if self.tag or not self._repository.has_checkpoint() else None
@@ -211,7 +213,9 @@ class HubSource(Source):
             )
         try:
             with context.store.new_folder() as scratch:
-                repository = HubRepository(self.place, scratch, context.endpoint, origin.revision, patient=False)
+                repository = HubRepository(
+                    self.place, scratch, context.endpoint, origin.revision, context.warn, patient=False
+                )
                 if not origin.etags:  # an earlier version has pulled it, or it came from the hub's cache
                     return repository.find_commit() not in (manifest.revision, origin.revision or "main")
                 for name in origin.etags:
@@ -323,6 +327,8 @@ class HubSource(Source):
         return _RepositoryFiles(self._repository, self.tag, context)
 
     def pinned(self) -> Source:
+        # Each file was verified by itself, but a mirror may have replaced the model between two files.
+        self._repository.require_unchanged(self._repository.etags)
         return replace(
             self, revision=self._repository.commit, origin=replace(self.origin, etags=self._repository.etags)
         )
@@ -331,7 +337,9 @@ class HubSource(Source):
 
     def read_tensors(self, sizes: Mapping[str, int], context: PullContext) -> Iterator[tuple[str, bytes]]:
         with context.store.new_folder() as scratch:
-            repository = HubRepository(self.place, scratch, context.endpoint, self.revision)
+            repository = HubRepository(
+                self.place, scratch, context.endpoint, self.revision, context.warn, optional=True
+            )
             made = replace(self, connection=repository)._with_mixture()
             if made.mixture:
                 yield from read_quantised(made, sizes, context.store)
@@ -407,7 +415,9 @@ class _HubFile:
 
 def files_of_repository(place: str, scratch: Path, context: PullContext) -> FilesBeside:
     """Return the files of a repository, with its usual GGUF as the model. Downloads go into ``scratch``."""
-    return _RepositoryFiles(HubRepository(place, scratch, context.endpoint, warn=context.warn), "", context)
+    return _RepositoryFiles(
+        HubRepository(place, scratch, context.endpoint, warn=context.warn, optional=True), "", context
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,8 @@ import http.server
 import json
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from email.utils import formatdate
 from pathlib import Path
 
 from meshd.models.files import file_sha256
@@ -35,6 +36,9 @@ class Hub(http.server.ThreadingHTTPServer):
         self.ranges = True
         self.reasons = True
         self.storage = False
+        self.storage_port = 0  # 0: this server is also the storage host
+        self.version_header = "hash"  # a plain web server sends an opaque "etag", only a "date", or "none"
+        self.intercept: Callable[[_Handler], int | None] = lambda _: None  # it may return a status to answer with
         self.refuses = 0  # with this status, instead of any answer
         self.revisions = {"main": COMMIT}
         self.busy: list[tuple[str, str]] = []  # a header for each "too many requests" that weights get next
@@ -101,8 +105,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.server.asked.append((self.command, self.path, ranges))
         if not self.server.ranges:
             ranges = None
-        if self.server.refuses:
-            self.send_response(self.server.refuses)
+        if status := self.server.intercept(self) or self.server.refuses:
+            self.send_response(status)
             self.send_header("Content-Length", "0")
             self.end_headers()
             return
@@ -138,14 +142,23 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         start, _, last = (ranges or "bytes=0-").removeprefix("bytes=").partition("-")
         start, end = int(start), int(last or size - 1) + 1
         self.send_response(206 if ranges else 200)
-        self.send_header("X-Repo-Commit", commit)
-        self.send_header("ETag", f'"{self.server.etag_of(path)}"')
+        self._send_version(path, commit)
         if ranges:
             self.send_header("Content-Range", f"bytes {start}-{end - 1}/{size}")
         self.send_header("Content-Length", str(end - start))
         self.end_headers()
         if body:
             self._send(path, start, end)
+
+    def _send_version(self, path: Path, commit: str) -> None:
+        match self.server.version_header:
+            case "hash":
+                self.send_header("X-Repo-Commit", commit)
+                self.send_header("ETag", f'"{self.server.etag_of(path)}"')
+            case "etag":
+                self.send_header("ETag", f'W/"{self.server.etag_of(path)[:12]}"')
+            case "date":
+                self.send_header("Last-Modified", formatdate(path.stat().st_mtime, usegmt=True))
 
     def _send(self, path: Path, start: int, end: int) -> None:
         until = end if self.server.cut is None else min(end, start + self.server.cut)
@@ -193,7 +206,10 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.send_header("X-Repo-Commit", COMMIT)
         self.send_header("X-Linked-ETag", f'"{self.server.etag_of(path)}"')
         self.send_header("X-Linked-Size", str(path.stat().st_size))
-        self.send_header("Location", f"http://localhost:{self.server.server_address[1]}/storage/{path.name}")
+        self.send_header("X-Xet-Hash", "e" * 64)
+        self.send_header("X-Xet-Refresh-Route", f"{self.server.endpoint}/api/xet-read-token")
+        port = self.server.storage_port or self.server.server_address[1]
+        self.send_header("Location", f"http://localhost:{port}/storage/{path.name}")
         self.send_header("Content-Length", "0")
         self.end_headers()
 

@@ -2,7 +2,8 @@
 
 Fetches safetensors, JSON and the tokenizer, never pickles or code. The protocol comes from ``huggingface_hub``, imported lazily.
 Its own downloader discards partial files on exit. Here they stay in the partial folder, keyed by etag, and the next call requests
-the rest. The first response pins the commit, so a concurrent push cannot mix two models.
+the rest. The first response pins the commit, so a concurrent push cannot mix two models. A mirror may have no commits or
+hashes, so each response is also compared with the version of the file that the download began with.
 
 Errors: ModelNotFound, ModelRefused, LocalError when the hub cannot be reached, StoreFull.
 """
@@ -13,19 +14,30 @@ import contextlib
 import functools
 import hashlib
 import os
-import re
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from pathlib import Path, PurePosixPath
 from typing import Any, Final, TypeVar
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused
 from meshd.models.catalog import CATALOG
 from meshd.models.download.huggingface.hub_choice import HEAD_BYTES, choose_gguf, gguf_models, is_gguf_model
+from meshd.models.download.huggingface.hub_client import HubClient, warn_once
+from meshd.models.download.huggingface.hub_errors import (
+    TRANSIENT_STATUSES,
+    error_line,
+    is_connect_error,
+    is_transient,
+    retry_after_s,
+    status_of,
+    storage_host,
+)
 from meshd.models.download.huggingface.hub_ranges import gathered, in_parallel, is_large
 from meshd.models.download.huggingface.proxies import settle_proxies, suspects
+from meshd.models.download.huggingface.slow_connections import SlowConnection, ThroughputMonitor
+from meshd.models.download.huggingface.validators import FileValidator, stated_size
 from meshd.models.download.other_stores import cached_file
 from meshd.models.download.source_hashes import Excerpt, FileCheck, is_hash
 from meshd.models.files import Progress
@@ -47,7 +59,7 @@ from meshd.models.tokenizer.tokenizer_json import SENTENCEPIECE_FILE, TOKENIZER_
 SMALL_FILES: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 
 ATTEMPTS = 25  # consecutive, without progress: they outlast ten minutes without a network
-FEW_ATTEMPTS: Final = 5  # until the hub has answered once, and after a refusal
+FEW_ATTEMPTS: Final = 5  # for errors that are unlikely to go away
 PAUSE_S = 1.0  # it doubles with each attempt
 LONGEST_PAUSE_S: Final = 30.0
 TIMEOUT_S = 20.0  # without a byte
@@ -56,13 +68,8 @@ LONGEST_WAIT_S: Final = 900.0  # the hub counts requests in windows of five minu
 RANGE_BYTES = (
     2 << 30
 )  # at most so much is asked for at once: the hub's storage may refuse to send a very large file whole
-_NO_REASON: Final = (
-    " without a reason. A private model needs a token in HF_TOKEN that may read it; else a proxy or firewall may refuse"
-)
-_NO_CONNECTION: Final = {"ConnectError", "ConnectTimeout", "ProxyError"}
-_BROKEN_LINE: Final = {"NetworkError", "TimeoutException", "RemoteProtocolError", "ProxyError", "SSLError"}
+_UNBLOCK: Final = "allow that host in your firewall, proxy or DNS filter, or name a mirror in HF_ENDPOINT"
 _READ_BYTES: Final = 4 << 20
-_FOR_NOW: Final = (408, 425, 429)  # retryable statuses
 
 T = TypeVar("T")
 
@@ -73,7 +80,7 @@ def default_endpoint() -> str:
 
 
 class DamagedDownload(LocalError):
-    """A file came with another hash than the hub announced."""
+    """The downloaded bytes are not those of the file that the hub announced: they were corrupted, or the file changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,12 +91,14 @@ class RemoteFile:
     url: str
     etag: str
     size_bytes: int
+    validator: FileValidator | None  # None if the server gives no way to tell versions apart
 
 
 class HubRepository:
     """One repository at one commit, fetched into ``partial``. ``revision``: a branch, tag or commit. ``warn`` reports delays.
 
-    Unless ``patient``, a question is asked only once.
+    Unless ``patient``, a request for metadata is not retried. ``optional`` means that the caller can do without the hub, so
+    one that is down from the start is retried only briefly.
     """
 
     def __init__(
@@ -101,6 +110,7 @@ class HubRepository:
         warn: Callable[[str], None] = lambda _: None,
         *,
         patient: bool = True,
+        optional: bool = False,
     ) -> None:
         self.repository = repository
         self.partial = partial
@@ -108,10 +118,13 @@ class HubRepository:
         self.commit = revision or "main"  # the commit's own id after the first answer
         self._warn = warn
         self._patient = patient
+        self._optional = optional
+        self._client = HubClient(self.endpoint, warn)
+        self._throughput = ThroughputMonitor()
         self._described: dict[str, RemoteFile | None] = {}
         self._names: list[str] | None = None
         self._reached = False
-        self._answered = False
+        self._working_hosts: set[str] = set()  # as `storage_host` names them, so "" is the hub
         self._told_of_one_connection = False
         self._cached: dict[RemoteFile, Path | None] = {}
         self.excerpts: dict[RemoteFile, list[Excerpt]] = {}  # what was read of each file since its last check
@@ -202,11 +215,14 @@ class HubRepository:
         """All files of the repository; none where a mirror does not list them."""
         import huggingface_hub  # noqa: PLC0415  heavy, and not for the daemon
 
+        def request(headers: dict[str, str]) -> Any:
+            api = huggingface_hub.HfApi(self.endpoint, token=False, headers=headers)
+            return api.model_info(self.repository, revision=self.commit, timeout=TIMEOUT_S)
+
         if self._names is None:
-            api = huggingface_hub.HfApi(self.endpoint)
             about = None
             with contextlib.suppress(ModelRefused):
-                about = self._ask(self.repository, lambda: api.model_info(self.repository, revision=self.commit))
+                about = self._ask(self.repository, request)
             self.commit = (about and about.sha) or self.commit
             self._names = [file.rfilename for file in (about and about.siblings) or ()]
         return self._names
@@ -224,35 +240,70 @@ class HubRepository:
             self._described[name] = self._describe(name)
         return self._described[name]
 
-    def _describe(self, name: str) -> RemoteFile | None:
+    def require_unchanged(self, names: Iterable[str]) -> None:
+        """Raise DamagedDownload if one of these files is no longer the version that `describe` returned."""
+        for before in filter(None, map(self.describe, names)):
+            now = self._describe(before.name)
+            if now is None or (now.validator, now.size_bytes) != (before.validator, before.size_bytes):
+                raise self._changed(before)
+
+    def _changed(self, remote: RemoteFile) -> DamagedDownload:
+        return DamagedDownload(
+            f"{self.repository}/{remote.name} changed on {self.endpoint} during the download; pull again"
+        )
+
+    def _url(self, name: str) -> str:
         import huggingface_hub  # noqa: PLC0415  heavy, and not for the daemon
 
-        url = huggingface_hub.hf_hub_url(self.repository, name, revision=self.commit, endpoint=self.endpoint)
+        return str(huggingface_hub.hf_hub_url(self.repository, name, revision=self.commit, endpoint=self.endpoint))
+
+    def _describe(self, name: str) -> RemoteFile | None:
+        from huggingface_hub import get_hf_file_metadata  # noqa: PLC0415  heavy, and not for the daemon
+
+        url = self._url(name)
         about = self._ask(
             f"{self.repository}/{name}",
-            lambda: huggingface_hub.get_hf_file_metadata(url, endpoint=self.endpoint),
+            lambda headers: get_hf_file_metadata(url, token=False, headers=headers, endpoint=self.endpoint),
         )
         if about is None:
             return None
         if about.size is None:
             raise LocalError(f"{self.endpoint} does not report the size of {self.repository}/{name}")
         self.commit = about.commit_hash or self.commit
-        return RemoteFile(name, url, about.etag or f"{self.commit} {name}", about.size)
+        validator = self._validator(name, about)
+        etag = about.etag or f"{validator.value if validator else self.commit} {name}"
+        return RemoteFile(name, self._url(name), etag, about.size, validator)
 
-    def _ask(self, what: str, ask: Callable[[], T]) -> T | None:
-        """Call ``ask`` and convert the library's errors to meshd's. Returns None if ``what`` does not exist."""
+    def _validator(self, name: str, about: Any) -> FileValidator | None:
+        """Return the best validator that the server has for a file. The library's metadata ``about`` it lacks the date."""
+        from huggingface_hub import utils  # noqa: PLC0415  see _describe
+
+        def last_modified(headers: dict[str, str]) -> str:
+            response = utils.get_session().head(self._url(name), headers=headers, timeout=TIMEOUT_S)
+            utils.hf_raise_for_status(response)
+            return str(response.headers.get("Last-Modified", ""))
+
+        if about.etag:
+            return FileValidator.of_etag(about.etag)
+        if about.commit_hash:
+            return FileValidator(about.commit_hash, ("X-Repo-Commit",))
+        date = self._ask(f"{self.repository}/{name}", last_modified)
+        return FileValidator(date, ("Last-Modified",)) if date else None
+
+    def _ask(self, what: str, request: Callable[[dict[str, str]], T]) -> T | None:
+        """Send a request, and convert the library's errors to meshd's. Returns None if ``what`` does not exist."""
         from huggingface_hub import errors  # noqa: PLC0415  see _describe
 
         settle_proxies(self.endpoint)
         try:
-            return self._with_retries(ask) if self._patient else ask()
+            return self._with_retries(request) if self._patient else self._client.send(request)
         except errors.GatedRepoError as error:
             raise ModelRefused(
-                f"{self.repository} is gated: accept its terms on {self.endpoint}, then set HF_TOKEN"
+                f"{self.repository} is gated: accept its terms on {self.endpoint}, then set HF_TOKEN{self._client.token_hint}"
             ) from error
         except errors.RepositoryNotFoundError as error:
             raise ModelNotFound(
-                f"{self.endpoint} has no model {self.repository!r} (or it is private: set HF_TOKEN)"
+                f"{self.endpoint} has no model {self.repository!r} (or it is private: set HF_TOKEN){self._client.token_hint}"
                 f"{nearest_model(self.repository, (row.repository for row in CATALOG if row.repository != self.repository))}"
             ) from error
         except errors.RevisionNotFoundError as error:
@@ -263,62 +314,66 @@ class HubRepository:
             status = error.response.status_code if error.response is not None else 0
             if status == 404:  # a mirror that gives no reason
                 return None
-            kind = ModelRefused if 400 <= status < 500 and status not in _FOR_NOW else LocalError
-            raise kind(f"{self.endpoint} refuses {what}: {error_line(error)}") from error
+            kind = ModelRefused if 400 <= status < 500 and status not in TRANSIENT_STATUSES else LocalError
+            raise kind(f"{self.endpoint} refuses {what}: {self._cause(error)}{self._client.token_hint}") from error
         except LocalError:
             raise
         except Exception as error:  # the library lets its HTTP client's own errors through, whichever that is
             raise LocalError(
-                f"{self.endpoint} cannot be reached for {self.repository}: {error_line(error)}; {suspects(self.endpoint, error)}"
+                f"{self.endpoint} cannot be reached for {self.repository}: {self._cause(error)}; {suspects(self.endpoint, error)}"
             ) from error
 
-    def _with_retries(self, ask: Callable[[], T]) -> T:
-        """Call ``ask`` again after a failure that may pass. If no connection was ever made, the device is offline."""
+    def _with_retries(self, request: Callable[[dict[str, str]], T]) -> T:
+        """Send a request, and retry after transient errors. If no connection was ever made, the device is offline."""
         failures = 0
         while True:
             try:
-                answer = self._patiently(ask)
+                answer = self._client.send(request)
             except Exception as error:  # as in _ask
-                self._reached |= not _kinds(error) & _NO_CONNECTION
+                self._reached |= not is_connect_error(error)
                 failures += 1
-                if not (self._reached and _may_pass(error) and self._pause(failures, error)):
+                if not (self._reached and is_transient(error) and self._pause(failures, error)):
                     raise
             else:
-                self._reached = self._answered = True
+                self._reached = True
+                self._working_hosts.add("")
                 return answer
 
     def _pause(self, failures: int, error: Exception) -> bool:
-        """Wait before the next retry. Returns False if no retry is left."""
-        may_return = self._answered and _may_pass(error)
-        if failures >= (ATTEMPTS if may_return else min(ATTEMPTS, FEW_ATTEMPTS)):
+        """Back off before the next retry, at least as long as a rate limit asks. Returns False if no retry is left."""
+        is_rate_limit = status_of(error) == HTTPStatus.TOO_MANY_REQUESTS
+        asked_s = retry_after_s(error, time.time()) if is_rate_limit else None
+        if failures >= (self._attempts_for(error) if asked_s is None else WAITS):
             return False
-        if failures == 1:
-            self._warn(f"the model hub does not answer ({error_line(error)}); trying again")
-        time.sleep(min(PAUSE_S * 2 ** (failures - 1), LONGEST_PAUSE_S))
-        return True
-
-    def _patiently(self, ask: Callable[[], T]) -> T:
-        """Call ``ask``, retrying after each rate-limit wait that the hub requests."""
-        for _ in range(WAITS):
-            try:
-                return ask()
-            except Exception as error:  # as in _ask
-                if not self._wait_as_asked(error):
-                    raise
-        return ask()
-
-    def _wait_as_asked(self, error: Exception) -> bool:
-        """Wait as long as a rate-limit response asks. Returns False if ``error`` is no rate limit."""
-        wait_s = retry_after_s(error)
-        if wait_s is None:
-            return False
-        if wait_s > LONGEST_WAIT_S:
+        pause_s = max(min(PAUSE_S * 2 ** (failures - 1), LONGEST_PAUSE_S), asked_s or 0.0)
+        if pause_s > LONGEST_WAIT_S:
             raise LocalError(
-                f"{self.endpoint} takes no more requests for {wait_s / 60:.0f} minutes: pull again after that"
+                f"{self.endpoint} takes no more requests for {pause_s / 60:.0f} minutes: pull again after that"
             ) from error
-        self._warn(f"{self.endpoint} asks to wait {wait_s:.0f} s: too many requests")
-        time.sleep(wait_s)
+        if asked_s is not None:
+            self._warn(f"{self.endpoint} asks to wait {pause_s:.0f} s: too many requests")
+        elif failures % FEW_ATTEMPTS == 1:
+            host = storage_host(error, self.endpoint)
+            server = f"the storage host {host}" if host else "the model hub"
+            self._warn(f"{server} does not answer ({error_line(error, from_hub=not host)}); trying again")
+        time.sleep(pause_s)
         return True
+
+    def _attempts_for(self, error: Exception) -> int:
+        """Return the limit of consecutive failures. A host that has never responded is probably blocked."""
+        has_worked = storage_host(error, self.endpoint) in self._working_hosts
+        is_overloaded = status_of(error) in TRANSIENT_STATUSES
+        is_worth_waiting = (has_worked and is_transient(error)) or (is_overloaded and not self._optional)
+        return ATTEMPTS if is_worth_waiting else min(ATTEMPTS, FEW_ATTEMPTS)
+
+    def _cause(self, error: Exception) -> str:
+        """Describe a failed request, with the storage host if it failed there and not at the hub."""
+        host = storage_host(error, self.endpoint)
+        if not host:
+            return error_line(error)
+        seems_blocked = host not in self._working_hosts and status_of(error) not in TRANSIENT_STATUSES
+        advice = f"; {_UNBLOCK}" if seems_blocked else ""
+        return f"at the storage host {host}: {error_line(error, from_hub=False)}{advice}"
 
     def _held_bytes(self, remote: RemoteFile) -> int:
         for path in (self._whole(remote), self._part(remote)):
@@ -364,10 +419,25 @@ class HubRepository:
         """Raise DamagedDownload unless the whole file has passed its check."""
         self.excerpts.pop(remote, None)
         self.unproven.discard(remote)
-        if not check.passed:
+        if not is_hash(remote.etag):
+            if not check.passed or (remote.validator is None and self._hash_again(remote) != check.digest):
+                raise self._changed(remote)
+            self.require_unchanged([remote.name])
+        elif not check.passed:
             raise DamagedDownload(
                 f"{self.repository}/{remote.name} came damaged: it lacks the hash that {self.endpoint} states; pull again"
             )
+
+    def _hash_again(self, remote: RemoteFile) -> str:
+        """Download a file once more, and return its hash. Without a validator, only that shows whether it changed."""
+        warn_once(
+            self._warn,
+            f"{self.endpoint} sends neither ETag nor Last-Modified, so each file is downloaded twice and compared",
+        )
+        check = FileCheck(remote.etag, remote.size_bytes)
+        for piece in self._download(remote, 0, remote.size_bytes):
+            check.update(piece)
+        return check.digest
 
     def prove(self) -> None:
         """Read the `unproven` files whole, since only that shows whether their parts were intact."""
@@ -423,13 +493,15 @@ class HubRepository:
                     yield piece
                 if at == before:
                     raise EOFError("the answer was empty")
+            except SlowConnection:
+                continue
             except LocalError:
                 raise
             except Exception as error:  # as in _ask
                 failures += 1
                 if not self._pause(failures, error):
                     raise LocalError(
-                        f"{self.repository}/{remote.name}: the download broke ({error_line(error)}); "
+                        f"{self.repository}/{remote.name}: the download broke ({self._cause(error)}){self._client.token_hint}; "
                         "pull again to go on from there"
                     ) from error
 
@@ -443,25 +515,31 @@ class HubRepository:
             for piece in in_parallel(functools.partial(self._receive_range, remote), start, end):
                 at += len(piece)
                 yield piece
+        except DamagedDownload:
+            raise
         except Exception as error:  # noqa: BLE001  # as in _ask
-            was_rate_limit = self._wait_as_asked(error)  # which has a warning of its own
-            if not was_rate_limit and not self._told_of_one_connection:
+            if status_of(error) == HTTPStatus.TOO_MANY_REQUESTS:
+                self._pause(1, error)
+            elif not self._told_of_one_connection:
                 self._told_of_one_connection = True
                 self._warn(
-                    f"the download on several connections failed ({error_line(error)}); it goes on with one, which may be slower"
+                    f"the download on several connections failed ({self._cause(error)}); "
+                    "it goes on with one, which may be slower"
                 )
         return at
 
     def _receive_range(self, remote: RemoteFile, start: int, end: int) -> Generator[bytes, None, None]:
-        """Stream one response with just this range. It is read to its end, so that its connection serves the next."""
-        with contextlib.ExitStack() as stack:
-            answer = self._open(remote.url, {"Range": f"bytes={start}-{end - 1}"}, stack)
-            at = start
-            for piece in answer.iter_raw():
-                at += len(piece)
-                if answer.status_code != 206 or at > end:
-                    raise LocalError(f"{self.endpoint} does not keep to the range that it was asked for")
-                yield piece
+        """Stream a range, and reconnect if it is slow. A response is read to its end, so that its connection is reused."""
+        at = start
+        while at < end:
+            with contextlib.suppress(SlowConnection), contextlib.ExitStack() as stack:
+                answer = self._open(remote, {"Range": f"bytes={at}-{end - 1}"}, stack)
+                for piece in self._throughput.watch(answer.iter_raw()):
+                    at += len(piece)
+                    if answer.status_code != 206 or at > end:
+                        raise LocalError(f"{self.endpoint} does not keep to the range that it was asked for")
+                    yield piece
+                return
 
     def _receive(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
         """Stream one response, of at most `RANGE_BYTES` if the server gives ranges, until it ends or fails."""
@@ -470,12 +548,13 @@ class HubRepository:
         if (start, asked) != (0, remote.size_bytes):
             headers["Range"] = f"bytes={start}-{asked - 1 if asked < remote.size_bytes else ''}"
         with contextlib.ExitStack() as stack:
-            answer = self._patiently(lambda: self._open(remote.url, headers, stack))
+            answer = self._open(remote, headers, stack)
             skipped = 0 if answer.status_code == 206 else start  # a server without range support starts at 0
             if skipped and end < remote.size_bytes:
                 raise LocalError(f"{self.endpoint} gives no parts of files: pull the whole model")
             at = start - skipped
-            for piece in answer.iter_raw():
+            can_resume = answer.status_code == 206 if headers else answer.headers.get("Accept-Ranges") == "bytes"
+            for piece in self._throughput.watch(answer.iter_raw()) if can_resume else answer.iter_raw():
                 at += len(piece)
                 if (at > end and answer.status_code == 206) or at > remote.size_bytes:
                     raise LocalError(
@@ -487,15 +566,32 @@ class HubRepository:
                 if at >= end:
                     return
 
-    def _open(self, url: str, headers: Mapping[str, str], stack: contextlib.ExitStack) -> Any:
+    def _open(self, remote: RemoteFile, headers: Mapping[str, str], stack: contextlib.ExitStack) -> Any:
         """Open a request, always at the hub's URL: the signed redirect to the storage host expires. The client does not send the
         token to that host."""
         from huggingface_hub import utils  # noqa: PLC0415  see _describe
 
-        session = utils.get_session()
-        sent = {**utils.build_hf_headers(), "Accept-Encoding": "identity", **headers}
-        answer = stack.enter_context(session.stream("GET", url, headers=sent, follow_redirects=True, timeout=TIMEOUT_S))
-        utils.hf_raise_for_status(answer)
+        def request(common: dict[str, str]) -> Any:
+            sent = {**common, "Accept-Encoding": "identity", **headers}
+            stream = utils.get_session().stream(
+                "GET", remote.url, headers=sent, follow_redirects=True, timeout=TIMEOUT_S
+            )
+            response = stack.enter_context(stream)
+            utils.hf_raise_for_status(response)
+            return response
+
+        answer = self._client.send(request)
+        if remote.validator is not None and remote.validator.contradicts(answer):
+            raise self._changed(remote)
+        host = storage_host(answer, self.endpoint)
+        if (size_bytes := stated_size(answer)) not in (None, remote.size_bytes):
+            self.require_unchanged([remote.name])
+            server = f"the storage host {host}" if host else self.endpoint
+            raise LocalError(
+                f"{server} sends {size_bytes} bytes instead of the {remote.size_bytes} of {remote.name}, "
+                f"perhaps a block page; {_UNBLOCK}"
+            )
+        self._working_hosts.add(host)
         return answer
 
 
@@ -529,33 +625,6 @@ def without_config(names: Iterable[str], where: str, gguf: str) -> str:
     return f"config.json is missing from {where}: not a model that transformers loads"
 
 
-def retry_after_s(error: BaseException) -> float | None:
-    """The wait that a rate-limit response (HTTP 429) requests; None for other errors. Reads ``Retry-After`` (seconds or a date)
-    and the hub's ``RateLimit`` (``"api";r=0;t=55``)."""
-    answer = getattr(error, "response", None)
-    if getattr(answer, "status_code", None) != 429:
-        return None
-    headers = getattr(answer, "headers", {})
-    said = headers.get("Retry-After", "").strip()
-    window = re.search(r"\bt=([0-9]+)", headers.get("RateLimit", ""))
-    if said.isascii() and said.isdigit():
-        return float(said)
-    if said:
-        with contextlib.suppress(ValueError):
-            return max(parsedate_to_datetime(said).timestamp() - time.time(), 0.0)
-    return float(window[1]) if window else PAUSE_S
-
-
-def _kinds(error: Exception) -> set[str]:
-    """The names of an error's classes. They are the same in each HTTP client that a version of the library uses."""
-    return {kind.__name__ for kind in type(error).__mro__}
-
-
-def _may_pass(error: Exception) -> bool:
-    status = getattr(getattr(error, "response", None), "status_code", None)
-    return status in (408, 500, 502, 503, 504) or bool(_kinds(error) & _BROKEN_LINE)
-
-
 def _read_range(path: Path, start: int, end: int) -> Iterator[bytes]:
     with path.open("rb") as file:
         file.seek(start)
@@ -572,15 +641,3 @@ def _read(path: Path) -> bytes:
     if path.stat().st_size > JSON_CAP_BYTES:
         raise ModelRefused(f"{path.name} is larger than {JSON_CAP_BYTES} bytes")
     return path.read_bytes()
-
-
-def error_line(error: Exception) -> str:
-    """A one-line description of the error, with the HTTP status and the server's reason if present."""
-    answer = getattr(error, "response", None)
-    if answer is not None:
-        reason = getattr(error, "server_message", None) or answer.headers.get("X-Error-Message", "")
-        status = f"{answer.status_code} {answer.reason_phrase}".strip()
-        if reason:
-            return f"{status}: {reason.strip().splitlines()[0][:200]}"
-        return status + (_NO_REASON if answer.status_code == 403 else "")
-    return (str(error).strip().splitlines() or [type(error).__name__])[0][:200]

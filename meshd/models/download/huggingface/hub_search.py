@@ -7,6 +7,7 @@ Errors: ModelNotFound, LocalError.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -16,8 +17,10 @@ import msgspec
 from msgspec import Struct
 
 from meshd.errors import LocalError, ModelNotFound
-from meshd.models.download.huggingface.hub import default_endpoint, error_line
+from meshd.models.download.huggingface.hub import default_endpoint
 from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models, is_projector
+from meshd.models.download.huggingface.hub_client import HubClient
+from meshd.models.download.huggingface.hub_errors import error_line, status_of
 from meshd.models.download.huggingface.proxies import settle_proxies, suspects
 from meshd.vocabulary import is_model_name
 
@@ -29,6 +32,8 @@ _TASKS: Final = {"feature-extraction": "embedding", "sentence-similarity": "embe
 _CHATS: Final = (None, "text-generation", "image-text-to-text", "any-to-any")
 
 T = TypeVar("T")
+
+_log = logging.getLogger(__name__)
 
 
 class _File(Struct, frozen=True):
@@ -101,19 +106,23 @@ def _ask(path: str, query: dict[str, Any], kind: type[T], endpoint: str | None =
 
     hub, answer = endpoint or default_endpoint(), Future[bytes]()
     settle_proxies(hub)
+    client = HubClient(hub, _log.warning)
+
+    def request(headers: dict[str, str]) -> bytes:
+        with utils.get_session().stream(
+            "GET", f"{hub}/api/{path}", params=query, headers=headers, timeout=LIMIT_S
+        ) as response:
+            response.raise_for_status()
+            body = bytearray()
+            for piece in response.iter_bytes():
+                body += piece
+                if len(body) > _CAP_BYTES:
+                    break
+        return bytes(body)
 
     def get() -> None:
         try:
-            with utils.get_session().stream(
-                "GET", f"{hub}/api/{path}", params=query, headers=utils.build_hf_headers(), timeout=LIMIT_S
-            ) as response:
-                response.raise_for_status()
-                body = bytearray()
-                for piece in response.iter_bytes():
-                    body += piece
-                    if len(body) > _CAP_BYTES:
-                        break
-            answer.set_result(bytes(body))
+            answer.set_result(client.send(request))
         except Exception as error:  # noqa: BLE001  the library lets its HTTP client's own errors through
             answer.set_exception(error)
 
@@ -125,9 +134,11 @@ def _ask(path: str, query: dict[str, Any], kind: type[T], endpoint: str | None =
     except msgspec.DecodeError as error:
         raise LocalError(f"{hub} does not answer as the model hub does: {error}") from None
     except Exception as error:  # as in get
-        status = getattr(getattr(error, "response", None), "status_code", None)
+        status = status_of(error)
         if missing and status in (401, 404):
-            raise ModelNotFound(f"{hub} has no model {missing!r} (or it is private: set HF_TOKEN)") from error
+            raise ModelNotFound(
+                f"{hub} has no model {missing!r} (or it is private: set HF_TOKEN){client.token_hint}"
+            ) from error
         if status is not None:
             raise LocalError(f"{hub} refuses: {error_line(error)}") from error
         raise LocalError(f"{hub} cannot be reached: {error_line(error)}; {suspects(hub, error)}") from error

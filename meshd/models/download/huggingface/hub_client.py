@@ -1,0 +1,65 @@
+"""Decides what a request to the hub sends: the user's token while the hub accepts it, and no telemetry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Final, TypeVar
+
+from meshd.models.download.huggingface.hub_errors import status_of
+
+USER_AGENT: Final = "meshd"
+
+T = TypeVar("T")
+
+
+class HubClient:
+    """Supplies the headers for all requests to the hub at ``endpoint``."""
+
+    def __init__(self, endpoint: str, warn: Callable[[str], None]) -> None:
+        self._endpoint = endpoint
+        self._warn = warn
+        self._is_token_rejected = False
+
+    @property
+    def token_hint(self) -> str:
+        """The text to append to an error that a rejected token may have caused; "" if none was rejected."""
+        return f"; {self._rejection}" if self._is_token_rejected else ""
+
+    @property
+    def _rejection(self) -> str:
+        return f"{self._endpoint} rejects your access token (from HF_TOKEN or `hf auth login`), which may have expired"
+
+    def send(self, request: Callable[[dict[str, str]], T]) -> T:
+        """Call ``request`` with the headers to send, and again without the token if the hub rejects that."""
+        headers = self._headers()
+        try:
+            return request(headers)
+        except Exception as error:  # The error types depend on the library's HTTP client.
+            if status_of(error) != HTTPStatus.UNAUTHORIZED or not _had_token(error):
+                raise
+        self._is_token_rejected = True
+        warn_once(self._warn, f"{self._rejection}; continuing without it, which works for public models")
+        return request(self._headers())
+
+    def _headers(self) -> dict[str, str]:
+        from huggingface_hub import constants, utils  # noqa: PLC0415  heavy, and not for the daemon
+
+        # Otherwise the library downloads a list of coding agents to detect. The environment variable would come too late
+        # if the library is imported already, and the programs that `meshd launch` starts would inherit it.
+        constants.HF_HUB_DISABLE_TELEMETRY = True
+        headers = utils.build_hf_headers(token=False if self._is_token_rejected else None)
+        return {**headers, "user-agent": USER_AGENT}
+
+
+def _had_token(error: Exception) -> bool:
+    """Return whether the failed request carried the token. It is dropped on a redirect to another host."""
+    response = getattr(error, "response", None)
+    return response is not None and response.request.headers.get("authorization", "").startswith("Bearer ")
+
+
+@lru_cache(maxsize=16)
+def warn_once(warn: Callable[[str], None], text: str) -> None:
+    """Call ``warn`` unless it has had this text already. One pull opens several repositories."""
+    warn(text)
