@@ -13,6 +13,17 @@ from meshd.directory import Member
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 
 _MOST: Final = 8
+_FALLBACK_PORTS: Final = 3
+
+
+def fallback_ports(port: int) -> range:
+    """Return the external ports of which a member maps one while its router keeps ``port`` for another address."""
+    return range(port + 1, min(port + 1 + _FALLBACK_PORTS, 1 << 16))
+
+
+def same_subnet(host: str, other: str) -> bool:
+    """Return whether two IPv4 addresses share a /24, which is the size of most home networks."""
+    return host.rpartition(".")[0] == other.rpartition(".")[0]
 
 
 class Homing:

@@ -22,7 +22,7 @@ class Remote(Protocol):
 
     def status(self) -> RemoteStatus: ...
 
-    async def turn_on(self, address: Endpoint | None) -> None: ...
+    async def turn_on(self, address: Endpoint | None) -> str: ...
 
     async def turn_off(self) -> None: ...
 
@@ -58,10 +58,14 @@ class RemoteRoutes:
             raise key_refused("this system cannot tell who calls, so opening a port needs `meshd remote` or the key")
         if self._restarts_for_key():
             return json_response({"restarts": True})
-        await self._remote.turn_on(address)
-        return await self._show(request, writer)
+        notice = await self._remote.turn_on(address)
+        status = self._remote.status()
+        if notice:
+            status = msgspec.structs.replace(status, problem=f"UPnP is not used: {notice}")
+        return json_response(msgspec.to_builtins(status))
 
     def _address(self, text: str) -> Endpoint:
+        """Parse an outside address. Its port is 0 if the text names none."""
         try:
             address = outside_address(text, self._mesh.port)
         except ValueError as error:
@@ -69,4 +73,4 @@ class RemoteRoutes:
         if address.port == self._http.port:
             cure = f"forward only the mesh port, {self._mesh.port}"
             raise CallerError(f"{address.port} is the HTTP port, which must stay closed: {cure}", param="address")
-        return address
+        return Endpoint.parse(text, 0)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Mapping
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -19,14 +17,12 @@ from meshd.cli.shared.restart import wait_for
 from meshd.client import Client, RequestFailed
 from meshd.config_parsers import outside_address
 from meshd.errors import LocalError, NotFound, UsageError
-from meshd.install.bootstrap import InstallFailed, ensure_pip, pip_install
 from meshd.node.remote import choice
 from meshd.status.documents import RemoteStatus
 from meshd.vocabulary import MESH_PORT
 
 _PATH: Final = "/admin/remote"
 _ANSWER_S: Final = 90.0
-_MINIUPNPC: Final = "miniupnpc>=2.3.3,<3"  # the extra `remote`
 
 app = typer.Typer(help="Let devices reach the room from outside.", no_args_is_help=True, rich_markup_mode=None)
 
@@ -35,7 +31,7 @@ app = typer.Typer(help="Let devices reach the room from outside.", no_args_is_he
 def on(
     address: Annotated[
         str | None,
-        typer.Option("--address", metavar="HOST[:PORT]", help="The public address of a port that you have forwarded."),
+        typer.Option("--address", metavar="HOST[:PORT]", help="A DNS name, or the address of a manual forward."),
     ] = None,
     state: StateDir = None,
     as_json: Json = False,
@@ -44,9 +40,7 @@ def on(
 
     Only members and invited devices get in. The HTTP port stays closed."""
     folder = state_dir(state)
-    if address is None:
-        _install_upnp(folder)
-    else:
+    if address is not None:
         try:
             outside_address(address, MESH_PORT)
         except ValueError as error:
@@ -62,7 +56,7 @@ def on(
         raise LocalError("the node has not come back with its key; `meshd logs` shows why")
     _show(opened, as_json=as_json)
     if not as_json:
-        typer.echo("Members now find the room from anywhere, and `meshd invite` works from outside too.")
+        typer.echo("Members and invites now use that address. `meshd remote status` shows when it was last reached.")
 
 
 @app.command(short_help="Close it again.")
@@ -91,7 +85,7 @@ def _while_stopped(folder: Path) -> RemoteStatus:
         return RemoteStatus(on=False)
     return RemoteStatus(
         on=True,
-        address=str(chosen.address) if chosen.address else None,
+        address=str(chosen.outside) if chosen.outside else None,
         by="hand" if chosen.address else None,
         problem="this device's node is stopped; `meshd restart` starts it",
     )
@@ -109,24 +103,13 @@ def _ask(url: str, folder: Path, order: Mapping[str, object] | None = None) -> R
     return None if answer.get("restarts") else msgspec.convert(answer, RemoteStatus)
 
 
-def _install_upnp(folder: Path) -> None:
-    """Add the library to an environment of meshd's own. Without it, the node says what to forward by hand."""
-    may_install = sys.prefix != sys.base_prefix and background.settings(folder).may_install
-    if may_install and find_spec("miniupnpc") is None:
-        try:
-            ensure_pip(Path(sys.executable))
-            pip_install(Path(sys.executable), "miniupnpc, which asks the router", [_MINIUPNPC])
-        except (InstallFailed, OSError) as error:
-            warn(str(error))
-
-
 def _show(remote: RemoteStatus, *, as_json: bool) -> None:
     if as_json:
         typer.echo(json.dumps(msgspec.to_builtins(remote), indent=2))
         return
     typer.echo(f"remote access is {'on' if remote.on else 'off'}{f', at {remote.address}' if remote.address else ''}")
     if remote.address and remote.forward_to and remote.by != "none":
-        leads = "has agreed to forward" if remote.by == "upnp" else "must forward"
+        leads = "has agreed to forward" if remote.by == "upnp" and not remote.problem else "must forward"
         typer.echo(f"The router {leads} that port, for TCP and UDP, to {remote.forward_to}.")
     if remote.problem:
         warn(remote.problem)

@@ -1,14 +1,15 @@
-"""The owner's choice, which lasts over restarts. Without its file, remote access is off."""
+"""The saved state of remote access. Without its file, remote access is off."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from meshd.errors import StateError
+from meshd.node.remote.router import RouterId
 from meshd.system.state_folder import naming_the_folder, write_whole
 from meshd.vocabulary import Endpoint
 
@@ -17,16 +18,31 @@ FILE: Final = "remote"
 
 @dataclass(frozen=True, slots=True)
 class RemoteChoice:
-    """Remote access is on: at an ``address`` that was forwarded by hand, or else by asking the router."""
+    """How remote access is set up: by a manual forward, by UPnP, or at the device's own public address.
 
-    address: Endpoint | None = None
+    An empty one means that it is on, and that the way has yet to be found.
+    """
+
+    address: Endpoint | None = None  # The outer end of a manual forward.
+    router: RouterId | None = None  # The only router at which a port may be opened.
+    mapped: Endpoint | None = None  # The outer end of the UPnP mapping. Its port never changes.
+    name: str = ""  # A DNS name to advertise in place of the router's public address.
+    is_direct: bool = False  # The device has a public address itself.
+    local_host: str = ""  # The LAN address to which the port is forwarded.
+    last_reached: int = 0  # The Unix time at which a member last connected from the internet.
+
+    @property
+    def outside(self) -> Endpoint | None:
+        """The address to advertise for a forwarded port."""
+        if self.mapped and self.name:
+            return Endpoint(self.name, self.mapped.port)
+        return self.address or self.mapped
 
 
 def load(state: Path) -> RemoteChoice | None:
     """Return the saved choice; None for off. Raises StateError."""
     try:
-        address = msgspec.json.decode((state / FILE).read_bytes(), type=dict[str, str]).get("address")
-        return RemoteChoice(Endpoint.parse(address) if address else None)
+        return _decode(msgspec.json.decode((state / FILE).read_bytes(), type=dict[str, str]))
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
@@ -39,4 +55,25 @@ def save(state: Path, choice: RemoteChoice | None) -> None:
         if choice is None:
             (state / FILE).unlink(missing_ok=True)
         else:
-            write_whole(state / FILE, msgspec.json.encode({"address": str(choice.address)} if choice.address else {}))
+            write_whole(state / FILE, msgspec.json.encode(_encode(choice)))
+
+
+def _encode(choice: RemoteChoice) -> dict[str, str]:
+    """Return a flat object of strings, which is the only form that an older version reads after a downgrade."""
+    values = {field.name: getattr(choice, field.name) for field in fields(choice) if field.name != "router"}
+    if choice.router:
+        values |= {f"router_{name}": value for name, value in asdict(choice.router).items()}
+    return {name: str(value) for name, value in values.items() if value}
+
+
+def _decode(saved: dict[str, str]) -> RemoteChoice:
+    router = [saved.get(f"router_{field.name}", "") for field in fields(RouterId)]
+    return RemoteChoice(
+        address=Endpoint.parse(saved["address"]) if saved.get("address") else None,
+        router=RouterId(*router) if any(router) else None,
+        mapped=Endpoint.parse(saved["mapped"]) if saved.get("mapped") else None,
+        name=Endpoint.parse(saved["name"], 0).host if saved.get("name") else "",
+        is_direct="is_direct" in saved,
+        local_host=saved.get("local_host", ""),
+        last_reached=int(saved.get("last_reached", 0)),
+    )

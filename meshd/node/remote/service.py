@@ -1,31 +1,40 @@
-"""The remote service: keeps this node's outside address true to the owner's choice."""
+"""The remote service: keeps the mesh port reachable from the internet while the owner wants that."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from meshd.errors import Conflict, StateError
 from meshd.eventlog import EventLog
-from meshd.node.remote import choice
+from meshd.gossip.addresses import is_literal
+from meshd.gossip.service import literals
+from meshd.node.remote import advice, choice
+from meshd.node.remote.advice import NoRouter, NotForwarded, Paused
 from meshd.node.remote.choice import RemoteChoice
+from meshd.node.remote.router import is_overlay, is_routable
+from meshd.node.remote.upnp import Forward, PortMapping
 from meshd.signals import Signal
 from meshd.status.documents import RemoteStatus
 from meshd.vocabulary import Endpoint, NodeId
 
-if TYPE_CHECKING:
-    from meshd.node.remote.upnp import PortMapping
-
-CHECK_S: Final = 15.0  # between questions to the router, which may have restarted or have another address
+# This interval bounds the outage after a router restart or a new DHCP lease.
+CHECK_S: Final = 5.0
 _ROUTER_S: Final = 30.0
 _REMOVE_S: Final = 5.0
+_LOOK_UP_S: Final = 3.0
+# Each update of `last_reached` is saved and gossiped, so updates are at least this far apart.
+_REACHED_STEP_S: Final = 60
 
 
 class RemoteService:
-    """Opens and closes the mesh port to the internet. ``changed`` is emitted when ``outside`` has.
+    """Opens and closes the mesh port to the internet. ``changed`` is emitted when ``outside`` or ``last_reached`` has.
 
     ``addresses`` returns this node's own. A node that is not ``keyed`` stays closed, as anybody could join it.
     """
@@ -48,15 +57,20 @@ class RemoteService:
         self._keyed = keyed
         self._turn = trio.Lock()
         self._chosen = trio.Event()
-        self._mapping: PortMapping | None = None
+        self._checking = trio.CancelScope()
         self._choice: RemoteChoice | None = None
+        self._by_owner = False
         self._problem = ""
-        self.outside: Endpoint | None = None
         self.changed: Signal[[]] = Signal()
         try:
             self._choice = choice.load(state)
         except StateError as error:
             self._warn(error.message)
+        self._saved = self._choice
+        self._mapping = PortMapping(mesh, self._description, time.time, self._choice)
+        self.last_reached = self._choice.last_reached if self._choice else 0
+        # Members would forget an address that is missing from the advert until the router answers.
+        self.outside = self._choice.outside if self._choice and keyed and not mesh.is_loopback else None
 
     @property
     def warnings(self) -> list[str]:
@@ -66,98 +80,230 @@ class RemoteService:
         return RemoteStatus(
             on=self._choice is not None,
             address=str(self.outside) if self.outside else None,
-            by=None
-            if self._choice is None
-            else "hand"
-            if self._choice.address
-            else "upnp"
-            if self._mapping
-            else "none",
-            forward_to=str(next(iter(self._addresses()), self._mesh)),
+            by=self._forwarded_by(),
+            forward_to=str(self._target()),
             problem=self._problem or None,
         )
 
-    async def turn_on(self, address: Endpoint | None) -> None:
-        """Take members at ``address``, or else where the router says. Raises Conflict or StateError, and is then as before."""
-        wanted = RemoteChoice(address)
+    def note_inbound(self, host: str) -> None:
+        """Record that a member has connected from ``host``. Only that proves that the port is reachable."""
+        if self._choice is None or self.outside is None:
+            return
+        is_hairpin = host == (self._choice.mapped or self.outside).host
+        now = int(time.time())
+        if is_routable(host) and not is_hairpin and abs(now - self.last_reached) >= _REACHED_STEP_S:
+            self.last_reached = now
+            self.changed.emit()
+
+    async def turn_on(self, address: Endpoint | None) -> str:
+        """Take members at ``address``, or else where the router says. A port of 0 stands for the one in use.
+
+        Return why UPnP is not used for a DNS name, or "". Raises Conflict or StateError, and is then as before.
+        """
+        self._checking.cancel()
         async with self._turn:
             try:
-                outside = await self._open(wanted)
-                await trio.to_thread.run_sync(choice.save, self._state, wanted)
-                self._choice = wanted
+                forward, notice = await self._set_up(address)
+                await self._save(forward.choice)
+                await self._adopt(forward)
             finally:
-                if self._choice is None or self._choice.address:
-                    await self._remove_mapping()
-            self._show(outside)
-            self._chosen.set()
+                self._chosen.set()
+                await self._remove_unwanted_mapping()
+        return notice
 
     async def turn_off(self) -> None:
         """Take no more members from outside. Raises StateError, and is then as before."""
+        self._checking.cancel()
         async with self._turn:
-            await trio.to_thread.run_sync(choice.save, self._state, None)
+            await self._save(None)
             self._choice = None
+            self.last_reached = 0
             self._show(None)
-            await self._remove_mapping()
+            await self._remove_unwanted_mapping()
 
     async def run(self) -> None:
         """Keep the port open as chosen until cancelled, and then have the router close it."""
         try:
             while True:
-                if self._choice is None:
+                if self._choice is None and not self._mapping.may_be_open:
                     self._chosen = trio.Event()
                     await self._chosen.wait()
                 else:
-                    await self._check()
+                    with trio.CancelScope() as self._checking:  # A command need not wait for a slow router.
+                        async with self._turn:
+                            await self._check()
                 await trio.sleep(CHECK_S)
         finally:
-            await self._remove_mapping()
+            with trio.CancelScope(shield=True):
+                await self._remove_mapping()
+
+    # --- opening ------------------------------------------------------------------------------------------------------
+
+    async def _set_up(self, address: Endpoint | None) -> tuple[Forward, str]:
+        """Open the port as the owner asks. Return the forward, and the notice of `turn_on`."""
+        self._require_exposable()
+        before = self._choice or RemoteChoice()
+        wanted = RemoteChoice(router=before.router, mapped=before.mapped, local_host=before.local_host)
+        if address is None:
+            return await self._open(replace(wanted, name=before.name), any_router=True), ""
+        upnp_port = (before.mapped or self._mesh).port
+        is_name = not is_literal(address.host)
+        is_routers_address = before.mapped is not None and address.host == before.mapped.host
+        notice = ""
+        if (is_name or is_routers_address) and address.port in (0, upnp_port):
+            wanted = replace(wanted, name=address.host if is_name else "")
+            try:
+                return await self._ask_router(wanted, any_router=True), ""
+            except NotForwarded as error:
+                if before.mapped and self._mapping.has_live_lease:  # The router may only be restarting.
+                    manual = "If you have forwarded the port by hand, run `meshd remote off` first"
+                    raise Conflict(f"{error.cause}: try again in a minute. {manual}") from None
+                notice = error.cause
+        manual_address = Endpoint(address.host, address.port or self._mesh.port)
+        return Forward(RemoteChoice(manual_address, local_host=self._target().host)), notice
 
     async def _check(self) -> None:
-        async with self._turn:
-            try:
-                if self._choice is not None:
-                    self._show(await self._open(self._choice))
-            except Conflict as error:  # the last address stays: the router may only be restarting
-                self._warn(error.message)
+        try:
+            if self._choice is not None:
+                self._require_exposable()
+                forward = await self._open(self._choice)
+                await self._adopt(forward, await self._save_changes(forward.choice))
+        except Paused as error:
+            self._show(None, error.message)
+        except Conflict as error:  # The last address stays, as the router may only be restarting.
+            self._warn(error.message)
+        await self._remove_unwanted_mapping()
 
-    async def _open(self, wanted: RemoteChoice) -> Endpoint:
+    def _require_exposable(self) -> None:
         if not self._keyed:
             raise Conflict("this room has no mesh key, so anybody could join it: run `meshd key new`, and restart")
         if self._mesh.is_loopback:
             raise Conflict(
                 f"the mesh port listens only at {self._mesh}: start this node without that address in --mesh"
             )
-        own = self._addresses()
-        return wanted.address or next((each for each in own if each.is_public), None) or await self._ask_router(own)
 
-    async def _ask_router(self, own: Sequence[Endpoint]) -> Endpoint:
-        from meshd.node.remote.upnp import PortMapping  # noqa: PLC0415 - off by default
+    async def _open(self, wanted: RemoteChoice, *, any_router: bool = False) -> Forward:
+        """Open the port, or keep it open. The router comes before a public address of this device, which may be a VPN's."""
+        if wanted.address:
+            return self._manual_forward(wanted, wanted.address)
+        has_public_address = self._own_public_address() is not None
+        if wanted.is_direct:
+            if not has_public_address:
+                raise Paused
+            return Forward(wanted)
+        may_be_direct = has_public_address and (any_router or wanted.router is None)
+        if may_be_direct and not self._local_hosts():  # UPnP forwards only IPv4.
+            return Forward(RemoteChoice(is_direct=True))
+        try:
+            return await self._ask_router(wanted, any_router=any_router)
+        except NoRouter:
+            if not may_be_direct:
+                raise
+            return Forward(RemoteChoice(is_direct=True))
 
-        self._mapping = self._mapping or PortMapping(self._mesh, self._description)
+    async def _ask_router(self, wanted: RemoteChoice, *, any_router: bool) -> Forward:
+        keep = partial(self._mapping.keep, self._local_hosts(), wanted, any_router=any_router)
         with trio.move_on_after(_ROUTER_S):
-            return await trio.to_thread.run_sync(self._mapping.keep, own, abandon_on_cancel=True)
-        raise Conflict(f"the router has not answered within {_ROUTER_S:g} s")
+            return await trio.to_thread.run_sync(keep, abandon_on_cancel=True)
+        remedy = f"restart it, or {advice.by_hand(self._target())}"
+        raise NotForwarded(f"the router has not answered within {_ROUTER_S:g} s", remedy)
+
+    def _manual_forward(self, wanted: RemoteChoice, address: Endpoint) -> Forward:
+        """Return a manual forward, with a warning if this device no longer has the address that it leads to."""
+        target = self._target()
+        if target.is_any:  # The device has no network now.
+            return Forward(wanted)
+        if Endpoint(wanted.local_host, 0).is_any or wanted.local_host == target.host:
+            return Forward(replace(wanted, local_host=target.host))
+        cause = f"this device's address has changed from {wanted.local_host} to {target.host}"
+        remedy = f"point the router's rule to {target}, then run `meshd remote on --address {address}`"
+        return Forward(wanted, warning=f"{cause}: {remedy}")
+
+    # --- closing ------------------------------------------------------------------------------------------------------
+
+    async def _remove_unwanted_mapping(self) -> None:
+        if self._choice is None or self._choice.address or self._choice.is_direct:
+            await self._remove_mapping()
 
     async def _remove_mapping(self) -> None:
-        mapping, self._mapping = self._mapping, None
-        if mapping is None:
-            return
-        with trio.move_on_after(_REMOVE_S, shield=True):
-            if await trio.to_thread.run_sync(mapping.remove, abandon_on_cancel=True):
-                return
-        self._warn(
+        if self._mapping.may_be_open:
+            with trio.move_on_after(_REMOVE_S):
+                await trio.to_thread.run_sync(self._mapping.remove, self._local_hosts(), abandon_on_cancel=True)
+        problem = (
             f"the router has not confirmed that the port is closed; look for {self._description!r} in its settings"
         )
+        if self._mapping.may_be_open:
+            self._warn(problem)
+        elif self._problem == problem:
+            self._problem = ""
 
-    def _show(self, outside: Endpoint | None) -> None:
-        is_news = outside != self.outside or bool(self._problem)
+    # --- state --------------------------------------------------------------------------------------------------------
+
+    def _local_hosts(self) -> list[str]:
+        """Return this device's IPv4 addresses to which a router may forward, best first."""
+        hosts = (each.host for each in self._addresses())
+        return [host for host in hosts if is_literal(host) and ":" not in host and not is_overlay(host)]
+
+    def _own_public_address(self) -> Endpoint | None:
+        return next((each for each in self._addresses() if is_routable(each.host)), None)
+
+    def _target(self) -> Endpoint:
+        """Return the address to which the router should forward: the one in use, if this device still has it."""
+        in_use = self._choice.local_host if self._choice else ""
+        return min(self._addresses(), key=lambda each: (each.host != in_use, is_overlay(each.host)), default=self._mesh)
+
+    def _forwarded_by(self) -> str | None:
+        if self._choice is None:
+            return None
+        if self._choice.address or self._by_owner:
+            return "hand"
+        return "none" if self._choice.is_direct else "upnp"
+
+    async def _save(self, chosen: RemoteChoice | None) -> None:
+        await trio.to_thread.run_sync(choice.save, self._state, chosen)
+        self._saved = chosen
+
+    async def _save_changes(self, chosen: RemoteChoice) -> str:
+        """Save what a check has learnt, and return the error, if any. A file that `meshd leave` has deleted stays deleted."""
+        chosen = replace(chosen, last_reached=self.last_reached)
+        try:
+            if chosen != self._saved and (self._state / choice.FILE).exists():
+                await self._save(chosen)
+        except (StateError, OSError) as error:
+            return str(error)
+        return ""
+
+    async def _adopt(self, forward: Forward, save_error: str = "") -> None:
+        self._choice = forward.choice
+        self._by_owner = forward.by_owner
+        problem = forward.warning or save_error or await _dns_problem(forward.choice)
+        self._show(forward.choice.outside or self._own_public_address(), problem)
+
+    def _show(self, outside: Endpoint | None, problem: str = "") -> None:
+        has_changed = outside != self.outside
         self.outside = outside
-        self._problem = ""
-        if is_news:
+        if problem:
+            self._warn(problem)
+        elif has_changed or self._problem:
+            self._problem = ""
             self._log.emit("remote", text=f"takes members at {outside}" if outside else "is off")
+        if has_changed:
             self.changed.emit()
 
     def _warn(self, problem: str) -> None:
         if problem != self._problem:
             self._log.emit("remote", level="warning", text=problem)
         self._problem = problem
+
+
+async def _dns_problem(chosen: RemoteChoice) -> str:
+    """Return a warning if the DNS name does not lead to the router. A private answer is a local override, and says nothing."""
+    if not chosen.name or chosen.mapped is None:
+        return ""
+    found: list[Endpoint] = []
+    with trio.move_on_after(_LOOK_UP_S):
+        found = await literals(Endpoint(chosen.name, chosen.mapped.port))
+    if chosen.mapped in found or not all(each.is_public for each in found):
+        return ""
+    answer = f"resolves to {min(found).host}" if found else "does not resolve"
+    return f"{chosen.name} {answer}, but the router has {chosen.mapped.host}: check the name's dynamic DNS updates"

@@ -1,174 +1,325 @@
-"""A port mapping at the home's router, by UPnP. Everything here blocks. Raises NotForwarded."""
+"""Keeps a port mapping at the home's router. Everything here blocks.
+
+Invariants:
+* A port is free only if the router says so with error 714. Only rules with this node's description are replaced or deleted.
+* The external port never changes, because travelling members cannot learn a new one. While it is taken, one of the fallback
+  ports that they also try is mapped. That is usual after a new DHCP lease, as many routers let only the former address
+  delete its rule.
+* A failed renewal deletes nothing.
+"""
 
 from __future__ import annotations
 
-import importlib
+import math
 import threading
-import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any, Final
+from dataclasses import dataclass, replace
+from typing import Final
 
-from meshd.errors import Conflict
+from meshd.gossip.homing import fallback_ports, same_subnet
+from meshd.node.remote import advice
+from meshd.node.remote.advice import NoRouter, NotForwarded, Paused
+from meshd.node.remote.choice import RemoteChoice
+from meshd.node.remote.router import (
+    ACTION_FAILED,
+    CONFLICT,
+    CONFLICT_WITH_STATIC_RULE,
+    INVALID_ARGUMENTS,
+    NO_SUCH_ENTRY,
+    NOT_AUTHORIZED,
+    ONLY_PERMANENT_LEASES,
+    Router,
+    RouterError,
+    RouterId,
+    Rule,
+    is_routable,
+    mac_of,
+)
 from meshd.vocabulary import Endpoint
 
-LEASE_S: Final = 3600  # a device that dies leaves its port open no longer than this
-_DISCOVERY_MS: Final = 2000
+# A short lease frees the port soon after this device has died, left or changed its address.
+LEASE_S: Final = 120
+# This one is for routers that reject a short lease, or renew none before it has expired.
+LONG_LEASE_S: Final = 3600
 _PORTS_TRIED: Final = 8
 _PROTOCOLS: Final = ("TCP", "UDP")
-_BY_HAND: Final = "then run `meshd remote on --address PUBLIC-ADDRESS`"
-_BY_VPN: Final = "run Tailscale on all devices, and use `meshd invite --vpn`"
-
-
-class NotForwarded(Conflict):
-    """The router does not lead the mesh port here. The message says why, and what to do by hand."""
-
-
-class _Refused(Exception):
-    """A call to the router has failed. The message is UPnP's name for the error."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Entry:
-    """A row of the router's table."""
+class Forward:
+    """A working forward. ``choice`` is the state to save, and ``by_owner`` says that a rule is not meshd's."""
 
-    target: Endpoint
-    description: str
+    choice: RemoteChoice
+    by_owner: bool = False
+    warning: str = ""
+
+
+class _Taken(RouterError):
+    """An external port is not available to this device. ``is_listed``: the router shows the rule that has it."""
+
+    def __init__(self, message: str, code: int | None = CONFLICT, *, is_listed: bool = False) -> None:
+        super().__init__(message, code)
+        self.is_listed = is_listed
+
+
+def discover(local_hosts: Sequence[str]) -> Sequence[Router]:
+    """Return the routers on the networks of these addresses. Raises ImportError."""
+    from meshd.node.remote import igd  # noqa: PLC0415 - its libraries take 15 MB, and remote access is off by default
+
+    return igd.discover(local_hosts)
 
 
 class PortMapping:
-    """Keeps an outer port, for TCP and UDP, led to the mesh port. Only rows with this ``description`` are changed."""
+    """Forwards an external port, for TCP and UDP, to the mesh port.
 
-    def __init__(self, mesh: Endpoint, description: str) -> None:
+    ``clock`` is the wall clock, because leases run out while this device sleeps. ``saved`` is the state of the previous run.
+    """
+
+    def __init__(
+        self, mesh: Endpoint, description: str, clock: Callable[[], float], saved: RemoteChoice | None = None
+    ) -> None:
         self._mesh = mesh
         self._description = description
-        self._turn = threading.Lock()  # a call that nobody waits for any more may still run
-        self._router: Any = None
-        self._port = 0  # the outer one; 0: none yet
-        self._renew_at = 0.0
-
-    def keep(self, own: Collection[Endpoint]) -> Endpoint:
-        """Make, repair or renew the mapping, and return its outer end. ``own`` are this node's addresses, best first."""
-        with self._turn:
-            target = next(iter(own), self._mesh)
-            try:
-                if self._router is None or self._target not in own:
-                    self._router = self._discover(target)
-                return Endpoint(self._public_host(), self._mapped_port())
-            except _Refused as error:
-                target = self._target
-                self._router = None  # it may have restarted, and listen elsewhere
-                raise NotForwarded(f"the router refuses the port ({error}): {_forward(target)}, {_BY_HAND}") from None
-
-    def remove(self) -> bool:
-        """Delete the mapping, and return whether none is left."""
-        with self._turn:
-            try:
-                if self._port:
-                    self._router = self._router or self._discover(self._mesh)
-                    self._delete(self._port)
-                    self._port = 0
-            except (_Refused, NotForwarded):
-                return False
-            return True
+        self._clock = clock
+        self._turn = threading.Lock()  # A call that nobody waits for any more may still run.
+        self._router: Router | None = None
+        self._router_id = saved.router if saved else None
+        self._lease_s = LEASE_S
+        self._renewed_at: dict[tuple[int, str], float] = {}
+        # The external ports at which the router may have rules of this node, and when those expire.
+        self._expiries = {saved.mapped.port: clock() + LEASE_S} if saved and saved.mapped else {}
 
     @property
-    def _target(self) -> Endpoint:
-        return Endpoint(str(self._router.lanaddr), self._mesh.port)
+    def may_be_open(self) -> bool:
+        """Whether the router may still have a rule of this node."""
+        return bool(self._expiries)
 
-    def _discover(self, target: Endpoint) -> Any:
-        by_hand = f"{_forward(target)}, {_BY_HAND}"
-        importlib.invalidate_caches()  # `meshd remote on` may have just installed it
+    @property
+    def has_live_lease(self) -> bool:
+        """Whether the lease of such a rule has not run out yet."""
+        return max(self._expiries.values(), default=0.0) > self._clock()
+
+    def keep(self, local_hosts: Sequence[str], choice: RemoteChoice, *, any_router: bool = False) -> Forward:
+        """Make, repair or renew the mapping. Raises NotForwarded.
+
+        ``local_hosts`` are this device's IPv4 addresses, best first. ``any_router`` accepts a new router.
+        """
+        with self._turn:
+            target = self._best_target(local_hosts)
+            try:
+                router, found = self._find(local_hosts, choice, any_router=any_router)
+                target = self._target(router)
+                if not is_routable(found.wan_host):
+                    raise advice.not_public(found.wan_host, target)
+                saved = choice.mapped if choice.router and choice.router.matches(found) else None
+                port = saved.port if saved else self._claim_port(router, has_name=bool(choice.name))
+                mapped = Endpoint(found.wan_host, port)
+                choice = replace(choice, router=found, mapped=mapped, local_host=target.host)
+                return self._keep_port(router, port, choice)
+            except RouterError as error:
+                raise advice.refused(error, target) from None
+
+    def remove(self, local_hosts: Sequence[str]) -> None:
+        """Delete this node's rules. `may_be_open` stays true until the router has confirmed that, or they have expired."""
+        with self._turn:
+            try:
+                router, _ = self._find(local_hosts, RemoteChoice(router=self._router_id))
+            except (RouterError, NotForwarded):
+                self._expiries = {port: end for port, end in self._expiries.items() if end > self._clock()}
+            else:
+                self._release_ports(router)
+
+    # --- the router ---------------------------------------------------------------------------------------------------
+
+    def _find(
+        self, local_hosts: Sequence[str], choice: RemoteChoice, *, any_router: bool = False
+    ) -> tuple[Router, RouterId]:
+        """Return the router to use. After any change it is identified again, since another may answer at the same URL."""
+        router = self._router
+        known = self._router_id
+        if router and known and known == choice.router and (router.local_host in local_hosts or not local_hosts):
+            with suppress(RouterError):
+                if router.wan_host() == known.wan_host:
+                    return router, known
+        self._router = None
+        found = self._identify(sorted(local_hosts, key=lambda host: host != choice.local_host))
+        usable = [(each, its_id) for each, its_id in found if choice.router is None or choice.router.matches(its_id)]
+        if not usable and any_router:
+            usable = found
+        if not usable:
+            is_elsewhere = not any_router and (bool(found) or _has_left(choice, local_hosts))
+            raise Paused if is_elsewhere else NoRouter(self._best_target(local_hosts))
+        self._router, self._router_id = usable[0]
+        return usable[0]
+
+    def _identify(self, local_hosts: Sequence[str]) -> list[tuple[Router, RouterId]]:
+        """Discover the routers, and return those with a public address first."""
         try:
-            import miniupnpc  # noqa: PLC0415 - an extra
-        except ImportError:
-            raise NotForwarded(f"asking the router needs `pip install miniupnpc`; or {by_hand}") from None
-        interface = None if self._mesh.is_any else self._mesh.host
-        router = miniupnpc.UPnP(multicastif=interface, discoverdelay=_DISCOVERY_MS)
-        try:
-            _call(router.discover)
-            _call(router.selectigd)
-        except _Refused:
-            raise NotForwarded(f"no router answers by UPnP: switch that on in its settings, or {by_hand}") from None
-        return router
+            routers = discover(local_hosts or ["0.0.0.0"])
+        except ImportError as error:
+            by_hand = advice.by_hand(self._best_target(local_hosts))
+            remedy = f"install meshd again, which adds async-upnp-client; or {by_hand}"
+            raise NotForwarded(f"the UPnP library cannot be loaded ({error})", remedy) from None
+        found = []
+        failure = None
+        for router in routers:
+            try:
+                wan_host = router.wan_host()
+            except RouterError as error:
+                if error.code != ACTION_FAILED:  # Some routers answer with that code while they are offline.
+                    failure = error
+                    continue
+                wan_host = ""
+            found.append((router, RouterId(router.udn, mac_of(router.host), router.host, wan_host)))
+        if failure and not found:
+            raise failure
+        return sorted(found, key=lambda each: (not is_routable(each[1].wan_host), not each[1].wan_host))
 
-    def _public_host(self) -> str:
-        host = ""
-        with suppress(ValueError):
-            host = Endpoint.parse(_call(self._router.externalipaddress), self._mesh.port).host
-        if Endpoint(host, 0).is_public:
-            return host
-        raise NotForwarded(_behind_another(host, self._target))
+    def _target(self, router: Router) -> Endpoint:
+        return Endpoint(router.local_host, self._mesh.port)
 
-    def _mapped_port(self) -> int:
-        """Return the outer port: the one in use, else the mesh port's number, else a free one after it."""
-        following = range(self._mesh.port, min(self._mesh.port + _PORTS_TRIED, 1 << 16))
-        for port in sorted(following, key=lambda port: port != self._port):
-            if self._map(port):
+    def _best_target(self, local_hosts: Sequence[str]) -> Endpoint:
+        return Endpoint(local_hosts[0], self._mesh.port) if local_hosts else self._mesh
+
+    # --- ports --------------------------------------------------------------------------------------------------------
+
+    def _claim_port(self, router: Router, *, has_name: bool) -> int:
+        """Choose the external port: one that already has a rule of this node, else the first free one from the mesh port on."""
+        ports = range(self._mesh.port, min(self._mesh.port + _PORTS_TRIED, 1 << 16))
+        for port in ports:
+            with suppress(_Taken):
+                if self._is_ours(_look_up(router, port, "TCP")):
+                    return port
+        for port in ports:
+            try:
+                self._map(router, port)
+            except _Taken as taken:
+                if has_name and not taken.is_listed:  # The owner has probably forwarded it here by hand.
+                    raise
+                code = taken.code
+            else:
                 return port
-        raise _Refused(f"it keeps ports {following[0]} to {following[-1]} for others")
+        raise RouterError(f"ports {ports[0]} to {ports[-1]} are not available", code)
 
-    def _map(self, port: int) -> bool:
-        """Lead ``port`` here, unless it is another's. A row that the owner has made for this node serves as it is."""
-        entries = {protocol: self._entry(port, protocol) for protocol in _PROTOCOLS}
-        if any(entry and entry.target != self._target for entry in entries.values()):
-            with suppress(_Refused):
-                self._delete(port)  # what leads to a former address of this device
-            return False
-        is_due = time.time() >= self._renew_at  # the router's time goes on while this device sleeps
-        self._port = port
+    def _keep_port(self, router: Router, port: int, choice: RemoteChoice) -> Forward:
+        """Map ``port``, or a fallback port while that is taken. Then release all others."""
         try:
-            for protocol, entry in entries.items():
-                if entry is None or (is_due and entry.description == self._description):
-                    self._add(port, protocol)
-        except _Refused as error:
-            self._delete(port)
-            if "Conflict" in str(error):
-                return False
+            by_owner = self._map(router, port)
+        except _Taken as taken:
+            for fallback in sorted(fallback_ports(port), key=lambda each: each not in self._expiries):
+                with suppress(_Taken):
+                    by_owner = self._map(router, fallback)
+                    effect = f"Until it is free, members come in through port {fallback}, and invites work only at home"
+                    remedy = "If this lasts, remove that rule in the router"
+                    return Forward(choice, by_owner, f"{taken}. {effect}. {remedy}")
             raise
-        if is_due:
-            self._renew_at = time.time() + LEASE_S / 2
-        return True
+        self._release_ports(router, but=port)
+        return Forward(choice, by_owner)
 
-    def _entry(self, port: int, protocol: str) -> _Entry | None:
-        row = _call(self._router.getspecificportmapping, port, protocol)
-        return _Entry(Endpoint(row[0], row[1]), row[2]) if row else None
+    def _map(self, router: Router, port: int) -> bool:
+        """Forward ``port`` to this device, and return whether a rule of the owner does that. Raises _Taken, RouterError."""
+        rules = {protocol: _look_up(router, port, protocol) for protocol in _PROTOCOLS}
+        foreign = [rule for rule in rules.values() if rule and not self._is_ours(rule)]
+        for other in foreign:
+            if other.target != self._target(router) or not other.enabled:
+                message = f"the router keeps port {port} for {other.target} ({other.description!r})"
+                raise _Taken(message, is_listed=True)
+        for protocol, rule in rules.items():
+            if rule is None:
+                self._create(router, port, protocol)
+            elif self._is_ours(rule):
+                self._expiries.setdefault(port, self._clock() + (rule.lease_s or math.inf))
+                self._update(router, port, protocol, rule)
+        return bool(foreign)
 
-    def _add(self, port: int, protocol: str) -> None:
-        row = port, protocol, self._target.host, self._target.port, self._description, ""
+    def _release_ports(self, router: Router, but: int = 0) -> None:
+        """Delete this node's rules at all ports ``but`` one. A port that fails stays listed for the next attempt."""
+        for port in self._expiries.keys() - {but}:
+            with suppress(RouterError):
+                for protocol in _PROTOCOLS:
+                    if self._is_ours(_look_up(router, port, protocol)):
+                        router.delete(port, protocol)
+                del self._expiries[port]
+
+    # --- rules --------------------------------------------------------------------------------------------------------
+
+    def _is_ours(self, rule: Rule | None) -> bool:
+        return rule is not None and rule.description == self._description
+
+    def _create(self, router: Router, port: int, protocol: str) -> None:
         try:
-            _call(self._router.addportmapping, *row, LEASE_S)
-        except _Refused as error:
-            if "OnlyPermanentLeases" not in str(error):
-                raise
-            _call(self._router.addportmapping, *row, 0)
+            self._add(router, port, protocol)
+        except RouterError as error:
+            if error.code in (CONFLICT, CONFLICT_WITH_STATIC_RULE):
+                raise _Taken(f"another rule in the router has port {port}") from None
+            raise
 
-    def _delete(self, port: int) -> None:
-        _call(self._router.statusinfo)  # a silent router would seem to have no rows
-        for protocol in _PROTOCOLS:
-            if (entry := self._entry(port, protocol)) and entry.description == self._description:
-                _call(self._router.deleteportmapping, port, protocol)
+    def _update(self, router: Router, port: int, protocol: str, rule: Rule) -> None:
+        """Point a rule of this node at its present address, or renew it if that is due."""
+        if not rule.enabled:
+            remedy = "enable it there, or run `meshd remote off`"
+            raise NotForwarded(f"the rule {self._description!r} is disabled in the router", remedy)
+        if rule.target != self._target(router):
+            try:
+                router.delete(port, protocol)
+            except RouterError as error:
+                if error.code is None:
+                    raise
+                message = f"the router still forwards port {port} to this device's former address, {rule.target}"
+                raise _Taken(message, is_listed=True) from None
+            self._create(router, port, protocol)
+            return
+        age_s = self._clock() - self._renewed_at.get((port, protocol), -math.inf)
+        if self._lease_s and not 0 <= age_s < self._lease_s / 2:
+            try:
+                self._add(router, port, protocol)
+            except RouterError as error:
+                if error.code != CONFLICT:
+                    raise
+                # The rule still works, and is made again once it has expired.
+                self._lease_s = LONG_LEASE_S
+                self._renewed_at[port, protocol] = self._clock()
+
+    def _add(self, router: Router, port: int, protocol: str) -> None:
+        """Add or renew a rule, with the shortest lease that the router accepts."""
+        lease_s = self._lease_s
+        while True:
+            expiry = self._clock() + (lease_s or math.inf)
+            try:
+                router.add(port, protocol, Rule(self._target(router), self._description, lease_s))
+                break
+            except RouterError as error:
+                if error.code is None:  # Only the response may have been lost.
+                    self._expiries[port] = expiry
+                if lease_s == LEASE_S and error.code in (INVALID_ARGUMENTS, ACTION_FAILED):
+                    lease_s = LONG_LEASE_S
+                elif lease_s and error.code in (INVALID_ARGUMENTS, ONLY_PERMANENT_LEASES):
+                    lease_s = 0
+                else:
+                    raise
+        self._lease_s = lease_s
+        self._expiries[port] = expiry
+        self._renewed_at[port, protocol] = self._clock()
 
 
-def _call(method: Callable[..., Any], *arguments: object) -> Any:
+def _look_up(router: Router, port: int, protocol: str) -> Rule | None:
+    """Return the rule for a port, or None if the port is free. Raises _Taken, RouterError."""
     try:
-        return method(*arguments)
-    except Exception as error:  # noqa: BLE001 - miniupnpc raises no narrower class
-        raise _Refused(str(error)) from None
+        return router.look_up(port, protocol)
+    except RouterError as error:
+        if error.code == NO_SUCH_ENTRY:
+            return None
+        if error.code == NOT_AUTHORIZED:  # Some routers hide the rules of other devices.
+            raise _Taken(f"the router hides its rule for port {port}", error.code) from None
+        raise
 
 
-def _forward(target: Endpoint) -> str:
-    return f"in the router, forward port {target.port} for TCP and UDP to {target}"
-
-
-def _behind_another(host: str, target: Endpoint) -> str:
-    """Explain a router whose own outer address, ``host``, is not public. Some routers give none in that case."""
-    if host.startswith(("100.", "192.0.0.")):
-        return (
-            f"the router is behind the provider's NAT (CGNAT, at {host}): ask for a public IPv4 address, or {_BY_VPN}"
-        )
-    is_known = host not in ("", "0.0.0.0")
-    cause = f"is behind another one (double NAT, at {host})" if is_known else "is offline, or in a double NAT or CGNAT"
-    outer = f"in the outer router, forward it to {host if is_known else 'the inner one'}"
-    return f"the router {cause}: {_forward(target)}; {outer}; {_BY_HAND}. If the outer one is not yours, {_BY_VPN}"
+def _has_left(choice: RemoteChoice, local_hosts: Sequence[str]) -> bool:
+    """Return whether this device is evidently on another network than its router, which may otherwise be restarting."""
+    if choice.router is None or not local_hosts:
+        return False
+    mac = mac_of(choice.router.host)
+    if mac and choice.router.mac:
+        return mac != choice.router.mac
+    return not any(same_subnet(host, choice.local_host) for host in local_hosts)
