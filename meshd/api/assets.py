@@ -1,6 +1,7 @@
 """The dashboard's static files. They contain no room data, so they need no key.
 
-The Content Security Policy allows only the page's own scripts and connections to this node. All data is inserted as text.
+The Content Security Policy allows only the page's own scripts, connections to this node, and the health check by which another
+node proves that it may get the key. All data is inserted as text.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _POLICY: Final = "; ".join(
         "script-src 'self'",
         "style-src 'self'",
         "img-src 'self' data:",
-        "connect-src 'self'",
+        "connect-src 'self' http://*:*/healthz",
         "require-trusted-types-for 'script'",
         "trusted-types 'none'",
         "frame-ancestors 'none'",

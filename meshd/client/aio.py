@@ -35,7 +35,9 @@ class AsyncClient:
     ) -> None:
         self._entries = entries_of(urls)
         self._patience = Patience(timeout_s, silence_s)
-        self._http = httpx.AsyncClient(**settings(key, timeout_s), transport=AsyncSecuringTransport(key))
+        self._http = httpx.AsyncClient(
+            **settings(key, timeout_s), transport=AsyncSecuringTransport(key, self._entries.urls)
+        )
 
     async def __aenter__(self) -> AsyncClient:
         return self

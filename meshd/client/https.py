@@ -1,6 +1,7 @@
 """How both clients reach a node that speaks HTTPS, without being told of it or of its certificate.
 
-* Before the first plain request to another machine, a client asks without its key whether the node there speaks HTTPS.
+* Before a plain request to another machine, a client asks without its key whether the node there speaks HTTPS.
+  The same request carries the challenge that `key_policy` requires.
 * A certificate that no public authority vouches for is accepted if the node proves it by the client's key (`key_proof`).
   A client without a key takes that of this device's room for the proof.
 
@@ -15,13 +16,14 @@ import hmac
 import os
 import secrets
 import ssl
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
 import httpx
 
+from meshd.client.key_policy import KeyPolicy
 from meshd.errors import Forbidden, MeshdError, Unauthorized
 from meshd.links.identity import key_proof
 from meshd.vocabulary import HTTPS_HEADER, Endpoint
@@ -37,8 +39,10 @@ _Steps = Generator[tuple[httpx.Request, ssl.SSLContext], httpx.Response, _Result
 class Securer:
     """What a client has learnt of its nodes: which speak HTTPS, and the certificates that they have proven."""
 
-    def __init__(self, key: str | None) -> None:
+    def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
         self._key = key
+        # Without a key no proof is possible, so only the addresses for failover are tied to this network.
+        self._policy = KeyPolicy(urls if key else urls[1:])
         self._speaks_https: dict[bytes, bool] = {}
         self._proven: dict[bytes, ssl.SSLContext] = {}
 
@@ -49,17 +53,46 @@ class Securer:
         """
         url = request.url
         if url.scheme == "http":
-            # A loopback address may lead into a container, whose refusal then tells.
-            if url.netloc not in self._speaks_https and not Endpoint(url.host, 0).is_loopback:
-                answer = yield _bare(request, "/healthz"), _public()
-                self._speaks_https[url.netloc] = HTTPS_HEADER in answer.headers
-            if not self._speaks_https.get(url.netloc):
-                answer = yield request, _public()
-                if answer.status_code != Forbidden.status or HTTPS_HEADER not in answer.headers:
-                    return answer
-                self._speaks_https[url.netloc] = True
+            if not self._speaks_https.get(url.netloc) and (response := (yield from self._over_http(request))):
+                return response
             request.url = https_url(url)
         return (yield from self._over_tls(request))
+
+    def _over_http(self, request: httpx.Request) -> _Steps[httpx.Response | None]:
+        """Send a request unencrypted if the key policy allows it. Return None if the node requires HTTPS."""
+        url = request.url
+        proof = ""
+        is_proven = False
+        needs_probe = self._key or url.netloc not in self._speaks_https
+        if needs_probe and not Endpoint(url.host, 0).is_loopback:
+            headers, is_proven = yield from self._probe(request)
+            # Only the first response is remembered, since a later one may be a stranger's.
+            self._speaks_https.setdefault(url.netloc, HTTPS_HEADER in headers)
+            if HTTPS_HEADER in headers:
+                return None
+            proof = headers.get(key_proof.PROOF_HEADER, "")
+        if refusal := self._policy.refusal(url, is_proven=is_proven):
+            if proof == key_proof.UNKNOWN_KEY:
+                return _key_refusal()
+            raise httpx.ConnectError(refusal, request=request)
+        response = yield request, _public()
+        # A loopback address may lead into a container that requires HTTPS.
+        if response.status_code == Forbidden.status and HTTPS_HEADER in response.headers:
+            self._speaks_https[url.netloc] = True
+            return None
+        return response
+
+    def _probe(self, request: httpx.Request) -> _Steps[tuple[httpx.Headers, bool]]:
+        """Return the headers of a health check, and whether they prove that the server knows this client's key."""
+        if not self._key:
+            return (yield _bare(request, key_proof.ADDRESS_PATH), _public()).headers, False
+        digest = key_proof.digest_of(self._key)
+        asked = key_proof.challenge(digest, secrets.token_bytes(key_proof.NONCE_BYTES))
+        probe = _bare(request, f"{key_proof.ADDRESS_PATH}?challenge={asked}")
+        probe.headers["Host"] = request.headers["Host"]  # A reverse proxy finds the node by it.
+        headers = (yield probe, _public()).headers
+        given = headers.get(key_proof.PROOF_HEADER, "").encode()
+        return headers, hmac.compare_digest(given, key_proof.address_proof(digest, asked).encode())
 
     def _over_tls(self, request: httpx.Request) -> _Steps[httpx.Response]:
         node = request.url.netloc
@@ -168,8 +201,8 @@ def _only(certificate: bytes) -> ssl.SSLContext:
 class SecuringTransport(httpx.BaseTransport):
     """Sends the requests of an httpx.Client as `Securer` says."""
 
-    def __init__(self, key: str | None) -> None:
-        self._securer = Securer(key)
+    def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
+        self._securer = Securer(key, urls)
         self._pools: dict[ssl.SSLContext, httpx.HTTPTransport] = {}
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
@@ -202,8 +235,8 @@ class SecuringTransport(httpx.BaseTransport):
 class AsyncSecuringTransport(httpx.AsyncBaseTransport):
     """Sends the requests of an httpx.AsyncClient as `Securer` says."""
 
-    def __init__(self, key: str | None) -> None:
-        self._securer = Securer(key)
+    def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
+        self._securer = Securer(key, urls)
         self._pools: dict[ssl.SSLContext, httpx.AsyncHTTPTransport] = {}
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:

@@ -34,7 +34,7 @@ class Client:
     ) -> None:
         self._entries = entries_of(urls)
         self._patience = Patience(timeout_s, silence_s)
-        self._http = httpx.Client(**settings(key, timeout_s), transport=SecuringTransport(key))
+        self._http = httpx.Client(**settings(key, timeout_s), transport=SecuringTransport(key, self._entries.urls))
 
     def __enter__(self) -> Client:
         return self

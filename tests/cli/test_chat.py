@@ -14,7 +14,7 @@ from meshd.cli import run
 from meshd.cli.chat import waiting
 from meshd.cli.shared.common import _is_fallback, connect_with_fallbacks
 from meshd.cli.shared.patience import awaited
-from meshd.client import Piece, fallbacks
+from meshd.client import Piece, key_policy
 from meshd.directory import Directory
 from meshd.errors import MeshdError, StageUnavailable
 from meshd.status.documents import HiveDocument, PeerEntry
@@ -134,9 +134,9 @@ def test_a_peer_is_asked_only_from_the_network_where_the_chat_began(tmp_path, mo
         monkeypatch.setattr("meshd.cli.shared.common._PEERS_S", 30.0)
         with connect_with_fallbacks(own_url, tmp_path)[0] as client:
             own_node.close()
-            assert fallbacks._source_towards(http.host) == "127.0.0.1"
+            assert key_policy._source_addresses(http.host) == {"127.0.0.1"}
             with monkeypatch.context() as away:
-                away.setattr(fallbacks, "_source_towards", lambda _host: "10.9.0.7")
+                away.setattr(key_policy, "_source_addresses", lambda _host: {"10.9.0.7"})
                 with pytest.raises(MeshdError, match="changed its network"):
                     client.get("/v1/models")
                 with pytest.raises(MeshdError):

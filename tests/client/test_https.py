@@ -121,18 +121,18 @@ def sent(securer, url, *, requires_https):
     with pytest.raises(StopIteration):  # noqa: PT012 - it ends the steps
         while True:
             request, _ = steps.send(answer)
-            found.append((request.method, str(request.url), "authorization" in request.headers))
+            found.append((request.method, str(request.url).partition("?")[0], "authorization" in request.headers))
             is_refused = requires_https and request.url.scheme == "http"
             answer = httpx.Response(403, headers={HTTPS_HEADER: "required"}) if is_refused else httpx.Response(200)
     return found
 
 
 @pytest.mark.parametrize(("requires_https", "url"), [(True, "https://desk:80/chain"), (False, "http://desk/chain")])
-def test_another_machine_is_asked_once_and_without_the_key_whether_it_speaks_https(requires_https, url):
+def test_another_machine_is_asked_first_and_without_the_key_whether_it_speaks_https(requires_https, url):
     securer = Securer("key")
     first, second = (sent(securer, "http://desk/chain", requires_https=requires_https) for _ in range(2))
-    assert first == [("HEAD", "http://desk/healthz", False), *second]
-    assert second == [("POST", url, True)]
+    assert first == [("HEAD", "http://desk/healthz", False), ("POST", url, True)]
+    assert second == (first[1:] if requires_https else first)
 
 
 def test_loopback_costs_no_question_and_may_lead_into_a_container():

@@ -37,7 +37,6 @@ from meshd import user_text
 from meshd.cli.shared.reports import peers_of
 from meshd.client import Client
 from meshd.client.entries import base_of
-from meshd.client.fallbacks import FallbackClient
 from meshd.client.over_httpx import is_sendable, not_an_address
 from meshd.config import default_state_dir, is_there
 from meshd.errors import MeshdError, StateError, UsageError
@@ -159,7 +158,7 @@ def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | Non
     scheme = "https:" if me and (me.http or "").startswith("https:") else "http"  # HTTPS never fails over to plain HTTP
     others = [peer.http for peer in peers.peers if peer.http and peer.http.startswith(scheme) and _is_fallback(peer)]
     chats = me and me.digest and not any(each.task for each in me.models[:1])
-    return FallbackClient(own_url, others, key=key), me.model if me and others and chats else None
+    return Client([own_url, *others], key=key), me.model if me and others and chats else None
 
 
 def _is_fallback(peer: PeerEntry) -> bool:

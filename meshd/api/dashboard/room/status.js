@@ -1,14 +1,17 @@
 // The room's state beside the chat: the model picker, the status pills and the notice above the message box.
 
 import { $, count, el, keyed, patch, prose, say } from "../dom.js";
-import { isGuest } from "../key.js";
+import { currentKey, isGuest } from "../key.js";
 import { openModels } from "../manage/models.js";
+import { knowsKey, needsProof } from "../proof.js";
 import { headline, isLoopback, isPresent, shownName } from "./room.js";
 import { announce, button } from "../widgets.js";
 
 const MAX_LINKS = 8;
+const PROOF_MS = 5000;
 const UNHEARD_S = 30;
 const ADD = { name: "Add or remove models…" }; // the picker's last entry
+let latestFragment = "";
 
 export function startPicker({ current, choose }) {
   $("model").addEventListener("change", () => {
@@ -41,7 +44,7 @@ export function showLost(view, fragment) {
   const name = own?.name ?? "This device";
   const isAsSafe = ({ http }) => http.startsWith("https:") || !own?.http?.startsWith("https:");
   const others = devices.filter((each) => each !== own && isNearby(each) && reachable(each.http) && isAsSafe(each));
-  const link = ({ http, name }) => el("a", { class: "button", href: `${http}/#${fragment}`, referrerpolicy: "origin" }, name);
+  latestFragment = fragment;
   const advice = others.length
     ? "Continue this chat on another device of the room:"
     : "Check the device and your network. The page keeps trying.";
@@ -51,8 +54,23 @@ export function showLost(view, fragment) {
   patch($("notice"), [
     el("b", {}, `${name} does not answer`),
     el("p", {}, advice),
-    others.length > 0 && el("div", { class: "row" }, others.slice(0, MAX_LINKS).map(link)),
+    others.length > 0 && el("div", { class: "row" }, others.slice(0, MAX_LINKS).map(handoverLink)),
   ]);
+}
+
+// Returns a link to another node. If that node owes a proof, the key and the chats are added only after the click.
+function handoverLink({ http, name }) {
+  const withSecrets = () => el("a", { class: "button", href: `${http}/#${latestFragment}`, referrerpolicy: "origin" }, name);
+  if (!currentKey() || !needsProof(http)) return withSecrets();
+  const warning =
+    `${http} did not prove that it is ${name}. If you have changed networks, it may be a stranger's device: cancel. ` +
+    `If ${name} runs an older meshd, this is expected. Send your key and chats anyway?`;
+  const click = async (event) => {
+    event.preventDefault();
+    const isProven = await knowsKey(http, currentKey(), AbortSignal.timeout(PROOF_MS)).catch(() => false);
+    if (isProven || confirm(warning)) withSecrets().click();
+  };
+  return el("a", { class: "button", href: `${http}/`, on: { click } }, name);
 }
 
 // On this network, the address of a device in another place may be a stranger's, who must not get the key.

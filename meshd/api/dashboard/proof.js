@@ -1,0 +1,22 @@
+// The rule for which address may get the API key: over plain HTTP, another machine must first prove that it knows the key.
+// After a network change, a node's address may belong to a stranger. meshd/client/key_policy.py has the same rule.
+
+import { isLoopback } from "./room/room.js";
+// Browsers offer crypto.subtle only to HTTPS pages.
+import { bytesToHex, concatBytes, hmac, sha256, utf8ToBytes } from "./vendor/noble-hashes.js";
+
+const NONCE_BYTES = 16;
+
+export const needsProof = (origin) => origin.startsWith("http:") && !isLoopback(origin.replace(/^http:\/\/|:\d+$/g, ""));
+
+// Returns true if the server proves that it knows the key, and false if it says that it does not. Otherwise it throws.
+export async function knowsKey(origin, key, signal) {
+  const sign = (label, bytes) => bytesToHex(hmac(sha256, sha256(utf8ToBytes(key)), concatBytes(utf8ToBytes(label), bytes)));
+  const nonce = crypto.getRandomValues(new Uint8Array(NONCE_BYTES));
+  const challenge = bytesToHex(nonce) + sign("meshd challenge", nonce);
+  const options = { method: "HEAD", cache: "no-store", credentials: "omit", redirect: "error", signal };
+  const proof = (await fetch(`${origin}/healthz?challenge=${challenge}`, options)).headers.get("X-Mesh-Proof");
+  if (proof === "unknown-key") return false;
+  if (proof === sign("meshd address", utf8ToBytes(challenge))) return true;
+  throw new TypeError(`${origin} did not prove that it is a node of this room`);
+}

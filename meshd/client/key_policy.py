@@ -1,0 +1,65 @@
+"""The rule for which address may get a client's API key and prompts over plain HTTP.
+
+After a network change or a new DHCP lease, a node's address may belong to a stranger. So before each request to another machine,
+the client sends a challenge (`key_proof`), and goes on only if the response proves that the server already knows the key.
+The dashboard follows the same rule in proof.js.
+
+Older nodes cannot send a proof. An address that has never sent one is therefore still used, but only while this device keeps
+the IP address that it had when the client was created.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+
+import httpx
+
+from meshd.vocabulary import Endpoint
+
+
+class KeyPolicy:
+    """Remembers which addresses have sent a proof, and the network on which the client was given ``urls``."""
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        plain = (url for url in map(httpx.URL, urls) if url.scheme == "http")
+        self._sources = {url.netloc: _source_addresses(url.host) for url in plain}
+        self._proven: set[bytes] = set()
+
+    def refusal(self, url: httpx.URL, *, is_proven: bool) -> str:
+        """Record the result of a challenge. Return why the request must not be sent, or "" if it may."""
+        if is_proven:
+            self._proven.add(url.netloc)
+            return ""
+        if url.netloc in self._proven:
+            return "the server there did not prove that it is still your node, so the request was not sent"
+        sources = self._sources.get(url.netloc)
+        if sources and not sources <= _source_addresses(url.host):
+            return "this device has changed its network, so the request was not sent"
+        return ""
+
+
+def _source_addresses(host: str) -> set[str]:
+    """Return the addresses from which this device may reach ``host``; none without a route. No packet is sent."""
+    if Endpoint(host, 0).is_loopback:
+        return {host}
+    try:
+        found = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)
+        family, kind, _, _, address = found[0]
+        with socket.socket(family, kind) as probe:
+            probe.connect(address)
+            return {probe.getsockname()[0]}
+    except socket.gaierror:
+        return _own_ipv4_addresses()  # Resolving a name would block the asynchronous client.
+    except OSError:
+        return set()
+
+
+def _own_ipv4_addresses() -> set[str]:
+    import psutil  # noqa: PLC0415 - most clients are given IP addresses
+
+    try:
+        interfaces = psutil.net_if_addrs().values()
+    except OSError:  # Android may forbid listing them.
+        return set()
+    return {each.address for addresses in interfaces for each in addresses if each.family == socket.AF_INET}
