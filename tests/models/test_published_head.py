@@ -21,7 +21,7 @@ from meshd.models.storage import backup
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.vocabulary import MB, LayerRange
 from tests.cli.resources import resources
-from tests.models.download.hub_server import Hub
+from tests.models.download.hub_server import Hub, flipped
 from tests.models.draft_heads import has_head, pulled, write
 from tests.models.sharing.neighbours import ME, Room, having
 
@@ -29,6 +29,7 @@ pytestmark = pytest.mark.slow
 
 PLAIN, HEADS = "org/Tiny-1B-GGUF", "org/Tiny-1B-MTP-GGUF"
 FILE = "Tiny-1B-Q8_0.gguf"
+HEADER_BYTES = 32 << 10
 
 
 @pytest.fixture
@@ -70,6 +71,57 @@ def test_a_pull_takes_only_the_heads_bytes_and_the_last_layer_can_fetch_them_aga
     assert sum(int(last or size) - int(first) for first, last in ends) < size / 2
     (model.path / DRAFT_HEAD.file).unlink()
     assert has_head(pulled(model.name, store, layers=LayerRange(3, 4))[0])
+
+
+@pytest.fixture
+def head_file(hub, monkeypatch):
+    """An ``mtp-`` file of which the head is a small part, as in those that repeat the model's embedding and output."""
+    monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (HEADER_BYTES,))
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.PAUSE_S", 0.0)
+    write(hub.others[HEADS] / FILE)
+    return write(hub.others[HEADS] / f"mtp-{FILE}", "within")
+
+
+def with_published_head(model, store, report=lambda *_: None):
+    warnings = []
+    add_published_head(model, PullContext(store, report, warnings.append))
+    return store.get(model.name), " ".join(warnings)
+
+
+def test_only_the_head_is_downloaded_of_its_file_and_an_interrupted_download_resumes(hub, store, headless, head_file):
+    def break_halfway(_stage, done_bytes, total_bytes):
+        if done_bytes > total_bytes // 2:
+            hub.refuses = 503
+
+    hub.cut = HEADER_BYTES
+    assert "503" in with_published_head(headless, store, break_halfway)[1]
+    assert [download.name for download in store.downloads.all()] == [f"{HEADS}:draft-head"]
+    hub.refuses = 0
+    model, _ = with_published_head(headless, store)
+    assert (
+        model.manifest.draft_head == pulled(head_file, ModelStore(store.root.with_name("other")))[0].manifest.draft_head
+    )
+    headers_bytes = 4 * HEADER_BYTES  # Each of the two runs reads the headers of two files.
+    assert hub.sent_bytes <= (model.path / DRAFT_HEAD.file).stat().st_size + headers_bytes < head_file.stat().st_size
+    assert not any((store.root / "partial").iterdir())
+
+
+def test_a_head_whose_file_changes_between_two_ranges_is_not_stored(hub, store, headless, head_file):
+    def change_halfway(_stage, done_bytes, total_bytes):
+        if done_bytes > total_bytes // 2:
+            head_file.write_bytes(changed)
+
+    changed = flipped(head_file.read_bytes(), -4)
+    model, warnings = with_published_head(headless, store, change_halfway)
+    assert model.manifest.draft_head is None
+    assert f"{head_file.name} changed" in warnings
+
+
+def test_a_mirror_without_range_requests_sends_the_whole_file_of_a_head(hub, store, headless, head_file):
+    hub.ranges = False
+    model, warnings = with_published_head(headless, store)
+    assert has_head(model)
+    assert "is downloaded whole" in warnings
 
 
 @pytest.mark.parametrize(

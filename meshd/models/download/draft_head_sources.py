@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from functools import partial
+from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
 from meshd.errors import MeshdError, ModelRefused
 from meshd.models.catalog import head_repository
+from meshd.models.download.shared_progress import SharedProgress
 from meshd.models.download.sidecar_sources import SidecarSource, likeness, named_after
 from meshd.models.dtypes import GGUF
 from meshd.models.files import disk_errors
@@ -27,7 +28,7 @@ from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.names import plain_quantisation
 from meshd.models.sources.hub import files_of_repository
-from meshd.models.sources.source import FilesBeside, PullContext, ReadTensor
+from meshd.models.sources.source import FilesBeside, PullContext
 from meshd.models.storage.later_sidecar import add_sidecar
 from meshd.models.storage.store import StoredModel
 
@@ -96,10 +97,18 @@ class _HeadSearch:
         return bool(self._metadata.get(f"{self.architecture}.nextn_predict_layers"))
 
     def on_hub(self, repository: str) -> SidecarRecord | None:
-        """Take the head from a repository, or warn. Of a whole model's file, only the head's bytes are downloaded."""
-        with self._context.store.new_folder() as scratch:
-            files = files_of_repository(repository, scratch, self._context)
+        """Take the head from a repository, or warn. Only the head's bytes are downloaded, and a later call resumes."""
+        store = self._context.store
+        name = f"{repository}:draft-head"
+        progress = SharedProgress(self._context.report)
+        with (
+            progress.turn(store.pull_lock(name), name, self._context.warn),
+            store.downloads.running(name, name) as partial,
+        ):
+            files = files_of_repository(repository, partial, replace(self._context, report=progress))
             record = self.among(files, built_in=True, stage="download")
+            if record is not None:
+                store.downloads.finish(name)
         if record is None:
             self.warn(f"{repository} has none")
         return record
@@ -110,9 +119,9 @@ class _HeadSearch:
             for name in _candidates(files, built_in=built_in and not self._is_assistant):
                 try:
                     with self._context.store.new_folder() as scratch:
-                        file, read = files.open(name, scratch)
+                        file = files.open(name, scratch, lambda header: self._tensors_in(header).values())
                         if block := self._tensors_in(file):
-                            self._write(assistant_keys(file) if self._is_assistant else {}, block, read, stage)
+                            self._write(assistant_keys(file) if self._is_assistant else {}, block, stage)
                             return record_of(self._target)
                 except ModelRefused as error:
                     self.faults.append(f"{PurePosixPath(name).name}: {error.message}")
@@ -137,13 +146,11 @@ class _HeadSearch:
                 raise ModelRefused(f"{tensor.name} has the type {tensor.kind}")
         return tensors
 
-    def _write(
-        self, keys: Mapping[str, tuple[str, Any]], block: dict[str, GgufTensor], read: ReadTensor, stage: str
-    ) -> None:
+    def _write(self, keys: Mapping[str, tuple[str, Any]], block: dict[str, GgufTensor], stage: str) -> None:
         """Write the head's tensors as a GGUF. The bytes depend on these arguments alone, so all devices get the same hash."""
         total = sum(each.size_bytes for each in block.values())
         self._context.store.require_space(total)
-        parts = [Part(name, TYPES[each.kind], each.shape, partial(read, each)) for name, each in sorted(block.items())]
+        parts = [Part(name, TYPES[each.kind], each.shape, each.pieces) for name, each in sorted(block.items())]
         write_gguf(self._target, keys, parts, lambda share: self._context.report(stage, int(share * total), total))
 
 

@@ -14,12 +14,14 @@ from typing import Final
 from meshd.errors import ModelRefused, UsageError
 from meshd.models.catalog import hub_names
 from meshd.models.download.huggingface.hub import SMALL_FILES, without_config
+from meshd.models.download.huggingface.hub_choice import is_gguf_model
 from meshd.models.download.source_hashes import has_hubs_hash, require_stated
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import INDEX_FILE, QSPEC_FILE, SINGLE_FILE, read_checkpoint
 from meshd.models.formats.manifest import MANIFEST_FILE, read_manifest, tokenizer_sha256
 from meshd.models.formats.spec import open_folder, read_spec
 from meshd.models.gguf.architectures import SECTION, Survey
+from meshd.models.gguf.chunks import chunked_files, refuse_chunks
 from meshd.models.gguf.reader import GgufTensor
 from meshd.models.quantize.embedders import is_embedder_checkpoint
 from meshd.models.quantize.sentence_transformers import CheckpointFiles
@@ -66,6 +68,7 @@ class FolderSource(Source):
         if passes(path.is_dir) and (looks_local or (path / "config.json").is_file()):
             return replace(_folder(path.resolve()), quantised=quantised)
         if passes(path.is_file) and not hub_names(text):
+            refuse_chunks(path)
             raise UsageError(f"{text[:200]!r} {_not_a_model(path)}")
         if looks_local:
             raise UsageError(f"{text[:200]!r}: no such folder{path_hint(path)}")
@@ -162,6 +165,9 @@ def _copy_folder(
     """Validate, then copy only the files that a model needs: no pickles, code or folders. A stored GGUF brings its survey."""
     if not (source / "config.json").is_file():
         names = [entry.name for entry in source.iterdir()]
+        if not any(map(is_gguf_model, names)):
+            for whole in chunked_files(names):
+                refuse_chunks(source / whole)
         raise ModelRefused(without_config(names, str(source), f"'meshd pull \"{source}/{{file}}\"'"))
     opened = open_folder(source)
     opened.checkpoint.refuse_damaged()

@@ -11,6 +11,7 @@ from typing import ClassVar, Final
 
 from meshd.errors import ModelRefused, UsageError
 from meshd.models.download.source_hashes import has_hubs_hash, require_stated
+from meshd.models.gguf.chunks import refuse_chunks
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.keep import lay_out, needs_survey
 from meshd.models.gguf.layer_copy import WRITERS, LayerCopy
@@ -20,7 +21,7 @@ from meshd.models.gguf.survey import survey_gguf
 from meshd.models.side_files import is_side_file
 from meshd.models.source_watch import version_of
 from meshd.models.sources.paths import fingerprint_of, name_from, passes, path_hint, typed_path
-from meshd.models.sources.source import FilesBeside, Filled, PullContext, ReadTensor, Settle, Source
+from meshd.models.sources.source import FilesBeside, Filled, PullContext, SelectTensors, Settle, Source
 from meshd.models.sources.steps import existing_path, link_all, read_local
 from meshd.models.storage import downloads
 from meshd.models.storage.own_files import make_download_folder, version_folders
@@ -28,6 +29,13 @@ from meshd.models.unfinished.local_files import copy_file, open_local_gguf
 from meshd.vocabulary import is_model_name
 
 USUAL_FILE: Final = "`meshd search WORDS` finds the model's usual GGUF"
+# The keys are values of ``general.type`` or ``general.architecture``.
+_NOT_MODELS: Final = {
+    "adapter": "a LoRA adapter: merge it with `llama-export-lora -m BASE.gguf --lora ADAPTER.gguf -o MERGED.gguf`, and pull that",
+    "clip": "a multimodal projector: pull the model that it belongs to, with --mmproj FILE",
+    "controlvector": "a control vector, which meshd cannot apply: pull the model that it belongs to",
+    "imatrix": "an importance matrix for quantisation: pull the model that it belongs to",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +52,7 @@ class GgufFileSource(Source):
         is_file_of_repository = bool(tagged) and "/" in place and is_model_name(text)
         if path is None or path.suffix.lower() != ".gguf" or is_file_of_repository:
             return None
+        refuse_chunks(path)
         if not passes(path.is_file):
             raise UsageError(f"{text[:200]!r}: no such GGUF file{path_hint(path)}")
         # A link is not resolved: its own name may name a part.
@@ -68,7 +77,7 @@ class GgufFileSource(Source):
     def fill(self, folder: Path, _scratch: Path, settle: Settle, context: PullContext) -> Filled:
         require_stated(gguf_parts(Path(self.place)), self.hashes, context.report)
         model = open_local_gguf(Path(self.place), context.watch, trusts_zeros=self.origin.trusts_zeros)
-        refuse_dialect(model)
+        refuse_unusable(model)
         if self.quantised:
             return self._fill_kept(model, folder, settle, context)
 
@@ -141,12 +150,12 @@ class _FolderFiles:
     def copy(self, name: str, target: Path) -> None:
         copy_checked(self.model.with_name(name), target, self.hashes, self.context)
 
-    def open(self, name: str, _scratch: Path) -> tuple[Gguf, ReadTensor]:
+    def open(self, name: str, _scratch: Path, _select: SelectTensors) -> Gguf:
         path = self.model.with_name(name)
         self.context.watch.add(path)
         if path != self.model:
             require_stated([path], self.hashes, self.context.report)
-        return _open_side_file(path, self.hashes, self.context), lambda tensor: tensor.pieces()
+        return _open_side_file(path, self.hashes, self.context)
 
 
 def copy_checked(path: Path, target: Path, hashes: Mapping[Path, str], context: PullContext) -> None:
@@ -160,7 +169,10 @@ def _open_side_file(path: Path, hashes: Mapping[Path, str], context: PullContext
     return open_local_gguf(path, context.watch, trusts_zeros=context.allow_zeros or has_hubs_hash(path, hashes))
 
 
-def refuse_dialect(model: Gguf) -> None:
-    """Refuse a file that only Ollama computes as it was meant."""
+def refuse_unusable(model: Gguf) -> None:
+    """Refuse a GGUF that is not a model, or that only Ollama computes correctly."""
+    for key in ("general.type", "general.architecture"):
+        if kind := _NOT_MODELS.get(str(model.metadata.get(key))):
+            raise ModelRefused(f"this GGUF is not a model but {kind}")
     if mark := ollama_mark(model.metadata, (tensor.name for tensor in model.tensors)):
         raise ModelRefused(f"it is in Ollama's own dialect of GGUF ({mark}), which llama.cpp misreads; {USUAL_FILE}")

@@ -15,11 +15,12 @@ from typing import ClassVar, Final
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, StoreFull, UsageError
 from meshd.models.catalog import BUILT_IN, CATALOG, GGUF_SUFFIX, hub_names, listed, with_quantisation
-from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.download.huggingface.hub import HubRepository, RangesUnsupported
 from meshd.models.download.huggingface.hub_scatter import ScatteredDownload
 from meshd.models.download.huggingface.hub_tensors import (
     HubGguf,
     fetch_layers,
+    fetch_tensors,
     find_places,
     open_hub_files,
     open_hub_gguf,
@@ -33,14 +34,14 @@ from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, Provenance
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.keep import lay_out
-from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
+from meshd.models.gguf.reader import Gguf, open_gguf
 from meshd.models.gguf.survey import survey_gguf
 from meshd.models.quantize.embedders import is_embedder_checkpoint
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.writer import Quantizer
-from meshd.models.sources.gguf_file import refuse_dialect
+from meshd.models.sources.gguf_file import refuse_unusable
 from meshd.models.sources.paths import is_url
-from meshd.models.sources.source import FilesBeside, Filled, PullContext, ReadTensor, Settle, Source, tensor_changed
+from meshd.models.sources.source import FilesBeside, Filled, PullContext, SelectTensors, Settle, Source, tensor_changed
 from meshd.models.sources.steps import as_embedder, fill_quantised, index_weights, link_all, link_file, read_quantised
 from meshd.models.spread.download import KeeperRoom, SpreadDownload
 from meshd.models.storage.shard import IncomingShard, companions_of, shard_key
@@ -299,7 +300,7 @@ class HubSource(Source):
     def _fill_kept(self, folder: Path, scratch: Path, settle: Settle, context: PullContext) -> Filled:
         """Download a GGUF that stays as it is. ``scratch`` gets its headers."""
         found = open_hub_gguf(self._repository, self.tag, scratch)
-        refuse_dialect(found.model)
+        refuse_unusable(found.model)
         files = lay_out(found.model, folder)
         download = ScatteredDownload(self._repository, found.files, files)
         keepers = _keepers_for(download, context)
@@ -319,7 +320,7 @@ class HubSource(Source):
     def _fill_converted(self, folder: Path, settle: Settle, context: PullContext) -> Filled:
         with context.store.new_folder() as scratch:
             found = open_hub_gguf(self._repository, self.tag, scratch)
-            refuse_dialect(found.model)
+            refuse_unusable(found.model)
             fetched = _HubFile(found, self._repository, context.store, context.report, lambda: settle(folder))
             return Filled(convert_gguf(found.model, folder, context.report, fetched.reserve, fetched.fetch))
 
@@ -413,10 +414,10 @@ class _HubFile:
             link_file(self.repository.reopen(remotes[header]) if self.consumed else whole, header)
 
 
-def files_of_repository(place: str, scratch: Path, context: PullContext) -> FilesBeside:
-    """Return the files of a repository, with its usual GGUF as the model. Downloads go into ``scratch``."""
+def files_of_repository(place: str, partial: Path, context: PullContext) -> FilesBeside:
+    """Return the files of a repository, with its usual GGUF as the model. Downloads go into ``partial``."""
     return _RepositoryFiles(
-        HubRepository(place, scratch, context.endpoint, warn=context.warn, optional=True), "", context
+        HubRepository(place, partial, context.endpoint, warn=context.warn, optional=True), "", context
     )
 
 
@@ -451,12 +452,31 @@ class _RepositoryFiles:
         self.context.store.require_space(self.repository.lacking_bytes([remote]) + remote.size_bytes)
         shutil.copyfile(self.repository.fetch([remote], self.context.report)[0], target)
 
-    def open(self, name: str, scratch: Path) -> tuple[Gguf, ReadTensor]:
+    def open(self, name: str, scratch: Path, select: SelectTensors) -> Gguf:
         repository = self.repository
         parts = next((files for files in repository.gguf_models().values() if name in files), None)
-        if parts is None:
-            remote = repository.require(name)
-            self.context.store.require_space(repository.lacking_bytes([remote]))
-            return open_gguf(repository.fetch([remote], self.context.report)[0]), GgufTensor.pieces
-        found = open_hub_files(repository, parts, scratch)
-        return found.model, lambda tensor: repository.stream(found.files[tensor.file], tensor.start, tensor.end)
+        is_sidecar = parts is None
+        try:
+            found = open_hub_files(repository, parts or [name], scratch)
+            tensors = list(select(found.model))
+            needed_bytes = sum(tensor.size_bytes for tensor in tensors)
+            if is_sidecar and tensors and _is_nearly_whole(found, needed_bytes):
+                return self._open_whole(name)
+            self.context.store.require_space(needed_bytes)
+            return fetch_tensors(repository, found, tensors, self.context.report)
+        except RangesUnsupported:
+            if not is_sidecar:
+                raise
+            self.context.warn(f"{repository.endpoint} does not support range requests, so {name} is downloaded whole")
+            return self._open_whole(name)
+
+    def _open_whole(self, name: str) -> Gguf:
+        remote = self.repository.require(name)
+        self.context.store.require_space(self.repository.lacking_bytes([remote]))
+        return open_gguf(self.repository.fetch([remote], self.context.report)[0])
+
+
+def _is_nearly_whole(found: HubGguf, needed_bytes: int) -> bool:
+    """Return whether range requests would save no more than the header's download. The whole file's hash can be verified."""
+    saved_bytes = sum(remote.size_bytes for remote in found.files.values()) - needed_bytes
+    return saved_bytes <= sum(header.stat().st_size for header in found.files)

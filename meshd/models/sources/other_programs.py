@@ -26,7 +26,7 @@ from meshd.models.gguf.reader import open_gguf
 from meshd.models.names import is_imported, without_host
 from meshd.models.presets import NO_PRESET, set_preset
 from meshd.models.sources.folder import FolderSource
-from meshd.models.sources.gguf_file import USUAL_FILE, GgufFileSource, refuse_dialect
+from meshd.models.sources.gguf_file import USUAL_FILE, GgufFileSource, refuse_unusable
 from meshd.models.sources.source import Source
 from meshd.models.sources.table import remembered_source
 from meshd.models.storage.store import ModelStore, StoredModel
@@ -68,7 +68,7 @@ def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
         return
     found.ollama.preset()  # damage there is told before the copy
     model = open_gguf(found.path)
-    refuse_dialect(model)
+    refuse_unusable(model)
     if part := mended_by_ollama(model.metadata):
         raise ModelRefused(f"Ollama corrects {part} while it loads the file, and llama.cpp does not; {USUAL_FILE}")
     has_template = has_template or bool(model.metadata.get("tokenizer.chat_template"))

@@ -31,7 +31,8 @@ from meshd.vocabulary import LayerRange
 Settle = Callable[[Path], None]
 """Checks and completes a folder that has a model's small files. It raises to refuse the model before its weights come."""
 
-ReadTensor = Callable[[GgufTensor], Iterable[bytes]]
+SelectTensors = Callable[[Gguf], Iterable[GgufTensor]]
+"""Returns the tensors that are needed of a GGUF, judging by its headers alone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,10 +198,10 @@ class FilesBeside(Protocol):
     def copy(self, name: str, target: Path) -> None:
         """Copy a file to ``target``, checked against its stated hash."""
 
-    def open(self, name: str, scratch: Path, /) -> tuple[Gguf, ReadTensor]:
-        """Open a GGUF, and return its headers and a function that reads its tensors.
+    def open(self, name: str, scratch: Path, select: SelectTensors, /) -> Gguf:
+        """Open a GGUF so that the selected tensors can be read as long as ``scratch`` exists.
 
-        The model's own file is checked by `Source.fill`, any other here.
+        The model's own file is checked by `Source.fill`. Any other is checked here, unless only a part of it is transferred.
         """
 
 

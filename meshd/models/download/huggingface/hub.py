@@ -14,6 +14,7 @@ import contextlib
 import functools
 import hashlib
 import os
+import shutil
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -51,6 +52,7 @@ from meshd.models.formats.checkpoint import (
 )
 from meshd.models.formats.manifest import TOKENIZER_FILES
 from meshd.models.formats.spec import refuse_unsafe
+from meshd.models.gguf.chunks import chunked_files, join_advice, joined_name
 from meshd.models.gguf.reader import gguf_name
 from meshd.models.names import nearest_model
 from meshd.models.storage.own_files import make_download_folder, note_fetched
@@ -81,6 +83,10 @@ def default_endpoint() -> str:
 
 class DamagedDownload(LocalError):
     """The downloaded bytes are not those of the file that the hub announced: they were corrupted, or the file changed."""
+
+
+class RangesUnsupported(LocalError):
+    """The server ignores range requests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +158,20 @@ class HubRepository:
             remote = self.require(name)
             return b"".join(self.stream(remote, 0, min(HEAD_BYTES, remote.size_bytes)))
 
-        return choose_gguf(self.gguf_models(), wanted, self.repository, head_of)
+        try:
+            return choose_gguf(self.gguf_models(), joined_name(wanted), self.repository, head_of)
+        except ModelNotFound:
+            self._refuse_chunks(joined_name(wanted))
+            raise
+
+    def _refuse_chunks(self, wanted: str) -> None:
+        """Raise ModelRefused if ``wanted`` means a GGUF that the repository has in raw chunks."""
+        chunks = chunked_files(self.names())
+        models = gguf_models(chunks)
+        with contextlib.suppress(ModelNotFound):
+            whole = models[choose_gguf(models, wanted, self.repository)][0]
+            advice = join_advice([PurePosixPath(name).name for name in chunks[whole]])
+            raise ModelRefused(f"{self.repository} has {whole} only in raw parts: download them; {advice}") from None
 
     def has_checkpoint(self) -> bool:
         """True unless the repository has the model only as GGUF."""
@@ -160,7 +179,7 @@ class HubRepository:
             named = any(map(self.describe, (SINGLE_FILE, INDEX_FILE)))
             if named or any(name.endswith(".safetensors") for name in self.names()):
                 return True
-        return not self.gguf_models()
+        return not self.gguf_models() and not chunked_files(self.names())
 
     def fetch_small(self) -> list[Path]:
         """Fetch config, tokenizer and index, so that a model can be refused before gigabytes are downloaded."""
@@ -210,6 +229,28 @@ class HubRepository:
             paths.append(self._fetch(remote, report))
             done += remote.size_bytes
         return paths
+
+    def fetch_ranges(self, ranges: Mapping[Path, tuple[RemoteFile, int, int]], progress: Progress) -> None:
+        """Download bytes ``[start, end)`` of remote files into the given paths, resuming an interrupted call.
+
+        The hub has no hash for a range, so they are verified only if the whole file is downloaded later.
+        """
+        total = sum(end - start for _, start, end in ranges.values())
+        done = 0
+        parts = {}
+        for number, (target, (remote, start, end)) in enumerate(ranges.items()):
+            name = f"{number}-{start}-{end}-{PurePosixPath(remote.name).name}"
+            note_fetched(self.partial / _key(remote), name)
+            parts[target] = self.partial / _key(remote) / f"{name}.part"
+            self._append(parts[target], remote, start, end, _Total(progress, done, total))
+            done += end - start
+        for target, (remote, start, end) in ranges.items():
+            shutil.move(parts[target], target)
+            excerpt = Excerpt(start, start)
+            for piece in _read_range(target, 0, end - start):
+                excerpt.extend(piece)
+            self.excerpts.setdefault(remote, []).append(excerpt)
+        self.require_unchanged({remote.name for remote, _, _ in ranges.values()})
 
     def names(self) -> list[str]:
         """All files of the repository; none where a mirror does not list them."""
@@ -394,13 +435,7 @@ class HubRepository:
         if whole.is_file():  # an earlier pull may have left it, so it is checked again
             whole.replace(part)
         make_download_folder(whole.parent)
-        if part.is_file() and part.stat().st_size > remote.size_bytes:
-            part.unlink()
-        with part.open("ab", buffering=0) as file:  # unbuffered: an interruption loses only bytes in flight
-            for piece in self.stream(remote, file.tell(), remote.size_bytes):
-                file.write(piece)
-                if report is not None:
-                    report.at(file.tell())
+        self._append(part, remote, 0, remote.size_bytes, report)
         check = self.check_of(remote)
         check.read(part)
         try:
@@ -410,6 +445,17 @@ class HubRepository:
             raise
         part.replace(whole)
         return whole
+
+    def _append(self, part: Path, remote: RemoteFile, start: int, end: int, report: _Total | None) -> None:
+        """Complete the file ``part``, which holds the beginning of bytes ``[start, end)`` of a remote file."""
+        if part.is_file() and part.stat().st_size > end - start:
+            part.unlink()
+        with part.open("ab") as file:
+            for piece in self._pieces(remote, start + file.tell(), end):
+                file.write(piece)
+                file.flush()  # An interruption then loses only the bytes in flight.
+                if report is not None:
+                    report.at(file.tell())
 
     def check_of(self, remote: RemoteFile) -> FileCheck:
         """Return a hash check for a whole remote file, which also verifies the excerpts read from it so far."""
@@ -454,13 +500,17 @@ class HubRepository:
         self.require_intact(remote, check)
 
     def stream(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Stream bytes ``[start, end)`` of a file, from the hub's cache if that has it intact."""
+        """Stream bytes ``[start, end)`` of a file, and record their checksum for `check_of`."""
         excerpt = Excerpt(start, start)
         self.excerpts.setdefault(remote, []).append(excerpt)
-        cached = self._in_cache(remote) if start < end else None
-        for piece in _read_range(cached, start, end) if cached else self._download(remote, start, end):
+        for piece in self._pieces(remote, start, end):
             excerpt.extend(piece)
             yield piece
+
+    def _pieces(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
+        """Stream bytes ``[start, end)`` of a file, from the hub's cache if that has it intact."""
+        cached = self._in_cache(remote) if start < end else None
+        return _read_range(cached, start, end) if cached else self._download(remote, start, end)
 
     def _in_cache(self, remote: RemoteFile) -> Path | None:
         if remote not in self._cached:
@@ -551,7 +601,7 @@ class HubRepository:
             answer = self._open(remote, headers, stack)
             skipped = 0 if answer.status_code == 206 else start  # a server without range support starts at 0
             if skipped and end < remote.size_bytes:
-                raise LocalError(f"{self.endpoint} gives no parts of files: pull the whole model")
+                raise RangesUnsupported(f"{self.endpoint} gives no parts of files: pull the whole model")
             at = start - skipped
             can_resume = answer.status_code == 206 if headers else answer.headers.get("Accept-Ranges") == "bytes"
             for piece in self._throughput.watch(answer.iter_raw()) if can_resume else answer.iter_raw():

@@ -23,7 +23,7 @@ from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.storage.shard import IncomingShard
 from meshd.vocabulary import LayerRange
 
-_HEADER_BYTES: Final = (8 << 20, 64 << 20)  # first try, and retry for a large vocabulary
+_HEADER_BYTES: Final = (8 << 20, 16 << 20, 64 << 20)  # first try, and retries for a large vocabulary
 _LATER_HEADER_BYTES: Final = 1 << 20  # the other parts of a split file list only their tensors, and there may be fifty
 _GAP_BYTES: Final = 1 << 20  # reading a gap this long is faster than another request
 
@@ -136,6 +136,18 @@ def fetch_layers(
         raise LocalError(f"{repository.repository}: {error.message}; pull again") from error
     finally:
         shard.pause()
+
+
+def fetch_tensors(repository: HubRepository, found: HubGguf, tensors: Sequence[GgufTensor], tell: Progress) -> Gguf:
+    """Download some tensors of a GGUF into files beside its headers, and return the GGUF in which they can be read."""
+    ranges = {}
+    local = {}
+    for number, tensor in enumerate(tensors):
+        file = tensor.file.with_name(f"{number}.weight")
+        ranges[file] = (found.files[tensor.file], tensor.start, tensor.end)
+        local[tensor.name] = replace(tensor, file=file, start=0, end=tensor.size_bytes)
+    repository.fetch_ranges(ranges, tell)
+    return replace(found.model, tensors=tuple(local.get(tensor.name, tensor) for tensor in found.model.tensors))
 
 
 def read_places(repository: HubRepository, places: Sequence[Place]) -> Iterator[tuple[Place, bytes]]:
