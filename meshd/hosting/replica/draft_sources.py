@@ -97,6 +97,7 @@ class DraftService:
         self._asked_at = trio.current_time()
         self._lines = trio.CapacityLimiter(MAX_LINES)
         self._trouble = ""
+        self._awaits_pause = False
         self._off_gpu = ""  # a warning, while the small model lacks the GPU that it should have
         self._host: WorkerEngine | None = None  # the engine that has it, or had it last
         self._pause_s = FIRST_PAUSE_S  # before the next load; it grows until a loaded model has guessed
@@ -110,11 +111,22 @@ class DraftService:
     def warnings(self) -> tuple[str, ...]:
         """What is wrong with the draft model, for ``/status``."""
         trouble = self._trouble if self._name and not self.guessing().nodes else ""
+        trouble = self._load_delay() or trouble
         if self._guesses and (known := self._guesses[0]).tried >= _JUDGED and known.right < _USELESS * known.tried:
             trouble = f"only {known.right} of its {known.tried} guesses were right"
         of_model = trouble and f"the draft model {self._name or 'of another node'} does not speed answers up: {trouble}"
         of_head = self._served.engine.health().draft_warning if self._served.engine else ""
         return tuple(filter(None, (of_head, of_model, self._off_gpu)))
+
+    def _load_delay(self) -> str:
+        """Return why the draft model's load is postponed; "" if it is not, or if another node drafts meanwhile."""
+        if self.guessing().nodes:
+            return ""
+        if self._awaits_pause:
+            return "its load waits for a pause between requests"
+        if self._name and self._memory.wanted_back():
+            return "it stays unloaded while the device's owner needs the memory"
+        return ""
 
     def guessing(self) -> Guessing:
         """Return what the draft model promises, or else the model's own head, for choosing a route."""
@@ -291,7 +303,11 @@ class DraftService:
         """Wait until no answer uses the process that the draft model would share, since its load holds their steps up."""
         with trio.move_on_after(read_bytes(small, small.whole) / _PAUSE_BYTES_PER_S):
             while self._wanted and (host := self._host_for(small)) and host.health().sessions:
+                if not self._awaits_pause:
+                    log.info("draft model %s: its load waits for a pause between requests", small.name)
+                self._awaits_pause = True
                 await self._news.wait(POLL_S)
+        self._awaits_pause = False
 
     def _check_memory(self, size_bytes: int, *, more_bytes: int) -> None:
         """Check that the node can lend ``more_bytes`` beyond what it has lent. Raises DoesNotFit."""

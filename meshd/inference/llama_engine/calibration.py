@@ -185,6 +185,11 @@ def _fallbacks(stage: LlamaStage) -> list[str]:
         warnings.append(
             "this model's sliding windows keep all tokens here, so the context is shorter than `meshd plan` says"
         )
+    if stage.state(stage.layers).redoes:
+        warnings.append(
+            "this model's recurrent state cannot be rolled back here, so speculative decoding is slower:"
+            " after a rejected draft token, the accepted ones are computed again"
+        )
     if obstacle := stage.copier.obstacle:
         warnings.append(no_copies(obstacle))
     return warnings

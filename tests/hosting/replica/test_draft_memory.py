@@ -122,6 +122,7 @@ async def test_it_takes_no_memory_while_its_load_waits_for_a_pause_between_answe
             nursery.start_soon(service.run, serving_on(()))
             await trio.sleep(10)
             assert (engine.host.called, layers.kv_bytes) == (False, alone)
+            assert "waits for a pause between requests" in str(service.warnings)
 
             if meanwhile == "a copy needs the memory":
                 memory.reclaim(layers, alone)
@@ -129,6 +130,8 @@ async def test_it_takes_no_memory_while_its_load_waits_for_a_pause_between_answe
             health.sessions = 0
             await trio.sleep(1)
             assert engine.host.called == (layers.kv_bytes < alone) == (meanwhile == "nothing")
+            assert "waits for a pause" not in str(service.warnings)
+            assert bool(service.warnings) == (meanwhile != "nothing")
             nursery.cancel_scope.cancel()
 
 

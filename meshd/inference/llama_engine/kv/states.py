@@ -36,6 +36,7 @@ class LlamaState:
     """One session on some of the held layers: its sequence in the library, and the rows that it sent downstream."""
 
     defers = False  # the recurrent updates of its guesses (`Pass.undoable`)
+    redoes = False  # after a rejected draft token, it recomputes the accepted ones
 
     def __init__(self, memory: KvMemory, layers: LayerRange) -> None:
         self.layers = layers
@@ -305,6 +306,8 @@ class DeferringState(RecurrentState):
 class RedoingState(RecurrentState):
     """A recurrent session that keeps the rows of its guesses. If it is cut among these, it is ``overshot``, until the next step
     computes its state from them and the checkpoint before."""
+
+    redoes = True
 
     def __init__(self, memory: KvMemory, layers: LayerRange) -> None:
         super().__init__(memory, layers)

@@ -129,6 +129,13 @@ def test_other_kinds_of_recurrent_layers_defer_their_updates_too(tmp_path, monke
             assert_copies_have_the_guesses(stage)
 
 
+@pytest.mark.slow
+def test_unknown_recurrent_operators_cause_a_warning(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshd.inference.llama_engine.kv.deferring.state_writes", lambda _graph: None)
+    with loaded(stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35"), tmp_path / "m")) as stage:
+        assert "speculative decoding is slower" in str(calibrate(stage).warnings)
+
+
 def window(stage, state, start, n=4, **how):
     """A step with the token at ``start``, and right guesses behind it."""
     item = Item(state, start, n, n, PROMPT, TEXTS[0, start : start + n], **{"final": start + 1, **how})
