@@ -34,7 +34,7 @@ from meshd.api.dialects.request import (
 from meshd.api.fields import Fields
 from meshd.api.http.sse import ErrorFormat
 from meshd.api.parsing.conversation import without_billing_line
-from meshd.api.parsing.parameters import BUDGET_PARAMETERS
+from meshd.api.parsing.parameters import BUDGET_PARAMETERS, SWITCH_OFF_ONLY
 
 _ERROR_TYPES: Final = {
     401: "authentication_error",
@@ -106,7 +106,7 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
         )
     )
     if not _wants_thinking(fields):
-        body["thinking"] = {"type": "disabled"}  # not as a template's variable, which the first release refuses
+        body.setdefault("thinking", SWITCH_OFF_ONLY)  # not as a template's variable, which the first release refuses
     return body, notes.names
 
 

@@ -13,7 +13,7 @@ from meshd.api.attachments.notes import Notes
 from meshd.api.fields import Fields
 from meshd.api.generation.thinking_budget import ThinkingBudget
 from meshd.api.parsing.body import EntryModel, chat_prompt, is_continued, read_stops
-from meshd.api.parsing.parameters import THINKING_BUDGET, refuse
+from meshd.api.parsing.parameters import THINKING_BUDGET, is_switched_off, refuse
 from meshd.api.parsing.structured import read_structure
 from meshd.api.parsing.tools import read_tools
 from meshd.errors import CallerError
@@ -103,9 +103,11 @@ async def with_thoughts(form: AnswerForm, fields: Fields, text: Text, prompt: Se
     if marks is None:
         return form
     budget = None
-    if fields.given(THINKING_BUDGET):
+    ignores_switch = marks.opened and is_switched_off(fields)
+    tokens = 0 if ignores_switch else fields.get(THINKING_BUDGET)
+    if tokens is not None:
         closing = await encode_piece(text, marks.closing, special=True)
-        budget = ThinkingBudget(fields.get(THINKING_BUDGET), marks, tuple(closing))
+        budget = ThinkingBudget(tokens, marks, tuple(closing))
     shows_tags = form.markup or marks.tags[0] == THINK
     return replace(form, thoughts=marks if shows_tags else None, budget=budget)
 

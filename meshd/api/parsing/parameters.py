@@ -18,7 +18,7 @@ from meshd.api.fields import Fields, int_if_whole, shown
 from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
 from meshd.api.parsing.tools import MAX_TOOLS
 from meshd.errors import CallerError, UnsupportedParameter
-from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.text import EFFORTS, TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
 
 MAX_TOKENS: Final = 1_000_000  # exceeds any context
@@ -30,6 +30,10 @@ LLAMA_LAST_N: Final = 64  # ``repeat_last_n`` in llama-server and Ollama
 THINKING_BUDGET: Final = "thinking_budget"  # where `read_parameters` puts it, however it was spelled
 # With this ``metadata``, a base model gets a chat's bare text. Released entries would report a new parameter as ignored.
 PLAIN_IF_BASE: Final = {"meshd_translated_from": "/api/generate"}
+# With this ``metadata``, ``max_tokens`` is only a dialect's default, which the model's preset overrides.
+DEFAULT_LIMIT: Final = {"meshd_max_tokens": "default"}
+# This ``thinking`` turns off the template's switch, but does not cut off the reasoning of a model that has none.
+SWITCH_OFF_ONLY: Final = {"type": "disabled", "budget_tokens": -1}
 BUDGET_PARAMETERS: Final = (
     THINKING_BUDGET,
     "thinking_token_budget",
@@ -307,13 +311,16 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
     changes: dict[str, Any] = {name: None for name in OPENAI.reads - {"tool_choice"} if _is_harmless(fields, name)}
     variables = _asked_variables(fields, template)
     lost = [
-        name
-        for name, row, value in rows
-        if (isinstance(row, _Spelling) and not _take(row.of, value, fields, changes))
-        or (isinstance(row, _Reasoning) and not _take_reasoning(value, template, variables))
+        name for name, row, value in rows if isinstance(row, _Spelling) and not _take(row.of, value, fields, changes)
     ]
+    options = _reasoning_options(fields, rows)
+    is_off = reasons(template) and _turns_reasoning_off(options)
+    lost += [name for name, value in options.items() if not _take_reasoning(value, template, variables, is_off=is_off)]
     changes[THINKING_BUDGET], lost_budgets = _read_budget(fields, rows)
-    lost += lost_budgets if _reasons(template) else []
+    lost += lost_budgets if reasons(template) else []
+    if is_off and template.variables.isdisjoint(_SWITCHES):
+        changes[THINKING_BUDGET] = 0
+        variables = _off_without_switch(template) | variables
     if dialect.any_seed is not None and changes.get("seed", fields.get("seed")) == dialect.any_seed:
         changes["seed"] = None
     if not fields.given("temperature"):
@@ -332,6 +339,12 @@ def has_llama_penalty(fields: Fields) -> bool:
     options = fields.get("options")
     in_options = isinstance(options, dict) and any(map(Fields(options).given, ("repeat_penalty", *PENALTIES)))
     return in_options or fields.given("repeat_penalty")
+
+
+def has_unlimited_num_predict(fields: Fields) -> bool:
+    """Whether a request lifts the token limit in Ollama's ``options``."""
+    options = fields.get("options")
+    return isinstance(options, dict) and options.get("num_predict") == -1
 
 
 def unread(fields: Fields) -> tuple[str, ...]:
@@ -412,15 +425,41 @@ def _asked_variables(fields: Fields, template: TemplateFacts) -> dict[str, Any]:
     return {name: asked.get(name) for name in template.variables if asked.given(name)}
 
 
-def _reasons(template: TemplateFacts) -> bool:
+def reasons(template: TemplateFacts) -> bool:
+    """Whether the model can reason, between tags or in a Harmony channel."""
     return template.thinks or template.tools == HARMONY
 
 
 def will_think(fields: Fields, template: TemplateFacts) -> bool:
     """Whether the model may reason before it answers a request that `read_parameters` has read."""
+    return reasons(template) and not is_switched_off(fields) and fields.get(THINKING_BUDGET) != 0
+
+
+def is_switched_off(fields: Fields) -> bool:
+    """Whether a request that `read_parameters` has read turns off the template's reasoning switch."""
     variables = fields.object("chat_template_kwargs")
-    is_switched_off = any(variables.get(name) is False for name in _SWITCHES)
-    return _reasons(template) and not is_switched_off and fields.get(THINKING_BUDGET) != 0
+    return any(variables.get(name) is False for name in _SWITCHES)
+
+
+def _reasoning_options(fields: Fields, rows: Sequence[tuple[str, _Row, Any]]) -> dict[str, Any]:
+    """Return a request's reasoning options by name, in order of precedence."""
+    asked = fields.object("chat_template_kwargs")
+    variables = {asked.param(name): asked.get(name) for name in (*_SWITCHES, _EFFORT) if asked.given(name)}
+    return variables | {name: value for name, row, value in rows if isinstance(row, _Reasoning)}
+
+
+def _turns_reasoning_off(options: Mapping[str, Any]) -> bool:
+    """Whether the first option that turns reasoning on or off turns it off."""
+    settings = (_reasoning(value) for value in options.values() if value != SWITCH_OFF_ONLY)
+    return next((not each["thinking"] for each in settings if "thinking" in each), False)
+
+
+def _off_without_switch(template: TemplateFacts) -> dict[str, Any]:
+    """Return the variables that tell a template without a switch that the model will not reason."""
+    budget = {THINKING_BUDGET: 0} if THINKING_BUDGET in template.variables else {}
+    # Harmony's template prints any effort, but its models were not trained on "none".
+    knows_none = "none" in template.efforts and template.tools != HARMONY
+    return {**budget, **(template.effort_variables("none") if knows_none else {})}
 
 
 def _read_budget(fields: Fields, rows: Sequence[tuple[str, _Row, Any]]) -> tuple[int | None, list[str]]:
@@ -440,21 +479,24 @@ def _is_count(value: Any) -> bool:
     return type(int_if_whole(value)) is int and value >= 0
 
 
-def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, Any]) -> bool:
+def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, Any], *, is_off: bool) -> bool:
     """Pass a reasoning option to the template, under each name that it reads.
 
-    Return False if it would change the answer but cannot be applied: an effort the template rejects, or no thinking for a
-    model that always thinks. A budget of tokens needs no template.
+    Return False if it would change the answer but cannot be applied, such as an effort that the template rejects. A budget
+    of tokens needs no template. ``is_off``: the request turns reasoning off, if necessary with a budget of 0.
     """
-    wish = _reasoning(value)
-    effort = wish.get("reasoning_effort")
-    known = {name: wanted for name, wanted in wish.items() if name in template.variables}
-    if refused := "reasoning_effort" in known and effort not in template.efforts:
-        del known["reasoning_effort"]
+    settings = _reasoning(value)
+    effort = settings.pop(_EFFORT, "")
+    known = {name: wanted for name, wanted in settings.items() if name in template.variables}
+    effort_variables = template.effort_variables(effort) if effort else {}
+    if effort in template.efforts:
+        known |= effort_variables
     for name, wanted in known.items():
         variables.setdefault(name, wanted)
-    is_switched_off = wish.get("thinking") is False and not _is_count(value)
-    return bool(known) or not (refused or (is_switched_off and template.thinks))
+    is_rejected = effort not in template.efforts and not effort_variables.items() <= variables.items()
+    if settings.get("thinking") is False and not _is_count(value):
+        return bool(known) or is_off or not (is_rejected or template.thinks)
+    return not is_rejected
 
 
 def _reasoning(value: Any) -> dict[str, Any]:
@@ -465,14 +507,18 @@ def _reasoning(value: Any) -> dict[str, Any]:
         if budget is None:
             return _reasoning(switch)
         return _reasoning(bool(budget)) | _reasoning(budget) | _reasoning(switch)
-    if value in ("enabled", "disabled"):
+    if value in _SWITCH_WORDS:
         value = value == "enabled"
-    if isinstance(value, str) and value not in ("", "auto", "adaptive", "default"):
-        return {"reasoning_effort": value, **dict.fromkeys(_SWITCHES, value != "none")}
+    if isinstance(value, str) and value not in _DEFAULT_WORDS:
+        return {_EFFORT: value, **dict.fromkeys(_SWITCHES, value != "none")}
     if isinstance(value, bool) or value == 0:
         return dict.fromkeys(_SWITCHES, bool(value))
     return {THINKING_BUDGET: value} if isinstance(value, int) and value > 0 else {}
 
 
+_EFFORT: Final = "reasoning_effort"
+_SWITCH_WORDS: Final = ("enabled", "disabled")
+_DEFAULT_WORDS: Final = ("", "auto", "adaptive", "default")
+REASONING_WORDS: Final = (*EFFORTS, *_SWITCH_WORDS, *_DEFAULT_WORDS)
 _SWITCHES: Final = ("enable_thinking", "thinking")
 _NESTED_BUDGETS: Final = ("budget_tokens", "max_tokens")  # Anthropic's, and OpenRouter's

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from meshd.api.dialects.ollama import shown_template, timestamp
+from meshd.api.parsing.parameters import reasons
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.hosting.reports.hive import Hive
 from meshd.inference.text.text import TemplateFacts
@@ -103,7 +104,7 @@ class ModelCard:
         abilities = {
             "tools": not self.template.fault,
             "insert": self.template.infills,
-            "thinking": self.template.thinks,
+            "thinking": reasons(self.template),
             "vision": self.sees or self.hive.sees or bool(self.known and self.known.sees),
         }
         able = [self.hive.task] if self.hive.task else ["completion", *filter(abilities.get, abilities)]

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from meshd.errors import CallerError, ContextLengthExceeded
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.tool_formats import THINK_TAGS, ToolFormat
 from meshd.inference.text.turns import TurnMarks
 
+EFFORTS: Final = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
+_EFFORT_VARIABLE: Final = re.compile(r"(reasoning|thinking)_(effort|strength|level)")
+
 
 @dataclass(frozen=True, slots=True)
 class TemplateFacts:
-    """A chat template's capabilities: ``variables`` that it reads beside the messages, and the values of ``reasoning_effort``
+    """A chat template's capabilities: ``variables`` that it reads beside the messages, and the reasoning ``efforts``
     that it accepts. ``thinks``: answers may hold reasoning between ``think_tags``. ``tools``: the format of its tool calls,
     if it has one. ``call_end_ids`` also end an answer that may call tools. ``fault`` says why the model cannot chat at all,
     and ``warning`` what its owner should know if it can. ``effort_tags`` replace ``think_tags`` where the prompt opens
@@ -33,6 +37,10 @@ class TemplateFacts:
     effort_tags: tuple[tuple[str, str], ...] = ()
     markup: tuple[tuple[int, str], ...] = ()
     is_missing: bool = False  # a base model came without one
+
+    def effort_variables(self, effort: str) -> dict[str, str]:
+        """Return the variables that pass a reasoning effort to this template. Templates differ in what they call it."""
+        return dict.fromkeys(filter(_EFFORT_VARIABLE.fullmatch, self.variables), effort)
 
 
 class Compiler(Protocol):

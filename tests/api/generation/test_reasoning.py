@@ -152,6 +152,25 @@ def test_a_thought_is_closed_at_its_budget(path, body):
     assert len(answer) == 25 - 5 - len("\n</think>")
 
 
+@pytest.mark.parametrize("variables", [(), ("enable_thinking",)], ids=["no switch", "a switch without effect"])
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (OLLAMA, {"think": False}),
+        (CHAT, {"reasoning_effort": "none", "stream": True}),
+        (CHAT, {"enable_thinking": False, "reasoning_budget": -1}),
+        (CHAT, {"chat_template_kwargs": {"enable_thinking": False}}),
+        (RESPONSES, {"reasoning": {"effort": "none"}}),
+        (MESSAGES, {"thinking": {"type": "disabled"}}),
+    ],
+)
+def test_reasoning_that_the_template_always_opens_can_be_turned_off(path, body, variables, monkeypatch):
+    monkeypatch.setattr(EndlessThinker, "template", replace(THINKS, variables=frozenset(variables)))
+    greedy = {"temperature": 0, "max_output_tokens" if path == RESPONSES else "max_tokens": 25}
+    thought, answer = said(thinker(), path, **({"options": greedy} if path == OLLAMA else greedy), **body)
+    assert (thought, bool(answer)) == ("", True)
+
+
 def test_an_answer_with_a_budget_is_the_same_wherever_it_is_resumed_or_cut():
     asked = {"messages": HI, "max_tokens": 15, "reasoning_budget": 3, "temperature": 1, "seed": 5}
     with client(thinker()) as http:
@@ -194,3 +213,10 @@ def test_anthropics_dialect_thinks_only_when_asked(stream):
     assert said(rig, MESSAGES, stream=stream, enable_thinking=True) == ("Hm.", "Hi")
     switches = [bytes(request.prompt).split()[0] for request in rig.chain.requests]
     assert switches == [b"enable_thinking=False", b"enable_thinking=True"]
+
+
+def test_anthropics_default_does_not_cut_off_a_model_without_a_switch():
+    rig = scripted("Hm.</think>Hi", opening="<think>")
+    with client(rig) as http:
+        assert http.post(MESSAGES, json={"messages": HI}).json()["content"] == [{"type": "text", "text": "Hi"}]
+    assert [request.forced for request in rig.chain.requests] == [()]

@@ -178,6 +178,8 @@ def test_what_changes_nothing_is_not_named(body: dict[str, Any]) -> None:
 SWITCH = TemplateFacts(frozenset({"enable_thinking"}), thinks=True)
 EFFORT = TemplateFacts(frozenset({"reasoning_effort", "date"}), frozenset({"low", "high"}))
 ALWAYS = TemplateFacts(thinks=True)
+STRENGTH = TemplateFacts(frozenset({"reasoning_strength"}), frozenset({"none", "low"}), thinks=True)
+BOTH = TemplateFacts(frozenset({"thinking", "thinking_effort"}), frozenset({"none", "low"}), thinks=True)
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -201,7 +203,12 @@ ALWAYS = TemplateFacts(thinks=True)
         (EFFORT, {"reasoning_effort": "medium"}, "", ["reasoning_effort"]),
         (EFFORT, {"think": True}, "", []),
         (EFFORT, {"chat_template_kwargs": {"date": "today"}}, "date=today\n", []),
-        (ALWAYS, {"enable_thinking": False}, "", ["enable_thinking"]),
+        (STRENGTH, {"think": "low"}, "reasoning_strength=low\n", []),
+        (STRENGTH, {"think": False}, "reasoning_strength=none\n", []),
+        (STRENGTH, {"chat_template_kwargs": {"reasoning_effort": "low"}}, "reasoning_strength=low\n", []),
+        (BOTH, {"think": False}, "thinking=False\n", []),
+        (BOTH, {"think": "high"}, "thinking=True\n", ["think"]),
+        (ALWAYS, {"enable_thinking": False}, "", []),
         (ALWAYS, {"enable_thinking": True}, "", []),
         (ALWAYS, {"think": ["what"], "reasoning_effort": 5.5}, "", []),
     ],

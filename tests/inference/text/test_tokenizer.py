@@ -256,9 +256,10 @@ def test_the_variables_that_a_template_reads(tmp_path: Path) -> None:
     assert TextModel(byte_level(tmp_path / "n", template=None)).template_facts.variables == frozenset()
 
 
-def test_the_reasoning_efforts_that_a_template_accepts(tmp_path: Path) -> None:
+@pytest.mark.parametrize("variable", ["reasoning_effort", "reasoning_strength", "thinking_effort"])
+def test_the_reasoning_efforts_that_a_template_accepts(tmp_path: Path, variable: str) -> None:
     strict = "{% if reasoning_effort | default('high') not in ['none', 'high'] %}{{ raise_exception('no') }}{% endif %}"
-    strict += "{{ messages[0].content }}"
+    strict = strict.replace("reasoning_effort", variable) + "{{ messages[0].content }}"
     for number, (template, efforts) in enumerate(
         [(strict, ["none", "high"]), ("{{ messages[0].content }}", []), (None, [])]
     ):

@@ -23,7 +23,7 @@ from typing import Any, Final
 from meshd.errors import CallerError
 from meshd.inference.text.notation.learning import learn_notation
 from meshd.inference.text.notation.think_tags import opened_tags
-from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.text import EFFORTS, TemplateFacts
 from meshd.inference.text.tool_formats import THINK_TAGS
 from meshd.inference.text.worker.conversation import (
     REASONING,
@@ -37,7 +37,6 @@ from meshd.inference.text.worker.conversation import (
 from meshd.inference.text.worker.jinja import Jinja, strftime_now
 
 _THINKING_SWITCHES: Final = ("enable_thinking", "thinking")
-_EFFORTS: Final = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
 _WORD: Final = "lighthouse"  # occurs in no template
 _MARK: Final = re.compile(rf"{_WORD}[0-9]+x")
 _OPEN_END: Final = f"{_WORD}end"
@@ -103,13 +102,13 @@ class ChatTemplate:
         return text
 
     def efforts(self) -> list[str]:
-        """The known values of ``reasoning_effort`` that are not refused; none where it is not read."""
-        efforts = _EFFORTS if "reasoning_effort" in self.facts.variables else ()
-        return [effort for effort in efforts if self._tried(_talk("u"), {"reasoning_effort": effort})]
+        """Return the reasoning efforts that the template accepts; none if it reads no effort."""
+        trials = {effort: self.facts.effort_variables(effort) for effort in EFFORTS}
+        return [effort for effort, variables in trials.items() if variables and self._tried(_talk("u"), variables)]
 
     def effort_tags(self, efforts: Sequence[str]) -> tuple[tuple[str, str], ...]:
         """The other tags of thoughts that the prompt opens for some of these ``efforts``."""
-        opened = (opened_tags(self._tried(_talk("u"), {"reasoning_effort": effort})) for effort in efforts)
+        opened = (opened_tags(self._tried(_talk("u"), self.facts.effort_variables(effort))) for effort in efforts)
         return tuple(tags for tags in dict.fromkeys(opened) if tags and tags != self.notation.think)
 
     def turn_end(self) -> str:
