@@ -236,10 +236,13 @@ def parse_seconds(text: str) -> float:
 
 def parse_keep_alive(text: str) -> float:
     """Seconds of a keep-alive as Ollama takes it: ``300``, ``5m``, ``1h30m``; infinite if negative. Raises ValueError."""
-    amount = r"([0-9]{1,12}(?:\.[0-9]{1,20})?) ?(ms|[smhd]|\Z)"
+    units = {"ns": 1e-9, "us": 1e-6, "\u03bcs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600, "d": 86400}
+    number = r"(?:[0-9]{1,20}(?:\.[0-9]{0,20})?|\.[0-9]{1,20})(?:e[-+][0-9]{1,3})?"
+    amount = rf"({number}) ?({'|'.join(units)}|\Z)"
     given = plain(text).lower()
-    if not re.fullmatch(rf"-?(?:{amount}){{1,5}}", given):
+    if not re.fullmatch(rf"[-+]?(?:{amount}){{1,7}}", given):
         raise ValueError(f"{text[:200]!r} is not a time such as 300, 5m or 1h30m, or -1 for no limit")
-    parts = re.findall(amount, given)
-    seconds = sum(float(number) / 1000 if unit == "ms" else parse_seconds(number + unit) for number, unit in parts)
+    seconds = sum(float(count) * units[unit or "s"] for count, unit in re.findall(amount, given))
+    if seconds * 1e9 >= 2**63:  # beyond the longest duration that Go can express
+        return math.inf
     return math.inf if seconds and given.startswith("-") else seconds

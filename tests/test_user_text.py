@@ -188,3 +188,19 @@ def test_times_with_a_unit(text: str, seconds: float) -> None:
 def test_what_is_no_time_is_named(text: str) -> None:
     with pytest.raises(ValueError, match="is not a time in seconds"):
         user_text.parse_seconds(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("+5m", 300),
+        (".5h", 1800),
+        ("1.s", 1),
+        ("1s500000\u00b5s", 1.5),
+        ("2us5ns", 2.005e-6),
+        ("1e+16", float("inf")),
+        ("-0s", 0),
+    ],
+)
+def test_a_keep_alive_may_be_any_go_duration_or_json_number(text, seconds):
+    assert user_text.parse_keep_alive(text) == pytest.approx(seconds)

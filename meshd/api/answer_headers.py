@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 from meshd.api.http.message import Headers
 from meshd.chain.request import (
@@ -12,7 +12,16 @@ from meshd.chain.request import (
 )
 from meshd.directory import Directory
 
-_FIRST_TOKEN_MS: Final = re.compile(r"ttft;dur=([0-9]{1,9}\.[0-9])")
+TIMING_OPTION: Final = "meshd_timing"  # in ``stream_options``, it asks for a `timing_comment`
+
+_TIMING: Final = re.compile(r"(?:: )?ttft;dur=([0-9]{1,9}\.[0-9]), total;dur=([0-9]{1,9}\.[0-9])")
+
+
+class GenerationTime(NamedTuple):
+    """The seconds from the start of the prefill to the first token, and to the last."""
+
+    first_token_s: float
+    total_s: float
 
 
 def route_headers(use: RouteUse) -> Headers:
@@ -24,8 +33,7 @@ def route_headers(use: RouteUse) -> Headers:
 
 def answer_headers(report: Finished, directory: Directory) -> Headers:
     """The route's headers, and Server-Timing with the mean per token of each hop."""
-    timings = report.timings
-    parts = [f"ttft;dur={timings.ttft_ms:.1f}", f"total;dur={timings.total_ms:.1f}"]
+    parts = [_timing(report)]
     parts += [f"{directory.label(hop.node_id)};dur={hop.compute_ms + hop.wire_ms:.1f}" for hop in report.route]
     return (*route_headers(report.routing), ("Server-Timing", ", ".join(parts)))
 
@@ -35,7 +43,19 @@ def started_headers(report: Finished, ttft_ms: float) -> Headers:
     return (*route_headers(report.routing), ("Server-Timing", f"ttft;dur={ttft_ms:.1f}"))
 
 
-def first_token_s_untrusted(headers: Headers) -> float | None:
-    """Return the seconds to the first token from a Server-Timing header, the only source for a forwarded answer."""
-    found = _FIRST_TOKEN_MS.match(dict(headers).get("Server-Timing", ""))
-    return float(found[1]) / 1000 if found else None
+def timing_comment(report: Finished) -> bytes:
+    """Return the SSE comment that gives a finished stream's Server-Timing.
+
+    Comments are not part of a stream's journal, so an entry that sends none can still continue the stream.
+    """
+    return f": {_timing(report)}\n\n".encode()
+
+
+def _timing(report: Finished) -> str:
+    return f"ttft;dur={report.timings.ttft_ms:.1f}, total;dur={report.timings.total_ms:.1f}"
+
+
+def generation_time_untrusted(text: str) -> GenerationTime | None:
+    """Parse a Server-Timing header or a `timing_comment`. Return None for any other text."""
+    found = _TIMING.match(text)
+    return GenerationTime(float(found[1]) / 1000, float(found[2]) / 1000) if found else None

@@ -22,6 +22,7 @@ from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.attachments.pictures import PICTURE_BODY_BYTES
 from meshd.api.dialects import ollama, service
 from meshd.api.dialects.ollama_create import BLOBS_PATH, PULL_FIRST
+from meshd.api.dialects.ollama_fields import OLLAMA_PREFIX, normalized, unread_headers
 from meshd.api.dialects.reply import Json, ReplyStamp
 from meshd.api.dialects.request import Translation
 from meshd.api.dispatch import KEEP_ALIVE_IGNORED, Dispatcher
@@ -43,7 +44,9 @@ from meshd.api.http.message import (
     Request,
     Response,
     Writer,
+    dump_json,
     json_response,
+    with_headers,
 )
 from meshd.api.http.sse import padded, stream_events
 from meshd.api.node import ApiNode, OnDemand
@@ -309,26 +312,43 @@ class App:
 
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = await read_body(request.body)
+            is_ollama = request.path.startswith(OLLAMA_PREFIX)
+            if is_ollama:
+                fields = normalized(fields)
             model = fields.text("model") or await self._lookup.default_name(request)
-            keep_s = read_keep_alive(fields, strict=request.path.startswith("/api/"))
+            keep_s = read_keep_alive(fields, strict=is_ollama)
             translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model))
             if isinstance(translation, Translation):
                 translation = replace(translation, ignored=(*translation.ignored, *unread(fields)))
                 return await service.answer(self._dispatch, translation, request, writer)
-            return await padded(writer, partial(self._preload, translation, model, keep_s, request))
+            response = await padded(writer, partial(self._preload, translation, model, keep_s, request))
+            return with_headers(response, unread_headers(fields))
 
         return handler
 
     async def _preload(
         self, done: Json, model: str, keep_s: float | None, request: Request, writer: Writer
     ) -> Response | None:
-        if keep_s == 0 and request.right is Right.ADMIN and await self._dispatcher.is_loaded_elsewhere(model):
-            return await service.passed_through(partial(self._dispatcher.pass_on, model=model), request, writer)
+        if keep_s == 0 and request.right is Right.ADMIN:
+            return await self._unload(done, model, request, writer)
         if keep_s is None or request.right is Right.ADMIN:
-            return json_response(done | await self._dispatcher.preload(model, keep_s, request))
+            await self._dispatcher.preload(model, keep_s, request)
+            return json_response(done)
         if keep_s:
             await self._dispatcher.preload(model, None, request)
         return json_response(done, headers=(KEEP_ALIVE_IGNORED,))
+
+    async def _unload(self, done: Json, model: str, request: Request, writer: Writer) -> Response | None:
+        """Unload the weights that ``model`` refers to, under whichever name and on whichever node they are served."""
+        served = self._lookup.served_name(model)
+        if served is not None and await self._dispatcher.is_loaded_elsewhere(served):
+            order = replace(request, body=dump_json({"model": served, "keep_alive": 0}))
+            response = await service.passed_through(partial(self._dispatcher.pass_on, model=served), order, writer)
+            if response is None or response.status != 200:
+                return response
+        elif served is not None:
+            await self._dispatcher.preload(served, 0, request)
+        return json_response(done | {"done_reason": "unload"})
 
     async def _dispatch(self, request: Request, writer: Writer) -> Response | None:
         return await self._run(self._find(request), request, writer)

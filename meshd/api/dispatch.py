@@ -18,7 +18,7 @@ from functools import partial
 import trio
 
 from meshd.api.attachments.pdf_service import PdfService
-from meshd.api.dialects.reply import Json
+from meshd.api.dialects.ollama_fields import OLLAMA_PREFIX, normalized
 from meshd.api.embeddings import require_task
 from meshd.api.fields import Fields
 from meshd.api.generation.overflow import log_refused
@@ -109,7 +109,7 @@ class Dispatcher:
         """
         return partial(self._handle, _Operation(run, dialect, deadline_s, task))
 
-    async def preload(self, model: str, keep_s: float | None, request: Request) -> Json:
+    async def preload(self, model: str, keep_s: float | None, request: Request) -> None:
         """Load a model, or unload it if the keep-alive is 0, as an Ollama request without a prompt does."""
         if keep_s != 0:
             model = await self._ready(model, request, math.inf)
@@ -118,12 +118,13 @@ class Dispatcher:
             if self._on_demand:
                 await self._on_demand.until_reloaded(model, math.inf)
             with suppress(Reloading):
-                return await self._keep_loaded(model, keep_s, request)
+                await self._keep_loaded(model, keep_s, request)
+                return
 
-    async def _keep_loaded(self, model: str, keep_s: float | None, request: Request) -> Json:
+    async def _keep_loaded(self, model: str, keep_s: float | None, request: Request) -> None:
         unloads = keep_s == 0
         if unloads and not await self._may_be_loaded(model):
-            return {"done_reason": "unload"}
+            return
         model = self._lookup.meant(model)
         local = self._lookup.local(model)
         if local is not None and (not unloads or self._lookup.named(model)[0].whole):
@@ -133,7 +134,6 @@ class Dispatcher:
             if unloads and self._on_demand:
                 self._on_demand.unload(local.name)
         self._lookup.digest_of(model)  # raises unless the model is served
-        return {"done_reason": "unload"} if unloads else {}
 
     async def is_loaded_elsewhere(self, model: str) -> bool:
         """Whether the room holds all layers of a model that this node does not serve. Raises ModelNotFound."""
@@ -166,6 +166,10 @@ class Dispatcher:
     async def _read(self, operation: _Operation, request: Request) -> _Call:
         """Parse the body. What this node decides is written back into it, for an entry that takes the request over."""
         fields = await read_body(request.body)
+        is_ollama = request.path.startswith(OLLAMA_PREFIX)
+        if is_ollama and (canonical := normalized(fields)).document.keys() != fields.document.keys():
+            fields = canonical
+            request = replace(request, body=fields.encoded())
         model = fields.text("model")
         deadline_s = operation.deadline_s(fields)
         began = trio.current_time()
@@ -179,7 +183,7 @@ class Dispatcher:
             fields = fields.replaced({"keep_alive": None})
             request = replace(request, body=fields.encoded())
             headers.append(KEEP_ALIVE_IGNORED)
-        keep_s = read_keep_alive(fields, strict=False)
+        keep_s = read_keep_alive(fields, strict=is_ollama)
         return _Call(request, fields, model, deadline_s, keep_s, began, headers)
 
     async def _answer(self, operation: _Operation, call: _Call, writer: Writer) -> Response | None:

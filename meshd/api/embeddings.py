@@ -126,9 +126,8 @@ class EmbeddingRoutes:
     ) -> Response | None:
         """Answer Ollama's ``/api/embed``, whose vectors always have the length 1. Without an input it only loads the model."""
         embedder = _embedder(own)
-        width = min(
-            fields.integer(_dimensions_field(fields), 0, 0, 1 << 31) or embedder.dimensions, embedder.dimensions
-        )
+        asked = fields.integer(_dimensions_field(fields), 0, -(1 << 31), 1 << 31)
+        width = min(asked, embedder.dimensions) if asked > 0 else embedder.dimensions
         items = [] if fields.get("input") == "" else _inputs(fields)
         texts = _Texts(items, "input", fields.flag("truncate", default=True), _ollama_limit(fields, own))
         unit = not embedder.normalize or width < embedder.dimensions

@@ -58,6 +58,13 @@ class OnDemand(Protocol):
         """Return the estimated seconds until the first answer of each model that is on its way, by name."""
         ...
 
+    def served_name(self, name: str) -> str | None:
+        """Return the name under which the weights of a listed or pulled model are served; None if no node serves them.
+
+        Any other ``name`` is returned as it is.
+        """
+        ...
+
     def unload(self, name: str) -> None:
         """Have a model of this node unloaded until its next request, even if it is the only one. Raises ModelNotFound."""
         ...

@@ -45,10 +45,15 @@ class Modelfile:
         ]
 
 
-def modelfile_text(name: str, preset: Preset) -> str:
-    """Return a Modelfile from which ``ollama create`` makes the model ``name`` with this preset again."""
+def modelfile_text(name: str, digest: str, preset: Preset) -> str:
+    """Return a Modelfile from which ``ollama create`` makes the model ``name`` with this preset again.
+
+    As in Ollama, ``FROM`` names the bare weights, so that a setting which is deleted from the text is not inherited.
+    """
     lines = [
-        f"FROM {name}",
+        "# To inherit this model's settings, replace FROM with:",
+        f"# FROM {name}",
+        f"FROM {digest}",
         *([f"SYSTEM {_quoted(preset.system)}"] if preset.system else []),
         *(f"PARAMETER {key} {_quoted(str(value))}" for key, value in parameter_lines(preset)),
         *(f"MESSAGE {each.role} {_quoted(each.content)}" for each in preset.messages),

@@ -131,6 +131,12 @@ def exact_model(given: str, known: Iterable[str]) -> str | None:
     return spelled[0] if len(spelled) == 1 else None
 
 
+def existing_spelling(given: str, known: Collection[str]) -> str:
+    """Return the name that a copy called ``given`` gets: without ``:latest``, and in the case of a known name that matches."""
+    name = re.sub(r"(?i):latest\Z", "", given)
+    return name if name in known else min((each for each in known if each.lower() == name.lower()), default=name)
+
+
 def names_of_digest(given: str, digests: Mapping[str, str]) -> list[str]:
     """The names of the one model whose digest begins with ``given``, which has at least eight digits. ``digests`` is by name."""
     if not _DIGEST_PREFIX.fullmatch(given):

@@ -91,6 +91,8 @@ def test_cp_shares_the_files_and_replaces_no_model(meshd, tmp_path):
     before = store.digests()
     for _ in range(2):
         assert meshd("cp", "poet", "bard:latest").out == "copied poet to bard\n"
+    assert meshd("cp", "poet", "Bard").out == "copied poet to bard\n"
+    assert "are the same name" in meshd("cp", "poet", "Poet", status=1).err
     assert "other is another model" in meshd("cp", "poet", "other", status=1).err
     assert "did you mean poet" in meshd("cp", "poat", "new", status=1).err
     assert store.digests() == {**before, "bard": before["poet"]}

@@ -6,10 +6,12 @@ Both run in a network namespace that has only loopback. The hub is a mock.
 import json
 import os
 import pty
+import re
 import select
 import subprocess
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 
 import httpx
@@ -18,6 +20,7 @@ import pytest
 from meshd.cli.local_room import LocalRoom
 from tests.api.dialects.entry import saying
 from tests.api.rig import served
+from tests.chain.embeddings.tiny import bert_gguf
 from tests.devices.machines.workstation import only_loopback
 from tests.devices.supplies import ollama
 from tests.devices.supplies.agents import path_with_agents
@@ -33,6 +36,7 @@ CHATML = (
     "{% endfor %}{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}"
 )
 TEMPLATES = {"chat": CHATML, "base": ""}
+MODELS = (*TEMPLATES, "bert")
 GREEDY = {"temperature": 0, "num_predict": 4, "repeat_penalty": 1, "num_thread": 1}
 QUESTION = [{"role": "user", "content": "Why?"}]
 PIRATE = 'FROM chat\nSYSTEM """Say "Arr".\nBe brief."""\nPARAMETER num_predict 3\nPARAMETER temperature 0\n'
@@ -80,6 +84,7 @@ def home(tmp_path_factory):
     folder = tmp_path_factory.mktemp("home")
     for name, template in TEMPLATES.items():
         tiny_gguf(folder / f"{name}.gguf", layers=2, template=template)
+    bert_gguf(folder / "bert.gguf", pooling=1)
     with only_loopback():
         yield folder
 
@@ -94,7 +99,7 @@ def real(home):
     ):
         try:
             until(server.is_up, "Ollama listens")
-            for name in TEMPLATES:
+            for name in MODELS:
                 server.create(name, f"FROM ./{name}.gguf")
             yield server
         finally:
@@ -118,7 +123,7 @@ def mesh(home):
     tiny_gguf(home / "hub/name-Q8_0.gguf", layers=2, seed=2, template=CHATML)
     with Hub(home / "hub").running() as hub, pytest.MonkeyPatch.context() as patch:
         patch.setenv("HF_ENDPOINT", hub.endpoint)
-        with node_with(home, TEMPLATES, "--context", str(CONTEXT)) as server:
+        with node_with(home, MODELS, "--context", str(CONTEXT)) as server:
             yield server
 
 
@@ -165,6 +170,36 @@ REQUESTS = {
     "raw with a context": ("generate", {"prompt": "a", "raw": True, "context": [5]}),
     "a base model": ("generate", {"model": "base", "prompt": "<|im_start|>def f():<|im_end|>\n"}),
     "a base model's system and suffix": ("generate", {"model": "base", "prompt": "a", "system": "S", "suffix": ""}),
+    "a model's name in capitals": ("generate", {"model": "CHAT:Latest", "prompt": "Why?"}),
+    "capitalised fields": ("generate", {"Model": "base", "Prompt": "Why?", "LOGPROBS": True, "Top_Logprobs": 1}),
+    "capitalised messages": ("chat", {"Messages": [{"Role": "User", "Content": "Why?", "Images": None}]}),
+    "two spellings": ("generate", {"prompt": "a", "Prompt": "Why not?", "PROMPT": None}),
+    "nulls": ("chat", {"messages": QUESTION, **dict.fromkeys(("tools", "format", "think", "keep_alive", "truncate"))}),
+    "an unknown field": ("generate", {"promt": "Why?"}),
+    "an unknown effort": ("chat", {"messages": QUESTION, "think": "false"}),
+    "a prompt that is no text": ("generate", {"prompt": 5}),
+    **{
+        f"keep-alive {value!r}": ("generate", {"keep_alive": value})
+        for value in (-1, "-1m", 600.5, 1e17, 2**63 - 1, "+5m", ".5h", "1h2m3s4ms5us6ns", "600000000000ns", True, [])
+    },
+    **{
+        f"{name} {value!r}": ("chat", {"messages": QUESTION, "options": GREEDY | {name: value}})
+        for name, values in {
+            "num_predict": (3.0, 3.7),
+            "Num_Predict": (2,),
+            "temperature": (-1,),
+            "top_k": (0, -1, 2.5, None),
+            "top_p": (0, 2),
+            "min_p": (-1,),
+            "seed": (0, -1, -5, 2**40, 1.5),
+            "repeat_last_n": (0, -1, -2),
+            "num_keep": (-1,),
+            "typical_p": (0.5,),
+            "mirostat": (2,),
+            "stop": ([], None),
+        }.items()
+        for value in values
+    },
 }
 
 
@@ -196,6 +231,54 @@ def test_a_long_chat_gets_its_whole_answer(real, mesh):
     assert mesh.post("/api/chat", **body).json()["eval_count"] == 400
 
 
+@pytest.mark.parametrize("stream", [False, True], ids=["whole", "stream"])
+def test_the_durations_keep_the_load_apart(real, mesh, stream):
+    for server in (real, mesh):
+        server.ollama("stop", "chat")
+        until(lambda server=server: "chat:latest" not in server.names("ps"), "it is unloaded")
+        response = server.post("/api/chat", model="chat", messages=QUESTION, options=GREEDY, stream=stream)
+        last = json.loads(response.text.splitlines()[-1])
+        load, prefill, decode, total = (last[f"{name}_duration"] for name in ("load", "prompt_eval", "eval", "total"))
+        print(server.url, [round(each / 1e6, 1) for each in (load, prefill, decode, total)], "ms")
+        assert all(type(each) is int and each > 0 for each in (load, prefill, decode))
+        assert load + prefill + decode <= total <= response.elapsed.total_seconds() * 1e9
+        assert load > decode
+
+
+@pytest.mark.parametrize("raw", [False, True], ids=["templated", "raw"])
+@pytest.mark.parametrize("limit", [None, -1, -2, 0])
+def test_an_unlimited_num_predict_overrides_the_modelfile(real, mesh, limit, raw):
+    body = {"model": "brief", "prompt": "Why?", "raw": raw, "options": GREEDY | {"num_predict": limit}}
+    for server in (real, mesh):
+        server.create("brief", PIRATE)
+        with httpx.stream(
+            "POST", f"{server.url}/api/generate", json=body, trust_env=False, timeout=PATIENCE_S
+        ) as lines:
+            *_, last = islice(map(json.loads, lines.iter_lines()), 8)
+        assert (last.get("eval_count") == 3) == (limit is None)
+
+
+@pytest.mark.parametrize(
+    ("route", "fields"),
+    [
+        ("embed", {"Input": ["a b", "c"]}),
+        ("embed", {"input": "a", "Dimensions": 4}),
+        ("embed", {"input": "a", "dimensions": -1}),
+        ("embed", {"input": "a", "dimensions": 99_999}),
+        ("embed", {"input": "a", "keep_alive": "soon"}),
+        ("embed", {"input": 5}),
+        ("embeddings", {"Prompt": "a"}),
+        ("embeddings", {}),
+    ],
+)
+def test_embeddings_have_the_same_fields_and_sizes(real, mesh, route, fields):
+    def described(server):
+        response = server.post(f"/api/{route}", Model="bert", **fields)
+        return comparable(response), [len(vector) for vector in response.json().get("embeddings", ())]
+
+    assert described(mesh) == described(real)
+
+
 def test_the_lists_have_the_same_fields_and_names(real, mesh):
     def described(server):
         server.post("/api/generate", model="chat").raise_for_status()
@@ -216,10 +299,35 @@ def test_a_modelfile_gives_the_same_model_and_is_shown_so_that_it_does_again(rea
         server.create("pirate", PIRATE)
     assert answer(mesh, "pirate") == answer(real, "pirate")
     assert mesh.ollama("show", "pirate", "--system") == real.ollama("show", "pirate", "--system")
-    shown = mesh.ollama("show", "pirate", "--modelfile").replace("FROM pirate:latest", "FROM chat")
+    shown = re.sub(r"(?m)^FROM .*", "FROM chat", mesh.ollama("show", "pirate", "--modelfile"))
     for server in (mesh, real):
         server.create("twin", shown)
         assert answer(server, "twin")[-1] == answer(server, "pirate")[-1] | {"model": "twin"}
+
+
+@pytest.mark.parametrize("side", ["real", "mesh"])
+def test_lines_that_are_deleted_from_a_shown_modelfile_stop_applying(request, side):
+    server = request.getfixturevalue(side)
+    server.create("Mario", "FROM chat\nSYSTEM Hi\nMESSAGE user Ho\nPARAMETER top_k 2\nPARAMETER seed 1")
+    modelfile = server.ollama("show", "mario", "--modelfile")
+    server.create("mario", re.sub(r"(?m)^(SYSTEM|MESSAGE|PARAMETER top_k) .*", "", modelfile))
+    shown = server.post("/api/show", model="mario").json()
+    assert (shown.get("system"), shown.get("messages")) == (None, None)
+    assert {"seed", "top_k"} & set(shown["parameters"].split()) == {"seed"}
+    server.ollama("cp", "chat", "MARIO")
+    assert [name for name in server.names() if "mario" in name.lower()] == ["Mario:latest"]
+    server.ollama("rm", "mario")
+    assert "Mario:latest" not in server.names()
+
+
+@pytest.mark.parametrize("side", ["real", "mesh"])
+def test_a_model_is_stopped_by_its_alias(request, side):
+    server = request.getfixturevalue(side)
+    server.ollama("cp", "base", "alias")
+    server.post("/api/generate", model="base").raise_for_status()
+    assert "base:latest" in server.names("ps")
+    server.ollama("stop", "alias")
+    until(lambda: "base:latest" not in server.names("ps"), "it is unloaded")
 
 
 # --- as a client ------------------------------------------------------------------------------------------------------
@@ -230,7 +338,7 @@ def test_a_modelfile_gives_the_same_model_and_is_shown_so_that_it_does_again(rea
     [
         ((), f"context length {CONTEXT}"),
         (("--verbose",), "mesh.block_count 2"),
-        (("--modelfile",), "FROM shown:latest SYSTEM"),
+        (("--modelfile",), "# FROM shown:latest FROM"),
         (("--parameters",), "num_predict 3"),
         (("--system",), "Be brief."),
         (("--template",), ".Prompt"),

@@ -11,9 +11,10 @@ import trio
 
 from meshd.api.app import Route
 from meshd.api.dialects.ollama_create import PULL_FIRST, read_create
+from meshd.api.dialects.ollama_fields import read_ollama_json, unread_headers
 from meshd.api.fields import Fields, read_json
 from meshd.api.http.guards import Right
-from meshd.api.http.message import Request, Response, Writer, dump_json, json_response
+from meshd.api.http.message import Headers, Request, Response, Writer, dump_json, json_response
 from meshd.api.http.sse import NDJSON_HEADERS, padded
 from meshd.api.parsing.body import read_keep_alive
 from meshd.errors import CallerError, MeshdError, ModelNotFound, ModelRefused
@@ -96,17 +97,17 @@ class ModelRoutes:
         model = _name(fields, "model")
         if (keep_s := read_keep_alive(fields, strict=True)) is None:
             raise CallerError('keep_alive must be a time, as in {"keep_alive": "5m"}', param="keep_alive")
-        return json_response({"model": self._orders.keep_alive(model, keep_s)})
+        return json_response({"model": self._orders.keep_alive(self._models.served_name(model) or model, keep_s)})
 
     # --- Ollama -------------------------------------------------------------------------------------------------------
 
     async def _pull(self, request: Request, writer: Writer) -> Response | None:
-        fields = read_json(request.body)
+        fields = read_ollama_json(request.body)
         streams = fields.flag("stream", default=True)
         name = _ollama_name(fields).removesuffix("@main").removesuffix(":latest")
         addition = self._editor.add(name, ask=False, update=True)
         if streams:
-            await writer.start(200, NDJSON_HEADERS)
+            await writer.start(200, (*NDJSON_HEADERS, *unread_headers(fields)))
             await _stream_progress(addition, writer)
         await padded(writer, lambda _writer: addition.done.wait())
         if addition.error is not None:
@@ -114,36 +115,39 @@ class ModelRoutes:
                 self._editor.forget(addition)  # its only caller hears of the failure
             raise _for_ollama(addition.error)
         if not streams:
-            return _success(addition.warnings)
+            return _success(addition.warnings, unread_headers(fields))
         await writer.send(_last_lines(addition.warnings))
         return None
 
     async def _delete(self, request: Request, _writer: Writer) -> Response:
-        typed = _ollama_name(read_json(request.body))
+        fields = read_ollama_json(request.body)
+        typed = _ollama_name(fields)
         listed = self._models.hub_names(list(self._editor.known()))  # such a name may lack the quantisation
         name = next((name for name, shown in listed.items() if with_tag(shown) == with_tag(typed)), typed)
         await self._editor.remove(name, delete=True)
-        return Response(200)
+        return Response(200, headers=unread_headers(fields))
 
     async def _copy(self, request: Request, _writer: Writer) -> Response:
-        fields = read_json(request.body)
+        fields = read_ollama_json(request.body)
         await self._editor.copy(_name(fields, "source"), _name(fields, "destination"))
-        return Response(200)
+        return Response(200, headers=unread_headers(fields))
 
     async def _create(self, request: Request, _writer: Writer) -> Response:
-        fields = read_json(request.body)
+        fields = read_ollama_json(request.body)
         streams = fields.flag("stream", default=True)
         creation = read_create(fields)
         try:
             await self._editor.copy(creation.source, _ollama_name(fields), creation.preset)
         except ModelNotFound as error:
             raise ModelNotFound(f"{error.message} ({PULL_FIRST})", param="from") from None
-        return Response(200, _last_lines(creation.warnings), NDJSON_HEADERS) if streams else _success(creation.warnings)
+        if not streams:
+            return _success(creation.warnings, unread_headers(fields))
+        return Response(200, _last_lines(creation.warnings), (*NDJSON_HEADERS, *unread_headers(fields)))
 
 
-def _success(warnings: Sequence[str]) -> Response:
+def _success(warnings: Sequence[str], headers: Headers) -> Response:
     """Return the whole answer to a pull or a creation."""
-    return json_response({"status": "success", **({"warnings": warnings} if warnings else {})})
+    return json_response({"status": "success", **({"warnings": warnings} if warnings else {})}, headers=headers)
 
 
 def _last_lines(warnings: Sequence[str]) -> bytes:

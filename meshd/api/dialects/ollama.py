@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
+from meshd.api.answer_headers import TIMING_OPTION
 from meshd.api.attachments.blocks import read_images
 from meshd.api.attachments.notes import Notes, is_under_way
 from meshd.api.dialects.ollama_context import as_context, read_context, with_system
+from meshd.api.dialects.ollama_fields import MESSAGE_FIELDS
 from meshd.api.dialects.ollama_template import rendered
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp
 from meshd.api.dialects.request import (
@@ -31,7 +34,15 @@ from meshd.api.dialects.request import (
 from meshd.api.fields import Fields, int_if_whole
 from meshd.api.http.message import dump_json
 from meshd.api.http.sse import NDJSON_HEADERS, ErrorFormat
-from meshd.api.parsing.parameters import BUDGET_PARAMETERS, MAX_COUNT, MAX_TOKENS, PENALTIES, PLAIN_IF_BASE
+from meshd.api.parsing.parameters import (
+    BUDGET_PARAMETERS,
+    DEFAULT_LIMIT,
+    MAX_TOKENS,
+    PENALTIES,
+    PLAIN_IF_BASE,
+    REASONING_WORDS,
+    unread,
+)
 from meshd.api.parsing.tools import check_call_count
 from meshd.errors import ModelNotFound
 from meshd.inference.engine import MAX_TOP
@@ -45,6 +56,7 @@ _OPTIONS: Final = {  # a chat completion's name: Ollama's name
     "repetition_penalty": "repeat_penalty",
     "max_tokens": "num_predict",
 }
+_LEAST: Final = {"num_predict": -1, "top_k": 0, "repeat_last_n": -1}  # the integer options that count tokens
 _NAMES: Final = {ours: f"options.{theirs}" for ours, theirs in _OPTIONS.items()} | {"response_format": "format"}
 _STAND_IN: Final = "{{/* A stand-in: meshd applies the model's own chat template. */}}"
 _SIGNS: Final = {  # a capability, and the variables by which clients recognise it
@@ -130,6 +142,8 @@ def _text_completion(fields: Fields, settings: Json) -> Json:
     """Return the settings of a chat completion as those of a text completion. Raises CallerError."""
     refuse(fields, "it needs the chat template, so leave out raw, suffix and template", "images", "context")
     body = {"max_tokens": MAX_TOKENS, **settings}
+    if not fields.object("options").given("num_predict"):
+        body["metadata"] = DEFAULT_LIMIT
     if body.pop("logprobs", False):
         body["logprobs"] = body.pop("top_logprobs")
     return body
@@ -153,15 +167,26 @@ def _parameters(function: Fields) -> Json | None:
     return schema | {"properties": properties | unions}
 
 
-def _settings(fields: Fields) -> Json:
+def _options(fields: Fields) -> Fields:
+    """Return the ``options``. As in Ollama, an integer option loses its fraction, and no count is out of range."""
     options = fields.object("options")
+    numbers = {name: options.get(name) for name in ("seed", *_LEAST) if type(options.get(name)) in (int, float)}
+    integers = {name: int(value) for name, value in numbers.items() if abs(value) != math.inf}
+    counts = {name: min(max(integers[name], least), MAX_TOKENS) for name, least in _LEAST.items() if name in integers}
+    return options.replaced(integers | counts)
+
+
+def _settings(fields: Fields) -> Json:
+    options = _options(fields)
     body = present(**{ours: options.get(theirs) for ours, theirs in _OPTIONS.items()})
-    if options.integer("num_predict", -1, -MAX_COUNT, MAX_COUNT) <= 0:
-        body.pop("max_tokens", None)
     # The entry lists those of the other options that would have changed the answer.
-    others = {name: value for name, value in (fields.get("options") or {}).items() if name not in _OPTIONS.values()}
+    others = {name: value for name, value in options.document.items() if name not in _OPTIONS.values()}
+    if options.integer("num_predict", 1, -1, MAX_TOKENS) <= 0:
+        del body["max_tokens"]
+        others["num_predict"] = -1  # it overrides the limit of a Modelfile
     others |= copied(options, *(_OPTIONS[name] for name in PENALTIES))  # there they get Ollama's repeat_last_n
-    if not isinstance(int_if_whole(fields.get("think")), bool | int | str | None):
+    think = int_if_whole(fields.get("think"))
+    if not isinstance(think, int | None) and think not in REASONING_WORDS:
         raise invalid(fields, "think", "true, false, an effort or a number of tokens")
     if fields.get("format") == "json":
         body["response_format"] = {"type": "json_object"}
@@ -171,7 +196,10 @@ def _settings(fields: Fields) -> Json:
     alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
     if fields.flag("logprobs"):
         body |= {"logprobs": True, "top_logprobs": alternatives}
-    return body | present(options=others or None) | streaming(fields.flag("stream", default=True))
+    body |= streaming(fields.flag("stream", default=True))
+    if "stream_options" in body:
+        body["stream_options"][TIMING_OPTION] = True
+    return body | present(options=others or None)
 
 
 def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:
@@ -197,6 +225,9 @@ def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:
             message["tool_call_id"] = turn.text("tool_call_id") or match
             unanswered.pop(message["tool_call_id"], None)
         messages.append(message)
+        turn.asked.update(MESSAGE_FIELDS)
+        for name in unread(turn):
+            notes.name(f"messages.{name}")
     return messages
 
 
@@ -217,6 +248,7 @@ class LineEncoder(ReplyEncoder):
     def __init__(self, stamp: ReplyStamp, *, chat: bool) -> None:
         super().__init__(stamp)
         self._chat = chat
+        self._calls_sent = 0
         self.conversation: list[Json] = []  # of /api/generate, for its ``context``
 
     def frame(self, event: Json) -> bytes:
@@ -242,7 +274,9 @@ class LineEncoder(ReplyEncoder):
         return [line | present(logprobs=self.new_logprobs() or None)]
 
     def closed(self, block: ReplyBlock) -> list[Json]:
-        return [self._line(calls=calls)] if (calls := _calls([block])) else []
+        calls = _calls([block], self._calls_sent)
+        self._calls_sent += len(calls)
+        return [self._line(calls=calls)] if calls else []
 
     def ended(self) -> list[Json]:
         return [self._line(self._damaged_calls()) | self._summary(self.new_logprobs())]
@@ -271,18 +305,29 @@ class LineEncoder(ReplyEncoder):
         return {"model": self.stamp.model, "created_at": created_at, **said, "done": False}
 
     def _summary(self, logprobs: list[Json]) -> Json:
+        load_ns, prefill_ns, decode_ns = map(_nanoseconds, self._phases_s())
         return present(
             done=True,
             done_reason="length" if self.finish_reason == "length" else "stop",
-            total_duration=_nanoseconds(self.total_s),
-            load_duration=0,
+            total_duration=load_ns + prefill_ns + decode_ns,
+            load_duration=load_ns,
             prompt_eval_count=self.usage.prompt_tokens,
-            prompt_eval_duration=_nanoseconds(self.first_s),
+            prompt_eval_duration=prefill_ns,
             eval_count=self.usage.completion_tokens,
-            eval_duration=_nanoseconds(self.total_s - self.first_s),
+            eval_duration=decode_ns,
             logprobs=logprobs or None,
             context=self._context(),
         )
+
+    def _phases_s(self) -> tuple[float, float, float]:
+        """Return the seconds before the generation began, those of the prefill, and those of decoding.
+
+        An older entry reports no times for a stream. All time until its first chunk then counts as prefill.
+        """
+        first_token_s, generation_s = self.generation or (self.first_s, self.total_s)
+        load_s = min(max(self.total_s - generation_s, 0.0), self.first_s)
+        prefill_s = min(first_token_s, self.total_s - load_s)
+        return load_s, prefill_s, self.total_s - load_s - prefill_s
 
     def _context(self) -> list[int] | None:
         if not self.conversation:
@@ -291,11 +336,13 @@ class LineEncoder(ReplyEncoder):
         return as_context([*self.conversation, {"role": "assistant", "content": text}])
 
 
-def _calls(blocks: Sequence[ReplyBlock]) -> list[Json]:
+def _calls(blocks: Sequence[ReplyBlock], first_index: int = 0) -> list[Json]:
+    valid = [
+        (block, arguments) for block in blocks if block.kind == "call" and (arguments := block.arguments()) is not None
+    ]
     return [
-        {"id": block.call_id, "function": {"name": block.name, "arguments": arguments}}
-        for block in blocks
-        if block.kind == "call" and (arguments := block.arguments()) is not None
+        {"id": block.call_id, "function": {"index": index, "name": block.name, "arguments": arguments}}
+        for index, (block, arguments) in enumerate(valid, first_index)
     ]
 
 

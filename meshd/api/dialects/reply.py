@@ -14,6 +14,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from meshd.api.answer_headers import GenerationTime
 from meshd.api.http.message import Headers, dump_json
 from meshd.api.http.sse import SSE_HEADERS
 from meshd.errors import BadFrame
@@ -166,8 +167,9 @@ class ReplyEncoder(ABC):
         self.usage = _Usage()
         self.finish_reason = ""
         self.stop_string: str | None = None
-        self.first_s = 0.0  # from the request to the first token
+        self.first_s = 0.0  # from the request to the first chunk
         self.total_s = 0.0
+        self.generation: GenerationTime | None = None  # as the entry reports it
         self._sent_logprobs = 0
 
     def feed(self, chunk: Completion, elapsed_s: float) -> list[Json]:

@@ -11,9 +11,10 @@ from typing import Final
 import trio
 from msgspec import Struct
 
-from meshd.api.answer_headers import first_token_s_untrusted
+from meshd.api.answer_headers import generation_time_untrusted
 from meshd.api.attachments.notes import ignored_headers
 from meshd.api.dialects import ollama
+from meshd.api.dialects.ollama_fields import OLLAMA_PREFIX
 from meshd.api.dialects.reply import Completion, EventSplitter, Json, ReplyStamp, json_untrusted
 from meshd.api.dialects.request import Translation
 from meshd.api.fields import Fields, read_json
@@ -50,7 +51,7 @@ def error_format(path: str) -> ErrorFormat:
         from meshd.api.dialects import responses  # noqa: PLC0415 - the same
 
         return responses.ERRORS
-    return ollama.ERRORS if path.startswith("/api/") else OPENAI_ERRORS
+    return ollama.ERRORS if path.startswith(OLLAMA_PREFIX) else OPENAI_ERRORS
 
 
 def read_messages(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
@@ -95,8 +96,7 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
         raise BadFrame("an entry answered with a stream that was not asked for")
     if response.status != 200:
         return _refusal(response, request.path, translation.names)
-    if (first_s := first_token_s_untrusted(response.headers)) is not None:
-        encoder.first_s = first_s
+    encoder.generation = generation_time_untrusted(dict(response.headers).get("Server-Timing", ""))
     encoder.feed(json_untrusted(response.body, Completion), trio.current_time() - began)
     encoder.finish()
     return with_headers(replace(response, body=dump_json(encoder.document())), ignored)
@@ -203,6 +203,9 @@ class _TranslatingWriter:
 
     def _translate(self, event: bytes) -> list[Json]:
         if is_comment(event):
+            if generation := generation_time_untrusted(event.decode(errors="replace")):
+                self._encoder.generation = generation
+                return []
             return [self._encoder.keep_alive()]
         if event == b"[DONE]":
             self._ended = True

@@ -11,13 +11,20 @@ from typing import Final
 
 from msgspec import structs
 
+from meshd.api.answer_headers import TIMING_OPTION
 from meshd.api.attachments.notes import Notes
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form
 from meshd.api.generation.answer_size import most_answer_tokens
 from meshd.api.generation.instructions import find_instructions
 from meshd.api.parsing.body import EntryModel, capped, free_tokens_after, read_sampling
-from meshd.api.parsing.parameters import MAX_TOKENS, read_max_tokens, refuse, with_model_defaults
+from meshd.api.parsing.parameters import (
+    MAX_TOKENS,
+    has_unlimited_num_predict,
+    read_max_tokens,
+    refuse,
+    with_model_defaults,
+)
 from meshd.api.parsing.structured import read_bias
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
@@ -40,6 +47,7 @@ class CompletionRequest:
     stream: bool
     include_usage: bool
     include_route: bool
+    include_timing: bool
     cut_to: int | None  # what the context or the response's size leaves of ``max_tokens``, if that is less
     echo: bool = False
     prompt_only: bool = False  # ``max_tokens`` is 0
@@ -57,6 +65,8 @@ async def read_chat(
     if alternatives and not logprobs:
         raise CallerError("top_logprobs needs logprobs: true", param="top_logprobs")
     max_tokens = read_max_tokens(fields, "max_completion_tokens", "max_tokens")
+    if max_tokens == MAX_TOKENS and has_unlimited_num_predict(fields):
+        max_tokens = None
     notes = Notes()
     prompt, form = await read_conversation(fields, owner, notes)
     specific = _EndpointFields("messages", [prompt], max_tokens, alternatives if logprobs else None, form)
@@ -153,6 +163,7 @@ def _read_common(
         stream=fields.flag("stream"),
         include_usage=fields.object("stream_options").flag("include_usage"),
         include_route=fields.object("stream_options").flag("include_route"),
+        include_timing=fields.object("stream_options").flag(TIMING_OPTION),
         cut_to=least if least < (specific.max_tokens or 0) or least == held != specific.max_tokens else None,
         ignored=dropped_rules(specific.form.grammar),
     )

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from meshd.api.answer_headers import answer_headers, started_headers
+from meshd.api.answer_headers import answer_headers, started_headers, timing_comment
 from meshd.api.attachments.notes import ignored_headers
 from meshd.api.generation.answer import AnswerStream, answering
 from meshd.api.generation.assistant_message import AssistantMessage
@@ -129,6 +129,8 @@ async def answer_openai(
     if not wanted.stream:
         response = json_response(document, headers=(*answer_headers(answer.report, node.directory()), *notices))
         return replace(response, body=response.body.replace(b'"choices":[]', b'"choices":[%b]' % b",".join(choices)))
+    if wanted.include_timing:
+        await writer.send(timing_comment(answer.report))
     if wanted.include_usage:
         await writer.send(frame(document))
     await writer.send(DONE)

@@ -10,7 +10,14 @@ from typing import Any
 import msgspec
 
 from meshd.api.fields import Fields
-from meshd.api.parsing.parameters import LLAMA_LAST_N, PENALTIES, Dialect, has_llama_penalty, read_parameters
+from meshd.api.parsing.parameters import (
+    DEFAULT_LIMIT,
+    LLAMA_LAST_N,
+    PENALTIES,
+    Dialect,
+    has_llama_penalty,
+    read_parameters,
+)
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.modelfile import parameter_lines
 from meshd.models.presets import Preset
@@ -31,6 +38,8 @@ def read_with_preset(
         dialect = replace(dialect, temperature=defaults["temperature"])
     if has_llama_penalty(fields) or not defaults.keys().isdisjoint(PENALTIES):  # a preset is Ollama's too
         defaults.setdefault("repeat_last_n", LLAMA_LAST_N)
+    if "max_tokens" in defaults and fields.get("metadata") == DEFAULT_LIMIT:
+        fields = fields.replaced({"max_tokens": None})
     read, ignored = read_parameters(fields, dialect, template)
     if read.given("max_completion_tokens"):
         defaults.pop("max_tokens", None)

@@ -48,6 +48,10 @@ class ModelLookup:
         starting = [each.name for each in self._node.models() if each.name and each.spec() is None]
         return find_model(model, list(dict.fromkeys([*self.names(), *starting]))) or model
 
+    def served_name(self, model: str) -> str | None:
+        """Resolve an alias without loading its model. See `OnDemand.served_name`."""
+        return self._on_demand.served_name(model) if self._on_demand and not self.local(model) else model
+
     async def until_known(self, model: str) -> None:
         """Wait while a starting node cannot tell yet whether there is such a model."""
         if self._on_demand:

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import UNSET, structs
 
 from meshd.api.dialects import ollama
-from meshd.api.fields import read_json
+from meshd.api.dialects.ollama_fields import read_ollama_json, unread_headers
 from meshd.api.generation.openai import models_json
 from meshd.api.http.guards import Right
 from meshd.api.http.message import Request, Response, Writer, error_response, json_response
@@ -142,11 +142,13 @@ class RoomRoutes:
         return json_response({"models": [card.running() for card in cards if card.hive.answers]})
 
     async def ollama_show(self, request: Request, _writer: Writer) -> Response:
-        fields = read_json(request.body)
+        fields = read_ollama_json(request.body)
         card = await self._lookup.card(fields.text("model") or fields.text("name"))
         preset = await self._lookup.preset(card.hive.model, card.hive.digest)
-        modelfile = modelfile_text(with_tag(card.name), preset)
-        return json_response(card.shown() | shown_by_ollama(preset) | {"modelfile": modelfile})
+        modelfile = modelfile_text(with_tag(card.name), card.hive.digest, preset)
+        return json_response(
+            card.shown() | shown_by_ollama(preset) | {"modelfile": modelfile}, headers=unread_headers(fields)
+        )
 
     async def ollama_version(self, _request: Request, _writer: Writer) -> Response:
         return json_response({"version": ollama.API_VERSION, "meshd": self._lookup.first.facts().version})

@@ -14,7 +14,7 @@ from meshd.cli.shared.reports import listed_in
 from meshd.client import Client
 from meshd.errors import LocalError, UsageError
 from meshd.models.hash_model import is_hash_model
-from meshd.models.names import ascii_name, find_model, without_host
+from meshd.models.names import ascii_name, existing_spelling, find_model, without_host
 from meshd.models.storage.store import ModelStore
 
 
@@ -36,11 +36,11 @@ def copy(
     stored = {} if foreign else background.store(folder).digests()
     client = reach(foreign, folder)
     if client is None:
-        _require_free(name, source, stored | last_known_list(folder))
+        name = _free_name(name, source, stored | last_known_list(folder))
         _in_store(background.store(folder), source, name)
     else:
         with client:
-            _require_free(name, source, stored | _digests_in(client))
+            name = _free_name(name, source, stored | _digests_in(client))
             client.post("/api/copy", {"source": source, "destination": name})
     typer.echo(f"copied {source} to {name}")
 
@@ -53,11 +53,17 @@ def _digests_in(client: Client) -> dict[str, str]:
     return digests
 
 
-def _require_free(name: str, source: str, digests: Mapping[str, str]) -> None:
+def _free_name(name: str, source: str, digests: Mapping[str, str]) -> str:
+    """Return the name that the copy gets. Raises LocalError if it is taken."""
     meant = find_model(source, digests)
     taken = {digest for known, digest in digests.items() if known.lower() == name.lower()}
     if meant is not None and taken - {digests[meant]}:
         raise LocalError(f"{name} is another model: choose another name, or first delete it with `meshd rm {name}`")
+    spelling = existing_spelling(name, digests)
+    # Someone who renames with `cp` and `rm` would otherwise delete the only copy.
+    if spelling == meant != name:
+        raise LocalError(f"{name} and {meant} are the same name, since case is ignored: choose another name")
+    return spelling
 
 
 def _in_store(store: ModelStore, source: str, name: str) -> None:

@@ -30,6 +30,7 @@ from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import (
     deletion_hint,
     exact_model,
+    existing_spelling,
     find_model,
     is_outranked,
     names_of_digest,
@@ -427,16 +428,21 @@ class ListEditor:
     ) -> None:
         """List a model under one more name, with the ``revised`` preset of the first.
 
+        A digest as ``source`` means the weights without any preset. ``destination`` replaces a name that differs only in case.
         Raises CallerError, ModelNotFound, LocalError.
         """
         name = _checked(destination.removesuffix(":latest"), "destination")
         if is_hash_model(name) or "@" in name:
             raise CallerError(f"{name!r} cannot name a copy: leave out hash: and @", param="destination")
         await self._hosting.poll_store()
-        names = [*self.known(), *self.offered()]
+        digests = self.offered() | {each.name: each.digest for each in self.known().values()}
+        names = list(digests)
+        name = existing_spelling(name, [*names, *self._reader.snapshot.digests])
+        of_weights = [] if find_model(source, names) else names_of_digest(source, digests)
+        source = next(iter(of_weights), source)
         if find_model(source, names) is None or (known := await self._find(_checked(source, "source"))) is None:
             raise ModelNotFound(f"model {source[:200]!r} not found{nearest_model(source[:200], names)}", param="source")
-        preset = revised(await self._hosting.presets.of(known.name, known.files))
+        preset = revised(NO_PRESET if of_weights else await self._hosting.presets.of(known.name, known.files))
         if not known.files and preset != NO_PRESET:
             raise CallerError(
                 f"{known.name} has no files, so it cannot keep a system prompt or parameters", param="source"

@@ -170,6 +170,17 @@ class Readiness:
         """The names of this node's models, then those that any node offers."""
         return [*(slot.name for slot in self._hosts.shown()), *self._editor.offered()]
 
+    def served_name(self, name: str) -> str | None:
+        """Resolve an alias without loading its model. See `OnDemand.served_name`."""
+        known = self._meant(name)
+        if known is None:
+            return name
+        if (slot := self._hosts.slot_of(known)) is not None:
+            return slot.name
+        if self._hosting.kv_types.holds(known.digest):  # it is between two loads
+            return name
+        return next((served for served, digest in self._editor.offered().items() if digest == known.digest), None)
+
     def _meant(self, model: str) -> ListEntry | None:
         """Resolve a request's model name to a listed or pulled model.
 

@@ -127,6 +127,9 @@ class RoomModels:
     def ready_in_s(self) -> dict[str, int]:
         return self._first_answers.left_s(trio.current_time())
 
+    def served_name(self, name: str) -> str | None:
+        return self._readiness.served_name(name)
+
     def unload(self, name: str) -> None:
         self._editor.orders.keep_alive(name, 0.0)
 

@@ -1,5 +1,6 @@
 """Ollama's routes that change models: whole daemons with real stores, on the simulator's clock."""
 
+import re
 from unittest import mock
 
 import pytest
@@ -42,10 +43,42 @@ async def test_a_created_model_has_its_settings_at_every_node_and_hands_them_on(
     turns = [{"role": "user", "content": "u"}, {"role": "assistant", "content": "a\n"}]
     saved = {"model": "pirate", "from": "pirate", "messages": turns, "parameters": {"num_predict": -1, "top_k": 2}}
     assert await call(n1, "/api/create", saved | {"stream": False}) == {"status": "success"}
-    assert (await call(n2, "/api/show", {"model": "pirate"}))["modelfile"] == (
-        "FROM pirate:latest\nSYSTEM Arr.\nPARAMETER top_k 2\nPARAMETER stop END\n"
-        'MESSAGE user u\nMESSAGE assistant """a\n"""\n'
+    assert (await call(n2, "/api/show", {"model": "pirate"}))["modelfile"].endswith(
+        '\nSYSTEM Arr.\nPARAMETER top_k 2\nPARAMETER stop END\nMESSAGE user u\nMESSAGE assistant """a\n"""\n'
     )
+
+
+@pytest.mark.slow
+@disks.story
+async def test_a_shown_modelfile_inherits_no_settings_and_names_ignore_case(script):
+    n1 = script.device(AMPLE_MB)
+    await script.run_model(n1)
+    await call(n1, "/api/create", PIRATE | {"model": "Pirate", "parameters": {"top_k": 2}})
+    shown = (await call(n1, "/api/show", {"model": "pirate"}))["modelfile"]
+    (source,) = re.findall(r"^FROM (.*)", shown, re.MULTILINE)
+    await call(n1, "/api/create", {"model": "pirate", "from": source, "stream": False})
+    assert await prompt_of(n1, "pirate") == "user: Q\nassistant: "
+    assert (await call(n1, "/api/show", {"model": "Pirate"}))["parameters"] == ""
+
+    await call(n1, "/api/copy", {"Source": NAME, "Destination": "PIRATE:Latest"})
+    assert await names(n1) == ["Pirate:latest", "poet:latest"]
+    await call(n1, "/api/delete", {"Model": "pirate"}, method="DELETE")
+    assert await names(n1) == ["poet:latest"]
+
+
+@pytest.mark.slow
+@disks.story
+async def test_a_model_is_stopped_by_its_alias(script):
+    n1 = script.device(AMPLE_MB)
+    await script.run_model(n1)
+    await call(n1, "/api/create", PIRATE | {"parameters": {"num_predict": 1}})
+    for path in ("/api/generate", "/api/chat", "/admin/keep-alive"):
+        await call(n1, "/api/generate", {"model": "pirate", "prompt": "Q", "stream": False})
+        assert await names(n1, "/api/ps") == ["poet:latest"]
+        for _ in range(2):
+            await call(n1, path, {"model": "pirate", "keep_alive": 0})
+            await trio.sleep(8)
+            assert await names(n1, "/api/ps") == []
 
 
 @disks.story
