@@ -75,6 +75,7 @@ from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.node.devices import DeviceControl
 from meshd.node.keeper import KeeperService
+from meshd.node.key_file import KeyFileWatch
 from meshd.node.leaving import forget_room
 from meshd.node.listen import ReadKeyWatch, Sockets, bound, held_descriptors, hold
 from meshd.node.log_file import LogCopy, LogService
@@ -308,6 +309,7 @@ class Daemon:
         )
 
         # What members do together: invites, the list of models, upgrades, logs and orders.
+        self.key_file = KeyFileWatch(config.api_key_file, log)
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
         self.https = self._make_https() if config.speaks_https() else None
@@ -356,10 +358,9 @@ class Daemon:
 
         # HTTP.
         pdfs = PdfService()
-        remote = RemoteRoutes(self.network.remote, self.invite_api.restart_for_key, sockets.mesh, sockets.http)
         providers = (
             self.invite_api,
-            remote,
+            RemoteRoutes(self.network.remote, self.invite_api.restart_for_key, sockets.mesh, sockets.http),
             ModelRoutes(editor, models),
             DeviceRoutes(lambda: roster.directory, self.devices, logs),
             KeeperRoute(keeper.ask),
@@ -435,7 +436,7 @@ class Daemon:
 
     def _use_keys(self) -> None:
         guards = self.https.with_own_names(self.network.guards) if self.https else self.network.guards
-        self.app.guards = guards.accepting(lambda: (*self.read_key.keys, *self.invite_api.keys()))
+        self.app.guards = guards.accepting(lambda: (*self.key_file.keys, *self.read_key.keys, *self.invite_api.keys()))
         self.invites.table.rekey(self.network.ring)
         self.room_list.rekey(self.network.ring)
         if self.https:
@@ -469,6 +470,7 @@ class Daemon:
             nursery.start_soon(saver.run)
         nursery.start_soon(self.residency.run)
         nursery.start_soon(remember_routes, self.planner, self.config.state)
+        nursery.start_soon(self.key_file.run)
         nursery.start_soon(self.read_key.run)
         nursery.start_soon(self.route_share.run, self.node.directory)
         nursery.start_soon(self.invites.run)

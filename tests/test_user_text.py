@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from meshd import user_text
 from meshd.api.http.guards import Right
-from meshd.config import Config, load
+from meshd.config import load
 from meshd.errors import MeshdError
 from meshd.fleet.device import places
 from meshd.fleet.device.facts import key_hash
@@ -25,7 +25,7 @@ from meshd.links.identity.block_list import BlockList
 from meshd.links.identity.mesh_key import MeshKey
 from meshd.models.download.pull import pull
 from meshd.models.storage.store import ModelStore
-from meshd.node.listen import guards_of
+from meshd.node.key_file import KeyFileWatch
 from tests.models.checkpoints import write_model
 
 SAVED: dict[str, Callable[[str], bytes]] = {
@@ -48,7 +48,7 @@ def settings(path: Path) -> Any:
 
 
 def api_keys(path: Path) -> Any:
-    keys = guards_of(Config(api_key_file=path, name="n"), None).access.keys
+    keys = KeyFileWatch(path, None).keys
     return [(key.right, key.digest) for key in keys]
 
 

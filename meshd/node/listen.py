@@ -14,9 +14,8 @@ from typing import Final
 
 import trio
 
-from meshd import user_text
 from meshd.api.http import server
-from meshd.api.http.guards import Access, ApiKey, Guards, Right, host_names, parse_key_file
+from meshd.api.http.guards import Access, ApiKey, Guards, Right, host_names
 from meshd.config import Config
 from meshd.errors import LocalError, StateError
 from meshd.eventlog import EventLog
@@ -100,17 +99,9 @@ async def _close(listeners: list[trio.SocketListener]) -> None:
 
 
 def guards_of(config: Config, ring: KeyRing | None) -> Guards:
-    """Build the API keys and allowed host names from the config and key ring. Raises UsageError, LocalError for the key file."""
+    """Build the API keys and allowed host names from the config and key ring. `KeyFileWatch` has the key file's keys."""
     keys = [ApiKey.of(key, Right.ADMIN, own=True) for key in (ring.api_keys() if ring else ())]
-    if config.api_key_file is not None:
-        try:
-            text = user_text.read(config.api_key_file)
-        except OSError as error:
-            raise LocalError(f"--api-key-file {config.api_key_file}: {error.strerror or error}") from error
-        except user_text.Unreadable as error:
-            raise LocalError(f"--api-key-file {config.api_key_file}: {error}") from error
-        keys += parse_key_file(text, str(config.api_key_file))
-    open_all = config.insecure_lan and not keys
+    open_all = config.insecure_lan and ring is None and config.api_key_file is None
     if ring is None and not open_all and not socket_owner.is_supported():
         keys.append(ApiKey.of(local_key.load_or_make(config.state), Right.ADMIN, own=True))
     # The network name, regardless of --name. Its bytes need not be UTF-8.
