@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 
 import trio
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshd.api.http.tls import ServerCertificate, TlsCall
 from meshd.errors import LocalError, StateError
@@ -48,14 +48,14 @@ class CertificatePair:
     def load(cls, chain: Path, key: Path) -> CertificatePair:
         """Load both files. Raises LocalError naming the flag, the file and the cause."""
         found = _parse(parse_certificates, chain, "--tls-cert")
-        secret = _parse(parse_private_key, key, "--tls-key")
+        secret, secret_pem = _parse(parse_private_key, key, "--tls-key")
         ordered = ordered_chain(found, secret)
         if not ordered:
             raise LocalError(f"--tls-key: {key} is not the key of the first certificate in {chain}, nor of any other")
         leaf = ordered[0]
         pem = b"".join(each.public_bytes(Encoding.PEM) for each in ordered)
         try:
-            with secret_file(pem + secret.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())) as file:
+            with secret_file(pem + secret_pem) as file:
                 served = ServerCertificate.load(leaf.public_bytes(Encoding.DER), file, file)
         except ssl.SSLError as error:
             why = error.reason or "one is damaged"

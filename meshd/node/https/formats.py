@@ -14,7 +14,14 @@ from typing import Final
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
-from cryptography.hazmat.primitives.serialization import load_der_private_key, pkcs7, pkcs12
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_der_private_key,
+    pkcs7,
+    pkcs12,
+)
 
 _PEM_MARKER: Final = re.compile(rb"--\s*(?:BEGIN|END)")
 _PEM_BLOCK: Final = re.compile(rb"--\s*BEGIN ([A-Z0-9 ]+)-+([^-]*)-+\s*END \1--")
@@ -23,6 +30,7 @@ _PEM_ENCRYPTED: Final = re.compile(rb"Proc-Type: *4,ENCRYPTED\s+DEK-Info: *\S+")
 _PKCS12: Final = re.compile(rb"\x30(\x80|\x82..|\x83...)\x02\x01\x03", re.DOTALL)
 # A SEQUENCE whose length takes one or two bytes. No text starts like this.
 _DER_SEQUENCE: Final = re.compile(rb"\x30(?:\x81(.)|\x82(..))", re.DOTALL)
+_RSA_PSS_OID: Final = bytes.fromhex("06092a864886f70d01010a")
 _PARSE_ERRORS: Final = (
     ValueError,
     UnsupportedAlgorithm,
@@ -50,22 +58,25 @@ def parse_certificates(data: bytes) -> list[x509.Certificate]:
     raise FormatError("holds no certificate in PEM, or a damaged one; DER, .p7b and .pfx are accepted too")
 
 
-def parse_private_key(data: bytes) -> PrivateKeyTypes:
-    """Return the first private key of a file. Raises FormatError."""
+def parse_private_key(data: bytes) -> tuple[PrivateKeyTypes, bytes]:
+    """Return the first private key of a file, and that key as clean PEM. Raises FormatError."""
     text = _without_encoding(data)
     if _PEM_ENCRYPTED.search(text):
         raise FormatError(_NEEDS_PASSWORD)
     if _PKCS12.match(data) and (key := _parse_pkcs12(data)[0]):
-        return key
+        return key, _as_pem(key)
+    is_pem = b"PRIVATE KEY" in text
     try:
-        der = next(_der_objects(data, b"PRIVATE KEY"), data)
+        der = next(_der_objects(data, b"PRIVATE KEY"), b"") if is_pem else data
         # The key is the owner's, and testing its primes would block a slow node for seconds.
-        return load_der_private_key(der, None, unsafe_skip_rsa_key_validation=True)
+        key = load_der_private_key(der, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise FormatError(_NEEDS_PASSWORD) from None
     except _PARSE_ERRORS:
-        is_damaged = b"PRIVATE KEY" in text
-        raise FormatError("is damaged and cannot be used" if is_damaged else "holds no private key") from None
+        raise FormatError("is damaged and cannot be used" if is_pem else "holds no private key") from None
+    if _RSA_PSS_OID in der:  # The library would write it as a plain RSA key, which does not match its certificate.
+        return key, b"-----BEGIN PRIVATE KEY-----\n%b-----END PRIVATE KEY-----\n" % base64.encodebytes(der)
+    return key, _as_pem(key)
 
 
 def ordered_chain(certificates: Sequence[x509.Certificate], key: PrivateKeyTypes) -> list[x509.Certificate]:
@@ -80,6 +91,10 @@ def ordered_chain(certificates: Sequence[x509.Certificate], key: PrivateKeyTypes
         chain.append(issuer)
         others.remove(issuer)
     return chain + others  # Some clients need the cross-signed certificates among the rest.
+
+
+def _as_pem(key: PrivateKeyTypes) -> bytes:
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def _parse_pkcs12(data: bytes) -> tuple[PrivateKeyTypes | None, list[x509.Certificate]]:

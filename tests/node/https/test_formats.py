@@ -1,6 +1,8 @@
 """Certificates and keys load in the formats that CAs, Windows and text editors produce."""
 
 import datetime as dt
+import shutil
+import subprocess
 
 import pytest
 from cryptography import x509
@@ -133,3 +135,12 @@ def test_a_relative_path_is_found_beside_the_settings_or_in_the_working_director
     monkeypatch.chdir(tmp_path)
     config = load(["--state-dir", "state"], {})
     assert (config.tls_cert.absolute(), config.tls_key.absolute()) == files
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+@pytest.mark.parametrize("kind", ["rsa", "rsa-pss", "ed25519"])
+def test_the_key_types_of_openssl_load(tmp_path, kind):
+    command = f"openssl req -x509 -newkey {kind} -nodes -keyout key -out chain -subj /CN=a -addext subjectAltName=DNS:a"
+    subprocess.run(command.split(), cwd=tmp_path, check=True, timeout=120)
+    assert CertificatePair.load(tmp_path / "chain", tmp_path / "key").hosts == ("a",)
