@@ -35,6 +35,7 @@ from meshd.api.parsing.parameters import SUPPORTED_PARAMETERS
 from meshd.api.resume import EntriesLost
 from meshd.chain.entry.request_clock import PAUSED_S
 from meshd.chain.recovery import SILENCE_S
+from meshd.chain.routing.black_holes import black_hole_among
 from meshd.directory import Directory, Member
 from meshd.errors import (
     BadFrame,
@@ -173,7 +174,9 @@ class RequestForwarder:
         if unsupported is not None:
             return await way_out.whole(unsupported)
         if isinstance(last, PeerError):
-            raise EntriesLost(f"this node lets another node answer, and that one did not: {last.message}", Journal())
+            directory = self._directory()
+            cause = black_hole_among({directory.self_id, *again}, directory.get) or last.message
+            raise EntriesLost(f"this node lets another node answer, and that one did not: {cause}", Journal())
         if last is not None:
             raise NotReady(last.message)
         raise NoOtherEntry("no node of this room can take requests for this model now")

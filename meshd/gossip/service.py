@@ -34,6 +34,7 @@ from meshd.gossip.channels import DiscoveryChannel
 from meshd.gossip.core import GossipCore
 from meshd.gossip.homing import Homing
 from meshd.gossip.member import LinkAddress
+from meshd.gossip.messages.adverts import MAX_BLACK_HOLES
 from meshd.gossip.messages.encoding import EXCHANGE_BYTES
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, SendDatagram
@@ -85,7 +86,7 @@ class GossipOptions:
 class GossipService:
     """Keeps the roster up to date and logs membership events.
 
-    ``bound`` is the mesh address with its real port. ``moved`` is emitted when the addresses to advertise have changed; its
+    ``bound`` is the mesh address with its real port. ``moved`` is emitted when ``addresses`` or ``black_holes`` have changed; its
     subscriber answers with `set_advert`.
     """
 
@@ -130,6 +131,7 @@ class GossipService:
         self._busy = 0
         self._carrying: Counter[NodeId] = Counter()
         self.addresses = advert.addresses
+        self.black_holes: tuple[NodeId, ...] = ()
         links.changed.subscribe(self._follow_links)
 
     # --- queries ------------------------------------------------------------------------------------------------------
@@ -329,8 +331,17 @@ class GossipService:
     async def _refresh(self) -> None:
         while True:
             self._follow_links()  # a member may become known later than its link
+            self._follow_black_holes()
             self._publish()
             await trio.sleep(_REFRESH_S)
+
+    def _follow_black_holes(self) -> None:
+        """Have the advert name the present members that this node's large packets do not reach."""
+        members = filter(None, map(self._roster.directory.get, self._links.find_black_holes()))
+        found = tuple(member.node_id for member in members if member.is_here and not member.one_way)[:MAX_BLACK_HOLES]
+        if found != self.black_holes:
+            self.black_holes = found
+            self.moved.emit()
 
     def _follow_links(self) -> None:
         self._perform(self._core.linked(self._links.ways, trio.current_time()))

@@ -24,6 +24,7 @@ from typing import Final
 import trio
 
 from meshd.errors import BadFrame, LinkLost, StreamCancelled
+from meshd.links.black_holes import SAFE_BYTES, LargeWrite
 from meshd.links.cork import CORK
 from meshd.links.identity.mesh_key import MeshKey
 from meshd.links.interface import REPLACED, LinkReplaced, Message, Way
@@ -90,6 +91,8 @@ class PeerLink:
         # Dials the second connection, for large transfers.
         self.bulk_link: Callable[[], Awaitable[PeerLink]] | None = None
         self.when_stuck: Callable[[], None] = _nothing
+        self.when_delivered: Callable[[LargeWrite], None] | None = None
+        self.connected_at = trio.current_time()
         self.siblings: Sequence[PeerLink] = (self,)  # the peer's connections that share their watches
         self._peer = peer
         self._transport = transport_of(transport)
@@ -106,6 +109,7 @@ class PeerLink:
         self._silence_s = self._watched_silence_s = 0.0
         self._nonce = 0  # numbers the pings
         self._sent_at: dict[int, float] = {}  # unanswered pings, by nonce
+        self._unconfirmed: LargeWrite | None = None
         self._goaway: str | None = None  # why no new streams may be opened
         self._reason: str | None = None  # why it is closed; None while it is open
         self._closed = trio.Event()
@@ -166,6 +170,12 @@ class PeerLink:
     def is_replaced(self) -> bool:
         """Whether either end has closed the link for a newer one."""
         return (self._reason or self._goaway) == REPLACED
+
+    @property
+    def stalled_write(self) -> LargeWrite | None:
+        """The large write after which pings have gone unanswered, if there is one."""
+        write = self._unconfirmed
+        return write if write is not None and self._nonce > write.last_ping else None
 
     @property
     def _is_watched(self) -> bool:
@@ -266,6 +276,8 @@ class PeerLink:
                 if not events or not all(isinstance(event, Pinged) for event in events):
                     self._last_heard = trio.current_time()
                     self._silence_s = self._watched_silence_s = 0.0
+                if not events and self._unconfirmed is not None:  # Credit causes no event, and shows a slow delivery.
+                    self._unconfirmed.stalled_checks = 0
                 with CORK.around(events):
                     self._dispatch(events)
         except BadFrame as error:
@@ -326,11 +338,20 @@ class PeerLink:
     def _push(self) -> None:
         try:
             while self.mux.has_output and not self._transport.pending:
-                self._transport.write(self.mux.next_bytes())
+                data = self.mux.next_bytes()
+                if len(data) > SAFE_BYTES:
+                    self._record_large_write(len(data))
+                self._transport.write(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self.close(self._goaway or "reset")
         if self._transport.pending:
             self._output.unpark()
+
+    def _record_large_write(self, size_bytes: int) -> None:
+        if self._unconfirmed is None:
+            self._unconfirmed = LargeWrite(size_bytes, trio.current_time(), self._nonce)
+        elif self._unconfirmed.last_ping == self._nonce:
+            self._unconfirmed.size_bytes = max(self._unconfirmed.size_bytes, size_bytes)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -367,6 +388,10 @@ class PeerLink:
                 pass  # event for an unknown stream
 
     def _ponged(self, nonce: int) -> None:
+        if (write := self._unconfirmed) is not None and nonce > write.last_ping:
+            self._unconfirmed = None
+            if self.when_delivered is not None:
+                self.when_delivered(write)
         sent_at = self._sent_at.get(nonce)
         self._sent_at = {later: at for later, at in self._sent_at.items() if later > nonce}
         if sent_at is not None:

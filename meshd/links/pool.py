@@ -28,6 +28,7 @@ import trio
 from meshd.errors import BadFrame, Busy, LinkLost, LocalError, MeshdError
 from meshd.links import handshake
 from meshd.links.backoff import MAX_NODES
+from meshd.links.black_holes import BlackHoleDetector
 from meshd.links.circuit import CALL_BACK, INCOMING, PREFIX, Circuit, Connect
 from meshd.links.dialler import DIRECT, Dialler
 from meshd.links.gateway import Gateway
@@ -87,6 +88,7 @@ class LinkPool:
         ``gateways`` returns the members through which to try a node, best first.
         """
         self.changed: Signal[[]] = Signal()
+        self._black_holes = BlackHoleDetector()
         self.divert: Callable[[trio.SocketStream], Awaitable[bool]] | None = None  # may take an unread connection
         self._settings = settings or PoolSettings()
         self._door = LinkHandshake(
@@ -150,6 +152,16 @@ class LinkPool:
     def connections(self) -> int:
         """The number of open connections, bulk ones too."""
         return sum(len(links) for pair in self._links.values() for links in pair.values())
+
+    def find_black_holes(self) -> tuple[NodeId, ...]:
+        """Check the open connections, and return the peers that large packets do not reach. Call it once a second."""
+        now = trio.current_time()
+        for link in self._all():
+            if link.way.gateway is None and (write := link.stalled_write) is not None:
+                heard_at = max(each.last_heard for each in self._links_to(link.peer))
+                self._black_holes.check(link.peer, write, heard_at=heard_at, now=now)
+        self._black_holes.expire(now)
+        return self._black_holes.peers
 
     def heard(self, node_id: NodeId) -> None:
         """Reset a live node's backoff, and replace its connection if that is stuck, or is lost and was dialled here."""
@@ -256,6 +268,8 @@ class LinkPool:
         if circuit is not None:
             circuit.when_cut = partial(link.close, REPLACED)
             nursery.start_soon(self._leave_circuit, link)
+        else:
+            link.when_delivered = partial(self._black_holes.delivered, link.peer)
         if guest.role == MAIN:
             link.bulk_link = partial(self._bulk, link)
             link.when_stuck = partial(self._dialler.dial_soon, link.peer)
@@ -394,6 +408,8 @@ class LinkPool:
             await link.run()
         except Exception:  # noqa: BLE001  # a fault in one link must not take the others with it; it is logged whole
             _log.exception("the link to %s failed", link.peer)
+        if link.is_replaced and link.way.gateway is None and (write := link.stalled_write) is not None:
+            self._black_holes.stalled(link.peer, write, connected_at=link.connected_at)
         pair = self._links.get(link.peer)
         if pair is None or link not in pair[role]:
             return  # closed here

@@ -326,6 +326,7 @@ class ThisNode:
             network.first_advert,
             addresses=network.gossip.addresses,
             outside=network.remote.outside,
+            black_holes=network.gossip.black_holes,
             offers=self._hosts.offers(),
             free_bytes=self.residency.free_bytes,
             capability=self._hosts.capability,

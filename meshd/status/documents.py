@@ -289,6 +289,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     one_way: bool = False
     reached_through: str | UnsetType = UNSET  # the gateway's name
     behind_nat: bool | UnsetType = UNSET  # only ever true
+    black_holes: list[str] | UnsetType = UNSET  # The names of the peers that its large packets do not reach.
     beacon_only: bool = False
     rtt_ms: float | None
     site: str | None = None

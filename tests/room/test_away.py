@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks.rigs.routers import internet, spread_room
 from meshd.cli.chaos.netlab import lacking
+from meshd.client import RequestFailed
 from tests.rooms import MODEL, PATIENCE_S, PROMPT, expected, streamed, until
 
 pytestmark = [
@@ -52,3 +53,32 @@ def test_a_laptop_reaches_all_of_home_through_one_port_and_says_how():
             codes = {finding["code"] for finding in json.loads(printed(room, name, "doctor", "--json"))["findings"]}
             assert not codes & {"firewall", "one_way_link", "unreachable_address", "unreached"}
         until(lambda: "without desk: no way to mini" in printed(room, "laptop", "doctor"), "the doctor names the way")
+
+
+@pytest.mark.soak
+def test_an_mtu_black_hole_is_named_and_the_doctor_s_remedy_works():
+    prompt = "long " * 320
+    with internet(2) as net, spread_room(MODEL, "--spare-disk-mb", "0", "--capacity-mb", "200") as room:
+        desk = net.public_host()
+        mini = net.public_host()
+        room.add("desk", desk, "--layers", "0..15")
+        room.add("mini", mini, "--layers", "15..30", "--join", desk.address)
+        room.wait(timeout_s=PATIENCE_S)
+        for host in (desk, mini):
+            host.ip("link set eth0 gso_max_segs 1")  # The filter must see single packets.
+            chain = "add chain ip path in { type filter hook input priority 0; }"
+            host.nft(f"add table ip path\n{chain}\nadd rule ip path in iifname eth0 ip length > 1300 drop")
+        with room.client("desk") as client:
+
+            def outcome():
+                try:
+                    return client.post("/chain", {"prompt": prompt, "max_tokens": 2, "deadline_ms": 15000})[
+                        "finish_reason"
+                    ]
+                except RequestFailed as error:
+                    return str(error)
+
+            until(lambda: "the link from desk to mini drops large" in outcome(), "the error names the link")
+            until(lambda: "mtu 1280" in printed(room, "mini", "doctor"), "the other node's doctor has the remedy")
+            desk.ip("link set eth0 mtu 1280")
+            until(lambda: outcome() == "length", "the remedy works")

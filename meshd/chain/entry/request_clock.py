@@ -7,7 +7,6 @@ from typing import Final
 
 from meshd.chain.request import GenerationRequest
 from meshd.errors import DeadlineExceeded
-from meshd.vocabulary import Hop
 
 PAUSED_S: Final = 0.5  # a tick that comes this late was held up by this process itself
 
@@ -55,10 +54,9 @@ class RequestClock:
         self.computed_at = min(now, self.computed_at + now - self._tick_at)
         return now - self._tick_at
 
-    def timeout(self, waited_for: Hop, delivered: int, now: float) -> DeadlineExceeded:
+    def timeout(self, cause: str, delivered: int, now: float) -> DeadlineExceeded:
         """Return the error for a request whose time is up after ``delivered`` tokens."""
-        waiting = f"waiting for layers {waited_for.layers} at node {waited_for.node_id[:8]}"
         if now < self.expires:
-            return DeadlineExceeded(f"no progress for {now - self.computed_at:.1f} s: {waiting}")
+            return DeadlineExceeded(f"no progress for {now - self.computed_at:.1f} s: {cause}")
         wanted = self._request.max_tokens
-        return DeadlineExceeded(f"the request's deadline came after {delivered} of {wanted} tokens: {waiting}")
+        return DeadlineExceeded(f"the request's deadline came after {delivered} of {wanted} tokens: {cause}")

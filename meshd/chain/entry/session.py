@@ -72,6 +72,7 @@ from meshd.chain.messages import (
 from meshd.chain.recovery import ReplacementPolicy, Replicas, Rerouted, Swap, chained, joined
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
 from meshd.chain.reuse.prefix_lookup import PrefixLookup
+from meshd.chain.routing.black_holes import black_hole_among
 from meshd.chain.routing.splits import Pace
 from meshd.chain.steps import WINDOW_ROWS, Attempt, StepBuilder, scored_rows
 from meshd.errors import GrammarFailed, MeshdError
@@ -298,8 +299,7 @@ class Session:
             self._rerouter.hiccups.excuse(paused_s)
             self._progress(now)
         if now >= self._clock.ends_at:
-            waited_for = self._current.held_up()[0] or self.route[0]
-            return self._fail(self._clock.timeout(waited_for, len(self.ids) - self._steps.prompt_len, now))
+            return self._fail(self._clock.timeout(self._stall_cause(), len(self.ids) - self._steps.prompt_len, now))
         if home := self._rerouter.way_home(now):
             return self._go_home(home, now)
         if stuck := self._rerouter.stuck:
@@ -638,6 +638,13 @@ class Session:
     def _progress(self, now: float) -> None:
         self._hedge_timer.guesses = wide_guesses(self._current)
         self._hedge_timer.progressed(now, self._window.rows_ahead(self._current), self._clock.remaining_s(now))
+
+    def _stall_cause(self) -> str:
+        """Return what holds the request up: a broken link of its route, or else the hop that has the oldest step."""
+        if broken := black_hole_among({self._self, *self._current.nodes}, self._replicas.member):
+            return broken
+        hop = self._current.held_up()[0] or self.route[0]
+        return f"waiting for layers {hop.layers} at node {hop.node_id[:8]}"
 
     def _check_route(self, now: float) -> list[Effect]:
         """Handle the timeouts of a route that runs: lose silent nodes, send what has waited, ask for progress, and hedge."""

@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import UNSET, UnsetType
 
+from meshd.chain.routing.black_holes import black_hole_among
 from meshd.directory import Directory
 from meshd.errors import NO_REPLICA, StageUnavailable
 from meshd.status.documents import GoneReport
@@ -66,11 +67,21 @@ def gone_report(gone: Sequence[GoneHolder]) -> GoneReport | UnsetType:
     return GoneReport([each.name for each in gone], gone_words(gone), remedy(gone))
 
 
+def black_hole_of_model(directory: Directory, digest: str) -> str:
+    """Return an error's cause if there is an MTU black hole among this node and those that hold or load a model, else ""."""
+    holders = (peer.node_id for peer in directory.focused(digest).peers if peer.advert.offer.assigned)
+    return black_hole_among({directory.self_id, *holders}, directory.get)
+
+
 def explained(error: StageUnavailable, directory: Directory, digest: str) -> StageUnavailable:
     """Return ``error`` with its cause and remedy, unless it has a cause. A key that may only ask learns no address."""
-    if error.pending or error.has_cause:
+    if error.has_cause:
         return error
     gone = gone_holders(directory, digest, error.missing)
+    if not gone and (broken := black_hole_of_model(directory, digest)):
+        return StageUnavailable(error.missing, why=broken, retry_after_s=error.retry_after_s)
+    if error.pending:
+        return error
     cause = f"{gone_words(gone, addresses=False)}: {remedy(gone)}" if gone else "`meshd doctor` looks for the cause"
     return StageUnavailable(error.missing, why=f"{NO_REPLICA}. {cause}", retry_after_s=error.retry_after_s)
 

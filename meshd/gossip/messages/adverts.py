@@ -42,6 +42,7 @@ from meshd.vocabulary import (
 
 ADVERT_BYTES: Final = 820  # with its statement and a datagram's head this stays below the payload limit
 MAX_ADDRESSES: Final = 16
+MAX_BLACK_HOLES: Final = 3
 _MAX_GPUS: Final = 8  # the memory of further ones counts as RAM
 _MORE_BYTES: Final = 4096  # further offers, inflated
 
@@ -136,6 +137,7 @@ class _Advert(Struct, omit_defaults=True):
     kv_type: _Word | None = field(name="q", default=None)
     trial_percent: Annotated[int, Meta(ge=0, le=100)] | None = field(name="Q", default=None)
     outside: _Address | None = field(name="u", default=None)
+    black_holes: Annotated[tuple[PackedId, ...], Meta(max_length=MAX_BLACK_HOLES)] = field(name="bh", default=())
 
 
 _More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
@@ -186,6 +188,7 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         free_bytes=advert.free_bytes,
         site=bytes.fromhex(advert.site) or None,
         outside=_pack_endpoint(advert.outside) if advert.outside else None,
+        black_holes=tuple(map(bytes.fromhex, advert.black_holes)),
     )
     packed = _conceal(packed, advert.offer)
     # As a dict: a struct with this many fields always takes the long map header.
@@ -218,6 +221,7 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
         former=NodeId(read.former.hex()) if read.former else None,
         site=read.site.hex() if read.site else "",
         outside=_endpoint(read.outside) if read.outside else None,
+        black_holes=tuple(NodeId(peer.hex()) for peer in read.black_holes),
     )
 
 

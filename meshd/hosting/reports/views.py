@@ -210,6 +210,7 @@ def peer_entry(member: Member, directory: Directory) -> PeerEntry:
         one_way=member.one_way,
         reached_through=directory.label(member.gateway) if member.gateway else UNSET,
         behind_nat=member.behind_nat or UNSET,
+        black_holes=list(map(directory.label, advert.black_holes)) or UNSET,
         beacon_only=member.beacon_only,
         rtt_ms=_rounded(member.rtt_ms, 3),
         site=directory.label(NodeId(advert.site)) if advert.site else None,

@@ -18,6 +18,7 @@ from typing import Final
 import trio
 
 from meshd.chain.entry.replicas import spare_start_s, spared
+from meshd.chain.routing.gone import black_hole_of_model
 from meshd.directory import Directory
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, Reloading, StageUnavailable
 from meshd.gossip.room_list.messages import ListEntry
@@ -354,7 +355,7 @@ async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wai
             wait.note_progress()
         if wait.still_s >= stall_s:
             why = f"{host.name} has not advanced for {stall_s:g} s; `meshd ps` shows what holds the memory"
-            raise StageUnavailable(gaps, why=why)
+            raise StageUnavailable(gaps, why=black_hole_of_model(host.roster.directory, host.digest) or why)
         await host.routes_changed.wait(HURRY_S)
 
 

@@ -23,6 +23,7 @@ def findings(documents: Documents) -> Iterator[Finding]:
     spans_places = any(peer.is_beyond_lan for peer in documents.peers)
     for peer in documents.peers:
         yield from _unreached(peer) if spans_places and peer.is_unreached else _one_way(peer)
+    yield from _black_holes(documents)
     yield from _beacons(documents)
     yield from _no_mdns(documents)
     yield from _advertised(documents)
@@ -66,6 +67,18 @@ def _one_way(peer: PeerEntry) -> Iterator[Finding]:
         text = f"the link with {name} is one-way: one side's packets do not arrive"
         remedy = f"open UDP and TCP port {port} on both devices (firewall, guest network, client isolation of the access point)"
         yield Finding("one_way_link", "error", text, remedy, shell("sudo", "ufw", "allow", port), (name,))
+
+
+def _black_holes(documents: Documents) -> Iterator[Finding]:
+    for sender in documents.present:
+        for receiver in sender.black_holes or ():
+            link = f"the link from {sender.name} to {receiver}"
+            text = f"{link} carries heartbeats but drops large packets, probably an MTU black hole: requests stall"
+            remedy = (
+                "enable MSS clamping in the router or VPN between them, or lower the MTU on either device; on Linux"
+            )
+            command = shell("sudo", "ip", "link", "set", "INTERFACE", "mtu", "1280")
+            yield Finding("mtu_black_hole", "error", text, remedy, command, (sender.name, receiver))
 
 
 def _beacons(documents: Documents) -> Iterator[Finding]:

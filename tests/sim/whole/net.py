@@ -65,6 +65,7 @@ class Net:
         self._off: set[str] = set()
         self.places: dict[str, str] = {}  # by host; the others are at home. Their routers pass no UDP
         self.open_ports: set[str] = set()  # hosts that can be dialled from another place
+        self.path_mtus: dict[tuple[str, str], int] = {}  # Larger segments are dropped on these ways.
         self._by_fd: dict[int, Udp] = {}
 
     # --- the carrier --------------------------------------------------------------------------------------------------
@@ -219,7 +220,8 @@ class Net:
         """``data`` sets out to the other side; None is the end of the stream."""
         if end.gone:
             return
-        if end.held or not self._carries(end):
+        is_too_large = len(data or b"") > self.path_mtus.get((end.host, end.to), math.inf)
+        if end.held or is_too_large or not self._carries(end):
             self._hold(end, data)
             return
         late_s = 0.0

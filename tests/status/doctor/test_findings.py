@@ -155,6 +155,7 @@ CASES: list[tuple[str, Callable[[], list[Finding]], str, tuple[str, ...]]] = [
     ),
     ("beacon_only", lambda: findings(changed(2, state="suspect", beacon_only=True)), "meshd peers", ("n3",)),
     ("no_beacon", lambda: findings(status={"beacon": "unavailable: the adapter is off"}), "meshd status", ()),
+    ("mtu_black_hole", lambda: findings(changed(2, black_holes=["n1"])), "mtu 1280", ("n3", "n1")),
     ("one_way_link", lambda: findings(changed(2, one_way=True)), "sudo ufw allow 8091", ("n3",)),
     (
         "unreached",

@@ -1,0 +1,77 @@
+"""Detects path MTU black holes (RFC 2923) from the traffic that links carry anyway. Pure. Times are monotonic seconds.
+
+On such a path, handshakes and pings pass, and every connection stalls at its first full-sized segment. An outage stalls a
+connection too, but then its replacement delivers. TCP keeps order, so the answer to a later ping confirms a write.
+
+A stalled bulk connection is not replaced while the main one works. Then the length of the stall decides.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.vocabulary import NodeId
+
+SAFE_BYTES: Final = 1200  # A write up to this size fits IPv6's minimum MTU, so it says nothing about the path.
+FULL_SEGMENT_BYTES: Final = 1500  # A write of this size fills at least one Ethernet frame.
+MIN_STALLS: Final = 3
+MIN_STALLED_CHECKS: Final = 10  # Checks are counted instead of seconds, so that a pause of this process adds nothing.
+RESPONSIVE_S: Final = 3.0  # A reachable peer answers a ping at least this often.
+FORGET_S: Final = 600.0
+
+
+@dataclass(slots=True)
+class LargeWrite:
+    """A write of more than `SAFE_BYTES`. ``last_ping`` is the nonce of the last ping that was sent before it."""
+
+    size_bytes: int
+    at: float
+    last_ping: int
+    stalled_checks: int = 0  # So many checks in a row saw no progress, although the peer was responsive.
+
+
+@dataclass(slots=True)
+class _Stalls:
+    count: int = 0
+    last_at: float = -math.inf
+
+
+class BlackHoleDetector:
+    """Counts, for each peer, the consecutive connections that stalled at a large write."""
+
+    def __init__(self) -> None:
+        self._stalls: dict[NodeId, _Stalls] = {}
+
+    @property
+    def peers(self) -> tuple[NodeId, ...]:
+        """The peers that large packets do not reach."""
+        return tuple(sorted(peer for peer, stalls in self._stalls.items() if stalls.count >= MIN_STALLS))
+
+    def stalled(self, peer: NodeId, write: LargeWrite, *, connected_at: float) -> None:
+        """Record that a connection was replaced while ``write`` was unconfirmed.
+
+        Connections that were open together count once, because one outage stalls them all.
+        """
+        self.expire(write.at)
+        stalls = self._stalls.setdefault(peer, _Stalls())
+        if connected_at > stalls.last_at:
+            stalls.count += 1
+            stalls.last_at = write.at
+
+    def check(self, peer: NodeId, write: LargeWrite, *, heard_at: float, now: float) -> None:
+        """Record, once a second, that ``write`` is unconfirmed. ``heard_at`` is for any connection of the peer."""
+        is_responsive = now - heard_at < RESPONSIVE_S
+        write.stalled_checks = write.stalled_checks + 1 if is_responsive else 0
+        if write.stalled_checks >= MIN_STALLED_CHECKS:
+            self._stalls[peer] = _Stalls(MIN_STALLS, now)
+
+    def delivered(self, peer: NodeId, write: LargeWrite) -> None:
+        """Record that ``write`` has reached the peer."""
+        if write.size_bytes >= FULL_SEGMENT_BYTES:
+            self._stalls.pop(peer, None)
+
+    def expire(self, now: float) -> None:
+        """Forget the peers whose last stall is older than `FORGET_S`."""
+        self._stalls = {peer: stalls for peer, stalls in self._stalls.items() if now < stalls.last_at + FORGET_S}
