@@ -277,6 +277,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     models: list[ModelEntry] = []
     mesh: str | None
     http: str | None
+    http_direct: str | UnsetType = UNSET  # The URL by address, if ``http`` has a name from its certificate.
     epoch: int = 0
     incarnation: int = 0
     version: str = ""
@@ -305,9 +306,18 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     status: PeerHealth
 
     @property
+    def direct_url(self) -> str:
+        """The URL for meshd's own client, which checks a certificate without DNS; "" if there is none."""
+        return self.http_direct or self.http or ""
+
+    @property
+    def has_https(self) -> bool:
+        return (self.http or "").startswith("https:")
+
+    @property
     def http_address(self) -> str:
-        """``http`` without its scheme. What needs no key is served there in plain HTTP by every node."""
-        return (self.http or "").rpartition("://")[2]
+        """`direct_url` without its scheme. What needs no key is served there in plain HTTP by every node."""
+        return self.direct_url.rpartition("://")[2]
 
     @property
     def capability(self) -> Capability:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import json
 import socket
+import ssl
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
+from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Annotated, Final
 
@@ -122,7 +124,14 @@ def _probe(peer: PeerEntry, off_host: bool) -> Probe:
     # HTTP bound to loopback is a choice, not a fault.
     if http and not (off_host and _loopback(http.removeprefix("http://"))):
         outcome, offset = _try_http(http)
-    return Probe(peer.name, http=outcome, mesh=_try_tcp(mesh) if mesh else "", clock_offset_s=offset)
+    is_expired = peer.has_https and outcome == "ok" and _has_expired_certificate(http)
+    return Probe(
+        peer.name,
+        http=outcome,
+        mesh=_try_tcp(mesh) if mesh else "",
+        clock_offset_s=offset,
+        certificate_expired=is_expired,
+    )
 
 
 def _http_base(peer: PeerEntry) -> str:
@@ -146,6 +155,17 @@ def _try_http(base: str) -> tuple[str, float | None]:
         return "refused" if "refused" in str(error) else str(error), None
     except (httpx.HTTPError, httpx.InvalidURL, ValueError, OverflowError) as error:  # bad address, response or date
         return str(error) or type(error).__name__, None
+
+
+def _has_expired_certificate(base: str) -> bool:
+    from cryptography import x509
+
+    try:
+        http = Endpoint.parse(base.removeprefix("http://"))
+        pem = ssl.get_server_certificate((http.host, http.port), timeout=_TRY_S)
+        return x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc < datetime.now(UTC)
+    except (OSError, ValueError, x509.InvalidVersion):  # A failed handshake says nothing about the date.
+        return False
 
 
 def _try_tcp(mesh: str) -> str:

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from meshd.cli.room.key_change import next_steps
 from meshd.cli.shared import background
 from meshd.cli.shared.common import Json, StateDir, state_dir, typed
 from meshd.config import as_given, is_there
@@ -160,9 +161,14 @@ def use(
 ) -> None:
     """Send with this key from now on. Every device must have it first."""
     path = _path(state, file)
-    ring = mesh_key.load(path).use(mesh_id)
+    before = mesh_key.load(path)
+    ring = before.use(mesh_id)
+    # The node is asked first, because it may not accept the new API key yet.
+    steps = next_steps(state_dir(state), before.mesh_id()) if ring.first != before.first else []
     mesh_key.save(path, ring)
     typer.echo(f"key {ring.mesh_id()} is in use")
+    for step in steps:
+        typer.echo(step, err=True)
 
 
 @app.command()

@@ -25,6 +25,7 @@ class Probe:
     http: str = ""
     mesh: str = ""
     clock_offset_s: float | None = None
+    certificate_expired: bool = False
 
 
 @dataclass(frozen=True, slots=True)
