@@ -369,7 +369,7 @@ class Daemon:
             self.https,
         )
         routes = [route for provider in providers if provider for route in provider.routes()]
-        self.app = App(self.node, more_routes=routes, on_demand=models, pdfs=pdfs)
+        self.app = App(self.node, more_routes=routes, on_demand=models, pdfs=pdfs, https=self.https)
         self._use_keys()
         self.server = HttpServer(self.app, sockets.web, tls=self.https.acceptor if self.https else None)
 
@@ -399,7 +399,7 @@ class Daemon:
     def _make_https(self) -> HttpsService:
         from meshd.node.https.service import HttpsService  # noqa: PLC0415 - most nodes speak plain HTTP
 
-        return HttpsService(
+        https = HttpsService(
             self.config,
             self.log,
             self._sockets.http,
@@ -407,8 +407,14 @@ class Daemon:
             ring=lambda: self.invites.table.ring,
             access=lambda: self.app.guards.access,
             directory=self.node.directory,
-            on_names=self._use_keys,
+            on_names=self._on_certificate,
         )
+        self.node.https = https if https.acceptor else None
+        return https
+
+    def _on_certificate(self) -> None:
+        self._use_keys()
+        self.node.certificate_changed()
 
     def _make_host(self, build: Callable[..., ModelHost], slot: Slot, local: LocalModel) -> ModelHost:
         host = build(config=slot.config, local=local, usage=slot.usage, prompts=self.node.prompts)

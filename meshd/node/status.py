@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -51,6 +51,9 @@ from meshd.node.yielding.service import YieldService
 from meshd.saver import Saver
 from meshd.status.model import INSTALLING, NO_REASON, UNLOADING, HostFacts, ModelStatus, Reason, ReasonCode, judge
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
+
+if TYPE_CHECKING:
+    from meshd.node.https.service import HttpsService
 
 
 class ModelView:
@@ -138,7 +141,8 @@ class ThisNode:
         self._clones = CloneWatch(log)
         self._disk_watch = DiskWatch(ModelStore(config.store, config.state), config.state)
         self._unadvertised: list[str] = []
-        self._announcer = Announcer(log, network.reached_at, https=network.first_advert.https)
+        self.https: HttpsService | None = None
+        self._announcer = Announcer(log, self._shown_addresses, https=network.first_advert.https)
         log.label = self._label
         roster.changed.subscribe(self._clones.check)
         network.gossip.moved.subscribe(self._advertise)
@@ -257,6 +261,7 @@ class ThisNode:
                 *network.join_check.warnings,
                 *network.remote.warnings,
                 *self._clones.warnings,
+                *(self.https.warnings(network.reached_at()[0]) if self.https else ()),
             ),
             damage=damage,
             counters=counters,
@@ -319,6 +324,19 @@ class ThisNode:
         directory = self._roster.directory
         return directory.label(directory.self_id) if directory.me else self._config.name
 
+    def certificate_changed(self) -> None:
+        """Advertise this node's name in its new HTTPS certificate."""
+        self._advertise()
+
+    def _shown_addresses(self) -> tuple[Endpoint, Endpoint]:
+        """Return the HTTP address for URLs, which an HTTPS certificate must cover, and the mesh address."""
+        http, mesh = self._network.reached_at()
+        return self.https.certified(http) if self.https else http, mesh
+
+    def _https_host(self) -> str:
+        shown = self._shown_addresses()[0]
+        return "" if shown == self._network.reached_at()[0] else shown.host
+
     def _advertise(self) -> None:
         network = self._network
         first = self._hosts.first
@@ -327,6 +345,7 @@ class ThisNode:
             addresses=network.gossip.addresses,
             outside=network.remote.outside,
             black_holes=network.gossip.black_holes,
+            https_host=self._https_host(),
             offers=self._hosts.offers(),
             free_bytes=self.residency.free_bytes,
             capability=self._hosts.capability,

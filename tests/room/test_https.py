@@ -128,6 +128,9 @@ def test_a_plain_request_from_elsewhere_gets_only_what_is_public(home):
             refused = http.post("/admin/invite", json={"ask_only": True}, headers=keyed)
             assert (refused.status_code, refused.json()["error"]["code"]) == (403, "https_required")
             assert http.get("/", headers={"Accept": "text/html"}).headers["location"] == "https://192.168.1.2:8090/"
+            by_name = {"Host": "desk:8090", "Accept": "text/html"}
+            assert http.get("/", headers=by_name).headers["location"] == "https://192.168.1.2:8090/"
+            assert "use https://192.168.1.2:8090" in http.get("/status", headers=by_name).text
             assert http.get("/readyz").status_code == 200
 
 
@@ -211,8 +214,17 @@ def test_a_node_takes_up_a_renewal_and_restarts_only_with_files_that_match(tmp_p
         with room.client("desk") as client, pytest.raises(RequestFailed, match="is not the key of the first"):
             client.post("/admin/restart")
         assert status_as("old.local") == 200
+        assert "is not the key" in meshd("doctor", "--json", "--url", node.url).stdout
         new[1].replace(old[1])
         until(lambda: status_as("new.local") == 200, "the new name is served")
+        named = f"https://new.local:{httpx.URL(node.url).port}"
+        with room.client("desk") as client:
+            assert "is not the key" not in str(client.get("/status")["warnings"])
+            me = client.get("/mesh/peers")["self"]
+            assert (me["http"], me["http_direct"]) == (named, f"https://{node.http}")
+            assert client.get("/mesh/targets")[0]["targets"] == [named.removeprefix("https://")]
+        logged = {event["http"] for event in node.events() if event["ev"] in ("listening", "ready")}
+        assert logged == {named.replace("new", "old")}
         assert noise(room, "desk") == ""
 
 

@@ -16,7 +16,7 @@ from meshd.api.http.message import dump_json
 from meshd.api.node import ApiNode, OnDemand
 from meshd.directory import Member
 from meshd.hosting.reports.hive import view_of
-from meshd.hosting.reports.views import hive_document, http_of, members_of, peers_document, role_of
+from meshd.hosting.reports.views import hive_document, http_of, members_of, peers_document, role_of, url_address
 from meshd.planning.capacity import usual_weights_mb
 from meshd.status.doctor.evidence import Documents
 from meshd.status.documents import RoomDocument, StatusDocument, to_json
@@ -84,5 +84,5 @@ def targets(members: Sequence[Member], label: Callable[[Member], str]) -> list[d
         }
         if member.advert.https:
             labels["__scheme__"] = "https"
-        found.append({"targets": [str(endpoint)], "labels": labels})
+        found.append({"targets": [str(url_address(member.advert, endpoint))], "labels": labels})
     return found

@@ -156,7 +156,7 @@ def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | Non
         peers = peers_of(own)
     me = peers.me
     scheme = "https:" if me and (me.http or "").startswith("https:") else "http"  # HTTPS never fails over to plain HTTP
-    others = [peer.http for peer in peers.peers if peer.http and peer.http.startswith(scheme) and _is_fallback(peer)]
+    others = [peer.direct_url for peer in peers.peers if peer.direct_url.startswith(scheme) and _is_fallback(peer)]
     chats = me and me.digest and not any(each.task for each in me.models[:1])
     return Client([own_url, *others], key=key), me.model if me and others and chats else None
 
@@ -169,7 +169,7 @@ def _is_fallback(peer: PeerEntry) -> bool:
     """
     if peer.reached_through or peer.behind_nat or peer.is_unreached:
         return False
-    if not peer.is_alive or peer.beacon_only or not peer.http or not_an_address(peer.http):
+    if not peer.is_alive or peer.beacon_only or not_an_address(peer.direct_url):
         return False
     try:
         http, mesh = Endpoint.parse(peer.http_address), Endpoint.parse(peer.mesh or "")

@@ -96,6 +96,7 @@ class _Advert(Struct, omit_defaults=True):
     https: _Address | None = field(
         name="I", default=None
     )  # in its place: released nodes would send keys there in clear
+    https_host: _Text = field(name="In", default="")
     version: _Label = field(name="v", default="")
     wire: Short = field(name="w", default=0)
     model: _Text = field(name="m", default="")
@@ -177,6 +178,7 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         addresses=addresses,
         http=None if advert.https else http,
         https=http if advert.https else None,
+        https_host=advert.https_host,
         version=advert.version,
         wire=advert.wire,
         capability=_pack_capability(advert.capability),
@@ -211,6 +213,7 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
         addresses=tuple(_endpoint(address) for address in (read.addresses or ())[:MAX_ADDRESSES]),
         http=_endpoint(http) if (http := read.https or read.http) else None,
         https=read.https is not None,
+        https_host=read.https_host if is_host(read.https_host) else "",
         version=read.version,
         wire=read.wire or 1,
         offers=tuple(offer for offer in map(_offer, (read, *further)) if offer != NO_OFFER),

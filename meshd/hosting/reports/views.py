@@ -197,7 +197,8 @@ def peer_entry(member: Member, directory: Directory) -> PeerEntry:
         loading=_load_report(advert.offer),
         models=[_model_entry(offer, _advertised_state(advert, offer), advert) for offer in advert.offers],
         mesh=_mesh_address(member),
-        http=http.url(https=advert.https) if http else None,
+        http=url_address(advert, http).url(https=advert.https) if http else None,
+        http_direct=http.url(https=True) if http and advert.https_host else UNSET,
         epoch=advert.epoch,
         incarnation=advert.incarnation,
         version=advert.version,
@@ -299,6 +300,11 @@ def http_of(member: Member) -> Endpoint | None:
     http = member.advert.http
     own = [each for each in _addresses(member) if each in member.advert.addresses or not each.is_public]
     return http.reached_at(own) if http is not None else None
+
+
+def url_address(advert: Advert, http: Endpoint) -> Endpoint:
+    """Return a member's HTTP address with the host that its HTTPS certificate covers."""
+    return Endpoint(advert.https_host or http.host, http.port)
 
 
 def _mesh_address(member: Member) -> str | None:

@@ -113,7 +113,7 @@ def test_an_open_node_without_a_mesh_key_does_not_start_in_clear(tmp_path):
 
 
 def test_an_advert_hides_an_address_for_https_from_released_nodes():
-    advert = Advert(ME, "desk", 1, 0, (), http=Endpoint("10.0.0.1", 8090), https=True)
+    advert = Advert(ME, "desk", 1, 0, (), http=Endpoint("10.0.0.1", 8090), https=True, https_host="desk.example")
     blob = encode_advert(advert)
     assert advert_untrusted(blob, ME, 1, 0) == advert
     assert "h" not in msgpack.unpackb(blob)
