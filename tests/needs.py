@@ -8,6 +8,7 @@ import shutil
 
 PACKAGES = {
     "c++": "g++",
+    "caddy": "caddy",
     "cc": "gcc",
     "certutil": "libnss3-tools",
     "chromium": "chromium",
@@ -27,6 +28,8 @@ PACKAGES = {
     "setsid": "util-linux",
     "sshd": "openssh-server",
     "systemd-analyze": "systemd",
+    "wg-quick": "wireguard-tools",
+    "wireguard-go": "wireguard-go",
 }
 """Debian's package for each program. A test that is skipped for want of one names the program in its reason."""
 
