@@ -10,35 +10,11 @@ from meshd.errors import LinkLost, PeerError
 from meshd.links import handshake
 from meshd.links.circuit import Connect
 from meshd.links.identity.mesh_key import KeyRing
-from meshd.links.identity.node_key import NodeKey
 from meshd.links.interface import REPLACED, Message
-from meshd.links.link import LinkTiming
 from meshd.links.settings import PoolSettings
 from meshd.links.stream import PeerStream
-from tests.links.pools import NEW, RING, Node, ask, room, run, until
-
-LAPTOP, DESK, MINI, SECOND = (NodeKey.generate() for _ in range(4))
-PATIENT = LinkTiming(watched_stuck_s=30.0, idle_stuck_s=30.0)
-SETTINGS = PoolSettings(connect_s=20.0, bulk_wait_s=20.0, stagger_s=10.0, retake_s=0.02, timing=PATIENT)
-
-
-def nodes(*keys, ring=RING, settings=SETTINGS, **options):
-    """Return a node for each key. Each has an address book of its own, which is empty."""
-    made = []
-    for key in keys:
-        book = {}
-        node = Node(key, ring, book, settings=settings, gateways=[DESK, SECOND], **options)
-        node.book = book
-        made.append(node)
-    return made
-
-
-def knows(node, *others):
-    node.book.update({other.node_id: [other.endpoint] for other in others})
-
-
-async def reach(node, other):
-    return await node.pool.get(other.node_id, deadline_s=20.0)
+from tests.links.gateways import DESK, LAPTOP, MINI, PATIENT, SECOND, SETTINGS, knows, nodes, reach
+from tests.links.pools import NEW, RING, ask, room, run, until
 
 
 @pytest.mark.parametrize("ring", [RING, None])

@@ -11,8 +11,8 @@ from meshd.links.handshake import BULK, Greeting, LinkTls, prove
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.interface import Message
 from meshd.node.network import watch_bars
+from tests.links.gateways import DESK, LAPTOP, MINI, SETTINGS, knows, nodes, reach
 from tests.links.pools import NEW, OLD, RING, Node, ask, room, run, until
-from tests.links.test_circuits import DESK, LAPTOP, MINI, SETTINGS, knows, nodes, reach
 
 ADDED = KeyRing((OLD, NEW))
 USED = KeyRing((NEW, OLD))

@@ -8,13 +8,15 @@ import pytest
 import trio
 
 from meshd.config import load
-from meshd.install import bootstrap, overlay
+from meshd.install import bootstrap, overlay, wheel
 from meshd.install.upgrade import builds, consent, trial
 from meshd.install.upgrade.messages import BuildWheel, TryBuild
 from meshd.install.upgrade.service import UpgradeService
-from tests.install.upgrade.test_rules import ADA, BUILD, WHEEL
 
-SEND = BuildWheel("1", BUILD, WHEEL)
+ADA = "a" * 32
+FILES = {"meshd/__init__.py": b""}
+BUILD = wheel.build_hash(FILES.items())
+SEND = BuildWheel("1", BUILD, wheel.pack("meshd-1.dist-info", FILES))
 
 
 def follow(state, *orders):
