@@ -322,7 +322,7 @@ class Daemon:
             reload=self._reload,
             https=self.https,
         )
-        self.network.links.divert = partial(self.invite_api.take_from_links, nursery)
+        self.network.links.divert = partial(self.network.gate.divert, partial(self.invite_api.take_from_links, nursery))
         self.invite_api.redeemed.subscribe(self.room_list.welcome)
         editor = ListEditor(roster, nursery, config=config, model_list=self.room_list, hosting=self.hosting)
         ListReporter(
@@ -360,7 +360,9 @@ class Daemon:
         pdfs = PdfService()
         providers = (
             self.invite_api,
-            RemoteRoutes(self.network.remote, self.invite_api.restart_for_key, sockets.mesh, sockets.http),
+            RemoteRoutes(
+                self.network.remote, self.network.gate, self.invite_api.restart_for_key, sockets.mesh, sockets.http
+            ),
             ModelRoutes(editor, models),
             DeviceRoutes(lambda: roster.directory, self.devices, logs),
             KeeperRoute(keeper.ask),

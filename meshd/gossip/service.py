@@ -110,6 +110,9 @@ class GossipService:
         self._roster, self._log, self._links = roster, log, links
         self._options = options
         self.beacons = options.beacons
+        # The node replaces these two filters, to enforce `meshd remote off`.
+        self.accepts_datagram: Callable[[NodeId, Endpoint], bool] = lambda _sender, _source: True
+        self.may_send_to: Callable[[Endpoint], bool] = lambda _target: True
         self._transport = UdpTransport(sockets)
         self._bound = bound
         self._sealer, self._opener, self._boot = (
@@ -319,6 +322,8 @@ class GossipService:
                 sender, boot, payload = self._opener.open_untrusted(data)
                 if sender == self._core.node_id:
                     self._core.echo(source) if boot == self._boot else self.cloned(source)
+                elif not self.accepts_datagram(sender, source):
+                    self.rejected["remote_off"] += 1
                 elif self._links.keeps_to_another(sender, boot):
                     self._perform(self._core.doubled(sender, source, trio.current_time()))
                 else:
@@ -407,7 +412,7 @@ class GossipService:
             match effect:
                 case SendDatagram(LinkAddress(node), payload):
                     self._start_carrying(NodeId(node), payload)
-                case SendDatagram():
+                case SendDatagram() if self.may_send_to(effect.to):
                     self._transport.send(effect.to, self._sealer.seal(effect.payload))
                 case Check():
                     self._start(self._check, effect)

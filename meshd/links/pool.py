@@ -200,6 +200,13 @@ class LinkPool:
                 link.close(reason)
         self.changed.emit()
 
+    def close_where(self, is_revoked: Callable[[PeerLink], bool], reason: str) -> list[PeerLink]:
+        """Close the open connections whose access was revoked, and return them. A peer that has no other is reported lost."""
+        revoked = [link for link in self._all() if link.reason is None and is_revoked(link)]
+        for link in revoked:
+            link.close(reason)
+        return revoked
+
     async def drain(self, reason: str, *, grace_s: float = 5.0) -> None:
         """Take no more connections and streams, let the running streams finish, close everything."""
         self._closing = True

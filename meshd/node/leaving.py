@@ -10,6 +10,7 @@ from meshd.gossip.invites.service import FILE as INVITES
 from meshd.gossip.room_list.service import FILE as ROOM_MODELS
 from meshd.install import overlay
 from meshd.install.upgrade import consent
+from meshd.node.remote.choice import EXCLUDED_FILE
 from meshd.node.remote.choice import FILE as REMOTE
 from meshd.system.state_folder import naming_the_folder
 
@@ -26,7 +27,10 @@ def forget_room(state: Path, key: Path) -> None:
     with naming_the_folder(state):
         for path in (
             key,
-            *(state / name for name in ("read.key", "peers", INVITES, ROOM_MODELS, REMOTE, consent.FILE)),
+            *(
+                state / name
+                for name in ("read.key", "peers", INVITES, ROOM_MODELS, REMOTE, EXCLUDED_FILE, consent.FILE)
+            ),
         ):
             path.unlink(missing_ok=True)
         overlay.drop_build(state)

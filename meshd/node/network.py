@@ -34,6 +34,7 @@ from meshd.links.pool import LinkPool
 from meshd.node.clones import keeps_identity_untrusted
 from meshd.node.join_check import JoinCheck
 from meshd.node.listen import Sockets, guards_of
+from meshd.node.remote.gate import RemoteGate
 from meshd.node.remote.service import RemoteService
 from meshd.signals import Signal
 from meshd.vocabulary import WIRE, Advert, Capability, Endpoint, NodeId, understands
@@ -133,6 +134,9 @@ class Network:
             addresses=self._own_addresses,
             keyed=ring is not None,
         )
+        self.gate = RemoteGate(roster, log, self.links, state=config.state, seeds=(*config.join, *config.next))
+        self.gossip.accepts_datagram = self.gate.accepts_datagram
+        self.gossip.may_send_to = self.gate.may_send_to
         self.join_check = JoinCheck(
             config.join,
             lambda: bool(roster.directory.peers),
@@ -195,6 +199,8 @@ class Network:
         hello = hello_untrusted(head)
         theirs = [] if source is None else [source] if source.port else hello.addresses()
         if node != self._identity.node_id:
+            if source is not None:
+                self.gate.check_hello(node, source, hello.addresses())
             if self.links.keeps_to_another(node, hello.boot):
                 where = " or ".join(map(str, self.gossip.addresses_of(node)[:1]))
                 raise WrongPeer(f"another device answers with this identity{where and ' at '}{where}: a cloned disk")

@@ -587,3 +587,6 @@ class RemoteStatus(Struct, frozen=True):
     by: str | None = None
     forward_to: str | None = None
     problem: str | None = None
+    # Only the response to turning access off has these two lists of member names.
+    disconnected: list[str] | UnsetType = UNSET
+    exposed: list[str] | UnsetType = UNSET  # They reach the room over the internet without this node's port.

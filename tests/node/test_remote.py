@@ -399,7 +399,7 @@ def test_a_damaged_choice_means_off_and_is_said(tmp_path):
 )
 def test_the_route_refuses_before_it_changes_anything(body, proven, error):
     remote, restart = Mock(), Mock()
-    routes = RemoteRoutes(remote, restart, ANY, Endpoint("0.0.0.0", 8090))
+    routes = RemoteRoutes(remote, remote.gate, restart, ANY, Endpoint("0.0.0.0", 8090))
     request = Request("POST", "/admin/remote", body=json.dumps(body).encode(), proven=proven)
     with pytest.raises(error):
         trio.run(routes._switch, request, Mock())

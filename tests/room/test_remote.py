@@ -20,6 +20,11 @@ pytestmark = [
 TOKENS = 120
 
 
+def peer_states(terminal):
+    with terminal.client() as client:
+        return [peer["state"] for peer in client.get("/mesh/peers")["peers"]]
+
+
 def test_a_laptop_joins_through_the_routers_port_and_its_answer_outlives_a_change_of_network():
     with internet(3, round_trip_s=0.04, subnet="11.0.0") as net, spread_room("hash:30,layer_mb=1,step_ms=20") as room:
         home, cafe, hotel = net.router("192.168.1"), net.router("192.168.1", random_ports=True), net.router("10.3.0")
@@ -40,8 +45,12 @@ def test_a_laptop_joins_through_the_routers_port_and_its_answer_outlives_a_chang
                         laptop.host.move_to(hotel)
                         has_moved = True
             assert tokens == expected(PROMPT, TOKENS)
-            assert not desk.json("meshd remote off")["on"]
+            home.forward(8091, desk.host)  # From now on, only the node keeps the laptop out.
+            assert "is off\nDisconnected: laptop." in desk.printed("meshd remote off")
             assert mapped(home) == []
+            until(lambda: peer_states(desk) == peer_states(laptop) == ["dead"], "neither hears the other")
+            desk.printed(f"meshd remote on --address {home.address}")
+            until(lambda: peer_states(desk) == ["alive"], "the laptop is back")
 
 
 def test_a_first_device_behind_a_silent_router_gets_a_key_and_is_told_what_to_forward():

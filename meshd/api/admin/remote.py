@@ -27,11 +27,24 @@ class Remote(Protocol):
     async def turn_off(self) -> None: ...
 
 
+class Gate(Protocol):
+    """The filter that keeps outside members out; `node.remote.gate.RemoteGate` implements it."""
+
+    async def close(self) -> list[str]: ...
+
+    def open(self) -> None: ...
+
+    def other_ways_in(self) -> list[str]: ...
+
+
 class RemoteRoutes:
     """Shows and switches remote access. ``restarts_for_key`` gives a node its first mesh key, and says whether it did."""
 
-    def __init__(self, remote: Remote, restarts_for_key: Callable[[], bool], mesh: Endpoint, http: Endpoint) -> None:
+    def __init__(
+        self, remote: Remote, gate: Gate, restarts_for_key: Callable[[], bool], mesh: Endpoint, http: Endpoint
+    ) -> None:
         self._remote = remote
+        self._gate = gate
         self._restarts_for_key = restarts_for_key
         self._mesh = mesh
         self._http = http
@@ -46,23 +59,31 @@ class RemoteRoutes:
     async def _show(self, _request: Request, _writer: Writer) -> Response:
         return json_response(msgspec.to_builtins(self._remote.status()))
 
-    async def _switch(self, request: Request, writer: Writer) -> Response:
+    async def _switch(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
         if not fields.given("on") or fields.document.keys() - {"on", "address"}:
             raise CallerError("this takes on, which is true or false, and optionally address")
         if not fields.flag("on"):
-            await self._remote.turn_off()
-            return await self._show(request, writer)
+            return json_response(msgspec.to_builtins(await self._turn_off()))
         address = self._address(fields.text("address")) if fields.given("address") else None
         if not request.proven:
             raise key_refused("this system cannot tell who calls, so opening a port needs `meshd remote` or the key")
         if self._restarts_for_key():
             return json_response({"restarts": True})
         notice = await self._remote.turn_on(address)
+        self._gate.open()
         status = self._remote.status()
         if notice:
             status = msgspec.structs.replace(status, problem=f"UPnP is not used: {notice}")
         return json_response(msgspec.to_builtins(status))
+
+    async def _turn_off(self) -> RemoteStatus:
+        try:
+            disconnected = await self._gate.close()  # This comes first, because the router may take seconds.
+        finally:
+            await self._remote.turn_off()
+        exposed = self._gate.other_ways_in()
+        return msgspec.structs.replace(self._remote.status(), disconnected=disconnected, exposed=exposed)
 
     def _address(self, text: str) -> Endpoint:
         """Parse an outside address. Its port is 0 if the text names none."""

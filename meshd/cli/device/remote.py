@@ -61,12 +61,14 @@ def on(
 
 @app.command(short_help="Close it again.")
 def off(state: StateDir = None, as_json: Json = False) -> None:
-    """Have the router close the mesh port, and advertise no outside address any more."""
+    """Disconnect the members that came in from outside, and have the router close the mesh port."""
     folder = state_dir(state)
     node = background.find(folder)
     before = node and _ask(node.url, folder)
     if node is None:
         choice.save(folder, None)
+        if folder.is_dir() and not (folder / choice.EXCLUDED_FILE).exists():
+            choice.save_excluded(folder, [])
     _show((node and _ask(node.url, folder, {"on": False})) or RemoteStatus(on=False), as_json=as_json)
     if before and before.by == "hand":
         warn(f"{before.address} was forwarded by hand, and stays open until you remove that rule in the router")
@@ -111,5 +113,10 @@ def _show(remote: RemoteStatus, *, as_json: bool) -> None:
     if remote.address and remote.forward_to and remote.by != "none":
         leads = "has agreed to forward" if remote.by == "upnp" and not remote.problem else "must forward"
         typer.echo(f"The router {leads} that port, for TCP and UDP, to {remote.forward_to}.")
+    if remote.disconnected:
+        typer.echo(f"Disconnected: {', '.join(remote.disconnected)}. They keep the mesh key, and rejoin at home.")
+    if remote.exposed:
+        remedy = "run `meshd remote off` on the room's other devices too"
+        warn(f"these members can still connect over the internet: {', '.join(remote.exposed)}; {remedy}")
     if remote.problem:
         warn(remote.problem)

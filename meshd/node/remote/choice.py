@@ -11,9 +11,11 @@ import msgspec
 from meshd.errors import StateError
 from meshd.node.remote.router import RouterId
 from meshd.system.state_folder import naming_the_folder, write_whole
-from meshd.vocabulary import Endpoint
+from meshd.vocabulary import Endpoint, NodeId
 
 FILE: Final = "remote"
+# `meshd remote off` writes a file of its own, because older versions take any `FILE` to mean that access is on.
+EXCLUDED_FILE: Final = "remote-off"
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,23 @@ def save(state: Path, choice: RemoteChoice | None) -> None:
             (state / FILE).unlink(missing_ok=True)
         else:
             write_whole(state / FILE, msgspec.json.encode(_encode(choice)))
+
+
+def load_excluded(state: Path) -> set[NodeId] | None:
+    """Return the members that `meshd remote off` disconnected; None if it never ran, or access is on. Raises StateError."""
+    path = state / EXCLUDED_FILE
+    try:
+        return None if (state / FILE).exists() else msgspec.json.decode(path.read_bytes(), type=set[NodeId])
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        raise StateError(f"{path} cannot be read ({error}); `meshd remote off` replaces it") from None
+
+
+def save_excluded(state: Path, members: list[NodeId]) -> None:
+    """Save that `meshd remote off` has run, and whom it disconnected. Raises StateError."""
+    with naming_the_folder(state):
+        write_whole(state / EXCLUDED_FILE, msgspec.json.encode(members))
 
 
 def _encode(choice: RemoteChoice) -> dict[str, str]:

@@ -1,0 +1,140 @@
+"""Enforces `meshd remote off` on the mesh port.
+
+Removing a port mapping is not enough: a router keeps established connections, and a manual forward stays. A node on which the
+command was never run filters nothing, since a room can span the internet without `meshd remote on`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.directory import Member, Roster
+from meshd.errors import StateError, WrongPeer
+from meshd.eventlog import EventLog
+from meshd.links.handshake import endpoint_of
+from meshd.links.link import PeerLink
+from meshd.links.pool import LinkPool
+from meshd.node.remote import choice
+from meshd.node.remote.router import is_routable
+from meshd.vocabulary import Endpoint, NodeId
+
+REFUSAL: Final = "remote access is off at that node; `meshd remote on` there lets members in from outside"
+
+
+class RemoteGate:
+    """While closed, refuses connections from the internet, and does not dial back the members that it has disconnected.
+
+    These peers do not depend on this node's open port, and are exempt: one with remote access of its own, one at a ``seeds``
+    address, and one that is not behind NAT while this node has a public address too, as on a campus network.
+    """
+
+    def __init__(
+        self, roster: Roster, log: EventLog, links: LinkPool, *, state: Path, seeds: Collection[Endpoint]
+    ) -> None:
+        self._roster = roster
+        self._log = log
+        self._links = links
+        self._state = state
+        self._seed_hosts = {seed.host for seed in seeds}
+        self._muted_hosts: set[str] = set()  # A NAT would still deliver datagrams to the members there.
+        self._has_logged_refusal = False
+        self._excluded: set[NodeId] | None = set()  # None while the gate is open.
+        try:
+            self._excluded = choice.load_excluded(state)
+        except StateError as error:
+            log.emit("remote", level="warning", text=error.message)
+        # This catches a handshake that was under way, and an exemption that has ended.
+        roster.changed.subscribe(lambda _directory: self._close_refused_links())
+
+    async def close(self) -> list[str]:
+        """Disconnect the members that came in from the internet, and return their names.
+
+        Raises StateError if that cannot be saved. The gate is then closed until the node restarts.
+        """
+        excluded = self._excluded or set()
+        self._excluded = excluded
+        self._has_logged_refusal = False
+        peers = self._close_refused_links()
+        excluded |= peers
+        self._close_refused_links()  # These are the connections that this node has dialled to the same members.
+        names = sorted(map(self._roster.directory.label, peers))
+        if names:
+            self._log.emit("remote", text=f"disconnected {', '.join(names)}")
+        await trio.to_thread.run_sync(choice.save_excluded, self._state, sorted(excluded))
+        return names
+
+    def open(self) -> None:
+        """Stop filtering. The saved choice of `meshd remote on` makes that last."""
+        self._excluded = None
+        self._muted_hosts.clear()
+
+    def other_ways_in(self) -> list[str]:
+        """Return the names of the members that accept connections from the internet themselves, or are connected over it."""
+        directory = self._roster.directory
+        ways = self._links.ways
+
+        def is_exposed(peer: Member) -> bool:
+            way = ways.get(peer.node_id)
+            is_remote = way is not None and (is_routable(way.host) or (peer.behind_nat and peer.far_ms > 0))
+            return (
+                is_remote
+                or peer.advert.outside is not None
+                or any(is_routable(at.host) for at in peer.advert.addresses)
+            )
+
+        return sorted(directory.label(peer.node_id) for peer in directory.peers if peer.is_here and is_exposed(peer))
+
+    def check_hello(self, node: NodeId, source: Endpoint, advertised: Sequence[Endpoint]) -> None:
+        """Raise WrongPeer if a new connection is refused. The ``source`` of an inbound one has port 0."""
+        if not self._refuses(node, source.host, is_inbound=not source.port, advertised=advertised):
+            self._muted_hosts.discard(source.host)
+            return
+        if not self._has_logged_refusal:
+            self._has_logged_refusal = True
+            name = self._roster.directory.label(node)
+            self._log.emit("remote", level="warning", text=f"refused {name} at {source.host}: remote access is off")
+        raise WrongPeer(REFUSAL)
+
+    def accepts_datagram(self, sender: NodeId, source: Endpoint) -> bool:
+        """Return whether to read a member's datagram. One from a peer that this node has dialled counts as a reply."""
+        if self._excluded is None:
+            return True
+        way = self._links.last_way(sender)
+        return not self._refuses(sender, source.host, is_inbound=way is None or way.dialled is None)
+
+    def may_send_to(self, target: Endpoint) -> bool:
+        """Return whether a datagram may be sent to an address."""
+        return target.host not in self._muted_hosts
+
+    async def divert(self, take: Callable[[trio.SocketStream], Awaitable[bool]], stream: trio.SocketStream) -> bool:
+        """Offer a new connection to ``take``, which serves invites, unless it is from the internet and the gate is closed."""
+        is_refused = self._excluded is not None and is_routable(endpoint_of(stream.socket.getpeername()).host)
+        return not is_refused and await take(stream)
+
+    def _refuses(self, node: NodeId, host: str, *, is_inbound: bool, advertised: Sequence[Endpoint] = ()) -> bool:
+        if self._excluded is None or not is_routable(host) or host in self._seed_hosts:
+            return False
+        directory = self._roster.directory
+        if (member := directory.get(node)) is not None:
+            if member.advert.outside is not None:
+                return False
+            advertised = (*advertised, *member.advert.addresses)
+        own = directory.me.advert.addresses if directory.me else ()
+        are_both_public = any(is_routable(each.host) for each in own) and any(each.host == host for each in advertised)
+        return not are_both_public and (is_inbound or node in self._excluded)
+
+    def _close_refused_links(self) -> set[NodeId]:
+        """Close the connections that would be refused now, with their circuits, and return their peers."""
+        if self._excluded is None:
+            return set()
+
+        def is_refused(link: PeerLink) -> bool:
+            return self._refuses(link.peer, link.way.host, is_inbound=link.way.dialled is None)
+
+        closed = self._links.close_where(is_refused, REFUSAL)
+        self._muted_hosts.update(link.way.host for link in closed)
+        return {link.peer for link in closed}
