@@ -47,7 +47,7 @@ def without_host(given: str) -> str:
     revision = parts[3] if len(parts) > 3 and parts[2] in _PAGES else "main"
     file = [*parse_qs(query).get("show_file_info", []), *parts[4:]][-1:]
     file = file or parts[2:3]  # ORG/NAME/FILE.gguf
-    tag = f":{file[0].rpartition('/')[2]}" if file and file[0].lower().endswith(".gguf") else ""
+    tag = f":{file[0].rpartition('/')[2]}" if file and ".gguf" in file[0].lower() else ""
     return "/".join(parts[:2]) + tag + (f"@{revision}" if revision != "main" else "")
 
 
