@@ -21,7 +21,7 @@ REASONS = {
         models.download.variant:1 models.formats.checkpoint models.formats.manifest models.gguf.convert
         models.gguf.writer models.quantize.conversion models.spread.download:1 models.storage.store:2
         models.sources.folder models.sources.gguf_file models.sources.hub:1 models.sources.steps:1 models.sources.table
-        system.disk cli.launch.command inference.llama_engine.kernels.build""",
+        staging:1 system.disk cli.launch.command inference.llama_engine.kernels.build""",
     "a file that this process has made under a new name": """
         chain.reuse.disk inference.llama_engine.weights.loading inference.llama_engine.weights.slices:1""",
     "a download's own file, in a folder that is named by a hash or a version": """

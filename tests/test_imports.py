@@ -142,7 +142,7 @@ OWN_RULES = {
 }
 # part -> the parts that it may import from, beside the common ones. "" is the version.
 COMMON = {"", "vocabulary", "errors", "user_text", "node_names", "fair_queue", "signals", "system", "status"}
-COMMON |= {"dtypes", "sizes"}
+COMMON |= {"dtypes", "sizes", "staging"}
 SEAMS = {"directory", "eventlog", "hope"}
 ALLOWED = {
     "links": {"identity"},

@@ -8,7 +8,6 @@ from __future__ import annotations
 import platform
 import shutil
 import sys
-import tempfile
 import zipfile
 from pathlib import Path
 from typing import Final
@@ -16,6 +15,7 @@ from typing import Final
 from meshd.inference.llama_engine.kernels import build
 from meshd.install.bootstrap import InstallFailed, address_of, architecture, note
 from meshd.install.downloads import Downloads
+from meshd.staging import staging_folder
 
 REQUIREMENT: Final = f"ziglang=={build.COMPILER_VERSION}"
 # The tag and the hash of its wheels. Those for Linux need no C library.
@@ -66,9 +66,9 @@ def fetch() -> None:
 
 
 def _unpack(wheel: Path, folder: Path) -> None:
-    with tempfile.TemporaryDirectory(prefix=".", dir=folder.parent) as scratch, zipfile.ZipFile(wheel) as archive:
+    with staging_folder(folder.parent) as scratch, zipfile.ZipFile(wheel) as archive:
         archive.extractall(scratch, [name for name in archive.namelist() if is_needed(name)])
-        unpacked = Path(scratch, "ziglang")
+        unpacked = scratch / "ziglang"
         (unpacked / build.COMPILER_PROGRAM).chmod(0o755)
         if build.compiler() is None:
             shutil.rmtree(folder, ignore_errors=True)  # what a cleaner of caches has left

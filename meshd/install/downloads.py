@@ -10,7 +10,6 @@ import http.client
 import queue
 import ssl
 import sys
-import tempfile
 import threading
 import time
 import urllib.error
@@ -23,6 +22,7 @@ from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
 from meshd.install.bootstrap import PROGRESS_S, InstallFailed, note, pinned_context, pip_settings, trusted_certificates
+from meshd.staging import staging_folder
 
 CONNECT_S: Final = 15.0  # for each server on the way, as pip allows
 STALL_S: Final = 30.0
@@ -99,8 +99,8 @@ class Downloads:
         ``resume``: begin with what an earlier call has left, and leave to a later one what has come if this one fails.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=self.folder, prefix=".") as scratch:
-            part = Path(scratch, "part")  # there, no other process writes to it
+        with staging_folder(self.folder) as scratch:
+            part = scratch / "part"  # there, no other process writes to it
             if resume:
                 with suppress(FileNotFoundError):
                     self._left_over(sha256).replace(part)

@@ -12,7 +12,6 @@ import json
 import shutil
 import sys
 import tarfile
-import tempfile
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import metadata
@@ -24,6 +23,7 @@ from meshd.install import archives, bootstrap, shell, source_build, wheel
 from meshd.install.archives import OPENMP, ORIGIN, Archive, Download, Trial
 from meshd.install.bootstrap import InstallFailed, PackageMissing, note, pip_install
 from meshd.install.downloads import Downloads
+from meshd.staging import staging_folder
 
 PACKAGE: Final = "llama_cpp_python"
 VERSION: Final = "0.3.38"
@@ -71,8 +71,8 @@ def try_library(folder: Path, *, bindings: bool) -> Trial:
 @contextlib.contextmanager
 def scratch() -> Iterator[Path]:
     """Yield a folder on the installation's disk. /tmp is often in the memory of a small board."""
-    with tempfile.TemporaryDirectory(dir=location.engines_folder(), prefix=".", ignore_cleanup_errors=True) as folder:
-        yield Path(folder)
+    with staging_folder(location.engines_folder()) as folder:
+        yield folder
 
 
 def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: Path | None = None) -> None:

@@ -3,17 +3,21 @@
 import hashlib
 import io
 import json
+import operator
+import os
 import platform
 import subprocess
 import sys
 import zipfile
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import httpx
 import pytest
 import trio
+from trio.testing import MockClock
 
 from meshd.api.admin import invites
 from meshd.api.http.message import Request
@@ -259,6 +263,38 @@ def test_nothing_is_compiled_for_an_invite_that_has_ended(inviter, compiled, cap
     inviter.service.table.revoke(0.0)
     assert (inviter.kernels_of("pi", link), compiled) == ([], [AVX2])
     assert "was revoked" in capsys.readouterr().err
+
+
+def test_a_compile_never_outlasts_the_invite(inviter, monkeypatch, capsys):
+    async def compile_for_ten_minutes(_words):
+        try:
+            await trio.sleep(600)
+        finally:
+            ends.append(trio.current_time())
+        return JobResult(1, b"", "")
+
+    ends = []
+    link = inviter.invite(ttl_s=120)["link"]
+    monkeypatch.setattr(invites, "run_job", compile_for_ten_minutes)
+    monkeypatch.setattr(trio, "run", partial(trio.run, clock=MockClock(autojump_threshold=0)))
+    monkeypatch.setattr(trio.to_thread, "run_sync", AsyncMock(side_effect=operator.call))
+    assert inviter.kernels_of("pi", link) == []
+    assert inviter.service.table.open(ends[0] + 10)
+    assert "the invite would expire" in capsys.readouterr().err
+
+
+def test_a_library_is_not_built_in_a_private_folder(tmp_path, monkeypatch):
+    """On Windows, the mode 0o700 gives a folder its own ACL, which a file keeps when it is moved out."""
+    monkeypatch.setattr(os, "mkdir", mkdir := Mock(wraps=os.mkdir))
+    build.store(tmp_path / "avx2.dll", b"library")
+    assert {call.args[1] for call in mkdir.call_args_list} == {0o777}
+    assert list(tmp_path.iterdir()) == [tmp_path / "avx2.dll"]
+
+
+def test_a_library_that_cannot_be_read_counts_as_missing(compiled, monkeypatch):
+    build.build([AVX2])
+    monkeypatch.setattr("pathlib.Path.read_bytes", Mock(side_effect=PermissionError))
+    assert build.find(AVX2) is None
 
 
 def test_both_sides_hear_that_an_offline_node_cannot_compile(inviter, monkeypatch, capsys):

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from meshd.api.admin.invite_port import InvitePort
 
 DEFAULT_TTL_S: Final = 3600
+_REDEEM_MARGIN_S: Final = 20.0  # This is enough to stop the compiler, and for the device to redeem its invite.
 _LOOK_UP_S: Final = 3.0
 
 _DEVICE_MAY: Final = (
@@ -360,14 +361,20 @@ class InviteApi:
         target = build.BY_FILE.get(request.query.get("file", ""))
         if target is None or request.query.get("source") != await trio.to_thread.run_sync(build.source_mark):
             raise NotFound("its meshd has other kernels")
-        library = await trio.Path(await self._compiled(target)).read_bytes()
+        library = await trio.Path(await self._compiled(target, invite.ends - self._invites.now())).read_bytes()
         body = exchange.kernels_tag(invite.key, target.file, library) + library
         return Response(200, body, (("Content-Type", "application/octet-stream"),))
 
-    async def _compiled(self, target: build.Target) -> Path:
-        """Return a target's library. Only one is compiled at a time, to leave the other cores to the answers."""
+    async def _compiled(self, target: build.Target, invite_left_s: float) -> Path:
+        """Return a target's library. Only one is compiled at a time, to leave the other cores to the answers.
+
+        The device redeems its invite after this, so the wait ends before the invite does.
+        """
+        limit_s = min(max(invite_left_s - _REDEEM_MARGIN_S, 0.0), on_demand.JOB_S)
         why = f"{target.file} is not compiled after {on_demand.JOB_S / 60:g} minutes"
-        with trio.move_on_after(on_demand.JOB_S):
+        if limit_s < on_demand.JOB_S:
+            why = f"the invite would expire before {target.file} is compiled"
+        with trio.move_on_after(limit_s):
             async with self._compiling:
                 if await trio.to_thread.run_sync(build.find, target) is None:
                     self._node.events.emit("invite", text=f"compiling the kernels {target.file} for a new device")

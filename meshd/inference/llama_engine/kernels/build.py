@@ -14,7 +14,6 @@ import platform
 import subprocess
 import sys
 import sysconfig
-import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd import __version__
+from meshd.staging import staging_folder
 
 SOURCES: Final = Path(__file__).absolute().with_name("c")
 BUILT: Final = SOURCES.with_name("built")
@@ -115,8 +115,8 @@ def _options(target: Target) -> list[str]:
 def _draft_of(path: Path) -> Iterator[Path]:
     """Yield a path in a scratch folder, whose file then replaces ``path``. A running node may have that one mapped."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
-        draft = Path(scratch, path.name)
+    with staging_folder(path.parent) as scratch:
+        draft = scratch / path.name
         yield draft
         draft.replace(path)
 
@@ -150,7 +150,11 @@ def compile_c(target: Target, sources: Iterable[Path], output: Path, *, program:
 
 def is_current(path: Path) -> bool:
     """Whether there is a library at ``path`` that was built of this source. A checkout may have one of an earlier commit."""
-    return os.path.isfile(path) and source_mark().encode() in path.read_bytes()  # noqa: PTH113 - Path's fails on another user's folder
+    try:
+        library = path.read_bytes()
+    except OSError:  # It is missing, or only another user may read it.
+        return False
+    return source_mark().encode() in library
 
 
 def installed(target: Target) -> Path | None:
