@@ -24,7 +24,7 @@ from meshd.api.admin.invites import InviteApi
 from meshd.api.admin.keepers import KeeperRoute
 from meshd.api.admin.model_routes import ModelRoutes
 from meshd.api.admin.model_search import ModelSearch
-from meshd.api.admin.remote import RemoteRoutes
+from meshd.api.admin.remote import JoinRoute, RemoteRoutes
 from meshd.api.app import App
 from meshd.api.attachments.pdf import PdfRoute
 from meshd.api.attachments.pdf_service import PdfService
@@ -363,6 +363,7 @@ class Daemon:
             RemoteRoutes(
                 self.network.remote, self.network.gate, self.invite_api.restart_for_key, sockets.mesh, sockets.http
             ),
+            JoinRoute(self.network.home_check.join),
             ModelRoutes(editor, models),
             DeviceRoutes(lambda: roster.directory, self.devices, logs),
             KeeperRoute(keeper.ask),

@@ -477,6 +477,8 @@ class Advert:
     site: str = ""  # the same for nodes near each other (`gossip.sites`); "" while no member is far
     outside: Endpoint | None = None  # where its mesh port is reached from the internet (`meshd remote`); may be a name
     https: bool = False  # other devices must speak it to ``http``
+    # The Unix time at which a member last connected through ``outside``: 0 for never, None if the node does not say.
+    outside_reached: int | None = None
     https_host: str = ""  # The host for its URLs, if its certificate does not cover ``http``.
     black_holes: tuple[NodeId, ...] = ()  # Its large packets do not reach these peers (`links/black_holes.py`).
 

@@ -123,7 +123,8 @@ DAEMON_MUST_NOT_LOAD = [
     "importlib.metadata",
     "difflib",
     "jeepney",
-    "miniupnpc",
+    "async_upnp_client",
+    "aiohttp",
     "cryptography.x509",
     "meshd.api.http.tls",
 ]

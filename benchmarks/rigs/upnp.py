@@ -9,6 +9,7 @@ import contextlib
 import re
 import subprocess
 import tempfile
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,7 +20,7 @@ ext_ifname=eth0
 listening_ip=lan
 enable_natpmp=no
 secure_mode=yes
-uuid=00000000-0000-4000-8000-000000000001
+uuid={uuid}
 upnp_table_name=upnp
 upnp_nat_table_name=upnp
 upnp_forward_chain=passed
@@ -28,6 +29,8 @@ upnp_nat_postrouting_chain=answered
 allow 1024-65535 0.0.0.0/0 1024-65535
 """
 _TABLE = """
+add table inet upnp
+delete table inet upnp
 table inet upnp {
     chain passed {
     }
@@ -45,10 +48,10 @@ table inet upnp {
 
 @contextlib.contextmanager
 def upnp(router: Router) -> Iterator[None]:
-    """Let the router answer by UPnP meanwhile."""
+    """Let the router answer by UPnP meanwhile. It begins without mappings, as after a reboot."""
     router.nft(_TABLE)
     with tempfile.TemporaryDirectory(prefix="meshd-upnp-") as folder, Path(folder, "log").open("wb") as log:
-        Path(folder, "conf").write_text(_SETTINGS)
+        Path(folder, "conf").write_text(_SETTINGS.format(uuid=uuid.uuid5(uuid.NAMESPACE_DNS, router.namespace)))
         command = router.words(["miniupnpd", "-d", "-f", Path(folder, "conf"), "-P", Path(folder, "pid")])
         with subprocess.Popen(command, stdout=log, stderr=log) as daemon:
             try:

@@ -46,6 +46,14 @@ class Homing:
         unheard = (address for node, address in self._known.items() if node not in heard)
         return list(dict.fromkeys((*unheard, *self._remembered)))
 
+    def lost_home(self, peers: Sequence[Member]) -> Endpoint | None:
+        """Return an outside address of the room if all members are gone, unless its owner is known to have stopped."""
+        if any(peer.state not in (NodeStatus.DEAD, NodeStatus.LEFT) for peer in peers):
+            return None
+        stopped = {peer.node_id for peer in peers if _has_stopped(peer)}
+        silent = (address for node, address in self._known.items() if node not in stopped)
+        return next(iter((*silent, *self._remembered)), None)
+
     def is_urgent(self, peers: Sequence[Member]) -> bool:
         """Whether the addresses are worth more tries than any seed gets: nobody is heard, or an owner has fallen silent.
 
@@ -53,6 +61,10 @@ class Homing:
         """
         owners = (peer for peer in peers if peer.node_id in self._known and peer.state is not NodeStatus.LEFT)
         return not any(map(_is_heard, peers)) or not all(map(_is_heard, owners))
+
+
+def _has_stopped(peer: Member) -> bool:
+    return peer.state is NodeStatus.LEFT or (peer.refuses and peer.source in peer.advert.addresses)
 
 
 def _is_heard(peer: Member) -> bool:

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from meshd.directory import Member
+from meshd.gossip.addresses import is_literal
 from meshd.gossip.member import Rank
 from meshd.gossip.messages.datagrams import Kind
 from meshd.gossip.refutation import Refutation
@@ -187,6 +188,13 @@ def addresses_to_remember(members: Iterable[Member]) -> list[Endpoint]:
     best = {e for e in (next((a for a in each if a), None) for each in known) if e is not None}
     doors = [e for m in peers if m.advert.outside for e in (m.advert.outside, *m.advert.addresses[:1])]
     return list(dict.fromkeys((*doors, *sorted(best))))[:MAX_PEERS] if best else []
+
+
+def outside_addresses(remembered: Sequence[Endpoint]) -> list[Endpoint]:
+    """Return the outside addresses in a list from `addresses_to_remember`: its names, and a public address at its head."""
+    return [
+        each for index, each in enumerate(remembered) if not is_literal(each.host) or (index == 0 and each.is_public)
+    ]
 
 
 def write_peers(path: Path, endpoints: Iterable[Endpoint]) -> None:

@@ -32,7 +32,7 @@ from meshd.gossip.addresses import is_literal
 from meshd.gossip.beacons.messages import Beacon
 from meshd.gossip.channels import DiscoveryChannel
 from meshd.gossip.core import GossipCore
-from meshd.gossip.homing import Homing
+from meshd.gossip.homing import Homing, fallback_ports
 from meshd.gossip.member import LinkAddress
 from meshd.gossip.messages.adverts import MAX_BLACK_HOLES
 from meshd.gossip.messages.encoding import EXCHANGE_BYTES
@@ -60,6 +60,7 @@ _WATCH_S: Final = 5.0  # own addresses, suspends
 _RESOLVE_S: Final = 30.0
 _HOMING_S: Final = 1.0
 _LOOK_UP_S: Final = 5.0  # between look-ups of an outside name whose member is not heard
+_FALLBACK_S: Final = 4.0  # An outside address must be silent this long before its fallback ports are tried too.
 _REMEMBER_S: Final = 10.0
 _EXCHANGE_S: Final = 10.0
 _CHECK_S: Final = 3.0
@@ -134,6 +135,7 @@ class GossipService:
         self._busy = 0
         self._carrying: Counter[NodeId] = Counter()
         self.addresses = advert.addresses
+        self.homing = Homing(())
         self.black_holes: tuple[NodeId, ...] = ()
         links.changed.subscribe(self._follow_links)
 
@@ -288,7 +290,8 @@ class GossipService:
         if options.remembered is not None:
             remembered = seeds.read_peers(options.remembered)
             self.join(remembered, via="remembered")
-            nursery.start_soon(self._find_home, Homing(each for each in remembered if not is_literal(each.host)))
+            self.homing = Homing(seeds.outside_addresses(remembered))
+            nursery.start_soon(self._find_home, self.homing, remembered)
             nursery.start_soon(self._remember, options.remembered)
         for name, channel in options.channels.items():
             channel.announce(self.addresses)
@@ -377,20 +380,26 @@ class GossipService:
             self.join(await literals(name), via="join")
             await trio.sleep(_RESOLVE_S)
 
-    async def _find_home(self, homing: Homing) -> None:
+    async def _find_home(self, homing: Homing, remembered: Sequence[Endpoint]) -> None:
         """Try the outside addresses of members that are not heard. Names are looked up anew, as they may have moved."""
         tried: list[Endpoint] = []
+        heard_at = trio.current_time()
         while True:
             sought = homing.sought(self._roster.directory.peers)
             found = []
             for address in sought:
                 with trio.move_on_after(_LOOK_UP_S):
                     found += [address] if is_literal(address.host) else await literals(address)
-            self._core.withdraw(set(tried) - set(found), via="remembered")
+            is_urgent = bool(found) and homing.is_urgent(self._roster.directory.peers)
+            if not is_urgent:
+                heard_at = trio.current_time()
+            if trio.current_time() - heard_at >= _FALLBACK_S:
+                found += [Endpoint(each.host, port) for each in found for port in fallback_ports(each.port)]
+            self._core.withdraw(set(tried) - {*found, *remembered}, via="remembered")
             tried = found
             if found:
                 self.join(found, via="remembered")
-            if found and homing.is_urgent(self._roster.directory.peers):
+            if is_urgent:
                 self._perform(self._core.greet(found, trio.current_time()))
             has_names = not all(is_literal(address.host) for address in sought)
             await trio.sleep(_LOOK_UP_S if has_names else _HOMING_S)

@@ -16,7 +16,7 @@ from meshd.inference.pictures import Vision
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
-from meshd.status.documents import ReadingRow, ReadPrompt
+from meshd.status.documents import Finding, ReadingRow, ReadPrompt
 from meshd.status.model import ModelState, ModelStatus, Reason
 from meshd.vocabulary import Health, ModelSpec, NodeId, Stride
 
@@ -50,6 +50,7 @@ class NodeFacts:
     cache_disk_mb: int | None = 0  # None: auto
     warnings: tuple[str, ...] = ()
     damage: Sequence[Reason] = ()  # the warnings that are about damaged files of a model
+    home_unreachable: Finding | None = None
     counters: Mapping[str, int] = field(default_factory=dict)
     health: Health = field(default_factory=Health)
     expires_s: float = math.inf  # until the model's keep-alive is over

@@ -35,6 +35,7 @@ from meshd.node.clones import keeps_identity_untrusted
 from meshd.node.join_check import JoinCheck
 from meshd.node.listen import Sockets, guards_of
 from meshd.node.remote.gate import RemoteGate
+from meshd.node.remote.home_check import HomeCheck
 from meshd.node.remote.service import RemoteService
 from meshd.signals import Signal
 from meshd.vocabulary import WIRE, Advert, Capability, Endpoint, NodeId, understands
@@ -137,6 +138,7 @@ class Network:
         self.gate = RemoteGate(roster, log, self.links, state=config.state, seeds=(*config.join, *config.next))
         self.gossip.accepts_datagram = self.gate.accepts_datagram
         self.gossip.may_send_to = self.gate.may_send_to
+        self.home_check = HomeCheck(self._lost_home, self._own_addresses, self.links.dial)
         self.join_check = JoinCheck(
             config.join,
             lambda: bool(roster.directory.peers),
@@ -152,6 +154,7 @@ class Network:
         if self.ring is not None:
             nursery.start_soon(watch_key, self._config.mesh_key_path, self.ring, self._on_key, self._log)
         nursery.start_soon(self.remote.run)
+        nursery.start_soon(self.home_check.run)
         nursery.start_soon(watch_bars, self.links, self.barred, self._log)
         nursery.start_soon(keep_links, self.links, self._config.next, self._log)
 
@@ -177,6 +180,10 @@ class Network:
         with contextlib.suppress(OSError):
             return advertised(self._sockets.mesh, None, interfaces())
         return ()
+
+    def _lost_home(self) -> Endpoint | None:
+        is_home = self.remote.outside is not None
+        return None if is_home else self.gossip.homing.lost_home(self._roster.directory.peers)
 
     def _addresses_of(self, node: NodeId) -> Sequence[Endpoint]:
         return self.gossip.addresses_of(node) or self._roster.addresses(node)
@@ -206,6 +213,8 @@ class Network:
                 raise WrongPeer(f"another device answers with this identity{where and ' at '}{where}: a cloned disk")
             self.gossip.heard(node)
             self.gossip.join(theirs, via="hello")
+            if source is not None and not source.port:
+                self.remote.note_inbound(source.host)
         elif hello.boot != self._identity.boot and source is not None:
             self.gossip.cloned(theirs[0] if theirs else source)
             if self.first_advert.former is None and keeps_identity_untrusted(head, self._identity, self.age_s):

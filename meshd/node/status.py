@@ -215,6 +215,7 @@ class ThisNode:
             for service in (each.chain, each.admission, each.copies, each.embeddings, each.pairing, each.kv_resizes):
                 counters.update(service.counters)
         damage = [reason for each in hosts for reason in each.serving.integrity.damage]
+        home_unreachable = network.home_check.finding
         return NodeFacts(
             status=self._judge(slot),
             name=self._config.name,
@@ -258,12 +259,13 @@ class ThisNode:
                 *(warning for saver in self.savers for warning in saver.warnings),
                 *self._yielding.warnings,
                 *self._unadvertised,
-                *network.join_check.warnings,
+                *(() if home_unreachable else network.join_check.warnings),
                 *network.remote.warnings,
                 *self._clones.warnings,
                 *(self.https.warnings(network.reached_at()[0]) if self.https else ()),
             ),
             damage=damage,
+            home_unreachable=home_unreachable,
             counters=counters,
             health=self._with_copies(self._roster.health),
             expires_s=self.residency.left_s(host) if host else math.inf,
@@ -344,6 +346,7 @@ class ThisNode:
             network.first_advert,
             addresses=network.gossip.addresses,
             outside=network.remote.outside,
+            outside_reached=network.remote.last_reached if network.remote.outside else None,
             black_holes=network.gossip.black_holes,
             https_host=self._https_host(),
             offers=self._hosts.offers(),

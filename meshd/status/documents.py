@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -183,6 +184,17 @@ class ReadPrompt(Struct, frozen=True, kw_only=True):
     cache_miss: CacheMiss | UnsetType = UNSET
 
 
+class OpenPort(Struct, frozen=True):
+    """The address at which a member takes others from the internet.
+
+    ``last_reached`` is when one last connected from there: None for never, and unset if the member's version does not say.
+    """
+
+    node: str
+    address: str
+    last_reached: datetime | UnsetType | None = UNSET
+
+
 class StatusDocument(HealthReport, frozen=True, kw_only=True):
     """A node's report on itself: ``GET /status``.
 
@@ -222,6 +234,8 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     yield_reason: str = ""
     warnings: list[str] = []
     damage: list[Reason] = []
+    open_ports: list[OpenPort] | UnsetType = UNSET
+    home_unreachable: Finding | UnsetType = UNSET
     counters: dict[str, _Number] = {}
 
     @property

@@ -1,8 +1,8 @@
-"""The routes of ``meshd remote``."""
+"""The routes of ``meshd remote`` and ``meshd join HOST``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 import msgspec
@@ -11,7 +11,7 @@ from meshd.api.app import Route
 from meshd.api.fields import read_json
 from meshd.api.http.guards import Right, key_refused
 from meshd.api.http.message import Request, Response, Writer, json_response
-from meshd.config_parsers import outside_address
+from meshd.config_parsers import mesh_addresses, outside_address
 from meshd.errors import CallerError
 from meshd.status.documents import RemoteStatus
 from meshd.vocabulary import Endpoint
@@ -95,3 +95,27 @@ class RemoteRoutes:
             cure = f"forward only the mesh port, {self._mesh.port}"
             raise CallerError(f"{address.port} is the HTTP port, which must stay closed: {cure}", param="address")
         return Endpoint.parse(text, 0)
+
+
+class JoinRoute:
+    """Gives a running node the address of a member. ``join`` returns once there is a link to it, or raises."""
+
+    def __init__(self, join: Callable[[Endpoint], Awaitable[None]]) -> None:
+        self._join = join
+
+    def routes(self) -> list[Route]:
+        """Return the route for the API's table."""
+        return [Route("POST", "/admin/join", Right.ADMIN, self._connect)]
+
+    async def _connect(self, request: Request, _writer: Writer) -> Response:
+        fields = read_json(request.body)
+        if fields.document.keys() != {"address"}:
+            raise CallerError("this takes only address, which is HOST or HOST:PORT")
+        try:
+            address, *others = mesh_addresses(fields.text("address"))
+        except ValueError as error:
+            raise CallerError(f"address: {error}", param="address") from None
+        if others:
+            raise CallerError("address: give only one", param="address")
+        await self._join(address)
+        return json_response({"address": str(address)})

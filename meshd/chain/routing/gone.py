@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 
 from meshd.chain.routing.black_holes import black_hole_among
-from meshd.directory import Directory
+from meshd.directory import Directory, Member
 from meshd.errors import NO_REPLICA, StageUnavailable
 from meshd.status.documents import GoneReport
 from meshd.vocabulary import LayerRange, NodeStatus
@@ -28,6 +28,7 @@ class GoneHolder:
     host: str
     layers: LayerRange
     gone_s: float | None
+    is_remote: bool = False  # It was reached over the internet, so the path may have failed and not the device.
 
     def words(self, *, address: bool) -> str:
         where = f" ({self.host})" if address and self.host else ""
@@ -38,6 +39,7 @@ class GoneHolder:
 def gone_holders(directory: Directory, digest: str, missing: Sequence[LayerRange]) -> list[GoneHolder]:
     """Return the gone devices that held some of the ``missing`` layers of a model, the last to go first."""
     found = []
+    has_lost_home = any(map(_is_silent_gateway, directory.peers))
     for member in directory.focused(digest).peers:
         offer, layers = member.advert.offer, member.advert.offer.layers
         if member.reported_state not in (NodeStatus.DEAD, NodeStatus.LEFT) or offer.digest != digest or layers is None:
@@ -45,8 +47,14 @@ def gone_holders(directory: Directory, digest: str, missing: Sequence[LayerRange
         if any(layers.overlaps(gap) for gap in missing):
             address = member.source or next(iter(member.advert.addresses), None)
             name = directory.label(member.node_id)
-            found.append(GoneHolder(name, address.host if address else "", layers, member.last_heard_s))
+            is_remote = has_lost_home and member.state is NodeStatus.DEAD
+            found.append(GoneHolder(name, address.host if address else "", layers, member.last_heard_s, is_remote))
     return sorted(found, key=lambda each: (each.gone_s is None, each.gone_s or 0.0))
+
+
+def _is_silent_gateway(member: Member) -> bool:
+    was_on_lan = member.source in member.advert.addresses
+    return member.advert.outside is not None and member.state is NodeStatus.DEAD and not was_on_lan
 
 
 def gone_words(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:
@@ -57,6 +65,8 @@ def gone_words(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:
 
 def remedy(gone: Sequence[GoneHolder]) -> str:
     """Return advice on how to bring the dead or departed devices back."""
+    if any(each.is_remote for each in gone):
+        return "home does not answer at its public address, which may have changed; `meshd doctor` looks for the cause"
     return f"switch {'it' if len(gone) == 1 else 'them'} on, or run `meshd restart` there"
 
 

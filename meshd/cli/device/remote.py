@@ -18,7 +18,8 @@ from meshd.client import Client, RequestFailed
 from meshd.config_parsers import outside_address
 from meshd.errors import LocalError, NotFound, UsageError
 from meshd.node.remote import choice
-from meshd.status.documents import RemoteStatus
+from meshd.status.documents import OpenPort, RemoteStatus, to_json
+from meshd.status.remote import open_port_words
 from meshd.vocabulary import MESH_PORT
 
 _PATH: Final = "/admin/remote"
@@ -76,10 +77,20 @@ def off(state: StateDir = None, as_json: Json = False) -> None:
 
 @app.command(short_help="Say whether it is open, and where.")
 def status(state: StateDir = None, as_json: Json = False) -> None:
-    """Say whether this device takes members from outside, and at which address."""
+    """Say whether this device takes members from outside, and when the room's open ports were last reached."""
     folder = state_dir(state)
     node = background.find(folder)
-    _show((node and _ask(node.url, folder)) or _while_stopped(folder), as_json=as_json)
+    remote = (node and _ask(node.url, folder)) or _while_stopped(folder)
+    ports: list[OpenPort] = []
+    if node is not None:
+        with node.client() as client:
+            ports = status_of(client).open_ports or []
+    if as_json:
+        typer.echo(json.dumps(to_json(remote) | {"open_ports": to_json(ports)}, indent=2))
+        return
+    _show(remote, as_json=False)
+    for port in ports:
+        typer.echo(open_port_words(port))
 
 
 def _while_stopped(folder: Path) -> RemoteStatus:

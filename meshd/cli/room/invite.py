@@ -26,9 +26,10 @@ from meshd.cli.shared.reports import peers_of, status_of
 from meshd.cli.shared.restart import restart, wait_for
 from meshd.client import Client, RequestFailed
 from meshd.client.over_httpx import why
+from meshd.config_parsers import mesh_addresses
 from meshd.errors import BadFrame, Forbidden, LocalError, NotFound, UsageError
 from meshd.gossip.invites import exchange
-from meshd.gossip.invites.link import JoinLink
+from meshd.gossip.invites.link import JoinLink, is_bare_address
 from meshd.gossip.invites.messages import MAX_TTL_S, JoinReply
 from meshd.install.bootstrap import PYTHON_BY_WINGET
 from meshd.install.services.choice import choose, installed
@@ -195,9 +196,17 @@ def join(
     """Join a room with an invite: take the mesh key, and start this device's node in the background.
 
     At a terminal it asks what the two switches leave open. Elsewhere they are off.
-    A node that runs already is restarted. The key of another room is kept in a file beside the new one."""
-    invited = JoinLink.parse(typed(lambda stdin: stdin.readline()) if link == "-" else link)
+    A node that runs already is restarted. The key of another room is kept in a file beside the new one.
+
+    A member that has lost its room takes HOST[:PORT] in place of a link: the new address of any other member."""
+    text = typed(lambda stdin: stdin.readline()) if link == "-" else link
     folder = state_dir(state)
+    if is_bare_address(text) and _is_member(folder):
+        if at_boot is not None or allow_upgrades is not None:
+            raise UsageError("--at-boot and --allow-upgrades go with an invite, not with an address")
+        _rejoin(text, folder, state)
+        return
+    invited = JoinLink.parse(text)
     node = background.find(folder)
     with StateFolder(folder) if node is None else nullcontext():
         require_writable(folder)  # before the invite is spent
@@ -223,6 +232,33 @@ def join(
         )
     then = f"it runs {served}, and `meshd status` shows this device's part" if served else "`meshd run` offers models"
     typer.echo(f"in the room with {', '.join(names)}; {then}; `meshd stop` ends this device's node")
+
+
+def _is_member(folder: Path) -> bool:
+    """Return whether this device has a mesh key. A running node may have been given one by a flag."""
+    if (node := background.find(folder)) is None:
+        return background.settings(folder, ["--insecure-lan"]).mesh_key_path.exists()
+    with node.client() as client:
+        return bool(status_of(client).mesh_ids)
+
+
+def _rejoin(text: str, folder: Path, state: Path | None) -> None:
+    """Have this device's node connect to the member at an address, without a restart."""
+    try:
+        (address,) = mesh_addresses(text)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+    with Client([own_node.url(folder, state)], key=api_key(folder), timeout_s=MEET_S) as client:
+        try:
+            client.post("/admin/join", {"address": str(address)})
+        except RequestFailed as error:
+            if error.http_status == NotFound.status:
+                raise LocalError("this device's node runs an older meshd: run `meshd restart`") from None
+            raise
+        names = wait_for(lambda: [peer.name for peer in peers_of(client).peers if peer.is_alive], MEET_S)
+    if not names:
+        raise LocalError(f"{address} has answered, but no member is alive here yet; see `meshd doctor`")
+    typer.echo(f"in the room with {', '.join(names)}")
 
 
 def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool | None) -> bool:

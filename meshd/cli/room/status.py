@@ -12,6 +12,7 @@ from rich.text import Text
 from meshd.status.documents import Finding, OwnModel, PeerEntry, StatusDocument
 from meshd.status.model import ModelState
 from meshd.status.prompts import duration_words, read_words, reading_words
+from meshd.status.remote import open_port_words
 from meshd.status.translator import is_unavailable
 from meshd.vocabulary import Q8
 
@@ -35,6 +36,7 @@ def status_summary(
         ("engine", _engine(status)),
         ("memory", _memory(status, capacity_mb)),
         ("work", _work(status)),
+        *(("remote", open_port_words(port)) for port in status.open_ports or ()),
         *(("reaches", f"{', '.join(names)} through {gateway}") for gateway, names in behind_gateways(peers).items()),
         *(
             ("warning", f"{peer.name} is not reached from here: see `meshd doctor`")
@@ -43,7 +45,7 @@ def status_summary(
         ),
         *(("reading", _of_model(row.model, status) + reading_words(row)) for row in status.reading),
         *(("last read", _of_model(row.model, status) + read_words(row)) for row in status.last_read[-1:]),
-        *((each.severity, _advice(each)) for each in stops),
+        *((each.severity, _advice(each)) for each in (status.home_unreachable, *stops) if each),
         *(("warning", warning) for warning in status.warnings),
     ]
     if is_unavailable(status.beacon):

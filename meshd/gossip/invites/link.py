@@ -164,6 +164,12 @@ def _address(text: str, port: int) -> Endpoint:
         raise UsageError(f"the link's address is damaged ({error}); copy the whole link again") from None
 
 
+def is_bare_address(text: str) -> bool:
+    """Return whether pasted text is a HOST[:PORT]. A key or a piece of an invite is not, and so is never looked up in DNS."""
+    may_be_secret = "mesh-key" in text.lower() or re.fullmatch(r"[\w-]{20,}", text.strip())
+    return not may_be_secret and re.fullmatch(r"[\w.:\[\]-]+", text.strip(), re.ASCII) is not None
+
+
 def _not_a_link(text: str) -> str:
     if "#key=" in text:
         return "this link only lets a browser ask; for a device, run `meshd invite` without --ask-only"

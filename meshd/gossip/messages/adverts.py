@@ -41,6 +41,7 @@ from meshd.vocabulary import (
 )
 
 ADVERT_BYTES: Final = 820  # with its statement and a datagram's head this stays below the payload limit
+_MAX_UNIX_TIME: Final = (1 << 32) - 1
 MAX_ADDRESSES: Final = 16
 MAX_BLACK_HOLES: Final = 3
 _MAX_GPUS: Final = 8  # the memory of further ones counts as RAM
@@ -138,6 +139,7 @@ class _Advert(Struct, omit_defaults=True):
     kv_type: _Word | None = field(name="q", default=None)
     trial_percent: Annotated[int, Meta(ge=0, le=100)] | None = field(name="Q", default=None)
     outside: _Address | None = field(name="u", default=None)
+    outside_reached: Annotated[int, Meta(ge=0, le=_MAX_UNIX_TIME)] | None = field(name="ur", default=None)
     black_holes: Annotated[tuple[PackedId, ...], Meta(max_length=MAX_BLACK_HOLES)] = field(name="bh", default=())
 
 
@@ -190,6 +192,7 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         free_bytes=advert.free_bytes,
         site=bytes.fromhex(advert.site) or None,
         outside=_pack_endpoint(advert.outside) if advert.outside else None,
+        outside_reached=advert.outside_reached and min(max(advert.outside_reached, 0), _MAX_UNIX_TIME),
         black_holes=tuple(map(bytes.fromhex, advert.black_holes)),
     )
     packed = _conceal(packed, advert.offer)
@@ -224,6 +227,7 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
         former=NodeId(read.former.hex()) if read.former else None,
         site=read.site.hex() if read.site else "",
         outside=_endpoint(read.outside) if read.outside else None,
+        outside_reached=read.outside_reached,
         black_holes=tuple(NodeId(peer.hex()) for peer in read.black_holes),
     )
 

@@ -41,6 +41,7 @@ from meshd.status.documents import (
     StatusDocument,
 )
 from meshd.status.model import DRAINED, NO_REASON, HostFacts, ModelState, judge
+from meshd.status.remote import open_port
 from meshd.vocabulary import MB, Advert, Demand, Endpoint, ModelSpec, NodeId, NodeStatus, Offer
 
 _SHARING_OUT: Final = "loading: the devices are sharing its layers out"
@@ -368,6 +369,7 @@ def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocu
     directory, facts, spec = view_of(models)
     me = directory.me
     health = replace(facts.health, in_flight=max(in_flight, facts.health.in_flight))
+    gateways = [member for member in directory.members.values() if member.advert.outside]
     return StatusDocument(
         **health.json(),
         node_id=directory.self_id,
@@ -401,5 +403,7 @@ def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocu
         yield_reason=facts.yield_reason,
         warnings=list(facts.warnings),
         damage=list(facts.damage),
+        open_ports=[open_port(directory.label(each.node_id), each.advert) for each in gateways] or UNSET,
+        home_unreachable=facts.home_unreachable or UNSET,
         counters={**dict.fromkeys(_ALWAYS_COUNTED, 0), **facts.counters},
     )

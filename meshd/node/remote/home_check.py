@@ -1,0 +1,117 @@
+"""Finds out why a travelling member cannot reach home, and lets its owner give it another address."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import trio
+
+from meshd.errors import Conflict, LinkLost, MeshdError, WrongPeer
+from meshd.gossip.addresses import is_literal
+from meshd.gossip.service import literals
+from meshd.links.handshake import SameNodeId
+from meshd.status.documents import Finding
+from meshd.vocabulary import Endpoint
+
+CHECK_S: Final = 5.0
+_LOOK_UP_S: Final = 5.0
+_JOIN: Final = "meshd join ADDRESS"
+_ASK_HOME: Final = (
+    f"Get the present address from `meshd remote status` at home or the router's app, and run `{_JOIN}` here"
+)
+
+
+class _Unresolved(LinkLost):
+    """A DNS name has no address."""
+
+
+class HomeCheck:
+    """Dials home while no member answers, and keeps the result as a `finding` for ``status`` and ``doctor``.
+
+    ``lost_home`` returns the outside address through which this node has lost its room, if it has.
+    ``addresses`` returns this node's own. A successful ``dial`` also tells gossip the address.
+    """
+
+    def __init__(
+        self,
+        lost_home: Callable[[], Endpoint | None],
+        addresses: Callable[[], Sequence[Endpoint]],
+        dial: Callable[[Endpoint], Awaitable[object]],
+    ) -> None:
+        self._lost_home = lost_home
+        self._addresses = addresses
+        self._dial = dial
+        self._error: MeshdError | None = None
+        self._has_checked = False
+
+    @property
+    def finding(self) -> Finding | None:
+        """The cause and the remedy while home is unreachable."""
+        home = self._lost_home()
+        if home is None or not self._has_checked:
+            return None
+        cause, remedy, command = _explain(home, self._error, has_network=bool(self._addresses()))
+        return Finding("home_unreachable", "error", f"the room cannot be reached: {cause}", remedy, command)
+
+    async def run(self) -> None:
+        """Keep the finding current until cancelled."""
+        while True:
+            await trio.sleep(CHECK_S)
+            home = self._lost_home()
+            self._error = await self._try(home) if home else None
+            self._has_checked = True
+
+    async def join(self, address: Endpoint) -> None:
+        """Connect to the member at ``address``, which then tells this node all others. Raises Conflict."""
+        error = await self._try(address)
+        if isinstance(error, SameNodeId):
+            raise Conflict(f"{address} is this device; give the address of another member")
+        if error is not None and _is_refusal(error):
+            raise Conflict(error.message)
+        if isinstance(error, WrongPeer):
+            raise Conflict(f"{error.message}; to get that room's key, run `meshd invite` there")
+        if error is not None:
+            raise Conflict(f"{error.message}; `meshd remote status` at home shows the address and the port")
+
+    async def _try(self, address: Endpoint) -> MeshdError | None:
+        """Return why no link to ``address`` can be made, or None if one was."""
+        found: list[Endpoint] = []
+        with trio.move_on_after(_LOOK_UP_S):
+            found = [address] if is_literal(address.host) else await literals(address)
+        failure: MeshdError = _Unresolved(f"the name {address.host} does not resolve")
+        for each in found:
+            try:
+                await self._dial(each)
+            except WrongPeer as error:
+                return error
+            except MeshdError as error:
+                failure = error
+            else:
+                return None
+        return failure
+
+
+def _is_refusal(error: MeshdError) -> bool:
+    """Return whether a node of this room has refused the link with a reason, for example because remote access is off."""
+    return isinstance(error, WrongPeer) and "refused: " in error.message
+
+
+def _explain(home: Endpoint, error: MeshdError | None, *, has_network: bool) -> tuple[str, str, str]:
+    """Return the cause, the remedy and the command. ``error`` is None until a dial has failed."""
+    if error is not None and _is_refusal(error):
+        return error.message, "that must be changed at home. This device then rejoins by itself", "meshd status"
+    if isinstance(error, WrongPeer):
+        cause = f"a node answers at home's address, but makes no link with this one ({error.message})"
+        remedy = "the mesh key has probably changed: have `meshd invite` run at home, and run `meshd join LINK` here"
+        return cause, remedy, "meshd join LINK"
+    if not has_network:
+        return "this device has no network", "connect it, and it finds the room by itself", "meshd status"
+    if isinstance(error, _Unresolved):
+        return error.message, f"check this device's internet connection, and the name's DNS record. {_ASK_HOME}", _JOIN
+    stale = "the public address has changed" if is_literal(home.host) else "the name still leads to a former address"
+    cause = (
+        f"no member answers on this network, nor at home's public address {home}. Either {stale},"
+        " or the device with remote access is off or has closed its port"
+    )
+    return cause, f"check that this network lets you reach the internet. {_ASK_HOME}", _JOIN
