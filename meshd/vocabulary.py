@@ -342,6 +342,15 @@ class NoSpare(StrEnum):
     FAILED = "failed"
 
 
+class NoTrial(StrEnum):
+    """Why a node that lacks a model's qspec cannot record or fetch it now."""
+
+    DISK_FULL = "full"
+    ERROR = "error"
+    REFUSED = "refused"  # the model itself has failed the trial run
+    INCOMPLETE = "partial"  # the node lacks some layers, or the engine
+
+
 CAPABILITY_VERSION: Final = 5
 """What this node understands. Raise it when peers must treat older nodes differently.
 
@@ -394,6 +403,7 @@ class Offer:
     local_only: bool = False  # The layers serve only this node's requests. Peers are sent an offer without them.
     kv_type: str = F16  # nodes with different ones share no answer
     trial: float | None = None  # the share that is done, while the node records the model's qspec
+    no_trial: str = ""  # a `NoTrial`, or a later version's code
 
     @property
     def guides(self) -> bool:

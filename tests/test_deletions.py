@@ -31,7 +31,7 @@ REASONS = {
         models.gguf.layer_copy models.storage.downloads models.storage.incoming_sidecar:1 models.storage.own_files""",
     "a file of a model by its exact name, its draft, or what `meshd qspec --out` names": """
         inference.worker.record_qspec models.storage.backup:2 models.storage.checksums models.storage.repair_log
-        models.storage.shard:3""",
+        models.storage.shard:3 models.storage.trial_verdict""",
     "a file of the store or the state folder by its exact name": """
         chain.routing.memory cli.shared.background gossip.beacons.counter gossip.invites.service:1
         gossip.room_list.service:1 gossip.seeds hosting.lifecycle.kept_models:1 hosting.replica.last_range

@@ -50,6 +50,7 @@ class ServedModel:
     may_overflow: bool = False  # somebody has agreed that the layers which no memory holds run as spares
     has_lost_memory: bool = False  # the room has held the model, and now only its disks do
     trial: float | None = None  # see `Offer`
+    no_trial: str = ""
 
     @property
     def overflows(self) -> bool:
@@ -128,6 +129,11 @@ class ServedModel:
             self.trial = share
             self.changed.emit()
 
+    def note_no_trial(self, code: str) -> None:
+        if code != self.no_trial:
+            self.no_trial = code
+            self.changed.emit()
+
     def take_projector(self, sha256: str) -> None:
         self.projector = sha256
         self.no_projector = ""
@@ -162,6 +168,7 @@ class ServedModel:
             divided=self.local.divided,
             kv_type=kv_type_of(spec),
             trial=self.trial,
+            no_trial=self.no_trial,
         )
         if self.engine is None:
             return (offer,)

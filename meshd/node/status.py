@@ -240,6 +240,7 @@ class ThisNode:
                 *(warning for each in self._engines() for warning in each.info.warnings),
                 *(warning for each in self._engines() if (warning := each.health().gpu_warning)),
                 *(each.warning for each in self._hosts.shown() if each.warning),
+                *(warning for each in hosts for warning in each.admission.warnings),
                 *(warning for each in hosts for warning in each.pairing.warnings),
                 *(reason.text for reason in damage),
                 *(warning for each in hosts for warning in each.serving.integrity.warnings),

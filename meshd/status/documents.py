@@ -89,6 +89,18 @@ class SpareReport(Struct, frozen=True):
         return f"spare of {self.layers} on {self.name}: {self.state}"
 
 
+class TrialObstacle(Struct, frozen=True):
+    """A node that lacks a model's qspec, why it cannot get one now, and what the user can do."""
+
+    name: str
+    reason: str
+    remedy: str
+
+    @property
+    def text(self) -> str:
+        return f"{self.name} cannot prove the model: {self.reason}"
+
+
 class NodeRemark(Struct, frozen=True):
     """Why a node is not admitted, or takes no part."""
 
@@ -450,6 +462,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     from_disk: bool | UnsetType = UNSET  # `runs_from_disk` if true, for the dashboard
     loaded: float | UnsetType = UNSET  # `loaded_share` while layers arrive, for the dashboard
     trial: float | UnsetType = UNSET  # the share that is done, while a node records the model's qspec
+    no_trial: list[TrialObstacle] | UnsetType = UNSET
     gone: GoneReport | UnsetType = UNSET
     spares: list[SpareReport] | UnsetType = UNSET
     spare_pending: list[NodeRemark] | UnsetType = (

@@ -26,11 +26,12 @@ from meshd.models.formats.manifest import read_manifest
 from meshd.models.formats.qspec import is_slow_to_record
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.hash_model import is_hash_model, parse_hash_model
+from meshd.models.storage import trial_verdict
 from meshd.models.storage.spare_files import spare_layers
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.models.typed_names import is_remembered, label, note_typed
 from meshd.planning.footprint import cut_note
-from meshd.vocabulary import MB, LayerRange, ModelSpec
+from meshd.vocabulary import MB, LayerRange, ModelSpec, stored_name
 
 if TYPE_CHECKING:
     from meshd.models.download.updates import Update
@@ -123,6 +124,25 @@ def _room_digests(state: Path) -> dict[str, str]:
     return last_known_list(state)
 
 
+def _leave_trial_to_node(spec: ModelSpec, folder: Path, store: ModelStore, state: Path | None) -> bool:
+    """Return whether the model in ``folder`` may be stored before its trial run. Tell the user why an update has to wait."""
+    if not is_slow_to_record(spec) or embedder_in(folder) is not None or trial_verdict.exists(folder):
+        return False
+    if replaced := _name_to_replace(spec, store, state):
+        warn(f"the current {replaced} keeps its name until the new one has passed its trial run")
+    return not replaced
+
+
+def _name_to_replace(spec: ModelSpec, store: ModelStore, state: Path | None) -> str | None:
+    """Return a name of this model that means another model in the store or in the room, if there is one."""
+    stored = store.digests()
+    names = {spec.name, *(name for name, digest in stored.items() if digest == spec.digest)}
+    in_room = _room_digests(state) if state is not None else {}
+    known = (*stored.items(), *in_room.items())
+    others = {stored_name(name) for name, digest in known if digest and digest != spec.digest}
+    return min(names & others, default=None)
+
+
 def ensure(name: str, state: Path | None = None) -> tuple[ModelSpec, Path | None]:
     """Return a model's spec and store, pulling it if absent. The store is None for the hash model."""
     from meshd.models.sources.paths import is_on_disk
@@ -160,7 +180,8 @@ def fetch(
     """Pull a model with progress and warnings on stderr.
 
     If this disk is too small, the spares of the node in ``state`` give way, and the model ``may_spread`` over that node's room.
-    ``for_answer``: that node is to serve it next, so a long trial run is left to the node.
+    ``for_answer``: that node is to serve it next, so a long trial run is left to the node, unless the model
+    replaces another or has failed one before.
     """
     from meshd.cli.pulling.engine_advice import engine_advice
     from meshd.cli.pulling.eviction import evict_for
@@ -178,8 +199,7 @@ def fetch(
 
         def prove(folder: Path) -> None:
             spec = read_manifest(folder).spec
-            is_left_to_node = for_answer and is_slow_to_record(spec) and embedder_in(folder) is None
-            if can_record(spec.dtype) and not is_left_to_node:
+            if can_record(spec.dtype) and not (for_answer and _leave_trial_to_node(spec, folder, store, state)):
                 progress("qspec", 0, 0)
                 with store.qspec_draft(spec) as draft:
                     record(folder, progress=progress, draft=draft)

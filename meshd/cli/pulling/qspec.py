@@ -13,7 +13,7 @@ import typer
 
 from meshd.cli.shared import background
 from meshd.cli.shared.common import Json, ModelsDir, StateDir, bars, model_name, state_dir
-from meshd.errors import LocalError
+from meshd.errors import LocalError, ModelRefused
 from meshd.inference.engines import engine_of
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import QSPEC_FILE
@@ -58,7 +58,7 @@ def record(
     """Record the qspec (a correct node's results for the golden prompts) and return its path.
 
     A child process runs the model's engine. ``progress`` counts model bytes. An interrupted recording resumes from ``draft``.
-    Raises LocalError with the child's last line of stderr.
+    Raises LocalError with the child's last line of stderr: ModelRefused if the model is at fault.
     """
     size = sum(file.stat().st_size for file in folder.glob("*.safetensors") if file.name != QSPEC_FILE)
     command = module_command("meshd.inference.worker.record_qspec", folder)
@@ -78,6 +78,7 @@ def record(
         with contextlib.suppress(OSError):
             downloads.discard(draft.parent)
     if child.returncode != 0:
-        raise LocalError(f"the qspec was not recorded: {said[-1] if said else f'exit {child.returncode}'}")
+        kind = ModelRefused if child.returncode == REFUSED else LocalError
+        raise kind(f"the qspec was not recorded: {said[-1] if said else f'exit {child.returncode}'}")
     progress("qspec", size, size)
     return out if out is not None else folder / QSPEC_FILE

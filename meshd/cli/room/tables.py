@@ -198,6 +198,7 @@ def hive_table(document: HiveDocument) -> RenderableType:
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
     if document.trial is not UNSET:
         notes.append(f"the model's trial run is at {document.trial:.0%}; devices can share answers once it has ended")
+    notes += [f"{each.text}: {each.remedy}" for each in document.no_trial or ()]
     notes += [f"{refused.name} gets no work: {refused.reason}" for refused in document.not_admitted]
     notes += [f"{node.name} takes no part: {node.reason}" for node in document.left_out]
     notes += [f"{name} is too busy for new work" for name in document.jammed]

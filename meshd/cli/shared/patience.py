@@ -58,9 +58,14 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
 
 def _on_trial(name: str, hive: HiveDocument | None) -> Waiting | None:
     """Return the wait of a model whose layers are loaded, and lack only the trial run's result."""
-    if hive is None or hive.trial is UNSET or not hive.arriving or hive.absent:
+    if hive is None or not hive.arriving or hive.absent:
         return None
     if any(arrival.progress < LOADED for arrival in hive.arriving):
+        return None
+    if hive.no_trial and not hive.trial:
+        obstacle = hive.no_trial[0]
+        return Waiting(obstacle.text, None, STALL_S, f"{obstacle.text}: {obstacle.remedy}")
+    if hive.trial is UNSET:
         return None
     return Waiting(TRIAL_RUN, _percent(hive.trial), STALL_S, _stalled(name))
 

@@ -5,6 +5,8 @@
 3. If they have none and none is recording it, this node does (`trial_run.py`), provided that the engine and the whole model
    are here. A pull for an answer leaves a large model's qspec to that.
 
+These steps are repeated while it is missing. Meanwhile the advert and the node's warnings say what prevents the trial run.
+
 A *dated* qspec (`models/formats/qspec.py`) may reject honest nodes. It is replaced in the same two ways, at once if its prompts
 lack a begin token that the model needs, and else when a probe fails. Until then it is used.
 
@@ -23,16 +25,18 @@ import trio
 
 from meshd.election.admission.qspec import Expected, GoldenPrompt, RecordedModel, RehearsalModel
 from meshd.election.admission.trial_run import TrialRun
-from meshd.errors import MeshdError, ModelNotFound, ModelRefused
-from meshd.inference.engines import engine_of
+from meshd.errors import MeshdError, ModelNotFound, ModelRefused, StoreFull
 from meshd.inference.served import ServedModel
 from meshd.inference.tolerance import Noise
 from meshd.models.formats.checkpoint import read_json
 from meshd.models.formats.qspec import QspecFile
-from meshd.models.storage.store import ModelStore, StoredModel
-from meshd.vocabulary import LayerRange, ModelSpec
+from meshd.models.storage import trial_verdict
+from meshd.models.storage.store import ModelStore
+from meshd.models.storage.store_thread import in_store_thread
+from meshd.vocabulary import LayerRange, ModelSpec, NoTrial, stored_name
 
 ASK_AGAIN_S: Final = 5.0
+RECHECK_S: Final = 10.0
 TRIAL_STALL_S: Final = 900.0  # without progress; a trial run gets little time while its device answers
 _POLL_S: Final = 0.25
 
@@ -67,7 +71,12 @@ class Expectations:
         self._log = log
         self._known: _Known | None = None  # one model is served at a time
         self._peers_trial = peers_trial
-        self._trial = TrialRun(store, served, log)
+        self._trial = TrialRun(store, served, log, self._publish_obstacle)
+        self._peer_progress: tuple[float | None, float] = (None, 0.0)  # the share, and when it was first seen
+        self._digest = ""
+        self._was_needed = trio.Event()
+        self._is_missing = True
+        self._fetch_error: MeshdError | None = None
         self._renew, self._to_renew = trio.open_memory_channel[str](1)
         self._finding = trio.Lock()
         self._not_renewed: set[str] = set()
@@ -77,10 +86,17 @@ class Expectations:
         served = self._served.local
         if served is not None and served.spec.digest == digest and served.rehearsal is not None:
             return RehearsalModel(served.rehearsal.num_layers, served.rehearsal.seed)
+        self._digest = digest
+        self._was_needed.set()
         known = self._known
-        if known is None or known.file.digest != digest or await trio.to_thread.run_sync(known.file.is_replaced):
+        if known is None or known.file.digest != digest or await in_store_thread(known.file.is_replaced):
             async with self._finding:  # so that no caller learns of a lack before the trial run has begun
-                known = self._known = await self._find(digest)
+                try:
+                    known = await self._find(digest)
+                    self._known = known
+                    self._is_missing = False
+                finally:
+                    self._publish_obstacle()
         if known.lacks_begin_token:
             self.doubt()
         return known.expected
@@ -95,18 +111,29 @@ class Expectations:
         """Why the model has failed this node's trial run; "" if it has not."""
         return self._trial.refusal
 
-    async def await_trial(self, progress: Callable[[float], None] = lambda _share: None) -> None:
-        """Wait while the qspec is missing, and a trial run that makes it advances. ``progress`` gets its share."""
+    @property
+    def warnings(self) -> list[str]:
+        """Why the model cannot be proven now, for ``/status``."""
+        obstacle = self._obstacle()
+        return [obstacle[1]] if obstacle else []
+
+    async def await_trial(self, progress: Callable[[float], None] = lambda _share: None) -> bool:
+        """Wait while the qspec is missing, and a trial run that makes it advances. ``progress`` gets its share.
+
+        Returns whether a trial run has ended meanwhile, with or without a result.
+        """
         stalls_at = trio.current_time() + TRIAL_STALL_S
         furthest = -1.0
-        while self._known is None and (share := self._trial_share()) is not None and trio.current_time() < stalls_at:
+        while self._is_missing and (share := self._trial_share()) is not None and trio.current_time() < stalls_at:
             if share > furthest:
                 furthest = share
                 stalls_at = trio.current_time() + TRIAL_STALL_S
                 progress(share)
             await trio.sleep(_POLL_S)
-        if furthest >= 0:
-            self.ask_again()
+        if furthest < 0:
+            return False
+        self.ask_again()
+        return self._trial_share() is None
 
     def ask_again(self) -> None:
         """Let the next call ask the neighbours at once."""
@@ -131,19 +158,64 @@ class Expectations:
         """Record and replace qspecs, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._trial.run)
+            nursery.start_soon(self._keep_seeking)
             async for digest in self._to_renew:
                 await self._replace(digest)
                 await trio.sleep(ASK_AGAIN_S)
 
+    async def _keep_seeking(self) -> None:
+        """Look for the qspec regularly once it has been needed, because disks, imports and peers change without notice."""
+        await self._was_needed.wait()
+        while True:
+            await trio.sleep(RECHECK_S)
+            if self._trial_share() is None:
+                with contextlib.suppress(MeshdError, OSError):  # `warnings` has the cause
+                    await self(self._digest)
+            self._publish_obstacle()
+
+    def _obstacle(self) -> tuple[NoTrial, str] | None:
+        """Return why the qspec is missing, as a code and a warning; None if it is here or on its way."""
+        if not self._is_missing or self._served.spec is None:
+            return None
+        name = stored_name(self._served.spec.name)
+        if self.refusal:
+            return NoTrial.REFUSED, f"{name} has failed its trial run: {self.refusal}; `meshd qspec {name}` repeats it"
+        if failure := self._trial.failure:
+            code = NoTrial.DISK_FULL if isinstance(failure, StoreFull) else NoTrial.ERROR
+            return code, f"{name} is not proven, and its trial run will be retried: {failure.message}"
+        error = self._fetch_error
+        is_coming = self._trial.is_possible or self._trial_share() is not None
+        was_proven = self._known is not None  # and its files were deleted since
+        if error is None or is_coming or was_proven:
+            return None
+        if isinstance(error, StoreFull):
+            return NoTrial.DISK_FULL, f"{name} is not proven, because its qspec cannot be stored: {error.message}"
+        cause = "a trial run needs a device with the whole model and its engine"
+        return NoTrial.INCOMPLETE, f"{name} is not proven: {error.message}; {cause}"
+
+    def _publish_obstacle(self) -> None:
+        obstacle = self._obstacle()
+        self._served.note_no_trial(obstacle[0].value if obstacle else "")
+
+    def _peer_share(self) -> float | None:
+        """Return the progress of a peer's trial run; None if there is none, or if it has stalled."""
+        share = self._peers_trial()
+        now = trio.current_time()
+        if share != self._peer_progress[0]:
+            self._peer_progress = (share, now)
+        return share if now - self._peer_progress[1] < TRIAL_STALL_S else None
+
     def _trial_share(self) -> float | None:
-        shares = self._served.trial, self._peers_trial()
+        shares = self._served.trial, self._peer_share()
         return max((share for share in shares if share is not None), default=None)
 
     async def _find(self, digest: str) -> _Known:
         try:
-            return await trio.to_thread.run_sync(self._read, digest)
+            return await in_store_thread(self._read, digest)
         except ModelRefused as error:
             missing = error
+        self._is_missing = True
+        await self._trial.refresh(digest)
         now = trio.current_time()
         if now < self._ask_from.get(digest, now):
             raise self._lack(missing.message)
@@ -151,9 +223,11 @@ class Expectations:
         try:
             await self._bring_qspec(digest)
         except MeshdError as error:
-            await self._have_recorded(digest)
+            self._fetch_error = error
+            self._have_recorded()
             raise self._lack(f"{missing.message}; {error.message}") from error
-        self._trial.cancel()
+        self._fetch_error = None
+        await self._trial.cancel()
         return await trio.to_thread.run_sync(self._read, digest)
 
     def _lack(self, why: str) -> ModelNotFound:
@@ -165,29 +239,20 @@ class Expectations:
                 await self._bring_qspec(digest)
                 self._log("a neighbour's qspec replaces the one that an earlier version recorded")
         except MeshdError:
-            if not await self._have_recorded(digest) and digest not in self._not_renewed:
+            await self._trial.refresh(digest)
+            if not self._have_recorded() and digest not in self._not_renewed:
                 self._not_renewed.add(digest)
                 self._log(
                     "the qspec is of an earlier version, and stays in use until a neighbour has a new one: "
                     "only a device with the whole model can record it (`meshd pull`, then `meshd qspec`)"
                 )
 
-    async def _have_recorded(self, digest: str) -> bool:
+    def _have_recorded(self) -> bool:
         """Begin the trial run, unless a peer's is under way. False if no qspec can be made."""
-        if self._peers_trial() is not None:
+        if self._peer_share() is not None:
             return True
-        stored = await trio.to_thread.run_sync(self._whole, digest)
-        if stored is not None:
-            self._trial.begin(stored)
-        return stored is not None
-
-    def _whole(self, digest: str) -> StoredModel | None:
-        """The stored model, if all of it is here and there is an engine to run it."""
-        with contextlib.suppress(MeshdError):  # damaged files are repaired elsewhere
-            stored = self._store.by_digest(digest)
-            if stored and engine_of(stored.spec.dtype).installed and stored.open().held() == (stored.spec.whole,):
-                return stored
-        return None
+        self._trial.begin()
+        return self._trial.is_possible
 
     def _read(self, digest: str) -> _Known:
         stored = self._store.by_digest(digest)
@@ -196,6 +261,9 @@ class Expectations:
         if not stored.qspec.is_file():
             raise ModelRefused(f"{stored.name} has no qspec here ('meshd qspec {stored.name}' records it)")
         file = QspecFile(stored.qspec, stored.manifest.spec)
+        if not file.dated:
+            with contextlib.suppress(OSError):  # a verdict has no effect beside a qspec
+                trial_verdict.clear(stored.path)
         lacks_begin_token = file.dated and read_json(stored.path / "tokenizer_config.json").get("add_bos_token") is True
         return _Known(file, _expected(file), lacks_begin_token)
 

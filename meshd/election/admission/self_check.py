@@ -5,7 +5,7 @@ weights therefore takes no traffic.
 
 While the qspec is still being recorded, the node waits for it. Only the device that records it answers meanwhile, if it holds
 all layers: it is probed when the qspec is there, and no other node uses it before. If there is no qspec and nobody can make one,
-the engine is used unproven and that is logged. Neighbours judge it when they can.
+the engine is used unproven and that is logged. It is probed as soon as a qspec arrives, and no other node uses it before.
 
 A stored model's weights are checked at every load. So a deterministic engine that has passed once is not probed again at the
 next start (`inference/passed_checks.py`); its neighbours still probe it.
@@ -50,7 +50,7 @@ class TrialState(Protocol):
     @property
     def refusal(self) -> str: ...
 
-    async def await_trial(self, progress: Callable[[float], None] = ...) -> None: ...
+    async def await_trial(self, progress: Callable[[float], None] = ...) -> bool: ...
 
 
 class LateProofs:
@@ -139,25 +139,35 @@ class ProvingLoader:
         if passed is not None and await trio.to_thread.run_sync(passed.has, *check):
             return ""
         expected = await self._expected(info.spec.digest)
-        if isinstance(expected, str) and self._trial is not None:
-            answers_alone = self._trial.records_here and info.layers == info.spec.whole
+        trial = self._trial
+        may_wait = True
+        while isinstance(expected, str) and trial is not None:
+            if trial.refusal:
+                return f"{info.spec.name} has failed its trial run: {trial.refusal}"
+            answers_alone = trial.records_here and info.layers == info.spec.whole
             if may_defer and answers_alone and self._later is not None:
                 self._log(f"layers {info.layers} answer on this device alone until the trial run has proven them")
-                await self._later.add(engine, partial(self._find_fault, engine, lambda *_: None, may_defer=False))
+                await self._prove_later(engine)
                 return ""
-            await self._trial.await_trial(partial(progress, "proving"))
-            if self._trial.refusal:
-                return f"{info.spec.name} has failed its trial run: {self._trial.refusal}"
+            if not may_wait:
+                break
+            # If a trial run ends without a result, this node or another may start the next one.
+            may_wait = await trial.await_trial(partial(progress, "proving"))
             expected = await self._expected(info.spec.digest)
         if isinstance(expected, str):
             if not may_defer:
                 raise ModelNotFound(expected)  # so it is tried again
             self._log(f"layers {info.layers} are not proven: {expected}")
+            await self._prove_later(engine)
             return ""
         fault = await self._probe(engine, expected)
         if passed is not None and not fault:
             await trio.to_thread.run_sync(passed.add, *check)
         return fault
+
+    async def _prove_later(self, engine: Engine) -> None:
+        if self._later is not None:
+            await self._later.add(engine, partial(self._find_fault, engine, lambda *_: None, may_defer=False))
 
     async def _expected(self, digest: str) -> Expected | str:
         """Return the reference outputs, or why there are none."""

@@ -159,6 +159,11 @@ class AdmissionService:
         await self._server.serve(peer, message, stream)
 
     @property
+    def warnings(self) -> list[str]:
+        """Why the model cannot be proven now, for ``/status``."""
+        return self._expectations.warnings
+
+    @property
     def counters(self) -> Mapping[str, int]:
         """Return admission's counters for ``/status``."""
         return {**self._prober.counters, **self._spots.counters, "probes_answered": self._server.answered}

@@ -3,26 +3,35 @@
 A node that can answer alone loads its layers first, and then gives that process only the time that answers leave. Otherwise
 somebody waits for it.
 The advert shows its progress (`Offer.trial`), so that the other nodes wait for its result and record none themselves.
+
+If the model is at fault, that verdict is saved (`trial_verdict.py`). Any other failure is retried for as long as the qspec is
+missing. Between retries the advert shows no trial run, so that another node can take over.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
 import trio
 
-from meshd.errors import LocalError, MeshdError, ModelRefused
+from meshd.errors import LocalError, MeshdError, ModelRefused, StoreFull
+from meshd.inference.engines import engine_of
 from meshd.inference.served import ServedModel
-from meshd.models.formats.qspec import REFUSED
+from meshd.models.formats.qspec import DISK_FULL, REFUSED
+from meshd.models.storage import trial_verdict
 from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.storage.store_thread import in_store_thread
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import JobResult, run_job
 from meshd.system.python import module_command
 
-PAUSES_S: Final = (5.0, 30.0, 120.0)  # before each further try, such as after a repair of the weights
+# The pauses after consecutive attempts; the last one repeats. An attempt on a full disk fails early, so it is repeated sooner.
+PAUSES_S: Final = (5.0, 30.0, 60.0, 120.0, 300.0)
+DISK_FULL_PAUSE_S: Final = 20.0
 _POLL_S: Final = 0.25
 
 
@@ -34,62 +43,134 @@ class _Priority(Enum):
     PAUSED = auto()
 
 
+@dataclass(slots=True)
+class _Candidate:
+    """One import of a model that this node can record, and the outcome of its attempts. ``stamp`` identifies the import."""
+
+    model: StoredModel
+    stamp: str
+    refusal: str
+    failure: MeshdError | None = None
+    attempts: int = 0
+    retry_at: float = 0.0
+    furthest_percent: int = 0
+
+
 class TrialRun:
-    """Records the served model's qspec when asked to, once. Run it in a nursery.
+    """Records the served model's qspec. Run it in a nursery. ``on_change`` is called when `refusal` or `failure` changes."""
 
-    ``refusal`` says why the model itself has failed it.
-    """
-
-    def __init__(self, store: ModelStore, served: ServedModel, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, store: ModelStore, served: ServedModel, log: Callable[[str], None], on_change: Callable[[], None]
+    ) -> None:
         self._store = store
         self._served = served
         self._log = log
-        self._order, self._orders = trio.open_memory_channel[StoredModel](1)
-        self._was_ordered = False
+        self._on_change = on_change
+        self._order, self._orders = trio.open_memory_channel[_Candidate](1)
+        self._candidate: _Candidate | None = None
         self._scope = trio.CancelScope()
-        self.refusal = ""
 
-    def begin(self, model: StoredModel) -> None:
-        """Have the qspec recorded, unless that was asked for before."""
-        if self._was_ordered or self._served.trial is not None:
+    @property
+    def is_possible(self) -> bool:
+        """Whether the whole model and its engine were here at the last `refresh`."""
+        return self._candidate is not None
+
+    @property
+    def refusal(self) -> str:
+        """Why the model itself has failed the trial run, or ""."""
+        return self._candidate.refusal if self._candidate else ""
+
+    @property
+    def failure(self) -> MeshdError | None:
+        """The error that the trial run is retried after, until a retry gets further."""
+        return self._candidate.failure if self._candidate else None
+
+    async def refresh(self, digest: str) -> None:
+        """Read the model's state from the store. Earlier outcomes are forgotten if its files have been written again."""
+        found = await in_store_thread(self._read_candidate, digest)
+        known = self._candidate
+        if found is None or known is None or found.stamp != known.stamp:
+            self._candidate = found
+        elif known.refusal and not found.refusal:
+            await self._save_verdict(known)
+
+    def begin(self) -> None:
+        """Start the trial run, if it is possible and due."""
+        candidate = self._candidate
+        if candidate is None or candidate.refusal or self._served.trial is not None:
             return
-        self._was_ordered = True
-        self._scope = trio.CancelScope()
-        self._order.send_nowait(model)
-        self._served.note_trial(0.0)
+        if trio.current_time() >= candidate.retry_at:
+            self._scope = trio.CancelScope()
+            self._order.send_nowait(candidate)
+            self._served.note_trial(0.0)
 
-    def cancel(self) -> None:
-        """End the recording, as its result has come from elsewhere."""
+    async def cancel(self) -> None:
+        """End the recording and delete its draft, because the qspec has come from elsewhere."""
+        if self._candidate is not None:
+            await trio.to_thread.run_sync(self._store.finish_qspec_draft, self._candidate.model.manifest.spec)
         self._scope.cancel()
 
     def forget(self) -> None:
-        """Allow another recording."""
-        self._was_ordered = False
-        self.refusal = ""
+        """Allow another recording at once."""
+        self._candidate = None
 
     async def run(self) -> None:
         """Record what `begin` asks for, until cancelled."""
-        async for model in self._orders:
+        async for candidate in self._orders:
             try:
                 with self._scope:
-                    await self._record_patiently(model)
+                    await self._attempt(candidate)
+                    if candidate.failure and candidate.attempts == 1:  # peers keep waiting during the first retry
+                        await trio.sleep_until(candidate.retry_at)
+                        await self._attempt(candidate)
             finally:
                 self._served.note_trial(None)
 
-    async def _record_patiently(self, model: StoredModel) -> None:
-        self._log(f"nobody has a current qspec of {model.name}: its trial run begins")
-        for pause_s in (0.0, *PAUSES_S):
-            await trio.sleep(pause_s)
-            try:
-                await self._record(model)
-            except MeshdError as error:
-                self._log(f"no qspec: {error.message}")
-                if not isinstance(error, ModelRefused):
-                    continue
-                self.refusal = error.message
-            else:
-                self._log("the qspec is recorded")
+    def _read_candidate(self, digest: str) -> _Candidate | None:
+        with contextlib.suppress(MeshdError, OSError):  # damaged files are repaired and reported elsewhere
+            stored = self._store.by_digest(digest)
+            if stored and engine_of(stored.spec.dtype).installed and stored.open().held() == (stored.spec.whole,):
+                stamp = trial_verdict.stamp_of(stored)
+                return _Candidate(stored, stamp, trial_verdict.read(stored.path, stamp))
+        return None
+
+    async def _save_verdict(self, candidate: _Candidate) -> None:
+        with contextlib.suppress(OSError, MeshdError):  # each `refresh` tries again
+            await in_store_thread(trial_verdict.save, candidate.model.path, candidate.stamp, candidate.refusal)
+
+    async def _attempt(self, candidate: _Candidate) -> None:
+        """Run the recorder once, and note the outcome in ``candidate``."""
+        if not candidate.attempts:
+            self._log(f"nobody has a current qspec of {candidate.model.name}: its trial run begins")
+        try:
+            await self._record(candidate.model)
+        except MeshdError as error:
+            await self._note_error(candidate, error)
+        else:
+            candidate.failure = None
+            self._log("the qspec is recorded")
+        pause_s = PAUSES_S[min(candidate.attempts, len(PAUSES_S) - 1)]
+        if isinstance(candidate.failure, StoreFull):
+            pause_s = min(pause_s, DISK_FULL_PAUSE_S)
+        candidate.attempts += 1
+        candidate.retry_at = trio.current_time() + pause_s
+        self._on_change()
+
+    async def _note_error(self, candidate: _Candidate, error: MeshdError) -> None:
+        await self.refresh(candidate.model.spec.digest)
+        if self._candidate is not candidate:
+            self._log(
+                f"the trial run has stopped, because the files of {candidate.model.name} are gone or have changed"
+            )
             return
+        if candidate.failure is None or candidate.failure.message != error.message:
+            self._log(f"no qspec: {error.message}")
+        if isinstance(error, ModelRefused):
+            candidate.failure = None
+            candidate.refusal = error.message
+            await self._save_verdict(candidate)
+        else:
+            candidate.failure = error
 
     async def _record(self, model: StoredModel) -> None:
         """Run the recorder. It goes on with the draft that an interrupted one has left. Raises MeshdError."""
@@ -99,14 +180,16 @@ class TrialRun:
             command = module_command("meshd.inference.worker.record_qspec", model.path, "--draft", draft)
             while (done := await self._run_at_one_priority(command)) is None:
                 pass
-            if done.status in (0, REFUSED):
+            if not done.status or _blames_model(done):
                 await trio.to_thread.run_sync(self._store.finish_qspec_draft, model.manifest.spec)
         except OSError as error:  # such as for lack of memory or descriptors
             raise LocalError(error.strerror or str(error)) from error
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(holding.close)
-        if done.status == REFUSED:
+        if done.status == DISK_FULL:
+            raise StoreFull(done.last_words)
+        if _blames_model(done):
             raise ModelRefused(done.last_words)
         if done.status:
             raise LocalError(f"the trial run has ended with {done.status}: {done.last_words}")
@@ -150,5 +233,20 @@ class TrialRun:
         return _Priority.BACKGROUND if is_loading or answers_alone else _Priority.NORMAL
 
     def _on_line(self, line: JobLine) -> None:
-        if line.stage:
-            self._served.note_trial(max(line.percent / 100, self._served.trial or 0.0))
+        if not line.stage:
+            return
+        self._served.note_trial(max(line.percent / 100, self._served.trial or 0.0))
+        if self._candidate is not None and line.percent > self._candidate.furthest_percent:
+            self._candidate.furthest_percent = line.percent
+            self._candidate.failure = None
+            self._on_change()
+
+
+def _blames_model(done: JobResult) -> bool:
+    """Return whether the recorder has refused the model.
+
+    A Python that fails to start has the same exit status, as does a process that is killed on Windows.
+    """
+    last_line = JobLine.read(done.said.strip().rpartition("\n")[2])
+    gives_reason = bool(last_line.text) and not last_line.stage
+    return done.status == REFUSED and gives_reason and "Traceback (most recent call last)" not in done.said

@@ -138,6 +138,7 @@ class _Advert(Struct, omit_defaults=True):
     concealed: _Concealed | None = field(name="H", default=None)
     kv_type: _Word | None = field(name="q", default=None)
     trial_percent: Annotated[int, Meta(ge=0, le=100)] | None = field(name="Q", default=None)
+    no_trial: _Word = field(name="J", default="")
     outside: _Address | None = field(name="u", default=None)
     outside_reached: Annotated[int, Meta(ge=0, le=_MAX_UNIX_TIME)] | None = field(name="ur", default=None)
     black_holes: Annotated[tuple[PackedId, ...], Meta(max_length=MAX_BLACK_HOLES)] = field(name="bh", default=())
@@ -330,6 +331,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         divided=offer.divided,
         kv_type=None if offer.kv_type == F16 else offer.kv_type,
         trial_percent=None if offer.trial is None else round(100 * offer.trial),
+        no_trial=offer.no_trial,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -372,6 +374,7 @@ def _offer(read: _Advert) -> Offer:
         divided=read.divided,
         kv_type=read.kv_type or F16,
         trial=None if read.trial_percent is None else read.trial_percent / 100,
+        no_trial=read.no_trial,
         concealed=read.concealed is not None,
     )
 

@@ -42,6 +42,7 @@ from meshd.status.documents import (
 )
 from meshd.status.model import DRAINED, NO_REASON, HostFacts, ModelState, judge
 from meshd.status.remote import open_port
+from meshd.status.trial_obstacles import trial_obstacles
 from meshd.vocabulary import MB, Advert, Demand, Endpoint, ModelSpec, NodeId, NodeStatus, Offer
 
 _SHARING_OUT: Final = "loading: the devices are sharing its layers out"
@@ -60,6 +61,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
     def name(member: Member) -> str:
         return directory.label(member.node_id)
 
+    no_trial = {name(member): member.advert.offer.no_trial for member in serving if member.advert.offer.no_trial}
     document = HiveDocument(
         model=hive.model or None,
         digest=hive.digest or None,
@@ -95,6 +97,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
         arriving=arriving(hive.missing, [*loads, *spare_report.starting(directory, hive, loads)]),
         spares=list(spare_report.spares(directory, hive)) or UNSET,
         trial=UNSET if trial is None else trial,
+        no_trial=trial_obstacles(no_trial, is_running=trial is not None) or UNSET,
         spare_pending=list(spare_report.pending(directory, hive)) or UNSET,
         no_spare=list(spare_report.no_spare(directory, hive)) or UNSET,
     )

@@ -14,7 +14,7 @@ Devices that have only some layers of a GGUF take turns, in the order of the lay
 so far, and adds its ``--layers``. The result differs only in those last bits.
 
 stdout: a `JobLine` for each layer that was computed. stderr: one line, if it failed. The exit status is then `REFUSED` if the
-model is at fault. After any other, a later recording may succeed.
+model is at fault. After any other, such as `DISK_FULL`, a later recording may succeed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from typing import Final
 import numpy as np
 
 from meshd import system
-from meshd.errors import MeshdError, ModelRefused, WeightsDamaged
+from meshd.errors import MeshdError, ModelRefused, StoreFull, WeightsDamaged
 from meshd.inference.engines import engine_of
 from meshd.inference.tolerance import COMPARED, STEPS, later_starts, least_noise
 from meshd.inference.worker.rows import row_bytes
@@ -45,7 +45,7 @@ from meshd.models.dtypes import GGUF
 from meshd.models.files import FileLock, disk_errors, draft_of
 from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.manifest import read_facts, read_manifest
-from meshd.models.formats.qspec import REFUSED, QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
+from meshd.models.formats.qspec import DISK_FULL, REFUSED, QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
 from meshd.models.formats.spec import added_tokens
 from meshd.models.gguf.architectures import pieces_of, stride_of
 from meshd.models.gguf.embedder import embedder_in
@@ -475,6 +475,8 @@ def main(arguments: list[str]) -> int:
         record(given.folder, given.out, _print_progress, given.draft, given.layers and LayerRange(*given.layers))
     except MeshdError as error:
         sys.stderr.write(f"{error.message}\n")
+        if isinstance(error, StoreFull):
+            return DISK_FULL
         is_models_fault = isinstance(error, ModelRefused) and not isinstance(error, WeightsDamaged)
         return REFUSED if is_models_fault else _FAILED
     except Exception:  # noqa: BLE001  # such as for lack of memory: Python's own status would blame the model

@@ -112,6 +112,7 @@ PROMPTS_CAP: Final = 64
 _VALUE_BYTES: Final = 4
 DRAFT_FILE: Final = f".{QSPEC_FILE}.new"
 REFUSED: Final = 1  # the exit status of a recording that the model itself has failed
+DISK_FULL: Final = 73  # the exit status of a recording that ran out of disk space (EX_CANTCREAT)
 
 
 def notes_of(draft: Path) -> Path:

@@ -33,6 +33,7 @@ from meshd.system.deletion import entries, is_real_file, is_real_folder
 
 BACKUP_FILE: Final = "meshd-backup.zip"
 SOURCE_FILE: Final = "meshd-source.json"  # not in the manifest, which neighbours get: a path means nothing to them
+VERDICT_FILE: Final = "meshd-failed-trial"
 DOWNLOAD_FILE: Final = "meshd-download.json"
 MODEL_FOLDER: Final = re.compile(r"m-[0-9a-f]{32}")
 DOWNLOAD_FOLDER: Final = re.compile(r"[0-9a-f]{24}")
@@ -45,7 +46,7 @@ NOTICE: Final = re.compile(
 
 _OF_ANY_MODEL: Final = frozenset(
     {"config.json", "generation_config.json", *TOKENIZER_FILES, SINGLE_FILE, INDEX_FILE, QSPEC_FILE}
-    | {MANIFEST_FILE, BACKUP_FILE, SOURCE_FILE, LOG_FILE, CHECKSUMS_FILE}
+    | {MANIFEST_FILE, BACKUP_FILE, SOURCE_FILE, LOG_FILE, CHECKSUMS_FILE, VERDICT_FILE}
 )
 LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
 _DRAFT: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes|\.lock)?")  # of the file that it will replace

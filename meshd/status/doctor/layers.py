@@ -13,6 +13,7 @@ from meshd.vocabulary import LayerRange, NodeStatus, stored_name
 
 def findings(documents: Documents) -> Iterator[Finding]:
     """Yield findings, most urgent first."""
+    yield from _unproven(documents)
     yield from _missing(documents)
     yield from _single(documents)
     yield from _no_spare(documents)
@@ -75,6 +76,12 @@ def bring_back(code: str, text: str, gone: GoneReport) -> Finding:
     return Finding(code, "error", f"{text}. {gone.text}", gone.remedy, command, tuple(gone.names))
 
 
+def _unproven(documents: Documents) -> Iterator[Finding]:
+    for each in documents.hive.no_trial or ():
+        command = shell("meshd", "status", *at(documents.node(each.name)))
+        yield Finding("unproven_model", "error", each.text, f"{each.remedy}. Its state:", command, (each.name,))
+
+
 def _missing(documents: Documents) -> Iterator[Finding]:
     hive = documents.hive
     if not hive.has_model:
@@ -93,6 +100,8 @@ def _missing(documents: Documents) -> Iterator[Finding]:
         names = tuple(load.name for load in hive.loading if load.layers.overlaps(part.layers))
         text = f"layers {part.layers} are {part.words()}: no request can be answered yet"
         remedy = f"wait for {', '.join(names) or 'the proof of their nodes'}"
+        if hive.no_trial:
+            remedy = f"{hive.no_trial[0].text}: {hive.no_trial[0].remedy}"
         yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"), names)
     gone = hive.gone if listed_state != ModelState.LOADING else None
     if gone and not _drained(documents, hive.absent):

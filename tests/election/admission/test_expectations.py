@@ -156,6 +156,42 @@ def test_a_model_that_fails_its_trial_run_is_not_tried_again(stored, monkeypatch
 
 
 @pytest.mark.usefixtures("inline_threads")
+@pytest.mark.parametrize(
+    ("status", "said"),
+    [
+        (-9, ""),
+        (REFUSED, ""),
+        (REFUSED, '{"text": "qspec 5 %", "stage": "qspec", "percent": 5}'),
+        (REFUSED, "Traceback (most recent call last):\nMemoryError"),
+    ],
+    ids=["killed", "killed early on Windows", "killed on Windows", "failed import"],
+)
+def test_a_recorder_that_crashes_is_retried_until_it_succeeds(stored, monkeypatch, status, said):
+    crashes = [JobResult(status, b"", said)] * 5
+
+    async def recorder(_command, **_):
+        if crashes:
+            return crashes.pop()
+        assert "will be retried" in node.expected.warnings[0]
+        write_qspec(stored)
+        return JobResult(0, b"", "")
+
+    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
+    monkeypatch.setattr(EngineKind, "installed", True)
+    node = Node(stored)
+
+    async def scenario():
+        with pytest.raises(ModelNotFound):
+            await node.expected(stored.spec.digest)
+        with trio.move_on_after(600):
+            await node.expected.run()
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert node.log[2:] == ["the qspec is recorded"]
+    assert (node.expected.warnings, node.served.no_trial) == ([], "")
+
+
+@pytest.mark.usefixtures("inline_threads")
 def test_a_trial_run_steps_back_only_while_its_node_can_answer(stored, monkeypatch):
     in_background = []
 
@@ -226,6 +262,9 @@ def test_a_peers_trial_run_is_waited_for_while_it_advances(stored, monkeypatch):
         assert not node.expected.records_here
         await node.expected.await_trial()
         assert trio.current_time() == pytest.approx(1800 + TRIAL_STALL_S, abs=20)
+        with pytest.raises(ModelNotFound):
+            await node.expected(stored.spec.digest)
+        assert node.expected.records_here
 
     trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
 

@@ -1,0 +1,29 @@
+"""The texts that explain why a node lacks a model's qspec and cannot record it now (`NoTrial`). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from meshd.status.documents import TrialObstacle
+from meshd.vocabulary import NoTrial
+
+_UNKNOWN: Final = ("its trial run was stopped by an error", "fix the cause that its status shows; it retries by itself")
+_REASONS_AND_REMEDIES: Final[Mapping[str, tuple[str, str]]] = {
+    NoTrial.DISK_FULL: ("its disk is full", "free disk space there; it retries by itself"),
+    NoTrial.REFUSED: ("the model has failed its trial run", "import a working export of the model, or stop it"),
+    NoTrial.INCOMPLETE: (
+        "a trial run needs the whole model and its engine on one device",
+        "start the device that imported the model, or pull it again on any device",
+    ),
+}
+
+
+def trial_obstacles(codes: Mapping[str, str], *, is_running: bool) -> list[TrialObstacle]:
+    """Explain the nodes' `Offer.no_trial` codes, which are given by node name. ``is_running``: some node is recording.
+
+    Nodes with only a part of the model are listed only if no other node could record it.
+    """
+    causes = {name: code for name, code in codes.items() if code != NoTrial.INCOMPLETE}
+    shown = causes if causes or is_running else codes
+    return [TrialObstacle(name, *_REASONS_AND_REMEDIES.get(code, _UNKNOWN)) for name, code in shown.items()]
