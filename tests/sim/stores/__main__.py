@@ -14,6 +14,7 @@ from functools import partial
 from random import Random
 
 from meshd.vocabulary import LayerRange
+from tests.sim.stores import imports
 from tests.sim.stores.world import World, play
 
 NAMES = ("poet", "poet", "poet:Q8_0", "other")
@@ -94,17 +95,22 @@ async def change_a_device(world: World, rng: Random) -> None:
         device.quota = device.used_bytes() if device.quota is None else None
 
 
+MODES = {"rooms": lambda seed: play(seed, partial(sequence, seed)), "imports": imports.play_seed}
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.stores", description=__doc__)
     parser.add_argument("seed", type=int)
     parser.add_argument("--count", type=int, default=1, help="so many seeds from this one on, without their traces")
+    parser.add_argument("--mode", choices=MODES, help="only this kind of sequence; by default each seed plays both")
     options = parser.parse_args()
     gc.freeze()  # each seed begins with a collection
     totals: Counter[str] = Counter()
     for seed in range(options.seed, options.seed + options.count):
         with contextlib.redirect_stdout(io.StringIO() if options.count > 1 else sys.stdout):
             try:
-                totals += play(seed, partial(sequence, seed)).tally
+                for mode in [options.mode] if options.mode else MODES:
+                    totals += MODES[mode](seed).tally
             except ExceptionGroup as group:
                 if options.count == 1:
                     raise

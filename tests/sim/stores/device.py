@@ -57,10 +57,13 @@ class Host:
 
     async def run(self):
         with suppress(MeshdError):  # nobody has them, or the disk is full
-            held = self._store.get(self.name).open().held()
-            if not any(part.start <= self._layers.start and self._layers.end <= part.end for part in held):
-                await self._fetcher.fetch(self.digest, self._layers)
+            await self.fetch_layers()
         await trio.sleep_forever()
+
+    async def fetch_layers(self):
+        held = self._store.get(self.name).open().held()
+        if not any(part.covers(self._layers) for part in held):
+            await self._fetcher.fetch(self.digest, self._layers)
 
     async def drain(self):
         await trio.sleep(0.3)
@@ -168,12 +171,12 @@ class Device:
             self.world.connect()
             self._over.set()
 
+    def make_host(self, common, _slot, local) -> Host:
+        return Host(local, self.store, Fetcher(*common, self.store), self.layers)
+
     async def run_services(self, common, nursery) -> None:
         roster = common[0]
-
-        def make_host(_slot, local):
-            return Host(local, self.store, Fetcher(*common, self.store), self.layers)
-
+        make_host = partial(self.make_host, common)
         self.service = ListService(*common, state=self.home, epoch=self.epoch, ring=self.ring)
         parts = {"config": self.config, "model_list": self.service}
         hosts = HostTable(roster, observer=None, processor=None)

@@ -147,15 +147,22 @@ class World:
         """`meshd pull FILE --name NAME`."""
         self._did(device, "pull", name, version)
 
-        async def install():
+        def command():
             with device.store.new_folder() as folder:
                 for file, content in _export(version).items():
                     (folder / file).write_bytes(content)
-                return device.store.install(folder, name).path.name.removeprefix("m-")
+                device.store.install(folder, name)
 
-        before = device.store.digests().get(name)
         with contextlib.suppress(MeshdError):  # the disk is full
-            if (files := await device.do(install)) != before:
+            await self.install(device, name, command)
+
+    async def install(self, device: Device, name: str, command):
+        """Run a blocking ``command`` that may store a model as ``name``, and return its result."""
+        before = device.store.digests().get(name)
+        try:
+            return await device.do(_awaitable(command))
+        finally:
+            if (files := device.store.digests().get(name, before)) != before:
                 self._change(device, name, self._new_change(device))
                 self._order(device, name, but=files)  # a name means what was last pulled under it
                 self._take_stock(device)
@@ -166,11 +173,11 @@ class World:
         with device.store.downloads.running(name, name) as folder:
             (folder / "model.gguf.part").write_bytes(bytes(1000))
 
-    async def run(self, device: Device, name: str) -> bool:
+    async def run(self, device: Device, name: str, digest: str = "") -> bool:
         """`meshd run NAME`. Returns whether it is on the list."""
         self._did(device, "run", name)
         change = self._new_change(device)  # the peers hear of it before the command ends
-        addition = await device.do(_awaitable(device.editor.add), name, ask=True)
+        addition = await device.do(_awaitable(device.editor.add), name, ask=True, digest=digest)
         await addition.done.wait()
         if addition.error is not None:
             device.editor.forget(addition)
@@ -262,6 +269,10 @@ class World:
 
     def _did(self, device: Device, action: str, *arguments: object) -> None:
         self.check_files()
+        self.count(device, action, *arguments)
+
+    def count(self, device: Device, action: str, *arguments: object) -> None:
+        """Add an action or a fault to the totals and to the trace."""
         self.tally[action] += 1
         self.note(device.name, f"*** {action} {' '.join(map(str, arguments))}")
 
@@ -318,7 +329,7 @@ class World:
                 return True
         return False
 
-    async def heal(self) -> None:
+    async def heal(self, settle_s: float = SETTLE_S) -> None:
         """End all faults, and wait until the rooms are at rest."""
         for device in self.devices:
             device.quota = None
@@ -326,7 +337,7 @@ class World:
             if not device.up:
                 await device.start()
         self.connect()
-        await self.wait()
+        await self.wait(settle_s)
 
     async def check_rest(self) -> None:
         """The laws of a room at rest. A node that failed to reach a peer may try again some seconds later."""
@@ -404,7 +415,7 @@ def play(seed: int, story) -> World:
     async def main(folder):
         async with trio.open_nursery() as nursery:
             worlds.append(World(Path(folder), nursery))
-            with trio.fail_after(200.0):
+            with trio.fail_after(300.0):
                 await story(worlds[0])
             nursery.cancel_scope.cancel()
 
