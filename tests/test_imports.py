@@ -45,7 +45,8 @@ PURE = [
     for package, names in {
         "": "vocabulary errors directory hope",
         "api.attachments.": "pdf_layout blocks",
-        "api.dialects.": "request reply anthropic ollama ollama_context ollama_create ollama_template responses",
+        "api.dialects.": "request reply anthropic ollama ollama_context ollama_create ollama_fields ollama_template "
+        "responses",
         "api.parsing.": "truncation",
         "hosting.prompts.": "board history time_left",
         "hosting.reports.": "spare_report",
