@@ -301,6 +301,12 @@ def test_it_pauses_on_another_network_and_resumes_at_home(tmp_path, router, else
     assert (checked(remote).address, router.rows) == ("203.0.113.99:8091", rows(8091))
 
 
+def test_a_pulled_cable_is_not_blamed_on_the_router(tmp_path, router):
+    switched_on(tmp_path)
+    router.is_up = False
+    assert checked(service(tmp_path, own=[])).problem == "this device has no network"
+
+
 def test_the_command_accepts_a_new_router(tmp_path, router):
     switched_on(tmp_path)
     vars(router).update(udn="uuid:new", rows={}, public="198.51.100.1")

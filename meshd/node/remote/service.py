@@ -26,6 +26,8 @@ from meshd.vocabulary import Endpoint, NodeId
 
 # This interval bounds the outage after a router restart or a new DHCP lease.
 CHECK_S: Final = 5.0
+# Each check on another network is a multicast search, so those are rarer.
+_PAUSED_CHECK_S: Final = 15.0
 _ROUTER_S: Final = 30.0
 _REMOVE_S: Final = 5.0
 _LOOK_UP_S: Final = 3.0
@@ -132,7 +134,8 @@ class RemoteService:
                     with trio.CancelScope() as self._checking:  # A command need not wait for a slow router.
                         async with self._turn:
                             await self._check()
-                await trio.sleep(CHECK_S)
+                is_paused = self._choice is not None and self.outside is None
+                await trio.sleep(_PAUSED_CHECK_S if is_paused else CHECK_S)
         finally:
             with trio.CancelScope(shield=True):
                 await self._remove_mapping()
@@ -170,6 +173,9 @@ class RemoteService:
                 await self._adopt(forward, await self._save_changes(forward.choice))
         except Paused as error:
             self._show(None, error.message)
+        except NoRouter as error:
+            silence = f"{error.message}. A router that is only restarting needs nothing"
+            self._warn(silence if self._addresses() else "this device has no network")
         except Conflict as error:  # The last address stays, as the router may only be restarting.
             self._warn(error.message)
         await self._remove_unwanted_mapping()

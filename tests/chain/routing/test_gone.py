@@ -1,5 +1,7 @@
 """Which devices took missing layers with them, and how an error says so."""
 
+from dataclasses import replace
+
 import pytest
 from msgspec import UNSET
 
@@ -34,6 +36,13 @@ def room(*members):
 )
 def test_only_a_gone_holder_of_the_missing_layers_is_named(member):
     assert gone_report(gone_holders(room(member), "d1", GAP)) is UNSET
+
+
+@pytest.mark.parametrize(("source", "said"), [("10.0.0.2", "switch them on"), ("203.0.113.7", "public address")])
+def test_devices_behind_a_silent_open_port_need_not_be_off(source, said):
+    gateway = device(2, source=Endpoint(source, 8091))
+    gateway = replace(gateway, advert=replace(gateway.advert, outside=Endpoint("203.0.113.7", 8091)))
+    assert said in gone_report(gone_holders(room(gateway, device(3)), "d1", GAP)).remedy
 
 
 def test_the_last_devices_to_go_are_named_and_the_others_counted():
