@@ -65,12 +65,15 @@ _LOCAL: Final = (
     "The invite works on this device only. For others, connect this device to a network, and start its node without a"
     " loopback address in --http and --mesh."
 )
+_OUTSIDE_RECIPES: Final = 'For a VPN or Caddy, see "A phone away from home" in docs/network.md.'
 
 
 class GuestHttps(Protocol):
     """What a guest's invite says of this node's HTTPS at an address."""
 
     def url(self, http: Endpoint) -> str: ...
+
+    def name_warning(self, http: Endpoint) -> str: ...
 
     def trust(self, http: Endpoint, bound: Endpoint) -> dict[str, str] | None: ...
 
@@ -187,10 +190,13 @@ class InviteApi:
         tunnelled = in_vpns(self._http, present)
         http, *others = (vpn and tunnelled) or self._addresses(request, inside)
         others = [each for each in others if vpn or each not in tunnelled]
+        proxy = _https_proxy(request) if ask_only and not vpn else ""
+        is_direct_guest = ask_only and not proxy
+        name_warning = self._https.name_warning(http) if self._https and is_direct_guest else ""
         typed = None
         if ask_only:
             guest = f"mesh-ask-{secrets.token_hex(16)}"
-            url = self._https.url(http) if self._https else f"http://{http}"
+            url = proxy or (self._https.url(http) if self._https else f"http://{http}")
             key, link, line = guest.encode(), ask_link(url, guest), ask_line(url, guest)
         else:
             typed = ShortLink.of(http, secrets.token_bytes(SECRET_BYTES), mesh)
@@ -201,22 +207,25 @@ class InviteApi:
         await self._invites.save()
         unreached = await self._invites.spread()
         self._node.events.emit("invite", text=f"made, {'to ask' if ask_only else 'for a device'}, for {ttl_s} s")
-        local = (http.is_loopback and not mesh) or (self._mesh.is_loopback and not ask_only)
+        works_outside = bool(mesh or proxy)
+        local = (http.is_loopback and not works_outside) or (self._mesh.is_loopback and not ask_only)
         notices = (
             (self._keyless, _KEYED if self._http.is_loopback else _OPENED),
             (local, _LOCAL),
             (room_key != ring.first, _OTHER_KEY),
             (mesh, f"This invite works at home, and from outside through {outside}."),
+            (mesh, "A browser opens its link at home only: from outside, paste the line or use `meshd join`."),
+            (name_warning, name_warning),
             (
-                ask_only and outside and not vpn,
-                "This link works at home only: the HTTP port is closed to the internet.",
+                is_direct_guest and outside and not vpn,
+                f"This link works at home only: the HTTP port is closed to the internet. {_OUTSIDE_RECIPES}",
             ),
             (
-                others and not mesh,
+                others and str(http) in link and not works_outside,
                 f"On this device's other networks, replace {http} with {' or '.join(map(str, others))}.",
             ),
             (
-                tunnelled and http not in tunnelled and not mesh,
+                tunnelled and http not in tunnelled and not works_outside,
                 "For a device in another place, run `meshd invite --vpn`.",
             ),
             (vpn and not tunnelled, _NOT_IN_VPN),
@@ -236,7 +245,7 @@ class InviteApi:
                 "notice": " ".join(text for applies, text in notices if applies),
                 "restarts": self._keyless,
                 "qr": qr_rows(link),
-                **(self._trust(http) if ask_only else {}),
+                **(self._trust(http) if is_direct_guest else {}),
             }
         )
 
@@ -450,3 +459,12 @@ def join_page(line: str) -> Response:
     page = page.replace("@BARE_LINE@", html.escape(fetching_python(line))).replace("@WINGET@", PYTHON_BY_WINGET)
     body = page.replace("@LINE@", html.escape(line)).replace("@ALLOWS@", _DEVICE_MAY).encode()
     return Response(200, body, (("Content-Type", "text/html; charset=utf-8"), ("Content-Security-Policy", policy)))
+
+
+def _https_proxy(request: Request) -> str:
+    """Return the URL of the HTTPS reverse proxy that an administrator has called, or ""."""
+    with contextlib.suppress(ValueError):
+        called = Endpoint.parse(request.headers.get("host", ""), 443)
+        if request.is_from_https_proxy and not (called.is_loopback or called.is_any):
+            return called.url(https=True).removesuffix(":443")
+    return ""

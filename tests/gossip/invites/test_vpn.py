@@ -64,6 +64,8 @@ def test_the_routers_address_never_gets_the_http_port(monkeypatch, opened):
     guest = invite(monkeypatch, [LAN], **opened)
     assert guest["link"].startswith("http://192.168.1.5:8090/")
     assert "at home only" in guest["notice"]
+    assert "A phone away from home" in guest["notice"]
+    assert "from outside, paste the line" in made["notice"]
 
 
 @pytest.mark.parametrize(
