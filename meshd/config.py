@@ -81,20 +81,21 @@ class Config:
         parsers.boolean,
         None,
         "",
-        "also serve the room's list of models (default: on, unless --model or --layers is given)",
+        "also serve the models on the room's shared list (default: on, unless --model or --layers is given)",
     )
     keep_alive: float | None = _option(
         user_text.parse_keep_alive,
         None,
         "TIME",
-        "unload a model after this time without a request, such as 5m (default: only to make room)",
+        "unload a model after this time without a request, such as 5m (default: only when memory is needed)",
     )
     layers: LayerRange | None = _option(
-        parsers.layer_range, None, "A..B|auto", "layers to hold, such as 0..15 (default: auto, what the room lacks)"
+        parsers.layer_range,
+        None,
+        "A..B|auto",
+        "layers to hold, such as 0..15 (default: auto, those that the room needs)",
     )
-    offline: bool = _option(
-        parsers.boolean, False, "", "fetch weights from neighbours only, never from the model's source"
-    )
+    offline: bool = _option(parsers.boolean, False, "", "fetch weights from peers only, never from the model's source")
     install_engine: bool | None = _option(
         parsers.boolean,
         None,
@@ -105,7 +106,7 @@ class Config:
         parsers.boolean,
         None,
         "",
-        "let members of the room upgrade meshd here (default: as was answered when joining, else off)",
+        "let members of the room upgrade meshd here (default: the choice made when joining, else off)",
     )
     upgrades_from: tuple[str, ...] = _option(
         parsers.node_ids,
@@ -120,20 +121,23 @@ class Config:
         parsers.hashed_url,
         None,
         "URL#sha256=HASH",
-        "an archive of llama.cpp of your own, as a URL or a path, with its hash",
+        "a custom llama.cpp archive, as a URL or a path, with its hash",
     )
     capacity_mb: int | None = _option(
-        parsers.megabytes, None, "N", "memory for weights and KV in MB (2^20), without the runtime (default: measured)"
+        parsers.megabytes,
+        None,
+        "N",
+        "memory for weights and KV cache in MB (2^20), excluding the runtime (default: measured)",
     )
     gpu_mb: int | None = _option(
-        parsers.megabytes, None, "N", "the most that is taken of each GPU, in MB (default: what is free)"
+        parsers.megabytes, None, "N", "maximum memory to use on each GPU, in MB (default: its free memory)"
     )
     target_replicas: int = _option(parsers.integer(1, 64), 2, "N", "how many replicas each layer should have")
     kv_reserve: float = _option(
-        parsers.number(0, 0.9), 0.2, "F", "the least share of the capacity that weights leave for KV"
+        parsers.number(0, 0.9), 0.2, "F", "minimum fraction of the capacity reserved for the KV cache"
     )
     lane_fraction: float = _option(
-        parsers.number(0, 1), 0.6, "F", "hold the whole model when it is below this share of capacity"
+        parsers.number(0, 1), 0.6, "F", "hold the whole model when it is below this fraction of the capacity"
     )
     http: Endpoint | None = _option(
         parsers.listen_address(HTTP_PORT),
@@ -170,19 +174,21 @@ class Config:
         parsers.beacon,
         None,
         "ble|FILE|-",
-        "send and hear beacons by Bluetooth LE, a file or port, or stdio (default: off)",
+        "send and receive discovery beacons over Bluetooth LE, a file or port, or stdio (default: off)",
     )
     mesh_key: Path | None = _option(parsers.key_file, None, "FILE", "mesh key file (default: STATE-DIR/mesh.key)")
-    insecure_lan: bool = _option(parsers.boolean, False, "", "listen to other devices without a mesh key")
+    insecure_lan: bool = _option(parsers.boolean, False, "", "accept connections from other devices without a mesh key")
     api_key_file: Path | None = _option(
-        parsers.key_file, None, "FILE", "more API keys, a line each: infer|read|admin KEY"
+        parsers.key_file, None, "FILE", "additional API keys, one per line: infer|read|admin KEY"
     )
-    tls: str = _option(parsers.choice("off", "auto"), "off", "off|auto", "HTTPS, certified by the room's authority")
-    tls_cert: Path | None = _option(parsers.key_file, None, "FILE", "HTTPS with this certificate chain (PEM)")
-    tls_key: Path | None = _option(parsers.key_file, None, "FILE", "its private key")
-    open_read: bool = _option(parsers.boolean, False, "", "see the room without a key")
+    tls: str = _option(
+        parsers.choice("off", "auto"), "off", "off|auto", "serve HTTPS with a certificate from the room's own CA"
+    )
+    tls_cert: Path | None = _option(parsers.key_file, None, "FILE", "serve HTTPS with this certificate chain (PEM)")
+    tls_key: Path | None = _option(parsers.key_file, None, "FILE", "private key for --tls-cert")
+    open_read: bool = _option(parsers.boolean, False, "", "allow read-only access to the room's status without a key")
     host_names: tuple[str, ...] = _option(
-        parsers.host_names, (), "NAME[,...]", "more host names of this node, for proxies and containers"
+        parsers.host_names, (), "NAME[,...]", "additional host names of this node, for proxies and containers"
     )
     allow_origin: tuple[str, ...] = _option(
         parsers.origins, (), "ORIGIN[,...]", "web pages and desktop apps that may call this node (CORS)"
@@ -192,115 +198,120 @@ class Config:
         parsers.choice("sticky", "stateless"),
         "sticky",
         "sticky|stateless",
-        "keep an answer on its route, or choose a route for each token",
+        "keep a request on one route, or choose a route for each token",
     )
     device: str = _option(
         parsers.choice("auto", "cpu", "gpu", "cuda", "mps", "rocm", "vulkan", "xpu"),
         "auto",
         "auto|cpu|gpu|cuda|mps|rocm|vulkan|xpu",
-        "where the layers run (auto: on a GPU that works and is worth it)",
+        "where the layers run (auto: on a GPU if it works and is faster)",
     )
     dtype: str = _option(
         parsers.choice("auto", *SAFETENSORS),
         "auto",
         "auto|bf16|fp16|fp32|int8",
-        "arithmetic (auto: that of the model's files)",
+        "compute precision (auto: that of the model's files)",
     )
     threads: int | None = _option(
         parsers.integer(1, 1024), None, "N", "compute threads (default: all useful cores that are free)"
     )
     deterministic: bool = _option(
-        parsers.boolean, True, "", "the same answer bit for bit: alone, beside others, after a recovery"
+        parsers.boolean, True, "", "bit-identical output, regardless of batching and failover"
     )
     exact: bool = _option(parsers.boolean, True, "", "the same as --deterministic")
     fast: bool = _option(
-        parsers.boolean, False, "", "the quickest arithmetic instead; last bits may depend on the batch"
+        parsers.boolean, False, "", "use the fastest arithmetic; results may vary slightly with the batch"
     )
     kernels: str = _option(
         parsers.choice("auto", "library"),
         "auto",
         "auto|library",
-        "for GGUF models on a processor: meshd's own kernels where it has them, or only llama.cpp's",
+        "for GGUF models on a CPU: meshd's own kernels where it has them, or only llama.cpp's",
     )
     context: int | None = _option(
-        parsers.integer(16), None, "N", "longest prompt + answer in tokens (default: the model's)"
+        parsers.integer(16), None, "N", "context length: maximum tokens of prompt and response (default: the model's)"
     )
     kv_type: str | None = _option(
         parsers.choice(*KV_TYPES),
         None,
         "f16|q8",
-        "how the whole room stores the KV of this node's models; q8 nearly doubles the context"
-        " (default: as the room has it, at first f16)",
+        "KV cache type of this node's models, for the whole room; q8 nearly doubles the context"
+        " (default: the room's current type, initially f16)",
     )
-    max_sessions: int = _option(parsers.integer(1, 65536), 64, "N", "requests that may run or wait for memory")
+    max_sessions: int = _option(
+        parsers.integer(1, 65536), 64, "N", "maximum requests that are running or waiting for memory"
+    )
     max_queue: int = _option(
-        parsers.integer(1, 65536), 32, "N", "steps that may wait beyond a batch; then new requests are refused"
+        parsers.integer(1, 65536), 32, "N", "maximum steps queued beyond one batch before new requests are refused"
     )
     max_batch: int | None = _option(
-        parsers.integer(1, 4096), None, "N", "answers computed in one step (default: max-sessions)"
+        parsers.integer(1, 4096), None, "N", "maximum requests in one batch (default: max-sessions)"
     )
     prefix_cache_mb: int | None = _option(
-        parsers.megabytes, None, "N", "prefix cache size, 0 = off (default: what answers leave of the KV)"
+        parsers.megabytes, None, "N", "prefix cache size, 0 = off (default: the KV memory that requests do not use)"
     )
     prefix_cache_ttl: float = _option(parsers.seconds(0, 1e9), 3600.0, "S", "seconds an unused prefix is kept")
     spare_disk_mb: int | None = _option(
         parsers.megabytes_or_auto,
         None,
         "N|auto",
-        "disk for layers that this node runs if their only holder dies, 0 = off (default: auto, leaves a fifth or 10 GB free)",
+        "disk space for spare layers, used if their only node fails, 0 = off (default: auto, leaves a fifth or 10 GB free)",
     )
     cache_disk_mb: int | None = _option(
         parsers.megabytes_or_auto,
         None,
         "N|auto",
-        "disk for long conversations, 0 = off (default: auto, only the instructions of launched agents)",
+        "disk space for the prompt cache, 0 = off (default: auto, only the system prompts of launched agents)",
     )
     copies: bool = _option(
         parsers.boolean,
         True,
         "",
-        "copy the state of running answers to a replica, so a failover is quick. Without copies, a node also fetches no"
-        " cached prompt from others, keeps none on its disk, and reads simultaneous prompts each by itself",
+        "replicate the KV cache of running requests to a standby, for fast failover. When off, a node also fetches no"
+        " cached prompt from others, keeps none on its disk, and prefills simultaneous prompts separately",
     )
     copy_mbit: float | None = _option(
-        parsers.number(0.1, 1e6), None, "N", "send copies at no more than N Mbit/s (default: measured)"
+        parsers.number(0.1, 1e6), None, "N", "limit KV replication to N Mbit/s (default: measured)"
     )
     draft: str = _option(
         parsers.draft,
         "auto",
         "M",
-        "what guesses tokens to speed answers up: auto, off, or a small model with the same vocabulary",
+        "draft model for speculative decoding: auto, off, or a small model with the same vocabulary",
     )
     tensor_parallel: bool = _option(
         parsers.boolean,
         False,
         "",
-        "share the matrix products of answers with a replica on a wired link that also sets this",
+        "split matrix multiplications with a replica on a wired link that also sets this",
     )
     generation_config: bool = _option(
-        parsers.boolean, True, "", "take the sampling that a request leaves open from the model's generation config"
+        parsers.boolean, True, "", "take default sampling parameters from the model's generation config"
     )
     drain_battery: int = _option(
-        parsers.integer(0, 100), 15, "N", "hand work over when the battery is below N percent without mains; 0 = never"
+        parsers.integer(0, 100),
+        15,
+        "N",
+        "drain this node when it is unplugged and its battery is below N percent; 0 = never",
     )
     yield_: bool | None = _option(
         parsers.boolean,
         None,
         "",
-        "step back while other programs need this device, and hand over before it sleeps"
+        "yield to other programs that need this device, and hand requests over before it sleeps"
         " (default: on with a battery or a desktop)",
     )
     route_explore_share: float = _option(
-        parsers.number(0, 1), 0.3, "F", "share of requests that try a little-measured route"
+        parsers.number(0, 1), 0.3, "F", "fraction of requests that explore routes with few measurements"
     )
     route_weight_alpha: float = _option(
-        parsers.number(0, 100), 1.0, "F", "exponent of speed when choosing among proven routes"
+        parsers.number(0, 100), 1.0, "F", "exponent of speed when choosing among measured routes"
     )
     route_stats_half_life: float = _option(
         parsers.seconds(1, 1e9), 600.0, "S", "half-life of a route's measurements in seconds"
     )
     route_min_sample_tokens: int = _option(
-        parsers.integer(1, 1 << 20), 8, "N", "shorter answers do not count as a measurement"
+        parsers.integer(1, 1 << 20), 8, "N", "minimum response length in tokens for measuring a route"
     )
     route_share: bool = _option(
         parsers.boolean, False, "", "exchange route statistics with the nodes that also set this"
@@ -314,9 +325,12 @@ class Config:
     )
     models_dir: Path | None = _option(parsers.path, None, "DIR", "folder for the models (default: STATE-DIR/models)")
     config: Path | None = _option(parsers.path, None, "FILE", "settings file (default: STATE-DIR/meshd.toml if there)")
-    event_log: str = _option(parsers.choice("json", "text"), "text", "json|text", "form of the event log on stdout")
+    event_log: str = _option(parsers.choice("json", "text"), "text", "json|text", "format of the event log on stdout")
     log_level: str = _option(
-        parsers.choice("debug", "info", "warning", "error"), "info", "debug|info|warning|error", "least severity logged"
+        parsers.choice("debug", "info", "warning", "error"),
+        "info",
+        "debug|info|warning|error",
+        "minimum severity to log",
     )
     log_time: bool = _option(parsers.boolean, False, "", "begin each line of text with the time and the level")
 
@@ -432,8 +446,8 @@ _RARE: Final = (  # aliases and fine tuning, which the help only names
     *(key for key in _FIELDS if key.startswith("route_")),
 )
 _DESCRIPTION: Final = """\
-Run this device's node in the foreground. Ctrl-C hands its work over and ends
-it; a second Ctrl-C ends it at once.
+Run this device's node in the foreground. Ctrl-C hands its requests over and
+stops it; a second Ctrl-C stops it immediately.
 
 examples:
   meshd start --model smollm2-135m

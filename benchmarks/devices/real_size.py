@@ -56,7 +56,7 @@ HUB_BYTES_PER_S = 100_000_000
 FETCHED_BYTES = 7_000_000_000
 KILLS = 20
 PATIENCE_S = 3600.0
-_ESTIMATE = re.compile(r"first answer in about (\d+) (s|min)")
+_ESTIMATE = re.compile(r"(?:first answer|ready) in about (\d+) (s|min)")
 
 
 def run() -> None:

@@ -61,7 +61,7 @@ def run(argv: list[str]) -> int:
     except (Exception, BaseExceptionGroup) as error:  # internal errors get one line too
         if os.environ.get(_TRACEBACK):
             raise
-        tell(f"internal error: {of_ours(error)}; {_TRACEBACK}=1 shows where it comes from")
+        tell(f"internal error: {of_ours(error)}; {_TRACEBACK}=1 prints the traceback")
         return 1
 
 

@@ -40,7 +40,8 @@ _OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent
 app = typer.Typer(
     name="meshd",
     cls=GroupedHelp,
-    help="Several devices serve one language model together.\n\nTo begin: meshd run smollm2-135m",
+    help="Run language models across several devices. Each device runs a node, and the nodes form a room (meshd's word"
+    " for a cluster).\n\nTo begin: meshd run smollm2-135m",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -81,40 +82,40 @@ def _start() -> None:
 
 app.command("run", short_help="Download a model, load it and chat.")(run_model.run)
 app.command("search", short_help="Find models, and see which fit the room.")(search.search)
-app.command("show", short_help="A model's size, context, capabilities and licence.")(show.show)
+app.command("show", short_help="Show a model's size, context, capabilities and licence.")(show.show)
 app.command("list")(list_models.list_models)
 app.command("ls", hidden=True)(list_models.list_models)
 app.command("ps")(ps.ps)
-app.command("stop", short_help="Unload a model, or end this device's node.")(stop.stop)
-app.command("demo", short_help="See four nodes on this device, one killed in mid-answer.")(demo.demo)
-app.command("ask", short_help="Ask one question.")(ask.ask)
-app.command("chat", short_help="Have a conversation.")(ask.chat)
+app.command("stop", short_help="Unload a model, or stop this device's node.")(stop.stop)
+app.command("demo", short_help="Demonstrate failover with four nodes on this device.")(demo.demo)
+app.command("ask", short_help="Send one prompt and print the response.")(ask.ask)
+app.command("chat", short_help="Chat with a running model.")(ask.chat)
 app.command("launch", short_help="Start Claude Code, Codex, opencode or aider on the room.")(launch)
-app.command("invite", short_help="Let another device join, or a browser ask.")(invite.invite)
+app.command("invite", short_help="Invite a device to the room, or share a chat link.")(invite.invite)
 app.command("join", short_help="Join a room with an invite.")(invite.join)
 app.command("doing", hidden=True)(invite.doing)
 app.command("leave", short_help="Leave the room, and forget its key.")(lifecycle.leave)
 app.command("logs", short_help="Print the log of this or another node.")(lifecycle.logs)
 app.command("restart", short_help="Restart this device's node.")(lifecycle.restart)
 app.command("upgrade", short_help="Upgrade this device, or the whole room.")(upgrade.upgrade)
-app.command("install", short_help="Add an engine: torch or gguf.")(install.install)
+app.command("install", short_help="Install an inference engine: gguf (llama.cpp) or torch.")(install.install)
 app.command("uninstall", short_help="Remove meshd from this device.")(install.uninstall)
 app.command("peers")(tables.peers)
 app.command("hive")(tables.hive)
-app.command("routes", short_help="The routes that this node uses, and their speed.")(tables.routes)
+app.command("routes", short_help="Show the routes through the nodes, and their speed.")(tables.routes)
 app.command("status")(tables.status)
 app.command("wait", short_help="Wait until the room is ready.")(control.wait)
 app.command("pull", short_help="Download a model, or import a file.")(pull.pull)
 app.command("models")(list_models.models)
 app.command("rm")(rm.remove)
 app.command("cp", short_help="Give a model a second name.")(copy.copy)
-app.command("verify", short_help="Hash the stored models, and repair them.")(verify.verify)
-app.command("cache", short_help="Show or erase the conversations on the disk.")(cache.cache)
+app.command("verify", short_help="Check the stored models for corruption, and repair them.")(verify.verify)
+app.command("cache", short_help="Show or clear the prompt cache on disk.")(cache.cache)
 app.command("qspec", hidden=True)(qspec.qspec)
-app.command("bench", short_help="Measure the room with one client and with several.")(bench.bench)
-app.command("selftest", short_help="Try this device's engine and GPUs, and print a report.")(selftest.selftest)
+app.command("bench", short_help="Measure the room's latency and throughput.")(bench.bench)
+app.command("selftest", short_help="Test this device's engine and GPUs, and print a report.")(selftest.selftest)
 app.command("elect", hidden=True)(plan.elect)
-app.command("plan", short_help="Divide a model among devices that you describe.")(plan.plan)
+app.command("plan", short_help="Preview how a model would be sharded across devices.")(plan.plan)
 app.command("drain")(control.drain)
 app.command("resume")(control.resume)
 app.command("doctor")(doctor.doctor)

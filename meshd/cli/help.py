@@ -7,21 +7,8 @@ from typing import Any, Final
 from typer.core import TyperGroup
 
 GROUPS: Final = {
-    "Everyday Commands": (
-        "run",
-        "search",
-        "pull",
-        "list",
-        "ps",
-        "stop",
-        "ask",
-        "chat",
-        "launch",
-        "invite",
-        "join",
-        "status",
-    ),
-    "Model Commands": ("show", "models", "cp", "rm", "verify", "cache"),
+    "Everyday Commands": ("run", "search", "pull", "list", "ps", "stop", "launch", "invite", "join", "status"),
+    "Model Commands": ("ask", "chat", "show", "models", "cp", "rm", "verify", "cache"),
     "Room Commands": ("dashboard", "doctor", "peers", "hive", "routes", "logs", "upgrade", "wait", "key", "remote"),
     "Device Commands": ("start", "restart", "drain", "resume", "leave", "service", "install", "uninstall", "identity"),
     "Planning and Measuring Commands": ("demo", "selftest", "bench", "plan"),

@@ -43,9 +43,9 @@ def install(
 ) -> None:
     """Install an engine, and restart this device's node if it runs.
 
-    gguf (llama.cpp) computes quantised models. It comes ready, and is compiled only where no archive can be had.
-    torch (built for CPUs) computes safetensors models. torch-pypi is PyPI's torch, on Linux with 3 GB of CUDA.
-    auto is the quickest way to a first answer: a ready llama.cpp, else torch."""
+    gguf (llama.cpp) runs quantised models. It is prebuilt, and compiled only if no build can be downloaded.
+    torch (built for CPUs) runs safetensors models. torch-pypi is PyPI's torch, on Linux with 3 GB of CUDA.
+    auto installs whichever is quickest: a prebuilt llama.cpp, else torch."""
     choice = None if engine is None else _SYNONYMS.get(engine.lower(), engine.lower())
     if choice not in (*ENGINE_CHOICES, None):
         raise UsageError(f"{engine!r} is not one of {', '.join(ENGINE_CHOICES)}; a model is fetched with `meshd pull`")
@@ -124,7 +124,7 @@ def _delete_downloads(state: Path) -> None:
             typer.echo(f"deleted {-(-freed_bytes // MB)} MB of unfinished downloads")
         store.sweep()
     except MeshdError as error:
-        warn(f"unfinished downloads stay: {error.message}")
+        warn(f"unfinished downloads could not be deleted: {error.message}")
 
 
 def _refuse_a_service(state: Path | None) -> None:

@@ -17,8 +17,8 @@ from meshd.fleet.ledger import Ledger, default_folder
 from meshd.fleet.packages.software import engines_of
 
 _ABOUT: Final = """\
-Makes machines that answer to SSH into nodes of one room, and looks after them.
-Without devices a command means all that were equipped from here.
+Install and manage meshd over SSH, so that machines form one room (a cluster).
+If no device is named, a command applies to all that were set up from here.
 
 commands:
   equip (default)   install, configure and start; run it again to repair
@@ -28,8 +28,8 @@ commands:
   logs              print the logs, merged by time
   run -- COMMAND    run a command on every device
   key               print the API key
-  rotate-key        change the mesh key while the room serves
-  remove            undo equip
+  rotate-key        change the mesh key without downtime
+  remove            uninstall meshd from the devices
 """
 _ONLY_WITH: Final = {
     "barred": ("--except", ["rotate-key"]),
@@ -95,35 +95,37 @@ def _parser() -> argparse.ArgumentParser:
     add("words", nargs="*", metavar="USER@HOST[:PORT]", help="devices; the first word may be a command")
     add("--version", action="version", version=f"mass-equip {__version__}")
     add("-f", dest="file", type=Path, metavar="FILE", help="a list of devices: lines, CSV, Ansible's INI or TOML")
-    add("--parallel", type=int, default=8, metavar="N", help="devices that are changed at a time (default: 8)")
-    add("--wait", type=_seconds, default=600, metavar="S", help="how long a device may take to serve or to run (600)")
+    add("--parallel", type=int, default=8, metavar="N", help="number of devices to change in parallel (default: 8)")
+    add("--wait", type=_seconds, default=600, metavar="S", help="timeout for startup or a command (default: 600)")
     add("--fleet", type=Path, metavar="DIR", help=f"inventory folder (default: {default_folder()})")
     add("--dry-run", action="store_true", help="show every change, make none")
-    add("--json", action="store_true", help="one JSON document on stdout")
+    add("--json", action="store_true", help="print one JSON document on stdout")
 
-    add = parser.add_argument_group("remembered by equip and upgrade", "--jump '' and the like forget.").add_argument
-    add("--model", metavar="M", help="what the room serves")
-    add("--flags", metavar="TEXT", help="flags of meshd start for all devices, in one word")
+    add = parser.add_argument_group(
+        "remembered by equip and upgrade", "An empty value (--jump '') clears a saved one."
+    ).add_argument
+    add("--model", metavar="M", help="the model to serve")
+    add("--flags", metavar="TEXT", help="flags of meshd start for all devices, as one quoted argument")
     add("--wheels", type=_path, metavar="DIR", help="install from these wheels, without the network")
-    add("--engine", action=switch, help="with an engine (default: where it can be used)")
-    add("--gguf", action=switch, help="the engine is llama.cpp, not torch (default: for a GGUF, and for a short name)")
-    add("--system-site-packages", action=switch, help="use the device's own torch (Jetson) and the like")
+    add("--engine", action=switch, help="install an inference engine (default: where it can be used)")
+    add("--gguf", action=switch, help="use llama.cpp instead of torch (default: for a GGUF, and for a short name)")
+    add("--system-site-packages", action=switch, help="use system packages, such as a Jetson's own torch")
     add("--python", metavar="PATH", help="the Python to use there (default: the first of at least 3.11)")
     add("--jump", metavar="HOST", help="reach the devices through this one (ssh -J)")
     add("-i", dest="identity", type=_path, metavar="FILE", help="the SSH key to use")
 
     add = parser.add_argument_group("for some commands").add_argument
-    add("--accept-gap", action="store_true", help="restart or remove a device although it alone holds some layers")
+    add("--accept-gap", action="store_true", help="restart or remove a device even if it has a layer's only replica")
     add("--downgrade", action="store_true", help="equip, upgrade: replace a newer meshd")
-    add("-n", "--lines", type=int, default=20, metavar="N", help="logs: lines of each device (20)")
+    add("-n", "--lines", type=int, default=20, metavar="N", help="logs: lines per device (default: 20)")
     add("--follow", action="store_true", help="logs: keep printing new lines")
     add("--read", action="store_true", help="key, rotate-key: the read-only key for monitoring")
-    add("--except", dest="barred", metavar="NODE", help="rotate-key: bar this node and give it no new key")
-    add("--readmit", action="store_true", help="equip: let the named devices in although they were barred")
+    add("--except", dest="barred", metavar="NODE", help="rotate-key: block this node and give it no new key")
+    add("--readmit", action="store_true", help="equip: readmit the named devices after rotate-key --except")
     add("--grace", type=_seconds, default=10, metavar="S", help="rotate-key: how long clients may use the old key (10)")
     add("--all", action="store_true", help="remove: the whole fleet, without asking")
-    add("--purge", action="store_true", help="remove: identity and models too")
-    add("--forget", action="store_true", help="remove: forget a device that does not answer, too")
+    add("--purge", action="store_true", help="remove: also delete the identity and the models")
+    add("--forget", action="store_true", help="remove: also drop unreachable devices from the inventory")
     return parser
 
 

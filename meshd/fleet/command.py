@@ -54,7 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         _print([f"mass-equip: {error}"], sys.stderr)
         return 1
     except KeyboardInterrupt:
-        _print(["mass-equip: interrupted; the same command finishes what was begun"] if changes else [], sys.stderr)
+        _print(["mass-equip: interrupted; run the same command again to finish"] if changes else [], sys.stderr)
         return 130
 
 

@@ -75,4 +75,4 @@ def test_a_line_tells_the_time_until_the_first_answer():
     progress = lines(lambda line: written.append(line.text), of_bytes=False, time_left=lambda at: left_s[at.name])
     for stage in ("copy", "qspec", "loading"):
         progress(stage, 1, 4)
-    assert written == ["copy 25 %, first answer in about 3 min", "trial run 25 %", "loading 25 %"]
+    assert written == ["copy 25 %, ready in about 3 min", "trial run 25 %", "loading 25 %"]

@@ -73,9 +73,11 @@ def test_an_answer_that_was_cut_says_why(
         assert ("[" in said.out) == person, "a script reads answers only"
         return said.out if person else said.err
 
-    assert "[the answer was cut after 3 tokens; --max-tokens allows more]" in told("who?\n")
+    assert "[the response was truncated after 3 tokens; --max-tokens allows more]" in told("who?\n")
     question = "x" * (SPEC.context - len("user: \nassistant: ") - 2)
-    assert "[the answer was cut: the model's context is full; /new starts a new conversation]" in told(f"{question}\n")
+    assert "[the response was truncated: the model's context is full; /new starts a new conversation]" in told(
+        f"{question}\n"
+    )
 
 
 def test_a_question_beyond_the_context_names_the_cure(
@@ -88,7 +90,7 @@ def test_a_question_beyond_the_context_names_the_cure(
 def test_commands_and_several_lines(monkeypatch, capsys):
     rig = Rig(FakeChain(tuple(b"yes")))
     assert talk('one\n/clear\n/hlep\n"""two\n/bye\n"""\n/bye\nnever\n', rig, monkeypatch, person=True) == 0
-    assert "/quit ends" in capsys.readouterr().err
+    assert "/quit exits" in capsys.readouterr().err
     prompts = [bytes(request.prompt) for request in rig.chain.requests]
     assert prompts == [b"user: one\nassistant: ", b"user: two\n/bye\nassistant: "]
 
@@ -170,7 +172,7 @@ def test_a_silent_answer_says_what_it_waits_for(monkeypatch, capsys):
     assert "".join(piece.text for piece in waiting.explained(answer(), look)) == "Paris it is."
     assert capsys.readouterr().err.splitlines() == [
         "",
-        "[waiting: no device has taken layers 15..30 of m yet; pi held them, and went away]",
+        "[waiting: no device has loaded layers 15..30 of m yet; pi held them, and went offline]",
         "[waiting: layers 15..30 of m are loading, 40 %]",
     ]
 
@@ -192,8 +194,8 @@ def test_ollamas_commands_with_arguments_are_no_questions(monkeypatch, capsys):
     rig = Rig(FakeChain(tuple(b"yes")))
     assert talk("/set wordwrap\n/show info\n/tmp is full\n", rig, monkeypatch, person=True) == 0
     told = capsys.readouterr().err
-    assert told.count("/quit ends") == 2
-    assert "/set wordwrap does nothing here" in told
+    assert told.count("/quit exits") == 2
+    assert "/set wordwrap is not a supported command" in told
     assert [bytes(request.prompt) for request in rig.chain.requests] == [b"user: /tmp is full\nassistant: "]
 
 

@@ -21,7 +21,7 @@ def test_the_everyday_commands_come_first_and_every_command_is_listed_once(capsy
 
 def test_every_everyday_command_has_examples_that_parse(capsys):
     commands = typer.main.get_command(app).commands
-    for name in set(GROUPS["Everyday Commands"]) & set(commands):
+    for name in {*GROUPS["Everyday Commands"], *EXAMPLES}:
         assert run([name, "--help"]) == 0
         shown = capsys.readouterr().out
         for example in EXAMPLES[name]:

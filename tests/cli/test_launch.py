@@ -148,7 +148,7 @@ def test_the_users_settings_for_opencode_stand_with_the_rooms(rig, install, capf
     assert "replace your OPENCODE_CONFIG_CONTENT" in capfd.readouterr().err
     monkeypatch.setenv("OPENCODE_CONFIG_CONTENT", "{")
     assert run(["launch", "opencode"]) == 2
-    assert "OPENCODE_CONFIG_CONTENT is no JSON object" in capfd.readouterr().err
+    assert "OPENCODE_CONFIG_CONTENT is not a JSON object" in capfd.readouterr().err
 
 
 @pytest.mark.slow
@@ -346,7 +346,7 @@ def test_a_neighbours_model_is_not_loaded_here_and_its_lacks_are_known(rig, inst
         assert run(["launch", "codex", "--model", "large", "--url", url]) == 0
     out, err = capfd.readouterr()
     assert "model='large'" in out
-    assert "large takes tools only as meshd describes them" in err
+    assert "large has no native tool calling" in err
 
 
 def test_print_needs_no_agent_and_gives_a_script_without_the_key(rig, install, capfd, tmp_path):
@@ -369,7 +369,7 @@ def test_print_needs_no_agent_and_gives_a_script_without_the_key(rig, install, c
         (["claude", "--", "--cloud=task"], 2, "with `--cloud`, claude would not use this room"),
         (["claude", "--", "--settings"], 2, "--settings needs a file or JSON"),
         (["claude", "--", "--settings", "absent.json"], 2, "absent.json cannot be read"),
-        (["claude", "--", "--settings", "{"], 2, "--settings is no JSON object"),
+        (["claude", "--", "--settings", "{"], 2, "--settings is not a JSON object"),
         (["claude", "--resume"], 2, "go after --"),
         (["claude", "--model", "large"], 1, "only tiny: `meshd run large`"),
         (["claude", "--state-dir", "nowhere"], 1, "no node runs"),
@@ -407,7 +407,7 @@ def test_what_the_model_lacks_is_said_first_and_a_person_may_decline(rig, instal
     rig.chain.context = 8192
     assert run(["launch", "codex"]) == 0
     tools, context, *_ = capfd.readouterr().err.splitlines()
-    assert "tools only as meshd describes them" in tools
+    assert "no native tool calling" in tools
     assert "it has 8192 tokens" in context
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.setattr(command, "can_ask", lambda: True)
@@ -454,7 +454,7 @@ def test_the_disk_is_mentioned_once_and_only_if_it_is_used(rig, install, capfd, 
     for size, said in ((0, False), ("auto", True), ("auto", False)):
         monkeypatch.setattr(command, "status_of", lambda _, size=size: structs.replace(IDLE, cache_disk_mb=size))
         assert run(["launch", "codex"]) == 0
-        assert ("but no questions or answers" in capfd.readouterr().err) == said
+        assert ("but not your messages or the responses" in capfd.readouterr().err) == said
 
 
 @pytest.mark.slow

@@ -106,7 +106,7 @@ def test_nothing_is_installed_beside_a_daemon_that_was_started_by_hand(
     monkeypatch.setattr(systemd_unit, "has_systemd", lambda: systemd)
     with StateFolder(tmp_path / "state"):
         assert run(["service", "install", "--user", "--state-dir", str(tmp_path / "state")]) == 1
-    assert f"meshd runs here already (process {os.getpid()})" in capsys.readouterr().err
+    assert f"meshd is already running (process {os.getpid()})" in capsys.readouterr().err
     assert told() == ""
 
 

@@ -30,10 +30,10 @@ FILES = {
 SLIPS = [
     # names
     ("run smolm2-135m", "cannot be pulled", "did you mean smollm2-135m?"),
-    ("run qwen3", "weighs 4.7 GB", "meshd invite"),
+    ("run qwen3", "needs 4.7 GB", "meshd invite"),
     ("run qwen3:7b", "cannot be pulled", "qwen3-8b"),
     ("run vicuna 7b", "'vicuna'", "quotes"),
-    ("run llama3.2", "weighs 1.9 GB", "meshd invite"),
+    ("run llama3.2", "needs 1.9 GB", "meshd invite"),
     ("run llama3.2:7b", "cannot be pulled", "llama3.2:1b, llama3.2:3b"),
     ("run llama3.2:1b@bf16", "is a GGUF", "leave out @bf16"),
     ("run starcoder2:3b", "Ollama's library", "meshd search"),
@@ -69,7 +69,7 @@ SLIPS = [
     ("start --mesh-key WHOLE-KEY", "this is a key", "meshd key add"),
     ("start --mesh-key mesh.txt", "no file", "meshd key new"),
     # sizes
-    ("run qwen3-30b-a3b", "weighs 17.3 GB and this device holds 1.6 GB", "meshd invite"),
+    ("run qwen3-30b-a3b", "needs 17.3 GB and this device holds 1.6 GB", "meshd invite"),
     ("start --capacity-mb 1,5GB", "not a size", "2GB"),
     ("start --capacity-mb half", "not a size", "900MB"),
     ("start --context 8", "--context", "between 16"),

@@ -48,5 +48,5 @@ def stops_and_starts_again(room, device):
     assert "stopped this device's node" in device.meshd("stop")
     rooms.until(lambda: room.peer(device)["state"] == "left", "the room has heard its goodbye", PATIENCE_S)
     assert "no node runs" in device.meshd("stop")
-    assert "the node runs" in device.meshd("restart")
+    assert "the node is running" in device.meshd("restart")
     assert len(room.answer(device).tokens) == TOKENS

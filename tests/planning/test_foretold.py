@@ -182,7 +182,7 @@ def test_a_model_that_cannot_be_cut_is_not_offered_to_two_smaller_devices(comman
     assert commands.offer().fits == "1.1 GB short on one device (cannot be cut)"
     assert searched(commands, "gemma3n:e2b").endswith("(cannot be cut)")
     assert searched(commands, "qwen3-4b") == "the room"
-    with pytest.raises(DoesNotFit, match=r"cannot be cut, and the largest device is 1\.1 GB short"):
+    with pytest.raises(DoesNotFit, match=r"cannot be sharded, and the largest device is 1\.1 GB short"):
         commands.launch._accept("gemma3n:e2b", True, 3100 * MB)
 
 
@@ -191,7 +191,7 @@ def test_a_plan_says_that_an_older_node_reports_no_disks(commands):
     document = commands.documents["/mesh/peers"]
     for peer in (document["self"], *document["peers"]):
         del peer["status"]["disk_free_mb"], peer["gpus"], peer["ram_mb_per_s"], peer["site"], peer["models"]
-    assert "free disk space is not reported, so it counts as enough: n1, n2" in commands.typed("plan", "m").err
+    assert "free disk space is not reported, so it is assumed to be enough: n1, n2" in commands.typed("plan", "m").err
 
 
 @pytest.mark.parametrize(("disk_mb", "from_disk"), [(None, True), (2000, True), (1400, False)])
@@ -206,8 +206,8 @@ def test_the_disk_is_offered_only_where_it_has_space_for_the_rest(commands, disk
 def test_a_node_that_is_blocked_counts_for_no_command(commands):
     commands.see(two_devices(2500), LARGE)
     commands.documents["/mesh/peers"]["peers"][0]["blocked"] = True
-    assert "n2 takes no part: it is on the block list" in commands.typed("plan", "m", status=1).err
-    assert "2.0 GB in the room. n2 takes no part" in commands.typed("search").out
+    assert "n2 is not used: it is on the block list" in commands.typed("plan", "m", status=1).err
+    assert "2.0 GB in the room. n2 is not used" in commands.typed("search").out
     assert not commands.offer().runs
 
 

@@ -52,7 +52,10 @@ def test_a_laptop_reaches_all_of_home_through_one_port_and_says_how():
         for name in ("laptop", "desk"):
             codes = {finding["code"] for finding in json.loads(printed(room, name, "doctor", "--json"))["findings"]}
             assert not codes & {"firewall", "one_way_link", "unreachable_address", "unreached"}
-        until(lambda: "without desk: no way to mini" in printed(room, "laptop", "doctor"), "the doctor names the way")
+        until(
+            lambda: "without desk: no connection to mini" in printed(room, "laptop", "doctor"),
+            "the doctor names the way",
+        )
 
 
 @pytest.mark.soak

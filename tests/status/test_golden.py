@@ -70,7 +70,7 @@ def test_a_question_that_waits_shows_the_prompts_progress():
     status["reading"] = [
         {"request": "a", "model": status["model"], "tokens": 800, "read": 200, "cached": 0, "eta_s": 170}
     ]
-    assert "reading a prompt, 200 of 800 tokens (25%), about 3 min left" in printed(documents)
+    assert "processing a prompt, 200 of 800 tokens (25%), about 3 min left" in printed(documents)
 
 
 def test_hive_and_doctor_say_why_a_node_keeps_no_spare():
@@ -101,4 +101,4 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("name", ["fetching", "fetching_for_the_list"])
 def test_run_tells_the_nodes_estimate(name):
-    assert "download 40 %, first answer in about 35 s" in printed(live(name))
+    assert "download 40 %, ready in about 35 s" in printed(live(name))

@@ -59,7 +59,7 @@ class Loopback:
             elif one.kind == "freeze":
                 self.room.freeze(name)
             else:
-                raise LocalError(f"processes of one host cannot suffer a {one.kind}")
+                raise LocalError(f"the fault {one.kind} cannot be injected without network namespaces")
 
     def release(self, one: Strike) -> None:
         """Revert the fault."""

@@ -180,7 +180,7 @@ class Experiment:
 
     def _undisturbed(self, asked: ObservedRequest) -> tuple[int, ...]:
         if asked.code:
-            raise LocalError(f"the room does not answer before anything is done to it: {asked.message}")
+            raise LocalError(f"a request failed before any fault was injected: {asked.message}")
         return asked.tokens
 
     def _strike_all(self) -> None:

@@ -85,7 +85,7 @@ class Show:
 
     def _picture(self) -> Group:
         nodes = Table(box=None, padding=(0, 2))
-        for column in ("node", "layers", "struck by"):
+        for column in ("node", "layers", "fault"):
             nodes.add_column(column)
         for name, layers in self._places.items():
             by = self._struck.get(name, "")
@@ -104,7 +104,7 @@ def summary(report: Report) -> list[str]:
     if report.hanging:
         lines.append(f"{report.hanging:6d} did not end")
     strikes = ", ".join(f"{count} {kind}" for kind, count in sorted(figures["strikes"].items()))
-    lines.append(f"strikes: {strikes or 'none'}")
+    lines.append(f"injected faults: {strikes or 'none'}")
     for kind, lengths in sorted(verdict.by_kind(report.answers, report.done, report.outages).items()):
         ordered = sorted(lengths)
         lines.append(

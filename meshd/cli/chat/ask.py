@@ -42,39 +42,43 @@ ASK_TOKENS: Final = 256
 CHAT_TEMPERATURE: Final = 0.7
 
 MAX_TOKENS_OPTION: Final = typer.Option(
-    "--max-tokens", metavar="N", min=1, max=MAX_TOKENS, help="Longest answer in tokens."
+    "--max-tokens", metavar="N", min=1, max=MAX_TOKENS, help="Maximum number of tokens to generate."
 )
 TEMPERATURE_OPTION: Final = typer.Option(
     "--temperature",
     metavar="T",
     min=0.0,
     max=MAX_TEMPERATURE,
-    help="0 always takes the most likely token. Default: that of a Modelfile, else 0, or 0.7 in a chat.",
+    help="Sampling temperature; 0 is greedy. Default: the Modelfile's value, else 0 (0.7 in a chat).",
 )
 MaxTokens = Annotated[int, MAX_TOKENS_OPTION]
 Temperature = Annotated[float | None, TEMPERATURE_OPTION]
 Seed = Annotated[
     int | None,
-    typer.Option("--seed", metavar="N", min=-MAX_SEED - 1, max=MAX_SEED, help="The same seed gives the same answer."),
+    typer.Option(
+        "--seed", metavar="N", min=-MAX_SEED - 1, max=MAX_SEED, help="Random seed, for reproducible sampling."
+    ),
 ]
 System = Annotated[str | None, typer.Option("--system", metavar="TEXT", help="The system message.")]
 Model = Annotated[
     str | None, typer.Option("--model", metavar="NAME", help="One of the room's models. [default: the first]")
 ]
-ShowRoute = Annotated[bool, typer.Option("--show-route", "--verbose", help="Print which nodes computed the answer.")]
+ShowRoute = Annotated[
+    bool, typer.Option("--show-route", "--verbose", help="Print the speed, and the nodes that served the request.")
+]
 
 _NO_PLAIN_WORD: Final = re.compile(r"\s|^-$|://|[a-z.]\S*:\d+$")  # quoted text, standard input, or an address
 _AFRESH: Final = "/new starts a new conversation"
 _BLOCK: Final = '"""'
 # Only Ollama's commands count with arguments: "/tmp is full" is a question.
 _COMMAND: Final = re.compile(r"/([a-z]+|\?|(set|show|load|save|help|\?) .*)", re.DOTALL)
-_HELP: Final = f"{_AFRESH}, /quit ends, Ctrl-C stops an answer; several lines go between {_BLOCK} and {_BLOCK}"
+_HELP: Final = f"{_AFRESH}, /quit exits, Ctrl-C stops a response; several lines go between {_BLOCK} and {_BLOCK}"
 
 
 def ask(
     words: Annotated[
         list[str],
-        typer.Argument(metavar="PROMPT", help="The question, which may name picture files; - reads standard input."),
+        typer.Argument(metavar="PROMPT", help="The prompt, which may name image files; - reads standard input."),
     ],
     url: NodeUrl = None,
     state: StateDir = None,
@@ -86,13 +90,13 @@ def ask(
     show_route: ShowRoute = False,
     model: Model = None,
 ) -> None:
-    """Ask one question and print the answer as it comes. If the node dies, it continues at a peer or the next --url."""
+    """Send one prompt and stream the response. If the node fails, the request continues at a peer or the next --url."""
     prompt = _question(words)
     text = stdin_text() if prompt == "-" else text_of(prompt, "PROMPT")
     if not (text if raw else text.strip()):  # usually an empty variable or file in a script
-        raise UsageError(f"{'standard input' if prompt == '-' else 'PROMPT'} is empty: there is nothing to answer")
+        raise UsageError(f"{'standard input' if prompt == '-' else 'PROMPT'} is empty: give a prompt")
     if raw and system:
-        raise UsageError("--system is a message of the chat template, which --raw leaves out")
+        raise UsageError("--system needs the chat template, which --raw disables: use only one of them")
     body: dict[str, Any] = {"max_tokens": max_tokens, "temperature": temperature, "seed": seed}
     start = opening(system)
     client, first = _connect(url, state)
@@ -123,7 +127,7 @@ def chat(
     system: System = None,
     model: Model = None,
 ) -> None:
-    """Have a conversation. Ctrl-C stops an answer, /help lists the commands, /quit or Ctrl-D ends."""
+    """Chat with a running model. Ctrl-C stops a response, /help lists the commands, /quit or Ctrl-D exits."""
     client, first = _connect(url, state)
     with client:
         model = model or first
@@ -184,7 +188,7 @@ def _help_for(command: str) -> str:
     words = command.split()
     if words[0] in ("/help", "/?") or command in ("/set", "/show"):
         return f"{_HELP}\n{COMMANDS}"
-    return f"{' '.join(words[:2])} does nothing here. {_HELP}; /help lists more"
+    return f"{' '.join(words[:2])} is not a supported command. {_HELP}; /help lists more"
 
 
 def _next_message() -> str:
@@ -239,8 +243,8 @@ def _without_reasoning(answer: Generator[Piece, None, None]) -> Generator[Piece,
 
 def _why_cut(answer: Mapping[str, Any], max_tokens: int) -> str:
     if answer["usage"]["completion_tokens"] >= max_tokens:
-        return f"[the answer was cut after {max_tokens} tokens; --max-tokens allows more]"
-    return f"[the answer was cut: the model's context is full; {_AFRESH}]"
+        return f"[the response was truncated after {max_tokens} tokens; --max-tokens allows more]"
+    return f"[the response was truncated: the model's context is full; {_AFRESH}]"
 
 
 def _print_stream(answer: Generator[Piece, None, None]) -> Mapping[str, Any] | None:

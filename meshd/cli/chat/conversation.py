@@ -79,7 +79,7 @@ class Conversation:
 
     def _set_format(self, given: str) -> str:
         self.body["response_format"] = response_format(given) if given else None
-        return f"answers are {'JSON' if given else 'free text'}"
+        return f"responses are {'JSON' if given else 'free text'}"
 
     def _set_parameter(self, words: Sequence[str]) -> str:
         if len(words) != 2 or (name := words[0].replace("num_predict", "max_tokens")) not in _PARAMETERS:

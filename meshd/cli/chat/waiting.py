@@ -50,7 +50,7 @@ def lacking(client: Client, model: str | None) -> str:
 def _reading(client: Client, model: str) -> str:
     """Describe the node's newest prefill for a model; "" if there is none."""
     rows = [row for row in status_of(client).reading if row.model == model and row.read]
-    return f"reading a prompt, {reading_words(rows[-1])}" if rows else ""
+    return f"processing a prompt, {reading_words(rows[-1])}" if rows else ""
 
 
 class _Notes:

@@ -20,28 +20,31 @@ def drain(
     state: StateDir = None,
     timeout: Timeout = 60.0,
 ) -> None:
-    """Hand running answers to other nodes and take no new work."""
+    """Move running requests to other nodes and accept no new ones."""
     give_up = time.monotonic() + timeout
     with connect(url, state, timeout_s=10) as client:
         client.post("/admin/drain")
         while running := _running(status_of(client)):
             if time.monotonic() >= give_up:
-                raise LocalError(f"{running} still run after {timeout:g} s; they keep running, nothing new starts")
+                raise LocalError(
+                    f"timed out: {running} still run after {timeout:g} s. They continue, and the node accepts no new"
+                    " requests"
+                )
             time.sleep(0.1)
     typer.echo("drained")
 
 
 def _running(status: StatusDocument) -> str:
     """Describe the work that the node has not handed over yet."""
-    kinds = {"requests that it answers": status.owned, "sessions through its layers": status.relayed}
+    kinds = {"client requests": status.owned, "pipeline sessions": status.relayed}
     return " and ".join(f"{count} {what}" for what, count in kinds.items() if count)
 
 
 def resume(url: NodeUrl = None, state: StateDir = None) -> None:
-    """Take work again after drain."""
+    """Accept requests again after `meshd drain`."""
     with connect(url, state, timeout_s=10) as client:
         client.post("/admin/resume")
-    typer.echo("taking work")
+    typer.echo("accepting requests")
 
 
 # --- meshd wait -------------------------------------------------------------------------------------------------------
@@ -52,7 +55,9 @@ _REFUSED: Final = (Unauthorized.status, Forbidden.status)
 def wait(
     url: NodeUrl = None,
     state: StateDir = None,
-    ready: Annotated[bool, typer.Option("--ready", help="The room can answer, even if from a disk.")] = False,
+    ready: Annotated[
+        bool, typer.Option("--ready", help="The room can serve requests, even if some layers run from disk.")
+    ] = False,
     nodes: Annotated[int, typer.Option("--nodes", min=0, help="At least N nodes are alive, this one included.")] = 0,
     replicas: Annotated[int, typer.Option("--replicas", min=0, help="At least N nodes hold each layer.")] = 0,
     timeout: Timeout = 60.0,
@@ -70,7 +75,7 @@ def wait(
         if not lacking:
             return
         if time.monotonic() >= give_up:
-            raise LocalError(f"not within {timeout:g} s: {lacking}")
+            raise LocalError(f"not ready after {timeout:g} s: {lacking}")
         time.sleep(0.1)
 
 

@@ -11,12 +11,12 @@ from meshd.errors import LocalError
 from meshd.links.identity import node_key
 from meshd.system.state_folder import StateFolder
 
-app = typer.Typer(help="This device's identity in the room.", no_args_is_help=True)
+app = typer.Typer(help="Show or replace this device's node identity.", no_args_is_help=True)
 
 
 @app.command()
 def show(state: StateDir = None, as_json: Json = False) -> None:
-    """This device's node id."""
+    """Print this device's node ID."""
     folder = state_dir(state)
     key = node_key.show(folder)
     if key is None:
@@ -27,7 +27,7 @@ def show(state: StateDir = None, as_json: Json = False) -> None:
 
 @app.command()
 def new(state: StateDir = None) -> None:
-    """A new identity for a device whose disk was cloned. Refuses while the daemon runs."""
+    """Create a new identity for a device whose disk was cloned. Stop the node first."""
     with StateFolder(state_dir(state)) as folder:
         key = node_key.renew(folder)
     typer.echo(key.node_id)

@@ -35,16 +35,18 @@ Tail = Callable[[int | None], tuple[list[str], int]]
 
 
 def logs(
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on printing until Ctrl-C.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new lines until Ctrl-C.")] = False,
     node: Node = None,
-    lines: Annotated[int, typer.Option("--lines", "-n", min=0, max=10_000, help="How many of the last lines.")] = 100,
+    lines: Annotated[
+        int, typer.Option("--lines", "-n", min=0, max=10_000, help="Number of recent lines to print.")
+    ] = 100,
     url: NodeUrl = None,
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:
     """Print the log of this device's node, or of another one."""
     if as_json and follow:
-        raise UsageError("--follow goes on printing; --json prints one document and ends")
+        raise UsageError("--follow cannot be combined with --json, which prints one document and exits")
     folder, foreign = state_dir(state), foreign_urls(url, state)
     with ExitStack() as stack:
         if foreign or node is not None:
@@ -93,9 +95,7 @@ def _over_http(client: Client, node: str | None, count: int) -> Tail:
         return answer["lines"], answer["cursor"]
 
     if status_of(client).version == UNNUMBERED:
-        raise LocalError(
-            "the node that is asked runs an older meshd, which passes no logs on; `meshd upgrade` it first"
-        )
+        raise LocalError("that node runs an older meshd, which cannot serve logs; `meshd upgrade` it first")
     if node is not None:
         _meet(client, node)
     return tail
@@ -110,16 +110,16 @@ def _meet(client: Client, name: str) -> None:
 
 
 def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> None:
-    """Restart this device's node, or start it. It hands its answers over, keeps its models, and runs what is installed now."""
+    """Restart or start this device's node with the installed version. Other nodes take over its requests; models stay."""
     if not url:
         state = own_node.state_to_control(state)
     folder, foreign = state_dir(state), foreign_urls(url, state)
     if len(foreign) > 1:
-        raise UsageError("--url: give the one node that is meant")
+        raise UsageError("--url: give only one node")
     if node is not None:
         with Client(foreign or own_node.ensure(folder).url, key=api_key(folder)) as client:
             _meet(client, node)
-            typer.echo(f"{restart_peer(client, node)} runs")
+            typer.echo(f"{restart_peer(client, node)} is running")
         return
     if foreign:
         with Client(foreign, key=api_key(folder)) as client:
@@ -129,7 +129,7 @@ def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> N
     else:
         restart_own(folder)
     names = "" if foreign else ", ".join([*kept(folder), *returning(folder)])
-    typer.echo("the node runs" + (f", and brings back {names}" if names else ""))
+    typer.echo("the node is running" + (f", and reloads {names}" if names else ""))
 
 
 def restart_own(folder: Path) -> None:
@@ -150,7 +150,9 @@ def restart_own(folder: Path) -> None:
 
 
 def leave(state: StateDir = None) -> None:
-    """Leave the room: end this device's node, and forget the room's key, addresses, list and conversations. Models stay."""
+    """Leave the room: stop this device's node, and delete the room's key, addresses, model list and cached prompts.
+
+    Downloaded models are kept."""
     from meshd.node.leaving import forget_room, require_own_key
 
     folder = state_dir(state)
@@ -164,7 +166,7 @@ def leave(state: StateDir = None) -> None:
         if service is not None:
             service.check_rights()
         if layers := held_only_here(folder):
-            warn(f"only this device holds layers {layers}; `meshd doctor` in the room shows what it lacks")
+            warn(f"only this device holds layers {layers}; `meshd doctor` on another device shows what is missing")
         if service is not None:
             service.uninstall()
     background.stop(folder)

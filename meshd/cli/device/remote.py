@@ -25,21 +25,21 @@ from meshd.vocabulary import MESH_PORT
 _PATH: Final = "/admin/remote"
 _ANSWER_S: Final = 90.0
 
-app = typer.Typer(help="Let devices reach the room from outside.", no_args_is_help=True, rich_markup_mode=None)
+app = typer.Typer(help="Let devices reach the room over the internet.", no_args_is_help=True, rich_markup_mode=None)
 
 
 @app.command(short_help="Open the mesh port to the internet.")
 def on(
     address: Annotated[
         str | None,
-        typer.Option("--address", metavar="HOST[:PORT]", help="A DNS name, or the address of a manual forward."),
+        typer.Option("--address", metavar="HOST[:PORT]", help="A DNS name, or the address of a manual port forward."),
     ] = None,
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:
-    """Open the mesh port to the internet: ask the router by UPnP, or else say what to forward.
+    """Open the mesh port to the internet with UPnP, or print the port forward to set up on the router.
 
-    Only members and invited devices get in. The HTTP port stays closed."""
+    Only members and invited devices can connect. The HTTP port stays closed."""
     folder = state_dir(state)
     if address is not None:
         try:
@@ -49,20 +49,20 @@ def on(
     url = own_node.url(folder, state)
     order = {"on": True, "address": address}
     if (opened := _ask(url, folder, order)) is None:
-        typer.echo("The room had no key. This node made one, and restarts to open itself to the network.", err=True)
+        typer.echo("The room had no key. This node made one, and restarts to listen on the network.", err=True)
         with Client([url], key=api_key(folder), timeout_s=_ANSWER_S) as client:
             wait_for(lambda: status_of(client).mesh_ids)
         opened = _ask(url, folder, order)
     if opened is None:
-        raise LocalError("the node has not come back with its key; `meshd logs` shows why")
+        raise LocalError("the node did not restart with its new key; `meshd logs` shows why")
     _show(opened, as_json=as_json)
     if not as_json:
         typer.echo("Members and invites now use that address. `meshd remote status` shows when it was last reached.")
 
 
-@app.command(short_help="Close it again.")
+@app.command(short_help="Close the mesh port to the internet.")
 def off(state: StateDir = None, as_json: Json = False) -> None:
-    """Disconnect the members that came in from outside, and have the router close the mesh port."""
+    """Disconnect the remote members, and have the router close the mesh port."""
     folder = state_dir(state)
     node = background.find(folder)
     before = node and _ask(node.url, folder)
@@ -75,9 +75,9 @@ def off(state: StateDir = None, as_json: Json = False) -> None:
         warn(f"{before.address} was forwarded by hand, and stays open until you remove that rule in the router")
 
 
-@app.command(short_help="Say whether it is open, and where.")
+@app.command(short_help="Show whether remote access is on, and its address.")
 def status(state: StateDir = None, as_json: Json = False) -> None:
-    """Say whether this device takes members from outside, and when the room's open ports were last reached."""
+    """Show whether this device accepts remote members, and when the room's open ports were last reached."""
     folder = state_dir(state)
     node = background.find(folder)
     remote = (node and _ask(node.url, folder)) or _while_stopped(folder)
@@ -125,7 +125,9 @@ def _show(remote: RemoteStatus, *, as_json: bool) -> None:
         leads = "has agreed to forward" if remote.by == "upnp" and not remote.problem else "must forward"
         typer.echo(f"The router {leads} that port, for TCP and UDP, to {remote.forward_to}.")
     if remote.disconnected:
-        typer.echo(f"Disconnected: {', '.join(remote.disconnected)}. They keep the mesh key, and rejoin at home.")
+        typer.echo(
+            f"Disconnected: {', '.join(remote.disconnected)}. They keep the mesh key, and rejoin on the local network."
+        )
     if remote.exposed:
         remedy = "run `meshd remote off` on the room's other devices too"
         warn(f"these members can still connect over the internet: {', '.join(remote.exposed)}; {remedy}")

@@ -23,7 +23,7 @@ from meshd.system.state_folder import holder_of
 NOT_RUNNING: Final = 3
 
 app = typer.Typer(help="Start this device's node at boot and keep it running.", no_args_is_help=True)
-User = Annotated[bool, typer.Option("--user", help="A service of your own, which needs no root.")]
+User = Annotated[bool, typer.Option("--user", help="Use a per-user service, which does not need root.")]
 
 
 @app.command()
@@ -91,7 +91,9 @@ def put_in_place(service: Service) -> None:
         service.check_rights()
         replaces = background.is_plain(service.state)
         if not (replaces or service.file.exists()) and (pid := holder_of(service.state)):  # it may have flags
-            raise LocalError(f"meshd runs here already (process {pid}): end it with `meshd stop`, then run this again")
+            raise LocalError(
+                f"meshd is already running (process {pid}): stop it with `meshd stop`, then run this again"
+            )
         service.make_state_folder()
         if replaces:
             background.stop(service.state)

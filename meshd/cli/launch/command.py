@@ -37,10 +37,12 @@ _TOLD_FILE: Final = "launch.told"
 
 def launch(
     name: Annotated[str, typer.Argument(metavar="AGENT", help=f"One of {', '.join(AGENTS)}.")],
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="[-- ARGS]", help="For the agent.")] = None,
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- ARGS]", help="Arguments to pass to the agent.")
+    ] = None,
     model: Annotated[
         str | None,
-        typer.Option("--model", metavar="NAME", help="One of the room's models. [default: the first that suits]"),
+        typer.Option("--model", metavar="NAME", help="One of the room's models. [default: the first suitable one]"),
     ] = None,
     only_print: Annotated[
         bool, typer.Option("--print", help="Show the variables, files and command, and start nothing.")
@@ -160,10 +162,14 @@ def _tell_of_disk(status: StatusDocument, folder: Path) -> None:
     told = folder / _TOLD_FILE
     if not status.cache_disk_mb or told.exists():
         return
-    rest = "but no questions or answers" if status.cache_disk_mb == "auto" else "and so are questions and answers"
+    rest = (
+        "but not your messages or the responses"
+        if status.cache_disk_mb == "auto"
+        else "and so are your messages and the responses"
+    )
     note(
-        f"an agent's instructions are kept on the devices' disks, {rest}. "
-        "`meshd cache --clear` erases them, and a node that is started with --cache-disk-mb 0 keeps none"
+        f"an agent's system prompts are cached on the devices' disks, {rest}. `meshd cache --clear` erases them, and a"
+        " node that is started with --cache-disk-mb 0 keeps none"
     )
     with suppress(OSError):  # then it is said again
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)

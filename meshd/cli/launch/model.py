@@ -48,10 +48,10 @@ def choose(client: Client, agent: Agent, given: str | None, advice: Advice) -> s
             others = f", only {', '.join(chatting)}" if chatting else ""
             raise LocalError(f"the room has no model {given!r}{others}: `meshd run {shlex.quote(given)}` adds it")
         if name not in chatting:
-            raise LocalError(f"{name} does not chat: {advice(name)}")
+            raise LocalError(f"{name} is not a chat model: {advice(name)}")
         return name
     if not chatting:
-        raise LocalError(f"the room has no model that chats: {advice('')}")
+        raise LocalError(f"the room has no chat model: {advice('')}")
     return next((name for name in chatting if name in running and _suits(client, agent, name)), chatting[0])
 
 
@@ -116,9 +116,8 @@ def shortcomings(agent: Agent, model: AgentModel, advice: Advice = lambda _: "ru
     found = []
     if agent.calls_tools and not model.has_tools:
         found.append(
-            f"{model.name} takes tools only as meshd describes them, since its chat template has none, "
-            f"so {agent.program} will hardly read or edit files: "
-            f"{advice(model.name)}, and `meshd launch aider` needs no tools"
+            f"{model.name} has no native tool calling in its chat template, so {agent.program} will often fail to read or"
+            f" edit files: {advice(model.name)}, and `meshd launch aider` needs no tools"
         )
     needed = _needed_tokens(agent)
     if model.context < needed:
@@ -129,7 +128,7 @@ def shortcomings(agent: Agent, model: AgentModel, advice: Advice = lambda _: "ru
             longer = f"if `meshd show {name}` allows more, raise --context or add memory (`meshd invite`)"
             cure = f"{longer}; else {advice(model.name)}"
         found.append(
-            f"the context of {model.name} is too short: it has {model.context} tokens, and {agent.program} needs "
-            f"{needed}, of which its instructions take about {agent.prompt_tokens}; {cure}"
+            f"the context of {model.name} is too short: it has {model.context} tokens, and {agent.program} needs"
+            f" {needed}, of which its system prompt takes about {agent.prompt_tokens}; {cure}"
         )
     return found

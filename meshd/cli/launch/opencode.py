@@ -107,8 +107,8 @@ def _refuse_other_providers(program: str, environment: Mapping[str, str], projec
     printed = _output(program, environment, "api", "config.get", _STANDALONE, folder=project)
     if allowed := _allowed_others(_sources(printed)):
         raise LocalError(
-            f"opencode could send your code to {', '.join(allowed)}, which outranks the room's settings: "
-            "take `enabled_providers` or those `policies` out there, and use `disabled_providers`"
+            f"opencode could send your code to {', '.join(allowed)}, which overrides the room's settings: take"
+            " `enabled_providers` or those `policies` out there, and use `disabled_providers`"
         )
 
 

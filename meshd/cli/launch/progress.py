@@ -62,7 +62,7 @@ class ProgressTitle:
         self._first: list[str] = []
         self._last: deque[str] = deque(maxlen=_LAST_PROMPTS)
         self._idle = "ready"
-        note("this window's title shows how far a prompt is read, and so does `meshd status`")
+        note("this window's title shows the progress of prompt processing, and so does `meshd status`")
         _control(_SAVE_TITLE)
 
     def progress(self, text: str) -> None:

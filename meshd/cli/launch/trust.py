@@ -46,7 +46,7 @@ def _as_taken_by(agent: Agent, authority: bytes) -> bytes:
     try:
         return authority if agent.takes_address_limits else limited_by_names_only(authority)
     except ValueError as error:
-        raise LocalError(f"the node's authority cannot be read: {error}") from None
+        raise LocalError(f"the node's CA certificate cannot be read: {error}") from None
 
 
 def _system_certificates() -> bytes:

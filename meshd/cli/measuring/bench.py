@@ -72,12 +72,14 @@ class Measured:
 def bench(
     url: NodeUrl = None,
     state: StateDir = None,
-    concurrency: Annotated[str, typer.Option("--concurrency", help="Clients at once, such as 1,2,4,8.")] = "1,2,4,8",
-    requests: Annotated[int, typer.Option("--requests", min=1, help="Requests of each client.")] = 3,
-    max_tokens: Annotated[int, typer.Option("--max-tokens", min=2, max=MAX_TOKENS, help="Tokens of each answer.")] = 64,
+    concurrency: Annotated[
+        str, typer.Option("--concurrency", help="Numbers of concurrent clients, such as 1,2,4,8.")
+    ] = "1,2,4,8",
+    requests: Annotated[int, typer.Option("--requests", min=1, help="Requests per client.")] = 3,
+    max_tokens: Annotated[int, typer.Option("--max-tokens", min=2, max=MAX_TOKENS, help="Tokens per response.")] = 64,
     as_json: Json = False,
 ) -> None:
-    """Measure the room: time to the first token and tokens per second, with one client and with several."""
+    """Measure the room's time to first token, latency and throughput, with one client and with concurrent clients."""
     levels = _levels(concurrency)
     client_of = partial(connect, url, state)
     with client_of() as client:
@@ -194,7 +196,7 @@ def _percent(share: float | None) -> str:
 def _draw(label: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> None:
     table = Table(box=None, pad_edge=False, title=", ".join(f"{key} {value}" for key, value in label.items()))
     guessed = any(row["right_guesses"] is not None for row in rows)
-    speeds = ("tokens/s", "right guesses") if guessed else ("tokens/s",)
+    speeds = ("tokens/s", "acceptance rate") if guessed else ("tokens/s",)
     for heading in ("", "clients", "tokens", "first token", "latency", *speeds, "speed-up", "failed", "route"):
         table.add_column(heading)
     for row in rows:

@@ -42,24 +42,26 @@ DEFAULT_PROMPT = "Write a short story about a lighthouse keeper who finds a mess
 
 
 def demo(
-    nodes: Annotated[int, typer.Option("--nodes", min=2, max=32, help="How many daemons.")] = 4,
+    nodes: Annotated[int, typer.Option("--nodes", min=2, max=32, help="Number of nodes to start.")] = 4,
     chaos: Annotated[
         float,
         typer.Option(
             "--chaos",
             min=0,
             max=MAX_CHAOS_S,
-            help="Seconds of random kills, freezes and (as root) cuts.",
+            help="Seconds of random kills, freezes and (as root) network partitions.",
         ),
     ] = 0,
     keep: Annotated[bool, typer.Option("--keep", help="Leave the room running and print what to try.")] = False,
-    prompt: Annotated[str, typer.Option("--prompt", help="What to ask.")] = DEFAULT_PROMPT,
+    prompt: Annotated[str, typer.Option("--prompt", help="The prompt to send.")] = DEFAULT_PROMPT,
     model: Annotated[
         str | None, typer.Option("--model", help=f"Which model (pulled if absent). Default: {BUILT_IN}.")
     ] = None,
-    max_tokens: Annotated[int, typer.Option("--max-tokens", min=8, help="Longest answer.")] = 64,
+    max_tokens: Annotated[int, typer.Option("--max-tokens", min=8, help="Maximum tokens per response.")] = 64,
 ) -> None:
-    """Start a room, ask it, ask again while a replica is killed in mid-answer, and compare. Then without a replica."""
+    """Start a room on this device, kill a node during a response, and check that the tokens do not change.
+
+    The demo runs first with replicas, and then without."""
     text_of(prompt, "--prompt")
     model = model or _default_model()
     spec, store = ensure(model)
@@ -67,16 +69,16 @@ def demo(
     with _ended_by_signals(), LocalRoom(model, store=store, common=_FLAGS) as room:
         _start(room, spec, nodes)
         alone = _places(spec, nodes)["n1"] == LayerRange(0, spec.num_layers)
-        _say(f"asking: {prompt}")
+        _say(f"prompt: {prompt}")
         calm = _answer(room, prompt, max_tokens, alone=alone)
-        _say("asking again, and killing a replica in mid-answer")
+        _say("repeating the request, and killing a replica mid-response")
         stormy = _answer(room, prompt, max_tokens, alone=alone, calm=calm)
         _show_comparison(calm, stormy)
         _restart(room, _replicas(nodes))
         in_a_box = bool(chaos) and not keep and not lacking()
         if chaos and not in_a_box:
             typer.echo(
-                f"on loopback, so kills and freezes only; to cut devices off too: {lacking() or 'not with --keep'}"
+                f"on loopback, so kills and freezes only; for network partitions too: {lacking() or 'not with --keep'}"
             )
             _chaos(Loopback(room), _places(spec, nodes), prompt, max_tokens, chaos)
         if keep:
@@ -113,7 +115,7 @@ def _command() -> str:
 
 
 def _suggest() -> None:
-    _say("the daemons have ended; next, keep a room to play with, strike one at random, or chat")
+    _say("the demo has finished; next, keep a room running, inject random faults, or chat")
     for words in ("demo --keep", "demo --chaos 30", f"run {BUILT_IN}"):
         typer.echo(f"  {_command()} {words}")
 
@@ -148,7 +150,7 @@ def _start(room: LocalRoom, spec: ModelSpec, count: int) -> None:
     held = ", ".join(f"{name} {layers}" for name, layers in places.items())
     if count > 3:
         held = "{} and {} in turn".format(*list(places.values())[:2])
-    _say(f"starting {count} daemons on loopback: {spec.name}, {held}")
+    _say(f"starting {count} nodes on loopback: {spec.name}, {held}")
     began = time.monotonic()
     for name, layers in places.items():
         room.add(name, "--layers", str(layers))
@@ -204,20 +206,20 @@ def _kill_one(room: LocalRoom, route: tuple[str, ...]) -> str:
     """SIGKILL the last stage of the running route that is not the entry itself."""
     victim = next((name for name in reversed(route) if name != "n1"), "")
     if not victim:
-        raise LocalError("the route has no stage to kill besides the node that is asked; use more --nodes")
+        raise LocalError("the route has no stage to kill besides the entry node; use more --nodes")
     room.kill(victim)
     styled(f"[killed {victim}]", fg="red", nl=False)
     return victim
 
 
 def _show_comparison(calm: Mapping[str, Any], stormy: Mapping[str, Any]) -> None:
-    _say("the two answers")
+    _say("comparing the two responses")
     if calm["tokens"] != stormy["tokens"]:
-        raise LocalError(f"the answers differ: {calm['tokens']} and {stormy['tokens']}")
+        raise LocalError(f"the responses differ: {calm['tokens']} and {stormy['tokens']}")
     if not stormy["recoveries"]:
-        raise LocalError("the answer was over before the kill: ask with --prompt for a longer one")
+        raise LocalError("the response finished before the node was killed: use --prompt to request a longer one")
     stall = max(lost["stall_ms"] for lost in stormy["recoveries"])
-    typer.echo(f"the same {len(calm['tokens'])} tokens; the kill cost a stall of {stall:.0f} ms")
+    typer.echo(f"the same {len(calm['tokens'])} tokens; failover stalled the stream for {stall:.0f} ms")
 
 
 def _restart(room: LocalRoom, replicas: int) -> None:
@@ -235,7 +237,7 @@ def _without_replicas(model: str, spec: ModelSpec, store: Path | None, prompt: s
         needed = "a GGUF model" if ENGINES["llama"].installed else "llama.cpp (`meshd install gguf`)"
         _say(f"with {needed}, the demo goes on to survive a kill without any replica")
         return
-    _say("now without replicas: two daemons hold a half each, and keep the other half on their disks")
+    _say("now without replicas: two nodes each load half of the layers, and keep the other half on disk")
     middle = spec.num_layers // 2
     flags = *_FLAGS, "--spare-disk-mb", "auto"
     with _ended_by_signals(), LocalRoom(model, store=store, common=flags) as room:
@@ -244,9 +246,9 @@ def _without_replicas(model: str, spec: ModelSpec, store: Path | None, prompt: s
         room.wait(timeout_s=PATIENCE_S)
         _await_spares(room)
         _show_hive(room)
-        _say("asking")
+        _say("sending the request")
         calm = _answer(room, prompt, max_tokens, alone=False)
-        _say("asking again, and killing the only holder of the second half in mid-answer")
+        _say("repeating the request, and killing the only node with the second half mid-response")
         _show_comparison(calm, _answer(room, prompt, max_tokens, alone=False, calm=calm))
         _restart(room, 1)
 
@@ -256,7 +258,9 @@ def _await_spares(room: LocalRoom) -> None:
     with room.client("n1") as client:
         while not all(map(first_hive(client).slowdowns.get, room.nodes)):
             if time.monotonic() >= give_up:
-                raise LocalError(f"the daemons have no spares after {PATIENCE_S:g} s: this disk may be too slow")
+                raise LocalError(
+                    f"the nodes have no spare layers on disk after {PATIENCE_S:g} s: this disk may be too slow"
+                )
             time.sleep(0.2)
 
 
@@ -287,8 +291,11 @@ def _chaos(
     for outcome, asked in faults[:3]:
         typer.echo(f"{outcome}: {trace(report, asked, struck)}", err=True)
     if faults or report.hanging:
-        raise LocalError(f"{len(faults) + report.hanging} answers are neither right nor an honest 503 (seed {seed})")
-    styled("every answer is the undisturbed one", fg="green")
+        raise LocalError(
+            f"{len(faults) + report.hanging} requests got neither the expected tokens nor a 503 during a real outage"
+            f" (seed {seed})"
+        )
+    styled("every response matches the run without faults", fg="green")
 
 
 def _chaos_in_a_box(

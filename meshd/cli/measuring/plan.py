@@ -53,7 +53,7 @@ def _capacity(given: object) -> int:
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
     if found > MOST_MB:
-        raise typer.BadParameter(f"{found} MB are more than {MOST_MB}")
+        raise typer.BadParameter(f"{found} MB exceeds the maximum of {MOST_MB}")
     return found
 
 
@@ -67,7 +67,7 @@ def elect(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Print which layers a further device should take in a running room. Changes nothing.
+    """Print which layers an additional device should load in a running room. Changes nothing.
 
     Exit with 3 if every layer has its replicas already, 1 if the device is too small for one layer.
     """
@@ -121,19 +121,23 @@ def plan(
             "--kv-reserve",
             min=0,
             max=0.9,
-            help="Share of that memory kept for running answers; default: 0 with --nodes.",
+            help="Fraction of that memory reserved for the KV cache; default: 0 with --nodes.",
         ),
     ] = None,
     kv_type: KvTypeOption = None,
     draft: Annotated[
         str | None,
-        typer.Option("--draft", help="The draft model to count: auto, off or a name; default: this device's setting."),
+        typer.Option(
+            "--draft", help="The draft model to include: auto, off or a name; default: this device's setting."
+        ),
     ] = None,
     url: NodeUrl = None,
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:
-    """Divide a model among this room's devices, or those that you describe. Show its speed, and what is missing."""
+    """Preview how a model would be sharded across this room's devices, or those in --nodes, and estimate its speed.
+
+    Without MODEL, it plans the models that the room serves."""
     seen = seen_room(url, state) if nodes is None else None
     capacities = _numbers("--nodes", nodes or "", 0.0, MOST_MB, user_text.parse_mb)
     relative = _numbers("--speeds", speeds, 1e-9, 1e9)
@@ -229,7 +233,7 @@ def _context_with_q8(
 
 def _print_heading(without: int | None, *, is_of_room: bool) -> None:
     if is_of_room:
-        typer.echo("this is a fresh division, not the running one: `meshd hive` shows who holds which layers now")
+        typer.echo("this is a new plan, not the current placement: `meshd hive` shows who holds which layers now")
     if without is not None:
         typer.echo(f"without node {without}, before any rebalancing:")
 
@@ -239,7 +243,7 @@ def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str])
         return
     name = draft.spec.name
     if places := [f"{names[seat.index]} ({seat.draft_mb:.0f} MB)" for seat in found.seats if seat.draft_mb]:
-        typer.echo(f"the draft model {name} is counted on: {', '.join(places)}")
+        typer.echo(f"the draft model {name} would be loaded on: {', '.join(places)}")
     else:
         typer.echo(f"no node has memory for the draft model {name} beside its layers")
 

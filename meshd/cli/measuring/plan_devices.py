@@ -70,17 +70,17 @@ def rooms_for(models: Sequence[LocalModel], seen: SeenRoom, here: ThisDevice) ->
     """
     left_out = seen.left_out(models[0].spec.digest, kv_type_of(models[0].spec))
     for name, reason in left_out.items():
-        typer.echo(f"{name} takes no part: {reason}", err=True)
+        typer.echo(f"{name} is not used: {reason}", err=True)
     me = seen.peers.me
     knows_better = seen.lacks_own_memories and (me is None or not me.capacity_mb or here.capability.gpus)
     rooms = [seen.room(local, here.capability if knows_better else None) for local in models]
     devices = rooms[0].devices
     if all(seen.name(device.node_id) in left_out for device in devices):
-        raise LocalError("no device of the room takes part; --nodes describes others")
+        raise LocalError("no device of the room can be used; --nodes describes others")
     others = seen.peers.peers if seen.is_here else seen.peers.everybody
     silent = [peer.name for peer in others if rooms[0].device(peer.node_id) and peer.status.disk_free_mb is None]
     if silent and any(local.folder for local in models):
-        typer.echo(f"free disk space is not reported, so it counts as enough: {', '.join(silent)}", err=True)
+        typer.echo(f"free disk space is not reported, so it is assumed to be enough: {', '.join(silent)}", err=True)
     return [replace(room, devices=tuple(room.device(each.node_id) or each for each in devices)) for room in rooms]
 
 

@@ -85,9 +85,9 @@ class PlanSpeed:
         ]
         if self.guessed_us:
             speeds = (f"{tokens_per_s(each):g} for {text}" for text, each in self.guessed_us.items())
-            lines.append(f"  with guesses: about {' and '.join(speeds)}")
+            lines.append(f"  with speculative decoding: about {' and '.join(speeds)}")
         if self.assumed:
-            lines.append(f"  not timed, so judged by this device's processor: {', '.join(self.assumed)}")
+            lines.append(f"  not measured, so estimated from this device's CPU: {', '.join(self.assumed)}")
         return lines
 
 
@@ -151,7 +151,7 @@ def faster_settings(
         return []
     choices = (
         ("--target-replicas 1", replace(settings, target_replicas=1), "layers lose their replica"),
-        ("--lane-fraction 0", replace(settings, lane_fraction=0.0), "an answer needs more devices"),
+        ("--lane-fraction 0", replace(settings, lane_fraction=0.0), "a request needs more devices"),
     )
     lines = []
     for flag, other, price in choices:

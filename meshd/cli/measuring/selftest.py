@@ -46,7 +46,7 @@ def selftest(
     models_dir: ModelsDir = None,
     as_json: Json = False,
 ) -> None:
-    """Try this device: the engine, each GPU, exactness and speed. It takes less than two minutes.
+    """Test this device: the engine, each GPU, determinism and speed. It takes less than two minutes.
 
     The report holds no names, addresses or keys, and is sent nowhere. Exit with 1 if something fails."""
     deadline = time.monotonic() + LIMIT_S
@@ -76,7 +76,7 @@ def selftest(
 def _named(store: ModelStore, given: str) -> StoredModel:
     model = store.get(store.name_of(model_name(given)))
     if model.embedder:
-        raise UsageError(f"{model.name} is an embedder: name a model that chats, or none")
+        raise UsageError(f"{model.name} is an embedding model: name a chat model, or none")
     if not model.qspec.is_file():
         raise LocalError(
             f"{model.name} has no recorded results to compare with: `meshd qspec {model.name}` records them"
@@ -152,7 +152,7 @@ def _results(settings: Config, model: StoredModel, limit_s: float) -> Report:
     kind = engine_of(model.spec.dtype)
     if not kind.installed:
         raise LocalError(kind.missing(model.spec.dtype))
-    test = SelfTest(settings, model, limit_s, lambda name: typer.echo(f"trying {name}", err=True))
+    test = SelfTest(settings, model, limit_s, lambda name: typer.echo(f"testing {name}", err=True))
     trio.run(test.run)
     return {
         "engine": _llama_origin() if DTYPES[model.spec.dtype].engine == "llama" else "torch",
@@ -217,7 +217,7 @@ def _lines(report: Report) -> Iterator[str]:
         yield ""
         yield from _rows(_device_rows(each))
     yield ""
-    verdict = "all is well" if report["ok"] else "something failed"
+    verdict = "all checks passed" if report["ok"] else "something failed"
     yield from _rows([("FAILED", report["failure"]), ("on a node", report["choice"]), ("result", verdict)])
 
 
@@ -237,22 +237,22 @@ def _device_rows(found: Report) -> list[tuple[str, str | None]]:
     about = (found["model"], found["kind"], f"{found['free_mb']} MB free")
     rows: list[tuple[str, str | None]] = [(found["name"], ", ".join(filter(None, about)))]
     if found["speedup"] is not None:
-        rows.append(("  trial", f"right, at {found['speedup']:g} times the processor's speed"))
+        rows.append(("  trial", f"correct, at {found['speedup']:g} times the CPU's speed"))
     if found["mb_per_s"] is not None:
         rows.append(("  memory", f"reads {found['mb_per_s']} MB of weights a second"))
     if found["proven"]:
         rows.append(("  library", f"{found['version']}, {found['build']}, arithmetic {found['arith']}"))
         rows.append(("  kernels", found["kernels"]))
-        rows.append(("  proof", "passed: the layers compute what was recorded for the model"))
+        rows.append(("  proof", "passed: the layers reproduce the model's reference outputs"))
     if found["exact"] is not None:
-        same = "yes: the same bits" if found["exact"] else "no: other last bits"
+        same = "yes: bit-identical results" if found["exact"] else "no: slightly different results"
         rows.append(("  exact", f"{same} alone, in a batch and in a replay"))
     if found["tokens_per_s"] is not None:
-        speeds = f"{found['prompt_tokens_per_s']:g} tokens/s of a prompt, {found['tokens_per_s']:g} of an answer"
+        speeds = f"prefill {found['prompt_tokens_per_s']:g} tokens/s, decode {found['tokens_per_s']:g} tokens/s"
         rows.append(("  speed", f"{speeds}, in these layers"))
     if beside := found["beside_memory"]:
-        prompt = f"{beside['prompt_tokens_per_s']:g} tokens/s of a prompt of {beside['prompt_tokens']}"
-        rows.append(("  with RAM", f"{prompt}, {beside['tokens_per_s']:g} of an answer"))
+        prompt = f"prefill {beside['prompt_tokens_per_s']:g} tokens/s for {beside['prompt_tokens']} tokens"
+        rows.append(("  with RAM", f"{prompt}, decode {beside['tokens_per_s']:g} tokens/s"))
         rows += [("", f"{each['device']}: {each['weights_mb']} MB, {each['holds']}") for each in beside["placement"]]
     rows += [("  warning", warning) for warning in found["warnings"]]
     return [*rows, ("  FAILED", found["failure"])]

@@ -14,11 +14,11 @@ from meshd.vocabulary import MB
 
 
 def cache(
-    clear: Annotated[bool, typer.Option("--clear", help="Erase them. A running node may stay on.")] = False,
+    clear: Annotated[bool, typer.Option("--clear", help="Erase the cache. The node can keep running.")] = False,
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:
-    """Show how much of people's conversations this device keeps on its disk (--cache-disk-mb), or erase it."""
+    """Show the size of this device's prompt cache on disk (--cache-disk-mb), or erase it."""
     from meshd.chain.reuse import disk
 
     folder = state_dir(state) / disk.FOLDER

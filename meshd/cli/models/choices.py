@@ -42,7 +42,7 @@ class Resources:
         return f"Memory for weights: {here} here, {size_text(room.weights_mb)} in the room{self.left_out_words()}."
 
     def left_out_words(self) -> str:
-        return "".join(f". {name} takes no part: {reason}" for name, reason in self.left_out.items())
+        return "".join(f". {name} is not used: {reason}" for name, reason in self.left_out.items())
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,12 +161,13 @@ def refusal_of(resources: Resources, name: str, model: SizedModel, verdict: TooL
     """The error for a download that is larger than the room's memory."""
     room = resources.room(model)
     where = "this device" if room.weights_mb == room.only(resources.own_id).weights_mb else "the room"
-    cause = f"{where} holds {size_text(room.weights_mb)} of weights beside its conversations, so it"
+    cause = f"{where} holds {size_text(room.weights_mb)} of weights besides the KV cache, so it"
     if verdict.cause is Shortage.UNCUT:
-        cause = "cannot be cut, and the largest device"
+        cause = "cannot be sharded, and the largest device"
     return DoesNotFit(
-        f"{name} weighs {size_text(model.weight_mb)} and {cause} is {size_text(verdict.short_mb)} short: `meshd run` offers"
-        f" models that fit, `meshd invite` adds a device, and `meshd pull {name}` stores it anyway{resources.left_out_words()}"
+        f"{name} needs {size_text(model.weight_mb)} and {cause} is {size_text(verdict.short_mb)} short: `meshd run`"
+        f" offers models that fit, `meshd invite` adds a device, and `meshd pull {name}` stores it"
+        f" anyway{resources.left_out_words()}"
     )
 
 

@@ -20,17 +20,17 @@ from meshd.models.storage.store import ModelStore
 
 def copy(
     source: Annotated[str, typer.Argument(help="A name as `meshd list` shows it.")],
-    destination: Annotated[str, typer.Argument(help="The further name.")],
+    destination: Annotated[str, typer.Argument(help="The additional name.")],
     url: NodeUrl = None,
     state: StateDir = None,
 ) -> None:
     """Give a model a second name, such as the one that an app asks for. No weights are copied.
 
-    A name that means another model is refused."""
+    A name that already belongs to another model is refused."""
     source = model_name(ascii_name(source))
     name = model_name(ascii_name(destination.removesuffix(":latest")))
     if is_hash_model(name) or "@" in name or without_host(name) != name:
-        raise UsageError(f"{name!r} cannot name a copy: leave out hash:, @ and the hub's address")
+        raise UsageError(f"{name!r} cannot name a copy: leave out hash:, @ and the Hugging Face host name")
     folder = state_dir(state)
     foreign = foreign_urls(url, state)
     stored = {} if foreign else background.store(folder).digests()
@@ -68,5 +68,5 @@ def _free_name(name: str, source: str, digests: Mapping[str, str]) -> str:
 
 def _in_store(store: ModelStore, source: str, name: str) -> None:
     if "@" in source:
-        raise UsageError("a name with a dtype is kept on the room's list: start the node with `meshd restart` first")
+        raise UsageError("a name with a dtype is kept on the model list: start the node with `meshd restart` first")
     store.prefer(name, store.get(source).spec.digest)

@@ -20,8 +20,8 @@ def fetch_if_missing(model: StoredModel, store: ModelStore) -> None:
     from meshd.models.sources.source import PullContext
 
     typer.echo(
-        f"fetching the model's draft head from {repository}, whose guesses make answers faster."
-        ' Ctrl-C skips it now, and the setting draft = "off" for good',
+        f"fetching the model's draft head from {repository} to speed up generation. Ctrl-C skips it now, and the setting"
+        ' draft = "off" disables it',
         err=True,
     )
     try:
@@ -29,6 +29,6 @@ def fetch_if_missing(model: StoredModel, store: ModelStore) -> None:
         with bars() as progress:
             add_published_head(model, PullContext(store, progress, warn))
     except MeshdError as error:
-        warn(f"answers go without the model's draft head: {error.message}")
+        warn(f"continuing without the model's draft head: {error.message}")
     except KeyboardInterrupt:
         typer.echo("skipped; the next `meshd run` that loads the model fetches it", err=True)

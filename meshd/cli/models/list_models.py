@@ -51,7 +51,7 @@ def _readable(store: ModelStore) -> list[StoredModel]:
 def list_models(
     url: NodeUrl = None, state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False
 ) -> None:
-    """The models on this device and in the room."""
+    """List the models on this device and in the room."""
     store = background.store(state_dir(state), models_dir)
     stored = _readable(store)
     rows: dict[str, dict[str, Any]] = {
@@ -108,7 +108,9 @@ def _weights(row: _Row) -> str:
 
 
 def models(state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False) -> None:
-    """The models on this device."""
+    """List the models stored on this device, in detail.
+
+    "reference" shows whether the model's reference outputs (its qspec) are recorded. Nodes are verified against them."""
     store = background.store(state_dir(state), models_dir)
     found = _readable(store)
     if as_json:

@@ -96,7 +96,7 @@ def _in_room(hive: HiveDocument | None) -> str | None:
 
 
 def ps(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
-    """The models that are loaded, here and in the room."""
+    """List the loaded models, on this device and in the room."""
 
     def fetch() -> Sequence[object]:
         rows = loaded_models(url, state)

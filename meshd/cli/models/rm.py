@@ -38,7 +38,7 @@ def remove(
 ) -> None:
     """Delete models from this device, or from all.
 
-    If the room has run a model, it asks at a terminal whether all devices are to delete it."""
+    If the room has run a model, you are asked whether to delete it on all devices (only in a terminal)."""
     if in_room and models_dir is not None:
         raise UsageError("--room deletes from the store of each node, so leave out --models-dir")
     folder = state_dir(state)
@@ -88,7 +88,7 @@ def _agrees(meant: str, state: Path) -> bool:
     if others := _neighbours(state):
         return typer.confirm(f"Delete {meant} on {', '.join(others)} too?", err=True)
     listed = meant in map(stored_name, last_known_list(state))
-    return listed and typer.confirm(f"Take {meant} off the room's list, and delete it on all devices?", err=True)
+    return listed and typer.confirm(f"Remove {meant} from the model list, and delete it on all devices?", err=True)
 
 
 def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, state: Path) -> None:
@@ -136,7 +136,7 @@ def _remove_here(meant: str, store: ModelStore, state: Path) -> None:
         warn(f"{model.path} stays: it is a link, is in use, or has files that meshd did not make")
     everywhere = f"`meshd rm {meant} --room` removes it everywhere"
     if meant in map(stored_name, last_known_list(state)):
-        warn(f"{meant} is still on the room's list, so the room goes on serving it: {everywhere}")
+        warn(f"{meant} is still on the model list, so the room keeps serving it: {everywhere}")
         return
     if others := _neighbours(state):
         warn(f"{', '.join(others)} may still have files of {meant}: {everywhere}")

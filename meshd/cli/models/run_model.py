@@ -84,21 +84,23 @@ _MAX_TOKENS: Final = 2048  # enough for reasoning too
 def run(
     model: Annotated[
         str | None,
-        typer.Argument(help="qwen3-4b, org/name[:Q4_K_M] or a page's address on the hub, a folder, or a .gguf file."),
+        typer.Argument(help="qwen3-4b, org/name[:Q4_K_M] or a Hugging Face URL, a folder, or a .gguf file."),
     ] = None,
-    question: Annotated[list[str] | None, typer.Argument(help="Answer this and exit; also on standard input.")] = None,
+    question: Annotated[
+        list[str] | None, typer.Argument(help="Respond to this prompt and exit. It can also be piped in.")
+    ] = None,
     max_tokens: Annotated[int | None, ask.MAX_TOKENS_OPTION] = None,
     temperature: Annotated[float | None, ask.TEMPERATURE_OPTION] = None,
     system: ask.System = None,
     seed: ask.Seed = None,
     show_route: ask.ShowRoute = False,
     answer_format: Annotated[
-        str | None, typer.Option("--format", metavar="json", help="Answer in JSON; a JSON schema may stand for json.")
+        str | None, typer.Option("--format", metavar="json", help="Respond in JSON. Takes json or a JSON schema.")
     ] = None,
     keep_alive: Annotated[
         str | None,
         typer.Option(
-            "--keepalive", "--keep-alive", metavar="TIME", help="Unload it so long after the last answer: 5m, 0."
+            "--keepalive", "--keep-alive", metavar="TIME", help="Unload the model after this idle time: 5m, 0."
         ),
     ] = None,
     here: Annotated[bool, typer.Option("--here", help="Serve it on this device only, not in the whole room.")] = False,
@@ -107,21 +109,22 @@ def run(
     ] = False,
     kv_type: KvTypeOption = None,
     join: Annotated[
-        str | None, typer.Option("--join", metavar="HOST:PORT", help="For a new node: a room on another network.")
+        str | None, typer.Option("--join", metavar="HOST:PORT", help="Address of a room to join, if a node is started.")
     ] = None,
     url: NodeUrl = None,
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:
-    """Chat with a model, or ask it one question. Without arguments: the models that fit.
+    """Chat with a model, or send it one prompt. Without arguments, list the models that fit.
 
-    It puts the model on the room's list, so all devices share its layers. It downloads the model and starts this device's
-    node if need be. The node stays in the background until `meshd stop`.
-    One argument with a space is a question for the room's model."""
+    The model is added to the room's model list, so its layers are spread over the devices. If necessary, it is
+    downloaded and this device's node is started. The node runs in the background until `meshd stop`.
+
+    A single argument that contains a space is a prompt for the room's model."""
     name, piped, said = _arguments(model, question or [])
     asked = bool(piped or said)
     if as_json and (name is not None or asked):
-        raise UsageError("--json lists the offers of `meshd run` alone; POST /chain gives an answer as JSON")
+        raise UsageError("--json only applies to `meshd run` without arguments; POST /chain returns a response as JSON")
     messages = ask.opening(system)
     options = _options(answer_format, keep_alive)
     with ExitStack() as stack:
@@ -213,7 +216,7 @@ def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str
     piped = expected or (sys.stdin is not None and not _at_terminal() and ((model and not words) or _has_input()))
     text = stdin_text().strip() if piped else ""
     if expected and not text:
-        raise UsageError("standard input is empty: there is nothing to answer")
+        raise UsageError("standard input is empty: give a prompt")
     return model, text, question
 
 
@@ -225,7 +228,7 @@ def _has_input() -> bool:
     """Whether reading stdin would return. ssh and process managers leave it open and send nothing."""
     with suppress(OSError, ValueError):  # Windows cannot test a pipe, so it is read
         if not select.select([sys.stdin], [], [], _PIPE_S)[0]:
-            _note(f"standard input is left out: nothing came within {_PIPE_S:g} s")
+            _note(f"standard input is ignored: no data arrived within {_PIPE_S:g} s")
             return False
     return True
 
@@ -283,7 +286,7 @@ class Launch:
         found = reach(foreign, folder)
         self._client = stack.enter_context(found) if found else None
         if flags and found:
-            _note("--join is left out, as the node runs already: `meshd stop` ends it")
+            _note("--join is ignored, because the node is already running: `meshd stop` stops it")
 
     @property
     def url(self) -> str:
@@ -373,7 +376,7 @@ class Launch:
         except NoEntry:
             if self._foreign or background.find(self._folder) is not None:
                 raise
-            raise LocalError(f"the node has ended: {background.last_error(self._folder)}") from None
+            raise LocalError(f"the node has exited: {background.last_error(self._folder)}") from None
         if not self._foreign:
             sibling.fetch_where_it_pays(name, self._peers(), status_of(client), self._store)
         return client, name
@@ -436,7 +439,7 @@ class Launch:
         mute = embedders.tasks_in(self._client) if self._client else self._stored_embedders()
         smallest = [row for row in MENU if row.name == BUILT_IN]  # nobody has agreed to a long download
         name = next((each for each in known if each not in mute), None) or _first(self.choices(smallest))
-        _note(f"asking {name}")
+        _note(f"using {name}")
         return name
 
     def _stored_embedders(self) -> set[str]:
@@ -493,7 +496,7 @@ class Launch:
         engine = DTYPES[model.spec.dtype].engine
         require_engine(self._with_engine(self.resources(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:
-            raise UsageError(f"{model.name} is a GGUF, which is computed as it is: leave out {suffix}")
+            raise UsageError(f"{model.name} is a GGUF, whose quantisation is fixed: leave out {suffix}")
         self._fetch_head(model)
         twins = [name for name, its in served.items() if its.digest == model.spec.digest]
         if suffix:
@@ -540,7 +543,9 @@ class Launch:
             gguf = not row.checkpoint_mb or (base == given and resources.engines != {"torch"})
             self._accept(base, gguf, row.size_mb(gguf=gguf) * MB)
         if self._settings.offline and not local:
-            raise LocalError(f"no node has {base}, and the setting `offline` forbids the hub: run `meshd pull {base}`")
+            raise LocalError(
+                f"no node has {base}, and the setting `offline` forbids downloads: run `meshd pull {base}`"
+            )
 
     def _accept(self, name: str, gguf: bool, size_bytes: int) -> None:
         """Check before a download that the model can run, and raise if not. Install the missing engine of a model that fits."""

@@ -40,7 +40,7 @@ def search(
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:
-    """Find models on this device, in the catalog and on the hub, and see which fit the room.
+    """Find models on this device, in the catalog and on Hugging Face, and see which fit the room.
 
     Without words it lists this device's models and the whole catalog."""
     asked, folder, foreign = text_of(" ".join(words or []), "WORDS").split(), state_dir(state), foreign_urls(url, state)
@@ -59,14 +59,14 @@ def search(
         except LocalError as error:
             if not hits:
                 raise LocalError(
-                    f"nothing in the catalog matches, and the hub was not searched: {error.message}"
+                    f"nothing in the catalog matches, and Hugging Face was not searched: {error.message}"
                 ) from None
-            warn(f"the hub was not searched: {error.message}")
+            warn(f"Hugging Face was not searched: {error.message}")
     found = [_result(resources, hit, SizedModel.found(hit, store)) for hit in hits]
     show(lambda: [asdict(each) for each in found], lambda _: _table(found), as_json=as_json, watch=False)
     if found and not as_json:
         typer.echo(f"\n{resources.summary()}")
-        typer.echo("`meshd show MODEL` says more, and `meshd run MODEL` starts it.")
+        typer.echo("`meshd show MODEL` shows details, and `meshd run MODEL` starts it.")
 
 
 def _table(found: Sequence[Result]) -> object:

@@ -172,7 +172,7 @@ def _on_hub(typed: str, stored: Sequence[str], *, offline: bool) -> ModelFacts:
         raise ModelNotFound(f"no model {typed[:200]!r}{nearest_model(typed, stored) or suggestion(typed[:200], ())}")
     source = recognise(typed)
     if source.local or offline:
-        raise LocalError(f"{typed[:200]} is not stored here: `meshd pull` brings it, and then it can be shown")
+        raise LocalError(f"{typed[:200]} is not stored here: `meshd pull` downloads or imports it")
     model = about(source.place, source.revision)
     tag, size_bytes = model.weights(source.tag)
     name, context = f"{source.place}:{tag}" if tag else source.name, model.gguf.context_length if model.gguf else None
@@ -216,7 +216,7 @@ def _context_text(facts: ModelFacts) -> str | None:
 
 
 def _capabilities_text(facts: ModelFacts) -> str | None:
-    words = {"tools": "tools (only as meshd describes them)"} if facts.generic_tools else {}
+    words = {"tools": "tools (emulated in the prompt)"} if facts.generic_tools else {}
     return ", ".join(words.get(each, each) for each in facts.capabilities) or None
 
 
@@ -226,7 +226,7 @@ def _text(facts: ModelFacts) -> object:
     lines = {
         "model": facts.name,
         "full name": facts.full_name if facts.full_name != facts.name else "",
-        "from": facts.source + (" (its files were not tried with meshd)" if facts.tried is False else ""),
+        "from": facts.source + (" (its files were not tested with meshd)" if facts.tried is False else ""),
         "weights": size_text(facts.size_mb) if facts.size_mb else None,
         "quantisation": facts.quantization,
         "context": _context_text(facts),

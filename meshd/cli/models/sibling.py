@@ -38,15 +38,15 @@ def fetch_where_it_pays(name: str, peers: PeersDocument, status: StatusDocument,
         if stored_sibling(sibling, store):
             return
         typer.echo(
-            f"fetching {sibling.name} ({size_text(sibling.gguf_mb)}), whose guesses make answers faster."
-            ' Ctrl-C skips it now, and the setting draft = "off" for good',
+            f"fetching {sibling.name} ({size_text(sibling.gguf_mb)}) as a draft model to speed up generation. Ctrl-C"
+            ' skips it now, and the setting draft = "off" disables it',
             err=True,
         )
         pull.fetch(sibling.name, store, reuse=True)
     except MeshdError as error:
-        warn(f"answers go without the guesses of {sibling.name}: {error.message}")
+        warn(f"continuing without the draft model {sibling.name}: {error.message}")
     except KeyboardInterrupt:
-        typer.echo(f"skipped; `meshd pull {sibling.name}` continues", err=True)
+        typer.echo(f"skipped; `meshd pull {sibling.name}` resumes the download", err=True)
 
 
 def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices: int) -> Footprint | None:
@@ -64,7 +64,11 @@ def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices:
     if not pays or large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
         return None
     if (found := stored_sibling(sibling, store)) is None:
-        typer.echo(f"the draft model {sibling.name} is not stored here; `--draft {sibling.name}` counts it", err=True)
+        typer.echo(
+            f"the draft model {sibling.name} is not stored here; `--draft {sibling.name}` downloads it and includes it"
+            " in the plan",
+            err=True,
+        )
         return None
     return footprint_of(LocalModel.stored(found))
 

@@ -43,22 +43,23 @@ def stop(
     in_room: Annotated[
         bool | None,
         typer.Option(
-            "--room/--here", help="Take the model off the room's list, so that all nodes unload it; or only this one."
+            "--room/--here",
+            help="Unload the model on all nodes and remove it from the model list, or unload it only here.",
         ),
     ] = None,
     url: NodeUrl = None,
     state: StateDir = None,
 ) -> None:
-    """Unload a model on this device. Without a model, end this device's node. Other nodes take over running answers.
+    """Unload a model on this device. Without a model, stop this device's node. Other nodes take over running requests.
 
-    If other devices run the model too, it asks at a terminal whether they are to stop it as well."""
+    If other devices run the model too, you are asked whether to stop it there as well (only in a terminal)."""
     if model is None and not url:
         state = own_node.state_to_control(state)
     folder, foreign = state_dir(state), foreign_urls(url, state)
     if len(foreign) > 1:
-        raise UsageError("--url: give the one node that is meant")
+        raise UsageError("--url: give only one node")
     if model is None and in_room:
-        raise UsageError("--room takes a model off the room's list: give its name, as in `meshd stop MODEL --room`")
+        raise UsageError("--room unloads a model on all devices: give its name, as in `meshd stop MODEL --room`")
     if model is None and not foreign:
         typer.echo(_end_node(folder))
         return
@@ -90,7 +91,7 @@ def _unload(client: Client, model: str, *, asks: bool) -> None:
     if asks and listed and theirs and typer.confirm(question, default=True, err=True):
         _unlist(client, listed)
         return
-    everywhere = listed and f"`meshd stop {listed} --room` takes it off the room's list"
+    everywhere = listed and f"`meshd stop {listed} --room` unloads it on all devices"
     if own is not None:
         if theirs:
             typer.echo(f"{_left_behind(own, theirs)}; {everywhere or 'stop it there too'}", err=True)
@@ -100,7 +101,7 @@ def _unload(client: Client, model: str, *, asks: bool) -> None:
         raise LocalError(f"{model[:200]!r} is not loaded on this node: it runs on {elsewhere}; stop it there")
     else:
         served = ", ".join(each.model for each in status.models) or "no model"
-        raise LocalError(f"{model[:200]!r} is not loaded: this node serves {served}; `meshd stop` alone ends the node")
+        raise LocalError(f"{model[:200]!r} is not loaded: this node serves {served}; `meshd stop` alone stops the node")
 
 
 def _left_behind(own: ModelEntry, theirs: Mapping[str, ModelEntry]) -> str:
@@ -110,13 +111,13 @@ def _left_behind(own: ModelEntry, theirs: Mapping[str, ModelEntry]) -> str:
     if not gaps:
         return f"it still runs on {', '.join(theirs)}, so `meshd ps` lists it"
     return (
-        f"the room can no longer answer with it, unless {' or '.join(theirs)} has the memory to take over layers"
+        f"the room can no longer serve it, unless {' or '.join(theirs)} has the memory to take over layers"
         f" {in_words(gaps)}. `meshd run {own.model}` loads it here again"
     )
 
 
 def _unlist(client: Client, model: str) -> None:
-    typer.echo(f"took {unlist(client, model)} off the room's list")
+    typer.echo(f"removed {unlist(client, model)} from the model list, so all devices unload it")
 
 
 def _end_node(folder: Path) -> str:
@@ -124,7 +125,7 @@ def _end_node(folder: Path) -> str:
     if layers := held_only_here(folder):
         warn(
             f"only this device holds layers {layers}. Unless others have the memory to take them over, the room cannot"
-            " answer until `meshd restart` is run here"
+            " serve requests until `meshd restart` is run here"
         )
     if service is not None:  # it would start the node again
         with reported():
@@ -134,7 +135,7 @@ def _end_node(folder: Path) -> str:
     names = ", ".join(kept(folder))
     _keep(folder, {})
     listed = ", ".join(returning(folder))
-    stays = f"; {listed} will return with it, from the room's list" if listed else ""
+    stays = f"; {listed} will be loaded again at its next start" if listed else ""
     at_boot = "; it starts again at the next boot" if service else ""
     return "stopped this device's node" + (f", and unloaded {names}" if names else "") + stays + at_boot
 

@@ -30,7 +30,7 @@ class Overflow:
     knows_experts: bool = True
 
     def words(self) -> str:
-        experts = "" if self.knows_experts else " (less if the model has experts)"
+        experts = "" if self.knows_experts else " (less for a mixture-of-experts model)"
         wait = f"{self.token_s:.1f} s" if self.token_s >= 1 else f"{self.token_s * 1000:.0f} ms"
         return f"{size_text(self.size_bytes / MB)} can stay on the disk, which adds about {wait} to each token{experts}"
 
@@ -68,6 +68,6 @@ def require_consent(name: str, overflow: Overflow | None, refusal: MeshdError) -
     if sys.stdin is None or not sys.stdin.isatty():
         raise DoesNotFit(f"{refusal.message}. With --from-disk, {overflow.words()}")
     with suppress(typer.Abort):
-        if typer.confirm(f"{name} is too large for the room's memory. {overflow.words()}. Run it so?", err=True):
+        if typer.confirm(f"{name} is too large for the room's memory. {overflow.words()}. Run it that way?", err=True):
             return
     raise refusal

@@ -59,9 +59,9 @@ def verify(
     models_dir: ModelsDir = None,
     as_json: Json = False,
 ) -> None:
-    """Hash the stored models, and repair them from a neighbour or their source.
+    """Verify the hashes of the stored models, and repair them from a peer or their source.
 
-    Exit with 0 if all is sound or repaired, and with 1 if damage is left.
+    Exit with 0 if every model is intact or repaired, and with 1 if damage remains.
     """
     folder = state_dir(state)
     store = background.store(folder, models_dir)
@@ -95,7 +95,7 @@ def _refusal(report: ModelCheck) -> str:
     if not report.damaged:
         return f"{report.name} is damaged: {report.reason}"
     text = repair_log.RepairEvent(0.0, "unrepaired", tuple(report.damaged), report.reason).text(report.name)
-    return f"{text}. Pull it again, or run it beside a device that has it"
+    return f"{text}. Pull it again, or run it in a room with a device that has it"
 
 
 def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, progress: Progress) -> None:

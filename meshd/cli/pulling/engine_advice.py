@@ -24,7 +24,7 @@ def engine_advice(source: Source, folder: Path) -> str:
     if source.mixture:
         return "" if has_llama else f"{source.name} needs llama.cpp, which is not installed here (`meshd install gguf`)"
     if source.is_gguf:
-        widened = f"without llama.cpp, {source.name} is widened to 16 bits for torch"
+        widened = f"without llama.cpp, {source.name} is dequantised to 16 bits for torch"
         return (
             "" if has_llama else f"{widened}. To keep it as small as its file, run `meshd install gguf` and pull again"
         )
@@ -32,9 +32,9 @@ def engine_advice(source: Source, folder: Path) -> str:
         return ""
     first = "" if has_llama else "`meshd install gguf`, then "
     return (
-        f"{source.name} needs torch, which is not installed here (`meshd install torch`)."
-        " The pull goes on, for later or for other devices; Ctrl-C ends it."
-        f" A GGUF takes a third of the memory and needs no torch: {first}`{_command_for_gguf(source, folder)}`"
+        f"{source.name} needs torch, which is not installed here (`meshd install torch`). The pull continues, for later"
+        " or for other devices; Ctrl-C cancels it. A GGUF takes a third of the memory and needs no torch:"
+        f" {first}`{_command_for_gguf(source, folder)}`"
     )
 
 

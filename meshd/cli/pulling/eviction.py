@@ -29,7 +29,7 @@ def evict_for(state: Path, store: ModelStore, room: OwnRoom, needed_bytes: int) 
     try:
         evicted = room.evict(needed_bytes)
     except (KeeperAway, KeeperFailed) as error:
-        warn(f"no spares have made room: {error}")
+        warn(f"could not free disk space by deleting spare layers: {error}")
         return
     if evicted.refusal:
         raise StoreFull(evicted.refusal)

@@ -76,7 +76,7 @@ class OwnRoom:
         except httpx.RequestError as error:
             raise KeeperAway(f"this device's node does not answer: {over_httpx.why(error)}") from error
         except BadFrame as error:
-            raise KeeperFailed(f"its answer cannot be read: {error.message}") from error
+            raise KeeperFailed(f"the node's response cannot be read: {error.message}") from error
         except RequestFailed as error:
             kinds = {NotReady.code: KeeperAway, ModelRefused.code: ModelRefused, Conflict.code: LocalError}
             raise kinds.get(error.error.get("code", ""), KeeperFailed)(error.message) from error

@@ -49,26 +49,27 @@ def pull(
     name: Annotated[
         str,
         typer.Argument(
-            help="A name that `meshd run` offers, org/name[@REVISION] or org/name:Q4_K_M on the hub, a folder, or a .gguf file."
+            help="A name that `meshd run` offers, org/name[@REVISION] or org/name:Q4_K_M on Hugging Face, a folder, or"
+            " a .gguf file."
         ),
     ],
     layers: Annotated[
         LayerRange | None,
-        typer.Option("--layers", parser=_layers, metavar="A..B", help="Of a model that the room serves: only these."),
+        typer.Option("--layers", parser=_layers, metavar="A..B", help="Pull only these layers of a model in the room."),
     ] = None,
     *,
     quantize: Annotated[
-        str | None, typer.Option("--quantize", metavar="TYPE", help="Make a GGUF of a checkpoint: Q4_K_M, Q8_0, ...")
+        str | None, typer.Option("--quantize", metavar="TYPE", help="Quantise a checkpoint to GGUF: Q4_K_M, Q8_0, ...")
     ] = None,
     stored_as: Annotated[str | None, typer.Option("--name", metavar="NAME", help="Store it under this name.")] = None,
     chat_template: Annotated[
         Path | None, typer.Option("--chat-template", metavar="FILE", help="Use this Jinja template instead of its own.")
     ] = None,
     mmproj: Annotated[
-        Path | None, typer.Option("--mmproj", metavar="FILE", help="Use this projector for pictures.")
+        Path | None, typer.Option("--mmproj", metavar="FILE", help="Use this vision projector for images.")
     ] = None,
     allow_zeros: Annotated[
-        bool, typer.Option("--allow-zeros", help="Take a finished file whose zeros look like an unfinished download.")
+        bool, typer.Option("--allow-zeros", help="Accept a complete file whose zeros look like an unfinished download.")
     ] = False,
     if_newer: Annotated[bool, typer.Option("--if-newer", hidden=True)] = False,  # how a node updates a model
     for_answer: Annotated[bool, typer.Option("--for-answer", hidden=True)] = False,  # how it fetches one to serve
@@ -76,7 +77,7 @@ def pull(
     models_dir: ModelsDir = None,
     as_json: Json = False,
 ) -> None:
-    """Download or update a model, or import a folder or a .gguf file. An interrupted download continues."""
+    """Download or update a model, or import a folder or a .gguf file. An interrupted download is resumed."""
     from meshd.models.download.updates import Update
     from meshd.models.download.variant import Variant
 
@@ -245,10 +246,13 @@ def fetch(
     if (former := before.get(model.name)) and former != model.spec.digest:
         warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")
     if model.manifest.missing_files:
-        warn(f"{', '.join(model.manifest.missing_files)} missing: only the other layers can be served, and not proven")
+        warn(
+            f"{', '.join(model.manifest.missing_files)} missing: only the other layers can be served, and they cannot"
+            " be verified"
+        )
     elif layers is None and not model.qspec.is_file() and not can_record(model.spec.dtype):
         missing = engine_of(model.spec.dtype).missing(model.spec.dtype)
-        warn(f"{model.name} is stored, but has had no trial run: {missing}")
+        warn(f"{model.name} is stored, but has had no trial run (a test of its output): {missing}")
     return model
 
 

@@ -26,19 +26,20 @@ from meshd.system.python import module_command
 
 def qspec(
     model: Annotated[str, typer.Argument(help="A name as `meshd models` shows it.")],
-    out: Annotated[Path | None, typer.Option("--out", help="Write there instead of beside the model.")] = None,
+    out: Annotated[Path | None, typer.Option("--out", help="Write to this file instead of beside the model.")] = None,
     state: StateDir = None,
     models_dir: ModelsDir = None,
     as_json: Json = False,
 ) -> None:
-    """Record a model's qspec again: the results that a node's layers are checked against."""
+    """Record a model's qspec again: the reference outputs that a node's layers are verified against."""
     if is_hash_model(model):
-        raise LocalError(f"{model} needs no qspec: every node computes what is expected of it")
+        raise LocalError(f"{model} needs no qspec (reference outputs): every node computes them itself")
     store = background.store(state_dir(state), models_dir)
     stored = store.get(model_name(model))
     if not can_record(stored.spec.dtype):
         raise LocalError(
-            f"the qspec cannot be recorded here: {engine_of(stored.spec.dtype).missing(stored.spec.dtype)}"
+            "the reference outputs (qspec) cannot be recorded here:"
+            f" {engine_of(stored.spec.dtype).missing(stored.spec.dtype)}"
         )
     with bars() as progress, store.qspec_draft(stored.manifest.spec) as draft:
         path = record(stored.path, out, progress, draft=draft)
@@ -69,7 +70,7 @@ def record(
     environment = {**os.environ, JSON_LINES: "1"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, text=True) as child:  # noqa: S603  no shell, our own module
         if child.stdout is None or child.stderr is None:
-            raise LocalError("recording the qspec did not start")
+            raise LocalError("the process that records the reference outputs (qspec) did not start")
         for line in map(JobLine.read, child.stdout):
             if line.stage:
                 progress("qspec", line.percent * size // 100, size)

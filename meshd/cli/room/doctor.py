@@ -46,10 +46,10 @@ def doctor(
     state: StateDir = None,
     as_json: Json = False,
     probe: Annotated[
-        bool, typer.Option("--probe/--no-probe", help="Try every peer's addresses and clock from here.")
+        bool, typer.Option("--probe/--no-probe", help="Check every peer's addresses and clock from here.")
     ] = True,
 ) -> None:
-    """Find what is wrong or slow, with the command that fixes it.
+    """Diagnose problems, and suggest commands that fix them.
 
     Exit with 0 if nothing is found, 3 if something is, 1 on failure.
     """
@@ -83,18 +83,18 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
             lines.append(Text(f"  $ {finding.command}", style="bold"))
     if not found:
         lines.append(Text("nothing is wrong", style="green"))
-    lines.append(Text("\nwhat if a node dies"))
+    lines.append(Text("\nwhat if a node fails"))
     gone: list[str] = []
     for hive in hives:
         of = f" of {hive.model}" if documents.others else ""
         sole = {each.name: each.layers for each in hive.sole_holders}
         for name in hive.slowdowns:
             lost = f"layers {in_words(sole.get(name, hive.missing))}{of}"
-            effect = f"{loss} ({lost})" if (loss := hive.loss_words(name)) else f"{lost} are gone"
+            effect = f"{loss} ({lost})" if (loss := hive.loss_words(name)) else f"{lost} would be unavailable"
             gone.append(f"  without {name}: {effect}")
     for gateway, names in behind_gateways(documents.peers).items():
         cure = "unless a second device has `meshd remote on`"
-        gone.append(f"  without {gateway}: no way to {', '.join(names)}, reached through it now, {cure}")
+        gone.append(f"  without {gateway}: no connection to {', '.join(names)}, reached through it now, {cure}")
     if not gone:
         loaded = [hive for hive in hives if not hive.idle] or hives
         whole = all(hive.is_whole for hive in loaded)

@@ -52,26 +52,26 @@ _QUIET_ZONE: Final = 4  # modules, as the QR standard asks
 
 
 def invite(
-    ask_only: Annotated[bool, typer.Option("--ask-only", help="A link for a browser, which may only ask.")] = False,
+    ask_only: Annotated[bool, typer.Option("--ask-only", help="Create a chat-only link for a browser.")] = False,
     vpn: Annotated[
-        bool, typer.Option("--vpn", help="For another place: use the WireGuard or Tailscale address.")
+        bool, typer.Option("--vpn", help="For a remote device: use the WireGuard or Tailscale address.")
     ] = False,
-    ttl: Annotated[str, typer.Option("--ttl", metavar="TIME", help="How long it lasts; 15m, 8h or 30d.")] = "1h",
+    ttl: Annotated[str, typer.Option("--ttl", metavar="TIME", help="How long it is valid: 15m, 8h or 30d.")] = "1h",
     *,
     in_full: Annotated[
-        bool, typer.Option("--all", help="Also print a QR code, and the lines for a device without Python.")
+        bool, typer.Option("--all", help="Also print a QR code, and the commands for a device without Python.")
     ] = False,
-    revoke: Annotated[bool, typer.Option("--revoke", help="End all invites of the room.")] = False,
+    revoke: Annotated[bool, typer.Option("--revoke", help="Revoke all invites of the room.")] = False,
     url: NodeUrl = None,
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:
-    """Print a line and a link that bring one more device into the room.
+    """Print a command and a link that add a device to the room.
 
-    If the room has no key yet, the node makes one and opens itself to the network."""
+    If the room has no key yet, the node creates one and starts listening on the network."""
     ttl_s, folder = _ttl_s(ttl), state_dir(state)
     if revoke and ask_only:
-        raise UsageError("--revoke ends invites of both kinds; leave out --ask-only")
+        raise UsageError("--revoke revokes invites of both kinds; leave out --ask-only")
     urls = urls_of(url) if url else [own_node.url(folder, state)]
     with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as client:
         was_ready = status_of(client).state == ModelState.READY
@@ -114,7 +114,7 @@ def _await_key(client: Client, *, was_ready: bool) -> None:
     """Wait until the invite can be used. A model that loads for long does not hold it back."""
     with suppress(RequestFailed):  # it is back, and now asks this caller for the key
         if not wait_for(lambda: status_of(client).mesh_ids):
-            raise LocalError("the node has not come back with its key; see its log, or start it: meshd start")
+            raise LocalError("the node did not restart with its new key; see its log, or start it: meshd start")
         if was_ready and not wait_for(lambda: status_of(client).state == ModelState.READY, MEET_S):
             typer.echo("Its model is still loading.", err=True)
 
@@ -129,7 +129,9 @@ def _show(made: Mapping[str, Any], *, in_full: bool) -> None:
         typer.echo(f"In a terminal: {made['line']}\n")
     else:
         _show_ways_to_join(made, in_full=in_full)
-    typer.echo(f"{made['allows']}\nIt expires in {_span(made['expires_s'])}; `meshd invite --revoke` ends it sooner.")
+    typer.echo(
+        f"{made['allows']}\nIt expires in {_span(made['expires_s'])}; `meshd invite --revoke` cancels it sooner."
+    )
 
 
 def _show_ways_to_join(made: Mapping[str, Any], *, in_full: bool) -> None:
@@ -139,7 +141,7 @@ def _show_ways_to_join(made: Mapping[str, Any], *, in_full: bool) -> None:
     typer.echo(f"\n{made['line']}\n")
     typer.echo(f"Or open this link in a browser, or give it to `meshd join`:\n{made['link']}\n")
     if not in_full:
-        typer.echo("`meshd invite --all` adds a QR code, and the lines for a device without Python.")
+        typer.echo("`meshd invite --all` adds a QR code, and the commands for a device without Python.")
         return
     _show_code(made["qr"])
     typer.echo(f"\nOn a Linux or a Mac without Python, paste this line instead:\n\n{fetching_python(made['line'])}\n")
@@ -193,12 +195,12 @@ def join(
     ] = None,
     state: StateDir = None,
 ) -> None:
-    """Join a room with an invite: take the mesh key, and start this device's node in the background.
+    """Join a room with an invite: fetch the mesh key, and start this device's node in the background.
 
-    At a terminal it asks what the two switches leave open. Elsewhere they are off.
-    A node that runs already is restarted. The key of another room is kept in a file beside the new one.
+    In a terminal, you are asked about --at-boot and --allow-upgrades unless you pass them. Otherwise they are off. A
+    running node is restarted. The key of a previous room is kept in a file beside the new one.
 
-    A member that has lost its room takes HOST[:PORT] in place of a link: the new address of any other member."""
+    To reconnect a member that cannot find its room, give the new HOST[:PORT] of any other member instead of a link."""
     text = typed(lambda stdin: stdin.readline()) if link == "-" else link
     folder = state_dir(state)
     if is_bare_address(text) and _is_member(folder):
@@ -227,11 +229,11 @@ def join(
         served = ", ".join(peers_of(client).models)
     if not names:
         raise LocalError(
-            f"this device has the mesh key but meets no other node, and keeps trying; let the mesh port of"
+            "this device has the mesh key but cannot reach any other node, and keeps trying; let the mesh port of"
             f" {invited.address.host} (8091, UDP and TCP) through its firewall, or see `meshd doctor`"
         )
-    then = f"it runs {served}, and `meshd status` shows this device's part" if served else "`meshd run` offers models"
-    typer.echo(f"in the room with {', '.join(names)}; {then}; `meshd stop` ends this device's node")
+    then = f"it runs {served}, and `meshd status` shows this device's layers" if served else "`meshd run` offers models"
+    typer.echo(f"in the room with {', '.join(names)}; {then}; `meshd stop` stops this device's node")
 
 
 def _is_member(folder: Path) -> bool:
@@ -277,7 +279,7 @@ def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool |
     if allow_upgrades is not None:
         consent.record(folder, allowed=allow_upgrades)
         if consent.is_given(settings) != allow_upgrades:
-            warn("this device's settings decide about upgrades (allow_upgrades, upgrades_from), and say otherwise")
+            warn("your choice has no effect: this device's settings (allow_upgrades, upgrades_from) override it")
     return bool(at_boot)
 
 
@@ -316,7 +318,7 @@ def doing(state: StateDir = None) -> None:
         wait_for(lambda: any(not each.judged.is_starting for each in status_of(client).models), DOING_S)
         status = status_of(client)
     parts = [_doing(model) for model in status.models] or ["takes requests, and waits for the room's first model"]
-    typer.echo(f"this device {'; it '.join(parts)}. `meshd status` shows how it goes on")
+    typer.echo(f"this device {'; it '.join(parts)}. `meshd status` shows its progress")
 
 
 def _doing(model: OwnModel) -> str:
@@ -350,7 +352,7 @@ def _take_key(link: JoinLink, state: Path) -> str:
     except Forbidden:
         if held is None:
             raise
-        typer.echo("the invite has ended, but this device has its mesh key already", err=True)
+        typer.echo("the invite is no longer valid, but this device has its mesh key already", err=True)
         return held.mesh_id()
     if ring is None or key not in ring.keys:
         consent.record(state, allowed=False)  # it was given to another room
@@ -374,8 +376,9 @@ def redeem(link: JoinLink) -> tuple[MeshKey, list[Endpoint]]:
         bound, *others = map(Endpoint.parse, welcome.seeds)
     except httpx.RequestError as error:
         raise LocalError(
-            f"{link.address} does not answer ({why(error)}); check that its node runs, that both devices are on one network"
-            f" (for another place, see `meshd remote on`), and that its firewall lets port {link.address.port} in"
+            f"{link.address} does not answer ({why(error)}); check that its node runs, that both devices are on one"
+            f" network (for a remote device, see `meshd remote on`), and that its firewall lets port {link.address.port}"
+            " in"
         ) from None
     except (ValueError, RecursionError, BadFrame, httpx.InvalidURL):
         raise LocalError(f"{link.address} is not the node that made this invite; ask for a new one") from None

@@ -39,7 +39,8 @@ def take_kernels(link: JoinLink) -> None:
                 kernels.keep(target, _fetch_untrusted(link, target))
     except (LocalError, OSError) as error:
         warn(
-            f"no kernels from the inviting node: {error}; this device will try to compile them, as `meshd status` shows"
+            f"could not fetch CPU kernels from the inviting node: {error}; this device will try to compile them, as"
+            " `meshd status` shows"
         )
 
 
@@ -73,7 +74,7 @@ def _fetch_untrusted(link: JoinLink, target: build.Target) -> bytes:
             for piece in response.iter_raw():
                 body += piece
                 if len(body) > _MAX_BYTES or time.monotonic() > give_up:
-                    raise LocalError("its answer does not end")
+                    raise LocalError("its response is too large or too slow")
     except httpx.RequestError as error:
         raise LocalError(f"it does not answer ({why(error)})") from None
     except httpx.InvalidURL:
@@ -82,7 +83,7 @@ def _fetch_untrusted(link: JoinLink, target: build.Target) -> bytes:
         raise LocalError(_cause_untrusted(body) or f"it answers HTTP {response.status_code}")
     library = body[_TAG_BYTES:]
     if not hmac.compare_digest(body[:_TAG_BYTES], exchange.kernels_tag(key, target.file, library)):
-        raise LocalError("what has come is not from the node that made this invite")
+        raise LocalError("the download is not from the node that made this invite")
     return library
 
 

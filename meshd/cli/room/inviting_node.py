@@ -43,8 +43,8 @@ def found(link: JoinLink) -> JoinLink:
             if answered := answers.get(timeout=_FIND_S):
                 return replace(link, mesh=(answered,))
     raise LocalError(
-        f"nothing answers for this invite at {' or '.join(map(str, link.mesh))}: it may have ended; else check that the"
-        " inviting node runs, and see `meshd remote status` there"
+        f"nothing answers for this invite at {' or '.join(map(str, link.mesh))}: it may have expired or been used or"
+        " revoked; otherwise check that the inviting node runs, and see `meshd remote status` there"
     )
 
 

@@ -18,9 +18,9 @@ from meshd.links.identity import mesh_key, read_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, parse_keys
 from meshd.system.state_folder import holder_of
 
-app = typer.Typer(help="The mesh key, which makes a device a member of the room.", no_args_is_help=True)
+app = typer.Typer(help="Manage the mesh key, the room's shared secret.", no_args_is_help=True)
 MeshKeyFile = Annotated[Path | None, typer.Option("--mesh-key", envvar="MESHD_MESH_KEY", help="The key file.")]
-Read = Annotated[bool, typer.Option("--read", help="The read-only key for monitoring, which outlives a rotation.")]
+Read = Annotated[bool, typer.Option("--read", help="The read-only key for monitoring, which survives a key rotation.")]
 
 
 def _path(state: Path | None, given: Path | None) -> Path:
@@ -56,9 +56,9 @@ def _new_read_key(state: Path) -> str:
     return key
 
 
-@app.command(short_help="Make a key and print the line for other devices.")
+@app.command(short_help="Create a key and print the command that adds it.")
 def new(state: StateDir = None, file: MeshKeyFile = None, read: Read = False) -> None:
-    """Make a key and print the line for the other devices.
+    """Create a key and print the command that adds it on the other devices.
 
     A device that has a key gets a second one. When every device has it, `meshd key use` starts using it."""
     if read:
@@ -82,10 +82,10 @@ def show(
     file: MeshKeyFile = None,
     api: Annotated[bool, typer.Option("--api", help="Print the API key for HTTP clients instead.")] = False,
     read: Read = False,
-    ca: Annotated[bool, typer.Option("--ca", help="Print the certificate of the room's authority for HTTPS.")] = False,
+    ca: Annotated[bool, typer.Option("--ca", help="Print the room's CA certificate for HTTPS.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Print the line for other devices, and the ids of all keys."""
+    """Print the command that adds the key on other devices, and the IDs of all keys."""
     if ca and (api or read):
         raise UsageError("--ca prints a certificate, and no key: leave out --api and --read")
     if read:
@@ -159,7 +159,7 @@ def use(
     state: StateDir = None,
     file: MeshKeyFile = None,
 ) -> None:
-    """Send with this key from now on. Every device must have it first."""
+    """Make this key the active one. Every device must have it first."""
     path = _path(state, file)
     before = mesh_key.load(path)
     ring = before.use(mesh_id)

@@ -18,7 +18,7 @@ from meshd.vocabulary import Q8
 
 _STATE_WORDS: Final = {
     ModelState.OBSERVER: "without layers",
-    ModelState.FAILED: "out of order",
+    ModelState.FAILED: "in a failed state",
     ModelState.PROVING: "checking its layers",
 }
 _NO_ANSWER: Final = ("listed_model", "missing_layers")  # the doctor's codes for a model that cannot answer
@@ -39,12 +39,12 @@ def status_summary(
         *(("remote", open_port_words(port)) for port in status.open_ports or ()),
         *(("reaches", f"{', '.join(names)} through {gateway}") for gateway, names in behind_gateways(peers).items()),
         *(
-            ("warning", f"{peer.name} is not reached from here: see `meshd doctor`")
+            ("warning", f"{peer.name} is unreachable from here: see `meshd doctor`")
             for peer in peers
             if peer.is_unreached
         ),
-        *(("reading", _of_model(row.model, status) + reading_words(row)) for row in status.reading),
-        *(("last read", _of_model(row.model, status) + read_words(row)) for row in status.last_read[-1:]),
+        *(("prefill", _of_model(row.model, status) + reading_words(row)) for row in status.reading),
+        *(("last prefill", _of_model(row.model, status) + read_words(row)) for row in status.last_read[-1:]),
         *((each.severity, _advice(each)) for each in (status.home_unreachable, *stops) if each),
         *(("warning", warning) for warning in status.warnings),
     ]
@@ -79,7 +79,7 @@ def _node(status: StatusDocument, *, answers: bool) -> str:
         status.uptime_s and f"up for {duration_words(status.uptime_s)}",
     )
     if not answers and status.state == ModelState.READY:
-        return f"{state}, but a model cannot answer" + (facts and f" ({facts})")
+        return f"{state}, but a model is unavailable" + (facts and f" ({facts})")
     return _listed(state, facts)
 
 
@@ -112,20 +112,20 @@ def _memory(status: StatusDocument, capacity_mb: float) -> str:
     free, total = status.ram_free_mb / 1024, status.ram_total_mb / 1024
     return _listed(
         f"{free:.1f} of {total:.1f} GB free" if total else "not measured yet",
-        capacity_mb and f"models may take {capacity_mb} MB with their conversations (capacity_mb)",
-        status.kv_total_mb and f"conversations use {status.kv_used_mb} of {status.kv_total_mb} MB",
+        capacity_mb and f"models may take {capacity_mb} MB including the KV cache (capacity_mb)",
+        status.kv_total_mb and f"the KV cache uses {status.kv_used_mb} of {status.kv_total_mb} MB",
     )
 
 
 def _work(status: StatusDocument) -> str:
     answers = max(status.in_flight, status.kv_sessions)  # a later stage owns no request
     return _listed(
-        _count(answers, "answer") + " under way" if answers else "idle",
+        _count(answers, "request") + " in progress" if answers else "idle",
         answers and status.tokens_per_s and f"{status.tokens_per_s:.1f} tokens/s",
         status.queue_depth and _count(status.queue_depth, "step") + " waiting",
         status.load1 is not None and f"system load {status.load1:.1f}",
-        status.yield_reason and f"stepping back because {status.yield_reason}",
-        status.jammed and not status.yielding and "too busy for new work",
+        status.yield_reason and f"yielding to other programs because {status.yield_reason}",
+        status.jammed and not status.yielding and "overloaded (refusing new requests)",
         status.battery_pct is not None and f"battery at {status.battery_pct}%",
     )
 

@@ -23,19 +23,23 @@ from meshd.vocabulary import LayerRange
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
 _FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # status fields shown first
-_PARTS: Final = {"lane": "whole", "entry": "first", "tail": "last", "observer": "none"}  # by `PeerEntry.role`
-_OPTIONAL: Final = ("free", "capacity", "tok/s", "queue", "rtt", "heard")
+_PARTS: Final = {"lane": "all", "entry": "first", "tail": "last", "observer": "none"}  # by `PeerEntry.role`
+_OPTIONAL: Final = ("free", "capacity", "tok/s", "queue", "rtt", "seen")
+_ROUTE_STATES: Final = {"proven": "measured", "unsampled": "not measured", "stale": "outdated", "decayed": "outdated"}
 _UNBOUNDED: Final = 10_000
 HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
 
 
 def peers(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
-    """The nodes of the room: state, layers, speed, memory.
+    """List the room's nodes with their state, layers and load.
 
-    Part: which of the model's layers it holds. A node without any can still take requests.
-    Verified: the node has shown that it computes its layers correctly. Heard: how long ago its last packet came.
-    tok/s: all that it computed lately, pauses included; `meshd ask --verbose` shows the speed of an answer.
-    Capacity: the memory that its models may take. Free: the device's free memory."""
+    stage: the node's position in the model's pipeline. A node without layers can still accept requests.
+
+    verified: its layers reproduce the model's reference outputs. seen: the time since its last packet.
+
+    tok/s: its recent throughput, including idle time; `meshd ask --verbose` shows the speed of one response.
+
+    capacity: the memory that its models may use. free: the device's free memory."""
     with connect(url, state, timeout_s=10) as client:
 
         def draw(found: Mapping[str, Any]) -> RenderableType:
@@ -56,7 +60,7 @@ def hive(
         str, typer.Option("--model", help="Only this model. --json and --check default to the node's first.")
     ] = "",
 ) -> None:
-    """How many nodes hold each layer, and what is missing."""
+    """Show how many nodes hold each layer, and any gaps."""
     path = f"/mesh/hive?model={quote(model)}" if model else "/mesh/hive"
     with connect(url, state, timeout_s=10) as client:
 
@@ -71,10 +75,11 @@ def hive(
 
 
 def routes(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
-    """The routes that this node uses: measured speed, and the share of requests that each gets.
+    """Show the routes that this node uses, their measured speed, and the fraction of requests that each gets.
 
-    A route names the nodes of an answer; n1[0:16] is n1 with layers 0..16. tok/s is the mean speed of its answers, and
-    "best case" what its nodes' own figures promise. "of best" compares it with the fastest route."""
+    A route is the pipeline of nodes that serves a request; n1[0:16] is n1 with layers 0..16. tok/s is its mean decode
+    speed, "estimate" is the best case from the speeds that its nodes report, and "vs best" is its speed relative to the
+    fastest route."""
     with connect(url, state, timeout_s=10) as client:
         show(lambda: client.get("/v1/routing"), routes_table, as_json=as_json, watch=watch)
 
@@ -86,7 +91,7 @@ def status(
     as_json: Json = False,
     everything: Annotated[bool, typer.Option("--all", help="Print every field, such as the counters.")] = False,
 ) -> None:
-    """This node: its state, memory, work and warnings."""
+    """Show this node's state, memory, requests and warnings."""
     with connect(url, state, timeout_s=10) as client:
 
         def draw(own: Mapping[str, Any]) -> RenderableType:
@@ -117,17 +122,18 @@ def _peer_row(peer: PeerEntry, *, is_asked: bool) -> dict[str, str | Text]:
     """Return a node's cells by heading."""
     health = peer.status
     verified = {True: "yes", False: f"no: {peer.admission}", None: "not yet"}[peer.admitted]
-    load = " yielding" if health.yielding else " too busy" if health.jammed else ""
+    load = ", yielding" if health.yielding else ", overloaded" if health.jammed else ""
+    state = peer.state + (load if peer.is_alive else "")
     return {
         "name": peer.name + (" (this node)" if is_asked else ""),
-        "state": Text(peer.state, style=_STATE_STYLE.get(peer.state, "")),
-        "part": _PARTS.get(peer.role, peer.role),
+        "state": Text(state, style=_STATE_STYLE.get(peer.state, "")),
+        "stage": _PARTS.get(peer.role, peer.role),
         "layers": str(peer.layers or "-"),
         "verified": "-" if peer.layers is None or not peer.is_present else verified,
         "site": peer.site or "",
-        "heard": "" if is_asked or peer.last_heard_s is None else f"{peer.last_heard_s:.1f} s",
+        "seen": "" if is_asked or peer.last_heard_s is None else f"{peer.last_heard_s:.1f} s",
         "rtt": "" if peer.rtt_ms is None else f"{peer.rtt_ms:.1f} ms",
-        "queue": f"{health.queue_depth}{load}",
+        "queue": str(health.queue_depth),
         "tok/s": f"{health.tokens_per_s:.1f}",
         "capacity": f"{peer.capacity_mb} MB",
         "free": f"{health.ram_free_mb} MB",
@@ -141,7 +147,7 @@ def _address(peer: PeerEntry) -> str:
         return f"through {peer.reached_through}"
     if peer.beacon_only:
         return f"{peer.mesh or ''} beacon only"
-    return (peer.mesh or "") + (" not reached" if peer.is_unreached else " one-way" if peer.one_way else "")
+    return (peer.mesh or "") + (" unreachable" if peer.is_unreached else " one-way" if peer.one_way else "")
 
 
 class _Fitting:
@@ -189,7 +195,7 @@ def hive_table(document: HiveDocument) -> RenderableType:
         notes.append(f"{gone.text}: {gone.remedy}")
     elif notes and document.listed and not (document.idle or document.runs_from_disk):
         notes.append(
-            "if a device has just come or gone, the room needs a moment; otherwise `meshd doctor` names the cause"
+            "if a device has just joined or left, the room needs a moment; otherwise `meshd doctor` names the cause"
         )
     notes += [f"{start}..{end} only on {name}" for start, end, name in document.single]
     notes += _without_each(document)
@@ -197,12 +203,15 @@ def hive_table(document: HiveDocument) -> RenderableType:
     notes += document.no_spare_words()
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
     if document.trial is not UNSET:
-        notes.append(f"the model's trial run is at {document.trial:.0%}; devices can share answers once it has ended")
+        notes.append(
+            f"the model's trial run is at {document.trial:.0%}; devices can serve it together once this test has"
+            " finished"
+        )
     notes += [f"{each.text}: {each.remedy}" for each in document.no_trial or ()]
-    notes += [f"{refused.name} gets no work: {refused.reason}" for refused in document.not_admitted]
-    notes += [f"{node.name} takes no part: {node.reason}" for node in document.left_out]
-    notes += [f"{name} is too busy for new work" for name in document.jammed]
-    notes += [f"{name} steps back for its owner's programs" for name in document.yielding]
+    notes += [f"{refused.name} gets no requests: {refused.reason}" for refused in document.not_admitted]
+    notes += [f"{node.name} is not used: {node.reason}" for node in document.left_out]
+    notes += [f"{name} is overloaded, and refuses new requests" for name in document.jammed]
+    notes += [f"{name} is yielding to other programs on that device" for name in document.yielding]
     shown = [table] if document.stages else []
     return Group(headline(document), *shown, *map(Text, notes))
 
@@ -211,7 +220,7 @@ def _without_each(hive: HiveDocument) -> list[str]:
     """Return lines that say how losing each device would affect answers; none if the model cannot answer now."""
     if not hive.stages or not (hive.is_whole or hive.runs_from_disk):
         return []
-    lines = [f"without {name}: {hive.loss_words(name) or 'no answers'}" for name in hive.slowdowns]
+    lines = [f"without {name}: {hive.loss_words(name) or 'the model would be unavailable'}" for name in hive.slowdowns]
     if hive.is_whole and hive.nodes > len(lines):
         lines.append(f"without any {'other' if lines else 'one'} device: nothing changes")
     return lines
@@ -222,12 +231,14 @@ def routes_table(document: Mapping[str, Any]) -> RenderableType:
     tables: list[RenderableType] = []
     for model, entry in document["models"].items():
         table = Table(title=model, box=None, pad_edge=False, title_justify="left")
-        for heading in ("route", "status", "tok/s", "best case", "of best", "share", "samples"):
-            table.add_column(heading)
+        for heading in ("route", "status", "tok/s", "estimate", "vs best", "traffic", "samples"):
+            table.add_column(heading, overflow="fold")
         for arm in entry["candidates"]:
             table.add_row(
                 arm["signature"].partition("|")[2],
-                f"shared by {arm['shared_by']}" if "shared_by" in arm else arm["status"],
+                f"shared by {arm['shared_by']}"
+                if "shared_by" in arm
+                else _ROUTE_STATES.get(arm["status"], arm["status"]),
                 "-" if arm["tps"] is None else f"{arm['tps']:.1f}",
                 f"{arm['prior_tps']:.1f}",
                 "-" if arm["coefficient"] is None else f"{arm['coefficient']:.2f}",

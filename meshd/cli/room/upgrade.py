@@ -52,18 +52,18 @@ _AWAY_S: Final = 30.0  # a node that is silent for so long while it installs is 
 
 
 def upgrade(
-    in_room: Annotated[bool, typer.Option("--room", help="Bring all devices to this one's version.")] = False,
+    in_room: Annotated[bool, typer.Option("--room", help="Upgrade all devices to this one's version.")] = False,
     accept_gap: Annotated[
-        bool, typer.Option("--accept-gap", help="Also restart a device that alone holds some layers.")
+        bool, typer.Option("--accept-gap", help="Also restart a device that has the only replica of some layers.")
     ] = False,
-    downgrade: Annotated[bool, typer.Option("--downgrade", help="Also replace a later version.")] = False,
+    downgrade: Annotated[bool, typer.Option("--downgrade", help="Also replace a newer version.")] = False,
     timeout: Timeout = 600.0,
     state: StateDir = None,
 ) -> None:
-    """Bring this device's node to the newest version that is installed here or runs in the room.
+    """Upgrade this device's node to the newest version that is installed here or runs in the room.
 
-    With --room, bring every device whose owner allows it to this one's version, one at a time. A new version that does not
-    serve within the timeout is taken back, and the upgrade stops there."""
+    With --room, upgrade every device whose owner allows it to this one's version, one at a time. A new version that does not
+    serve within the timeout is rolled back, and the upgrade stops there."""
     folder = state_dir(state)
     if sys.platform != "win32" and folder.exists() and folder.stat().st_uid != os.geteuid():
         raise LocalError(f"{folder} belongs to another user: run `meshd upgrade` as the user of this device's node")
@@ -103,7 +103,7 @@ def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> Bui
             source, version = peer, runs.version
     if source is None:
         return build
-    typer.echo(f"{source.name} runs {version}; taking it from there", err=True)
+    typer.echo(f"{source.name} runs {version}; fetching it from there", err=True)
     return rollout.fetch(source)
 
 
@@ -145,13 +145,13 @@ class Rollout:
         if busy := [node.name for node, runs in found if runs and runs.phase not in ("idle", "prepared")]:
             raise LocalError(f"{busy[0]} is being upgraded already; run this again when that has ended")
         if found[0][1] is None:
-            raise LocalError("this device's node takes no orders; `meshd logs` shows what it does")
+            raise LocalError("this device's node does not respond to upgrade commands; see `meshd logs`")
         upgraded = left = 0
         for node, runs in found:
             if runs is not None and runs.build == build.build:
                 typer.echo(f"{node.name}: runs {_named(build)} already")
             elif reason := _why_left_alone(node, runs, build, downgrade=downgrade):
-                typer.echo(f"{node.name}: left alone, because {reason}")
+                typer.echo(f"{node.name}: skipped, because {reason}")
                 left += 1
             elif runs is not None:
                 self._upgrade(node, runs, build)
@@ -173,17 +173,17 @@ class Rollout:
                 " and while it restarts, requests fail or run slowly from a spare"
             )
         node = self._view(node) or node
-        _note(f"{name}: handing its answers over, and trying {build.version}")
+        _note(f"{name}: handing its requests over, and testing {build.version}")
         self._order(node, TryBuild(build.build, self._timeout_s))
         if failure := self._try(node, before, build):
             came_back = self._until_it_serves(node, lambda runs: runs.phase == "idle")
-            back = f"is back at {before.version}" if came_back else "has not come back yet"
+            back = f"was rolled back to {before.version}" if came_back else "has not come back yet"
             cause = (came_back and came_back.failure.removeprefix("it was refused")) or failure
             raise LocalError(
                 f"{build.version} does not work on {name}: {cause}. It {back}, and {stops}; see `meshd logs --node {name}`"
             )
         self._wait_until_redundant(node)
-        _note(f"{name}: {build.version} serves; starting it for good")
+        _note(f"{name}: {build.version} works; making the upgrade permanent")
         self._order(node, BuildVerdict(build.build, keep=True))
         runs = self._until_it_serves(node, lambda runs: runs.phase == "idle")
         if runs is None or runs.build != build.build:
@@ -204,7 +204,7 @@ class Rollout:
                     return "" if runs.phase == "prepared" else runs.failure or "it has restarted meanwhile"
                 heard = now
             time.sleep(_POLL_S)
-        return "it does not answer, or does not get done"
+        return "it does not respond, or the installation timed out"
 
     def _try(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> str:
         """Wait until the build on trial serves. Return why it does not, or ""."""
@@ -263,7 +263,7 @@ class Rollout:
     def nodes(self) -> list[PeerEntry]:
         """Return the room's nodes, this one first, with the admission status of each of their models."""
         if (found := wait_for(self._nodes, HAND_OVER_S)) is None:
-            raise LocalError("this device's node does not answer; `meshd logs` shows what it does")
+            raise LocalError("this device's node does not answer; see `meshd logs`")
         return found
 
     def _nodes(self) -> list[PeerEntry] | None:
@@ -312,7 +312,7 @@ def _why_left_alone(node: PeerEntry, runs: NodeBuild | None, build: BuildWheel, 
     if runs is None:
         return "it does not answer; run this again when it is back"
     if _is_older(build.version, runs.version) and not downgrade:
-        return f"it runs the later version {runs.version}; --downgrade replaces that"
+        return f"it runs the newer version {runs.version}; --downgrade replaces that"
     if node.state == NodeStatus.DRAINING and node.status.on_ac is False:  # a new build could not show that it serves
         return runs.refusal or "it is drained and on battery; plug it in, and run this again"
     return runs.refusal

@@ -89,7 +89,7 @@ def find(state: Path) -> RunningNode | None:
         if _answers(node):
             return node
         if time.monotonic() >= give_up:
-            raise LocalError(f"this device's node (process {pid}) does not answer at {node.url}: `meshd stop` ends it")
+            raise LocalError(f"this device's node (process {pid}) does not answer at {node.url}: `meshd stop` stops it")
         time.sleep(_POLL_S)
     return None
 
@@ -170,7 +170,7 @@ def stop(state: Path) -> bool:
     give_up = time.monotonic() + STOP_S
     while pid in (holder_of(state), trial.watcher_of(state)):
         if time.monotonic() >= give_up:
-            raise LocalError(f"the node has not ended after {STOP_S:g} s: kill process {pid}")
+            raise LocalError(f"the node has not exited after {STOP_S:g} s: kill process {pid}")
         time.sleep(_POLL_S)
     return True
 

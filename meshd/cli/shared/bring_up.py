@@ -73,7 +73,7 @@ def _in_room(client: Client, name: str, kv_type: str) -> str:
     def poll() -> tuple[ListedEntry, Waiting | None, bool]:
         listed = listed_in(client) or {}
         if (row := listed.get(find_model(name, listed) or "")) is None:
-            raise LocalError(f"{name} has left the room's list meanwhile: `meshd run {name}` puts it back")
+            raise LocalError(f"{name} was removed from the model list while loading: `meshd run {name}` puts it back")
         if kv_type and row.digest and kv_type != (row.kv_type or F16):
             if not row.kv_type:
                 raise LocalError(_NO_KV_TYPES)
@@ -84,7 +84,7 @@ def _in_room(client: Client, name: str, kv_type: str) -> str:
 
     row = _until_it_answers(client, name, poll)
     for node in row.left_out:
-        _note(f"{node.name} takes no part: {node.reason}")
+        _note(f"{node.name} is not used: {node.reason}")
     _pass_on_warnings(client, row.name)
     return row.name
 
@@ -115,9 +115,9 @@ def _on_node(client: Client, wanted: str, *, here: bool, keep: bool) -> str:
 
     model = _until_it_answers(client, name, poll)
     if model.judged.is_starting:
-        _note("other nodes answer; this one joins them once it has loaded its layers")
+        _note("other nodes serve the model; this one joins them once it has loaded its layers")
     elif model.state in (ModelState.OBSERVER, ModelState.FAILED) and model.reason:
-        _note(f"other nodes answer; this one: {model.reason}")
+        _note(f"other nodes serve the model; this one: {model.reason}")
     _pass_on_warnings(client, model.model)
     return model.model
 
@@ -139,7 +139,7 @@ def _until_it_answers(client: Client, name: str, poll: Poll[_Model]) -> _Model:
 
     model, idle = _wait(poll, time_left)
     if idle:
-        _note(f"{name} waits for memory; an unused model makes room for it, and returns when it is asked")
+        _note(f"{name} waits for memory; an idle model is being unloaded, and will reload on its next request")
         waking = threading.Thread(target=_wake, args=(client, name), daemon=True)
         waking.start()
         model, _ = _wait(poll, time_left, waking.is_alive)
@@ -178,7 +178,7 @@ def _wait(poll: Poll[_Model], time_left: TimeLeft, waking: Callable[[], bool] = 
                 raise DoesNotFit(waiting.error) if waiting.lacks_memory else LocalError(waiting.error)
             loaded = loaded or waiting.percent is not None
             progress(
-                "making room" if idle and waking() else waiting.stage,
+                "freeing memory" if idle and waking() else waiting.stage,
                 waiting.percent or 0,
                 0 if waiting.percent is None else 100,
             )

@@ -73,7 +73,7 @@ NodeUrl = Annotated[
         envvar="MESHD_URL",
         callback=_unless_state_flag,
         metavar="URL",
-        help="The node to ask; give several, and the next one is tried. [default: the node of the state folder]",
+        help="The node to connect to; repeat it to add fallbacks. [default: the node of the state folder]",
     ),
 ]
 
@@ -275,7 +275,7 @@ def show(
 ) -> Any:
     """Print a document as JSON or as a table, once or until Ctrl-C. Returns the last document."""
     if as_json and watch:
-        raise UsageError("--watch keeps a table up to date; --json prints one document and ends")
+        raise UsageError("--watch cannot be combined with --json, which prints one document and exits")
     document = fetch()
     if as_json:
         typer.echo(json.dumps(document, ensure_ascii=False, indent=2))
@@ -360,10 +360,10 @@ def bars(*, of_bytes: bool = True, time_left: TimeLeft | None = None) -> Iterato
 
 
 def _left_words(time_left: TimeLeft | None, stage: str, done_bytes: int, total_bytes: int) -> str:
-    """Return ``first answer in about 3 min``; "" if that is unknown or at hand."""
+    """Return ``ready in about 3 min``; "" if that is unknown or at hand."""
     phase = WaitPhase(_LABELS.get(stage, stage), total_bytes, done_bytes / max(total_bytes, 1))
     left_s = time_left(phase) if time_left else None
-    return f"first answer in about {duration_words(left_s)}" if left_s and left_s >= _WORTH_TELLING_S else ""
+    return f"ready in about {duration_words(left_s)}" if left_s and left_s >= _WORTH_TELLING_S else ""
 
 
 def lines(

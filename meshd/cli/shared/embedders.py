@@ -30,7 +30,7 @@ def use(client: Client, url: str, name: str, task: str, text: str, keep_alive: s
     if text and task == "embedding":
         typer.echo(json.dumps(client.embed([text], model=name, keep_alive=keep_alive)[0]))
     elif text:
-        raise UsageError(f"{name} {does} and takes no question: {example}")
+        raise UsageError(f"{name} {does} and cannot chat: {example}")
     else:
         typer.echo(f"{name} is ready. It {does}, and does not chat. Apps use it like this:\n  {example}", err=True)
         if task == "embedding":

@@ -36,7 +36,7 @@ def ensure(folder: Path) -> RunningNode:
     if (node := background.find(folder)) is not None:
         return node
     node = start(folder)
-    typer.echo(f"started this device's node at {node.url}; `meshd stop` ends it", err=True)
+    typer.echo(f"started this device's node at {node.url}; `meshd stop` stops it", err=True)
     return node
 
 
@@ -47,7 +47,7 @@ def explained(error: NoEntry) -> NoEntry:
         own = background.own_url(folder)
         is_meant = error.refused_at.replace("//localhost:", "//127.0.0.1:") == own
         if is_meant and holder_of(folder) is None:
-            cure = "`meshd restart` or `meshd run MODEL` starts it, and `meshd logs` shows how it ended"
+            cure = "`meshd restart` or `meshd run MODEL` starts it, and `meshd logs` shows why it stopped"
             return NoEntry(f"this device's node ({own}) is stopped: {cure}")
     return error
 

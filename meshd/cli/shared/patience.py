@@ -72,7 +72,7 @@ def _on_trial(name: str, hive: HiveDocument | None) -> Waiting | None:
 
 def _untaken(own: OwnModel, hive: HiveDocument) -> str:
     """The error for layers that no node takes."""
-    missing = f"no node takes layers {in_words(hive.absent)} of {own.model}"
+    missing = f"no node can load layers {in_words(hive.absent)} of {own.model}"
     if own.reason:
         missing += f" ({own.reason})"
     cure = "`meshd invite` adds a device's memory, and `meshd run` offers models that fit"
@@ -103,7 +103,7 @@ def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocumen
     if own and hive and is_observer and not hive.loading:
         waiting = waiting_for(own, hive)
         if waiting is not None:
-            others = "".join(f". {node.name} takes no part: {node.reason}" for node in row.left_out)
+            others = "".join(f". {node.name} is not used: {node.reason}" for node in row.left_out)
             return replace(waiting, patience_s=max(waiting.patience_s, 2 * ELECTION_S), error=waiting.error + others)
     return Waiting("loading" if percent else "starting", percent or None, STALL_S, _stalled(row.name), share=share)
 
@@ -112,7 +112,7 @@ def _halted(row: ListedEntry) -> Waiting:
     error = f"{row.name} cannot be loaded: {row.reason}"
     if row.digest is None:  # its download has failed, so it never came onto the list
         return Waiting("starting", None, 0.0, error)
-    stays = f"It loads by itself once that is mended, unless you run `meshd stop {row.name} --room`"
+    stays = f"It loads automatically once that is fixed, unless you run `meshd stop {row.name} --room`"
     lacks_memory = row.reason_code == ReasonCode.ROOM_TOO_SMALL and not row.gone
     return Waiting("starting", None, REPORTS_S, f"{error}. {stays}", lacks_memory)
 
@@ -126,11 +126,11 @@ def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> st
         return f"layers {in_words(hive.missing)} of {name} run from a disk"
     parts = [f"layers {arrival.layers} of {name} are {arrival.words()}" for arrival in hive.arriving]
     if hive.idle:
-        parts.append(f"the room is making room for {name}")
+        parts.append(f"freeing memory for {name}")
     elif hive.absent:
-        parts.append(f"no device has taken layers {in_words(hive.absent)} of {name} yet")
+        parts.append(f"no device has loaded layers {in_words(hive.absent)} of {name} yet")
     if hive.gone:
-        parts.append(f"{', '.join(hive.gone.names)} held them, and went away")
+        parts.append(f"{', '.join(hive.gone.names)} held them, and went offline")
     return "; ".join(parts)
 
 
@@ -140,4 +140,4 @@ def _percent(share: float) -> int:
 
 
 def _stalled(name: str) -> str:
-    return f"{name} has not advanced for {STALL_S / 60:g} minutes: `meshd doctor` looks for the cause"
+    return f"{name} has made no progress for {STALL_S / 60:g} minutes: `meshd doctor` looks for the cause"

@@ -97,10 +97,13 @@ def order(client: Client, action: str, **body: str | bool) -> dict[str, Any]:
 def unlist(client: Client, model: str, *, delete: bool = False) -> str:
     """Take a model off the room's list, and return its name. ``delete``: all devices delete its files too."""
     if listed_in(client) is None:
-        raise LocalError("this node is an older meshd, which has no list for the room: leave out --room, or upgrade it")
+        raise LocalError("this node is an older meshd, which has no shared model list: leave out --room, or upgrade it")
     done = order(client, "unload", model=model, room=True, delete=delete)
     if done["unreached"]:
-        typer.echo(f"not yet known at {', '.join(done['unreached'])}: no answer, or an older meshd", err=True)
+        typer.echo(
+            f"the change has not reached {', '.join(done['unreached'])} yet (not responding, or running an older meshd)",
+            err=True,
+        )
     return str(done["model"])
 
 
@@ -157,9 +160,7 @@ def ran_here(folder: Path) -> dict[str, int]:
 def no_node_hint(folder: Path) -> str:
     """Say that no node runs, how to start one, and which models return with it."""
     names = ", ".join([*kept(folder), *returning(folder)])
-    return f"{NO_NODE}: `meshd restart` or `meshd run MODEL` starts one" + (
-        f", and brings back {names}" if names else ""
-    )
+    return f"{NO_NODE}: `meshd restart` or `meshd run MODEL` starts one" + (f", and reloads {names}" if names else "")
 
 
 def last_known_list(state: Path) -> dict[str, str]:

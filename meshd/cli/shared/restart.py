@@ -38,7 +38,7 @@ def restart(node: Client, *, anew: bool = False) -> None:
     except RequestFailed as error:
         if error.http_status == NotFound.status:
             raise LocalError("the node is too old to restart itself: stop it, and start it again") from None
-        raise LocalError(f"the node goes on running, and was not restarted: {error}") from None
+        raise LocalError(f"the node is still running, and was not restarted: {error}") from None
     typer.echo("restarting this device's node", err=True)
     if not wait_for(lambda: _epoch(node) not in (before, None), HAND_OVER_S if anew else RESTART_S):
         raise LocalError("this device's node has not come back; `meshd logs` shows why")

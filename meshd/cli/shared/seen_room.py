@@ -106,4 +106,4 @@ def _why_no_part(peer: PeerEntry) -> str:
         return "it is drained"
     if peer.blocked:
         return "it is on the block list"
-    return peer.incompatible or "only its beacon is heard"
+    return peer.incompatible or "its beacon is received, but there is no network connection to it"

@@ -51,11 +51,14 @@ def words(found: Speedup | None) -> list[str]:
     """Return the lines that tell the user how much one more device would speed up an answer and a long prompt."""
     if found is None:
         return [
-            "one answer: no faster; the device would add memory, or a replica",
+            "a single response: no faster; the device would add memory, or a replica",
             "(to add speed, each device must hold the whole model; docs/routing.md has the conditions)",
         ]
-    drafts = f", if a draft model is right {USUAL_CHANCE * 100:.0f} % of the time"
+    drafts = f", with a draft model whose acceptance rate is {USUAL_CHANCE * 100:.0f} %"
     return [
         f"{what}: up to {factor:.2f} times as fast{condition}" if factor >= _NOTICED else f"{what}: hardly faster"
-        for what, factor, condition in (("one answer", found.tokens, drafts), ("a long prompt", found.prompt, ""))
+        for what, factor, condition in (
+            ("a single response", found.tokens, drafts),
+            ("a long prompt", found.prompt, ""),
+        )
     ]

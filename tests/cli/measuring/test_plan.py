@@ -111,8 +111,11 @@ def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
 @pytest.mark.slow
 def test_a_plan_says_what_speed_one_more_device_would_bring(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["plan", "hash:10", "--nodes", "2000"]) == 0
-    assert "one answer: up to 1.54 times as fast, if a draft model is right 70 %" in capsys.readouterr().out
+    assert (
+        "a single response: up to 1.54 times as fast, with a draft model whose acceptance rate is 70 %"
+        in capsys.readouterr().out
+    )
     assert run(["plan", "hash:10", "--nodes", "2000,2000", "--speeds", "1,3", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["one_more_device"]["prompt"] == pytest.approx(7 / 4)
     assert run(["plan", "hash:10", "--nodes", "600,600"]) == 0
-    assert "one answer: no faster" in capsys.readouterr().out
+    assert "a single response: no faster" in capsys.readouterr().out

@@ -68,7 +68,7 @@ def test_the_plan_says_what_a_replica_costs_two_cards(planned):
 
 
 def test_a_plan_for_a_running_room_says_that_it_is_not_the_running_division(planned):
-    assert "not the running one: `meshd hive`" in planned(n1=PC)
+    assert "not the current placement: `meshd hive`" in planned(n1=PC)
     assert "meshd hive" not in planned("--nodes", "40000")
 
 
@@ -81,4 +81,4 @@ def test_each_replica_adds_to_the_speed_with_guesses(planned, monkeypatch):
     one, four = expected(1), expected(4)
     assert one["tokens_per_s"] == four["tokens_per_s"] < one["with_guesses"]["prose"] < one["with_guesses"]["code"]
     assert one["with_guesses"]["code"] < four["with_guesses"]["code"] < 4 * one["tokens_per_s"]
-    assert "with guesses: about" in planned("--nodes", "40000")
+    assert "with speculative decoding: about" in planned("--nodes", "40000")

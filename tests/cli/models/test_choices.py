@@ -83,7 +83,7 @@ def test_unloading_says_whether_the_other_nodes_have_every_layer():
     own, first, last = (
         ModelEntry(model="m", state="ready", layers=LayerRange(*ends)) for ends in ((0, 17), (0, 15), (15, 32))
     )
-    assert "no longer answer" in (said := _left_behind(own, {"n2": last}))
+    assert "no longer serve" in (said := _left_behind(own, {"n2": last}))
     assert "layers 0..15." in said
     assert "still runs on n2, n3" in _left_behind(own, {"n2": last, "n3": first})
 
@@ -135,7 +135,7 @@ def test_a_node_that_awaits_its_layers_is_still_starting(reason, note, capsys):
         "/mesh/hive?model=m": sound.hive(model="m"),
     }
     assert _on_node(SimpleNamespace(get=documents.get), "m", here=False, keep=False) == "m"
-    assert capsys.readouterr().err == f"other nodes answer; {note}\n"
+    assert capsys.readouterr().err == f"other nodes serve the model; {note}\n"
 
 
 def test_a_question_does_not_list_a_kept_model_that_is_not_offered_yet():

@@ -59,7 +59,7 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     assert second.out == meshd("ask", "why not?", "--model", "hash:2", "--url", node.url).out != first.out
     assert "MB short" in meshd("run", "hash:70", "why not?", status=1).err
     assert "MB short" in meshd("status", "--url", node.url).out
-    assert meshd("stop", "hash:70", "--room").out == "took hash:70 off the room's list\n"
+    assert meshd("stop", "hash:70", "--room").out == "removed hash:70 from the model list, so all devices unload it\n"
     assert "not on the room's list" in meshd("stop", "hash:70", "--room", status=1).err
     assert {row["model"]: row["layers"] for row in meshd("ps", "--json")} == {"hash:4": [0, 4], "hash:2": [0, 2]}
     assert "serves hash:2, hash:4" in meshd("stop", "hash:3", status=1).err
@@ -102,15 +102,15 @@ def test_models_of_this_device_outlive_the_node_until_meshd_stop(meshd):
     with Path("one/kept-models").open("ab") as file:
         file.write(b"removed/meanwhile\nhash:2\nhash:x\n\xff\x00\n")
     for command in ("ps", "stop"):
-        assert "brings back hash:4, hash:2" in meshd(command).out
+        assert "reloads hash:4, hash:2" in meshd(command).out
     assert meshd("run", "why not?").out == last.out != first
     until(lambda: served() == ["hash:2", "hash:4"], "the model that was run last is the default")
     assert "unloaded hash:4, hash:2" in meshd("stop").out
     meshd("run", "hash:3")
     assert served() == ["hash:3"]
-    assert "hash:3 will return with it" in meshd("stop").out
+    assert "hash:3 will be loaded again" in meshd("stop").out
     assert "will not load hash:3" in meshd("stop", "hash:3", "--room").out
-    assert "brings back" not in meshd("ps").out
+    assert "reloads" not in meshd("ps").out
 
 
 def test_a_model_that_is_adopted_from_the_room_is_kept_once_it_is_named(meshd):
@@ -186,10 +186,10 @@ def test_rm_and_stop_reach_the_other_devices_only_if_asked_to(meshd, tmp_path, m
     assert "it still runs on two" in declined.err
     until(lambda: meshd("ps", "--json", "--state-dir", "two")[0]["nodes"] == ["two"], "two has heard of it")
     assert "only this device holds layers 0..2 of hash:2" in meshd("stop", "--state-dir", "two").err
-    assert "brings back hash:2" in meshd("restart", "--state-dir", "two").out
+    assert "reloads hash:2" in meshd("restart", "--state-dir", "two").out
     until(lambda: any(row["nodes"] for row in meshd("ps", "--json")), "two holds it again")
     assert "?" not in meshd("stop", "hash:2", "--here", status=1).err
-    assert "took hash:2 off the room's list" in meshd("stop", "hash:2", stdin=b"\n").out
+    assert "removed hash:2 from the model list" in meshd("stop", "hash:2", stdin=b"\n").out
     until(lambda: not meshd("ps", "--json"), "no node has it")
 
 

@@ -85,8 +85,8 @@ def test_a_hub_that_was_not_searched_is_named(meshd, hub, monkeypatch, cause):
     monkeypatch.setenv("MESHD_OFFLINE", str(cause == "offline"))
     said = meshd("search", "gemma3")
     assert "gemma3:4b" in said.out
-    assert "the hub was not searched" in said.err
-    assert "the hub was not searched" in meshd("search", "nothing-like-it", status=1).err
+    assert "Hugging Face was not searched" in said.err
+    assert "Hugging Face was not searched" in meshd("search", "nothing-like-it", status=1).err
     assert cause in said.err or cause == "has not answered"  # the client's own timeout may come first
 
 
@@ -94,7 +94,7 @@ def test_show_knows_the_catalog_without_the_hub(meshd, hub):
     facts = meshd("show", "llama3.1", "--json")
     assert (facts["name"], facts["context_length"], facts["license"]) == ("llama3.1", 131072, "llama3.1")
     assert (facts["capabilities"], facts["draft"], facts["tried"]) == (["completion", "tools"], "llama3.2:1b", False)
-    assert "not tried" in meshd("show", "nomic-embed-text").out
+    assert "not tested" in meshd("show", "nomic-embed-text").out
     assert meshd("show", "sentence-transformers/all-MiniLM-L6-v2", "--json")["context_length"] == 256
     assert "vision" in meshd("show", "HuggingFaceTB/SmolVLM-256M-Instruct", "--json")["capabilities"]
     assert not hub.asked
@@ -139,4 +139,4 @@ def test_show_lists_the_capabilities_that_the_api_lists(meshd, template, tmp_pat
 def test_show_says_which_tools_meshd_only_describes(meshd, tools, tmp_path, monkeypatch):
     model = pull(str(write_model(tmp_path / "mine")), ModelStore.under(tmp_path / "state"))
     monkeypatch.setattr("meshd.inference.text.trial.try_chat", lambda _: TemplateFacts(tools=tools))
-    assert ("tools (only as meshd describes them)" in meshd("show", model.name).out) == (tools is None)
+    assert ("tools (emulated in the prompt)" in meshd("show", model.name).out) == (tools is None)

@@ -28,8 +28,8 @@ def test_findings_are_printed_with_their_cure_and_exit_3(capsys: pytest.CaptureF
     text = " ".join(capsys.readouterr().out.split())
     assert "warning: only n1 holds layers 0..15" in text
     assert "$ meshd start --model tiny --layers 0..15 --join 10.0.0.1:8091" in text
-    assert "without n2: layers 15..30 are gone" in text
-    assert "what if one more device, like the fastest, serves tiny one answer: no faster" in text
+    assert "without n2: layers 15..30 would be unavailable" in text
+    assert "what if one more device, like the fastest, serves tiny a single response: no faster" in text
 
 
 def test_json(capsys: pytest.CaptureFixture[str]) -> None:
@@ -117,16 +117,16 @@ def test_what_if_covers_every_model(capsys: pytest.CaptureFixture[str]) -> None:
     with served(Rig(directory=room)) as url:
         assert run(["doctor", "--url", url, "--no-probe"]) == 3
     text = capsys.readouterr().out
-    assert "without n3: layers 0..32 of other are gone" in text
+    assert "without n3: layers 0..32 of other would be unavailable" in text
     assert "every layer is still there" not in text
 
 
 @pytest.mark.parametrize(
     ("more", "told"),
     [
-        ({"can_split": True, "layer_ms": 10}, "one answer: up to 1.5"),
-        ({"can_split": True, "layer_ms": 0.1}, "one answer: hardly faster"),  # the hop costs more than it saves
-        ({}, "one answer: no faster"),
+        ({"can_split": True, "layer_ms": 10}, "a single response: up to 1.5"),
+        ({"can_split": True, "layer_ms": 0.1}, "a single response: hardly faster"),  # the hop costs more than it saves
+        ({}, "a single response: no faster"),
     ],
 )
 def test_doctor_says_what_speed_one_more_device_would_bring(more: dict, told: str) -> None:

@@ -34,8 +34,8 @@ def test_a_working_node_is_told_in_words():
         "node n1 is ready, meshd 1.0, up for 2 h",
         "model a, layers 0..15",
         "engine llama on cpu, 4 threads",
-        "memory 1.5 of 8.0 GB free, conversations use 3 of 300 MB",
-        "work 1 answer under way, 9.5 tokens/s, system load 2.0",
+        "memory 1.5 of 8.0 GB free, the KV cache uses 3 of 300 MB",
+        "work 1 request in progress, 9.5 tokens/s, system load 2.0",
     ]
 
 
@@ -63,7 +63,7 @@ def told(rig, capsys, *words):
 
 def test_a_model_that_cannot_answer_is_an_error_beside_the_memory_limit(capsys):
     said = told(Rig(directory=Directory(N1).replace([member(N1, "n1", (0, 17))])), capsys, "status")
-    assert "n1 is ready, but a model cannot answer" in said
+    assert "n1 is ready, but a model is unavailable" in said
     assert "error no node serves layers 17..30" in said
     assert "models may take 1000 MB" in said
     assert "context" not in said

@@ -79,10 +79,10 @@ def test_a_narrow_terminal_shows_fewer_columns_and_those_whole() -> None:
         *(
             "name",
             "state",
-            "part",
+            "stage",
             "layers",
             "verified",
-            "heard",
+            "seen",
             "rtt",
             "queue",
             "tok/s",
@@ -91,7 +91,7 @@ def test_a_narrow_terminal_shows_fewer_columns_and_those_whole() -> None:
             "address",
         )
     ]
-    assert shown(80).split("\n")[0].split() == ["name", "state", "part", "layers", "verified", "heard", "address"]
+    assert shown(80).split("\n")[0].split() == ["name", "state", "stage", "layers", "verified", "seen", "address"]
     assert "[fd00:100::2]:8091" in shown(80)
     assert "\N{HORIZONTAL ELLIPSIS}" not in shown(80)
 

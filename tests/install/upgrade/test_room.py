@@ -130,7 +130,7 @@ def test_a_node_with_wrong_settings_is_not_restarted_and_goes_on_running(room, c
     finally:
         settings.write_text(right)
     said = capsys.readouterr().err
-    assert ("goes on running" in said, "threds" in said, background.find(room["second"]).url) == (True, True, url)
+    assert ("is still running" in said, "threds" in said, background.find(room["second"]).url) == (True, True, url)
 
 
 def test_a_question_starts_the_node_of_a_device_that_has_a_room(room):
@@ -164,7 +164,7 @@ def upgrade(folder, checkout, *words):
 def test_a_room_is_upgraded_under_load_and_a_broken_build_stops_at_the_first_device(tmp_path):
     with joined(tmp_path, second=["--allow-upgrades"], third=[]) as folders, asked(*folders.values()):
         broken = upgrade(folders["first"], builds.copy(tmp_path / "broken", "8", builds.CRASHES), "--room")
-        assert (broken.returncode, f"status 2. It is back at {__version__}" in broken.stderr) == (1, True), (
+        assert (broken.returncode, f"status 2. It was rolled back to {__version__}" in broken.stderr) == (1, True), (
             broken.stderr
         )
         assert not (folders["second"] / "envs").exists()
