@@ -19,6 +19,7 @@ import trio
 
 from meshd import system
 from meshd.api import forward
+from meshd.api.admin.address_proof import proof_headers
 from meshd.api.admin.devices import DeviceRoutes
 from meshd.api.admin.invites import InviteApi
 from meshd.api.admin.keepers import KeeperRoute
@@ -372,7 +373,9 @@ class Daemon:
             self.https,
         )
         routes = [route for provider in providers if provider for route in provider.routes()]
-        self.app = App(self.node, more_routes=routes, on_demand=models, pdfs=pdfs, https=self.https)
+        self.app = App(
+            self.node, more_routes=routes, on_demand=models, pdfs=pdfs, https=self.https, proof_headers=proof_headers
+        )
         self._use_keys()
         self.server = HttpServer(self.app, sockets.web, tls=self.https.acceptor if self.https else None)
 

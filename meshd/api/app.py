@@ -33,10 +33,9 @@ from meshd.api.generation.completion_request import read_chat, read_completion
 from meshd.api.generation.instructions import AGENT_HEADER
 from meshd.api.generation.openai import CHAT, COMPLETION, answer_openai
 from meshd.api.generation.overflow import log_truncated
-from meshd.api.http.address_proof import is_valid_challenge, proof_headers
 from meshd.api.http.budget import Budget
 from meshd.api.http.connection import RequestPlan, ResponseStyle
-from meshd.api.http.guards import Guards, Right, stranger
+from meshd.api.http.guards import Access, Guards, Right, stranger
 from meshd.api.http.intake import Intake, read_body
 from meshd.api.http.message import (
     Handler,
@@ -112,8 +111,10 @@ class App:
         on_demand: OnDemand | None = None,
         pdfs: PdfService | None = None,
         https: HttpsUrls | None = None,
+        proof_headers: Callable[[Request, Access], Headers] = lambda _request, _access: (),
     ) -> None:
         self._https = https
+        self._proof_headers = proof_headers
         self._node = node
         self._on_demand = on_demand
         self.guards = guards or Guards()
@@ -194,14 +195,16 @@ class App:
     def style(self, head: Request) -> ResponseStyle:
         """Return the error format of the request's dialect, and the headers for CORS, HTTPS and the address proof."""
         https = ((HTTPS_HEADER, "required"),) if head.exposed else ()
-        headers = proof_headers(head, self.guards.access) or self.guards.cors(head)
+        headers = self._proof_headers(head, self.guards.access) or self.guards.cors(head)
         return ResponseStyle(service.error_format(self._canonical(head.path)), (*headers, *https))
 
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
         """Return a request's handler and body limit. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
         if allowed := self.guards.preflight(head):
             return RequestPlan(0, partial(_preflight, allowed), tenant=stranger(head))
-        if not is_valid_challenge(head, self.guards.access):
+        # A health check with a challenge from a valid key may come from any page.
+        allows_any_origin = ("Access-Control-Allow-Origin", "*") in self._proof_headers(head, self.guards.access)
+        if not allows_any_origin:
             self.guards.page(head, authority)
         path = self._canonical(head.path)
         route = self._find(replace(head, path=path))

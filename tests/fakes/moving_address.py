@@ -2,7 +2,9 @@
 
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
+from meshd.api.admin.address_proof import proof_headers
 from meshd.api.app import App
 from meshd.api.http.connection import RequestPlan, ResponseStyle
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
@@ -41,6 +43,6 @@ def moving_address(rig):
             return RequestPlan(None, agree)
 
     guards = Guards(Access((ApiKey.of(KEY, Right.INFER),), trust_loopback=False), frozenset({HOST}))
-    with served(rig, guards=guards, app=NodeOrStranger) as url:
+    with served(rig, guards=guards, app=partial(NodeOrStranger, proof_headers=proof_headers)) as url:
         address.url = url.replace("127.0.0.1", HOST)
         yield address

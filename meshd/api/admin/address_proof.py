@@ -25,11 +25,6 @@ def proof_headers(request: Request, access: Access) -> Headers:
     )
 
 
-def is_valid_challenge(request: Request, access: Access) -> bool:
-    """Return whether a request is a challenge that was made with a valid key. It may have any Host and Origin."""
-    return "Access-Control-Allow-Origin" in dict(proof_headers(request, access))
-
-
 def _challenge(request: Request) -> str:
     # HTTPS clients need no proof, and a stranger could relay a challenge through a public HTTPS proxy.
     is_plain = not (request.certificate or request.is_from_https_proxy)
