@@ -93,38 +93,6 @@ def architecture() -> str:
 # --- pip --------------------------------------------------------------------------------------------------------------
 # pip, not uv: it follows the device's pip.conf (mirrors, piwheels) and runs on every platform.
 
-# pip's User-Agent reports the distribution, the kernel, the CPU and more for PyPI's statistics, and no setting stops that.
-# This launcher cuts it down to "pip/VERSION", also in the pips that pip starts. It patches only the standard library, since
-# pip's internals change between releases. It first removes the current folder, which -c puts on the module path.
-_PIP_LAUNCHER: Final = """
-import sys
-sys.path[:] = filter(None, sys.path)
-import http.client, runpy, subprocess
-
-def putheader(self, name, *values, original=http.client.HTTPConnection.putheader):
-    if name.lower() in ('user-agent', b'user-agent'):
-        values = values[0].split()[:1]
-    original(self, name, *values)
-
-def popen(self, args, *more, original=subprocess.Popen.__init__, **options):
-    if isinstance(args, list) and args[1:] and str(args[1]).endswith('__pip-runner__.py'):
-        args = [args[0], '-c', 'exec(launcher := %r)' % launcher, *args[1:]]
-    original(self, args, *more, **options)
-
-http.client.HTTPConnection.putheader = putheader
-subprocess.Popen.__init__ = popen
-del sys.argv[0]
-if sys.argv[0] == 'pip':
-    runpy.run_module('pip', run_name='__main__', alter_sys=True)
-else:
-    runpy.run_path(sys.argv[0], run_name='__main__')
-"""
-
-
-def pip_command(python: str | Path, *flags: str, runner: Path | None = None) -> list[str | Path]:
-    """Return the command that runs pip without telemetry. ``runner`` is the ``__pip-runner__.py`` of an uninstalled pip."""
-    return [python, *flags, "-c", f"exec(launcher := {_PIP_LAUNCHER!r})", runner or "pip"]
-
 
 def pip(
     python: Path | Sequence[str | Path],
@@ -134,12 +102,12 @@ def pip(
     progress: bool = True,
     env: Mapping[str, str] | None = None,
 ) -> str:
-    """Run the pip of ``python``, or a `pip_command`, and return its output.
+    """Run the pip of ``python``, or a command that stands for it, and return its output.
 
     Raises InstallFailed with ``failure`` and the cause.
     """
     # Into a pipe Windows' Python writes its code page, and pip crashes at a path with other characters.
-    runner = pip_command(python, "-I", "-Xutf8") if isinstance(python, Path) else python
+    runner = [python, "-I", "-Xutf8", "-m", "pip"] if isinstance(python, Path) else python
     command = [*_as_32_bit(), *map(str, (*runner, "--no-input", "--disable-pip-version-check", *words))]
     variables = {**(_termux_variables() if is_termux() else {}), **os.environ, **(env or {})}
     began = time.monotonic()

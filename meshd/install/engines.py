@@ -37,7 +37,6 @@ from meshd.install.bootstrap import (
     is_under_rosetta,
     note,
     output_of,
-    pip_command,
     pip_install,
 )
 from meshd.install.release_hashes import with_hashes
@@ -348,19 +347,9 @@ def _torch(*, pypi: bool) -> Added:
 def _cpu_torch() -> list[str]:
     """Return pip's arguments for the newest CPU build: from pip's own sources if they have one, else from PyTorch's index."""
     index = os.environ.get("MESHD_TORCH_INDEX") or TORCH_INDEX
-    listing = [
-        *pip_command(_PYTHON, "-I"),
-        "--disable-pip-version-check",
-        "index",
-        "versions",
-        "torch",
-        "--retries",
-        "1",
-        "--timeout",
-        "10",
-    ]
+    listing = ["-I", "-m", "pip", "index", "versions", "torch", "--retries", "1", "--timeout", "10"]
     for source in ([], ["--index-url", index]):
-        if newest := re.search(r"(?<![\d.])2\.[\d.]+\+cpu(?![\w.])", output_of(*listing, *source) or ""):
+        if newest := re.search(r"(?<![\d.])2\.[\d.]+\+cpu(?![\w.])", output_of(_PYTHON, *listing, *source) or ""):
             return [f"torch=={newest[0]}", *source]
     if architecture() == "aarch64":
         return ["torch<2.10"]  # PyPI's builds of these releases for ARM have no CUDA

@@ -99,6 +99,6 @@ def test_pip_can_print_a_path_that_the_code_page_lacks(tmp_path):
     """This Python writes Windows' code page unless it is told to write UTF-8."""
     python = tmp_path / "python"
     printing = "import sys; sys.flags.utf8_mode or sys.stdout.reconfigure(encoding='cp1252'); print(chr(0x674E))"
-    python.write_text(f'#!/bin/sh\nexec "{sys.executable}" $(printf "%s " "$@" | sed "s/ -c .*//") -c "{printing}"\n')
+    python.write_text(f'#!/bin/sh\nexec "{sys.executable}" $(echo "$@" | sed "s/-m pip.*//") -c "{printing}"\n')
     python.chmod(0o755)
     assert bootstrap.pip(python, "it fails", [], env={"LC_ALL": "C.UTF-8"}) == "\u674e\n"

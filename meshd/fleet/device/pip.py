@@ -55,12 +55,12 @@ def _command(python: Path | None, place: Path) -> list[str | Path]:
     The wheel is only unpacked, since `venv` would spend seconds on installing it.
     """
     if importlib.util.find_spec("pip") is not None:
-        return [*bootstrap.pip_command(sys.executable, "-P"), *(["--python", str(python)] if python else [])]
+        return [sys.executable, "-P", "-m", "pip", *(["--python", str(python)] if python else [])]
     archive = bundled() or places.home() / _SENT
     if not archive.exists():
         raise InstallFailed(f"{sys.executable} has no pip; install it (Debian: python3-venv)")
     shutil.unpack_archive(archive, place, "zip")  # zipimport would compile every module twice
-    return bootstrap.pip_command(python or sys.executable, runner=place / "pip/__pip-runner__.py")
+    return [python or sys.executable, place / "pip/__pip-runner__.py"]
 
 
 def fetch(folder: Path, order: dict[str, Any], how: Sequence[str]) -> None:

@@ -187,7 +187,7 @@ def test_a_device_without_pip_gets_this_machines_and_no_package(equip, tmp_path,
     assert equip(bare := Board(pip=False), whole := Board()).error == ""
     assert ["set_pip" in board.requests for board in (bare, whole)] == [True, False]
     monkeypatch.setattr(importlib.util, "find_spec", lambda _name: None)
-    python, *_, runner = pip._command(None, tmp_path / "scratch")
+    python, runner = pip._command(None, tmp_path / "scratch")
     assert (python, runner.read_text()) == (sys.executable, "ours")
 
 
