@@ -74,7 +74,7 @@ def test_an_export_with_a_nan_is_reported_after_a_restart_and_never_replaces_a_w
         until(lambda: tried(has_failed), "the restarted node knows the verdict")
         assert "trial run begins" not in room.nodes["n1"].log.read_text()
         doctor = meshd("doctor", "--url", room.nodes["n1"].url, "--json")
-        assert (doctor.returncode, "unproven_model" in doctor.stdout) == (1, True)
+        assert (doctor.returncode, "unproven_model" in doctor.stdout) == (3, True)
 
         working = fetch(str(tiny_gguf(file, layers=2)), store, reuse=True, for_answer=True)
         with pytest.raises(ModelRefused, match="not finite"):
