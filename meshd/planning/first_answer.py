@@ -14,6 +14,11 @@ from meshd.vocabulary import MB
 TRIAL_RUN: Final = "trial run"
 WINDOW_S: Final = 60.0  # over which a pace is measured
 _LEAST_SPAN_S: Final = 2.0
+# A phase often starts slowly. A rate this many times slower than usual is reported only after it has been measured
+# for `_CONFIRM_S` seconds, or over `_CONFIRM_FRACTION` of the phase.
+_SUSPECT_SLOWDOWN: Final = 3
+_CONFIRM_S: Final = 30.0
+_CONFIRM_FRACTION: Final = 0.05
 _USUAL_MB_PER_S: Final = {
     "download": 30,
     "check": 10_000,
@@ -72,13 +77,19 @@ class Estimator:
         self._samples: dict[Hashable, deque[_Sample]] = {}
 
     def left_s(self, worker: Hashable, phases: Sequence[WaitPhase], now: float) -> float | None:
-        """Return the seconds that ``phases`` still take, of which the first is under way. None if it has stalled."""
+        """Return the seconds that ``phases`` still take, of which the first is under way.
+
+        Return None if it has stalled, or if a long estimate rests on too short a measurement.
+        """
         current, *later = phases
         oldest = self._note(worker, _Sample(now, current))
         span_s = now - oldest.at
         gained = current.share - oldest.phase.share
         if gained > 0 and span_s >= _LEAST_SPAN_S:
             current_s = (1 - current.share) / gained * span_s
+            is_confirmed = span_s >= _CONFIRM_S or gained >= _CONFIRM_FRACTION
+            if not is_confirmed and current_s > max(_SUSPECT_SLOWDOWN * current.usual_s, WINDOW_S):
+                return None
         elif span_s < WINDOW_S:
             current_s = current.usual_s
         else:

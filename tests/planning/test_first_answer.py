@@ -29,6 +29,14 @@ def test_the_wait_for_a_phases_first_progress_is_no_pace():
     assert follow((0, "loading", 0), (9, "loading", 0.01), (13, "loading", 0.21)) == pytest.approx(16, abs=3)
 
 
+def test_a_slow_start_is_not_extrapolated_until_it_has_lasted():
+    crawl = [(at, "loading", 0.01 + at / 1080) for at in range(40)]
+    assert follow(*crawl[:4]) is None
+    assert follow(*crawl[:15]) is None
+    assert follow(*crawl[:15], (20, "loading", 0.75)) == pytest.approx(9, abs=1)
+    assert follow(*crawl) == pytest.approx(1030, rel=0.02)
+
+
 def test_a_pace_that_has_changed_is_forgotten():
     quick = [(at, "download", at / 200) for at in range(100)]
     slow = [(100 + at, "download", 0.5 + at / 2000) for at in range(100)]
