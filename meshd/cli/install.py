@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -19,6 +20,7 @@ from meshd.config import Config
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.install.bootstrap import ENGINE_CHOICES, OFFER_VARIABLE, RESTART_VARIABLE, InstallFailed
 from meshd.install.services.choice import choose
+from meshd.system.deletion import size_of
 from meshd.vocabulary import MB
 
 if TYPE_CHECKING:
@@ -107,10 +109,34 @@ def uninstall(state: StateDir = None) -> None:
         _refuse_a_service(state)
         background.stop(folder)
         _delete_downloads(folder)
+        leftovers = list(_leftovers(folder))  # This imports modules, so it must run before they are deleted.
         removed = remove()
     typer.echo(f"removed {', '.join(map(str, removed))}")
-    if folder.exists():
-        typer.echo(f"models and keys stay; to delete them too: rm -r {shlex.quote(str(folder))}")
+    for line in leftovers:
+        typer.echo(line)
+
+
+def _leftovers(state: Path) -> Iterator[str]:
+    """Yield a line for each folder that stays after an uninstall, with its size."""
+    from meshd.inference.llama_engine.kernels.build import cache_folder
+
+    for what, folder in (("models and keys", state), ("the cached compiler and kernels", cache_folder())):
+        if folder.exists():
+            yield (f"{what} stay ({_size_text(folder)}); to delete them too: rm -r {shlex.quote(str(folder))}")
+    with suppress(MeshdError):  # `_delete_downloads` has already reported unreadable settings.
+        store = background.store(state).root.resolve()
+        if store.exists() and not store.is_relative_to(state.resolve()):
+            yield (f"the models in {store} stay ({_size_text(store)})")
+    python = Path(sys.base_prefix)
+    if python.parent.match("uv/python"):
+        yield (f"the Python in {python} stays ({_size_text(python)}), because other programs may use it")
+
+
+def _size_text(folder: Path) -> str:
+    try:
+        return f"{-(-size_of(folder.rglob('*')) // MB)} MB"
+    except OSError as error:
+        return f"size unknown: {error.strerror}"
 
 
 def _delete_downloads(state: Path) -> None:

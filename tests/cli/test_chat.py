@@ -214,7 +214,7 @@ def test_a_parameter_is_set_and_a_wrong_value_changes_nothing(monkeypatch, capsy
     typed = "".join(f"/set parameter {setting}\n" for setting in settings) + "/set verbose\n/show parameters\nwho?\n"
     assert talk(typed, Rig(FakeChain(tuple(b"yes yes"))), monkeypatch, person=True) == 0
     said = capsys.readouterr()
-    assert "cut after 2 tokens" in said.out
+    assert "truncated after 2 tokens" in said.out
     assert said.err.count("meshd: ") == 5
     assert "temperature 0.7\nmax_tokens 2\n" in said.err
     assert "tokens/s" in said.err

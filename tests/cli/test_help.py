@@ -29,6 +29,14 @@ def test_every_everyday_command_has_examples_that_parse(capsys):
             commands[name].make_context(name, shlex.split(example.partition("<")[0])[1:])
 
 
+def test_no_summary_is_truncated_at_80_columns(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    assert run(["--help"]) == 0
+    listing = capsys.readouterr().out.partition("Everyday Commands:\n")[2]
+    assert "..." not in listing
+    assert len(listing.partition("\n\n")[0].splitlines()) == 10
+
+
 def test_the_flags_of_start_are_in_groups(capsys):
     with pytest.raises(SystemExit):
         run(["start", "--help"])

@@ -34,6 +34,22 @@ def test_removal_leaves_the_state_and_the_commands_of_others(home, capsys):
     assert f"rm -r {home / 'state'}" in capsys.readouterr().out
 
 
+def test_removal_reports_everything_that_stays_with_its_size(home, monkeypatch, capsys):
+    python = home / "uv/python/cpython-3.12"
+    monkeypatch.setenv("XDG_CACHE_HOME", str(home / "cache"))
+    monkeypatch.setenv("MESHD_MODELS_DIR", str(home / "disk"))
+    monkeypatch.setattr(sys, "base_prefix", str(python))
+    sizes_mb = {home / "cache/meshd/kernels": 2, home / "disk": 3, python: 4}
+    for folder, size_mb in sizes_mb.items():
+        folder.mkdir(parents=True)
+        (folder / "file").write_bytes(bytes(size_mb << 20))
+    install.uninstall(home / "state")
+    lines = capsys.readouterr().out.splitlines()
+    for folder, size_mb in sizes_mb.items():
+        assert any(str(folder) in line and f"({size_mb} MB)" in line for line in lines)
+        assert (folder / "file").exists()
+
+
 def test_removal_takes_the_unfinished_downloads(home):
     folder = ModelStore.under(home / "state").partial("org/name")
     (folder / "model.safetensors.part").write_bytes(b"half")

@@ -17,6 +17,7 @@ import typer
 from meshd.cli.chat import waiting
 from meshd.cli.chat.conversation import COMMANDS, MAX_SEED, MAX_TEMPERATURE, MAX_TOKENS, Conversation
 from meshd.cli.chat.pictures import sees, with_pictures
+from meshd.cli.chat.wrapping import WordWrapper, terminal_width
 from meshd.cli.shared import own_node
 from meshd.cli.shared.common import (
     NodeUrl,
@@ -107,7 +108,7 @@ def ask(
         else:
             content = text if prompt == "-" else with_pictures(text, partial(sees, client, model))
             body["messages"] = [*start, {"role": "user", "content": content}]
-        final = _print_stream(_explained(client.stream(**body, model=model, wait=True), client, model))
+        final = _print_stream(_explained(client.stream(**body, model=model, wait=True), client, model), wraps=not raw)
     if show_route and final is not None:
         typer.echo(route_line(final), err=True)
 
@@ -215,7 +216,8 @@ def reply(
 ) -> None:
     """Print one answer and add the turn to ``messages``. The remark on a cut answer goes to stderr unless ``inline``."""
     answer = client.chat(messages, said, **body, wait=True)
-    final = _print_stream(_without_reasoning(_explained(answer, client, body.get("model"))))
+    pieces = _without_reasoning(_explained(answer, client, body.get("model")))
+    final = _print_stream(pieces, wraps=not body.get("response_format"))
     if final is not None and final["finish_reason"] == "length":
         typer.echo(_why_cut(final, body["max_tokens"]), err=not inline)
     if final is not None and show_route:
@@ -229,14 +231,15 @@ def _explained(answer: Generator[Piece, None, None], client: Client, model: str 
 def _without_reasoning(answer: Generator[Piece, None, None]) -> Generator[Piece, None, None]:
     """Print a leading ``<think>`` block dimly on stderr, and pass on the rest."""
     parser, thinking = MessageParser(HERMES, {}, THINK_TAGS[0]), False
+    wrapper = WordWrapper(terminal_width(sys.stderr))
     with closing(answer) as pieces:
         for piece in pieces:
             said = parser.push(piece.text, last=bool(piece.final))
             if said.reasoning:
-                styled(said.reasoning, dim=True, nl=False, err=True)
+                styled(wrapper.push(said.reasoning), dim=True, nl=False, err=True)
                 thinking = True
             if thinking and (said.content or piece.final):
-                typer.echo("\n", err=True)
+                styled(wrapper.push("\n"), dim=True, err=True)
                 thinking = False
             yield replace(piece, text=said.content)
 
@@ -247,20 +250,23 @@ def _why_cut(answer: Mapping[str, Any], max_tokens: int) -> str:
     return f"[the response was truncated: the model's context is full; {_AFRESH}]"
 
 
-def _print_stream(answer: Generator[Piece, None, None]) -> Mapping[str, Any] | None:
+def _print_stream(answer: Generator[Piece, None, None], *, wraps: bool) -> Mapping[str, Any] | None:
     final = None
     begun = False
+    wrapper = WordWrapper(terminal_width(sys.stdout) if wraps else None)
     try:
         with closing(answer) as pieces:  # an interrupt cancels the request
             for piece in pieces:
                 if piece.text:
-                    sys.stdout.write(piece.text)
+                    sys.stdout.write(wrapper.push(piece.text))
                     sys.stdout.flush()
                     begun = True
                 final = piece.final or final
     except MeshdError:
-        sys.stdout.write("\n" if begun else "")  # start the error on a new line
+        sys.stdout.write(wrapper.flush() + "\n" if begun else "")  # start the error on a new line
         raise
+    finally:
+        sys.stdout.write(wrapper.flush())
     typer.echo()  # it flushes, so the line is whole before anything on stderr
     if final is not None and (note := _disk_note(final)):
         typer.echo(note, err=True)

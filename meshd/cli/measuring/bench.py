@@ -194,10 +194,15 @@ def _percent(share: float | None) -> str:
 
 
 def _draw(label: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> None:
-    table = Table(box=None, pad_edge=False, title=", ".join(f"{key} {value}" for key, value in label.items()))
+    table = Table(
+        box=None,
+        pad_edge=False,
+        collapse_padding=True,
+        title=", ".join(f"{key} {value}" for key, value in label.items()),
+    )
     guessed = any(row["right_guesses"] is not None for row in rows)
-    speeds = ("tokens/s", "acceptance rate") if guessed else ("tokens/s",)
-    for heading in ("", "clients", "tokens", "first token", "latency", *speeds, "speed-up", "failed", "route"):
+    speeds = ("tokens/s", "drafts\naccepted") if guessed else ("tokens/s",)
+    for heading in ("", "clients", "tokens", "first token", "latency", *speeds, "speed-up", "failed"):
         table.add_column(heading)
     for row in rows:
         table.add_row(
@@ -210,6 +215,8 @@ def _draw(label: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> None:
             *([_percent(row["right_guesses"])] if guessed else []),
             f"{row['speed_up']:.2f}x" if row.get("speed_up") else "",
             str(row.get("failed", "")),
-            row["route"],
         )
     console.print(table)
+    for route in dict.fromkeys(row["route"] for row in rows if row["route"]):
+        clients = dict.fromkeys(str(row["clients"]) for row in rows if row["route"] == route)
+        console.print(f"most used route (clients: {', '.join(clients)}): {route}")

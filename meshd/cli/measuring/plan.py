@@ -19,11 +19,12 @@ from meshd.chain.routing.speedup import Speedup
 from meshd.cli.measuring.plan_devices import ThisDevice, as_served, rooms_for, seen_room
 from meshd.cli.measuring.plan_speed import Guesser, faster_settings, plan_speed
 from meshd.cli.models import sibling
+from meshd.cli.models.ps import loaded_models
 from meshd.cli.pulling.pull import ensure
-from meshd.cli.shared import speed
+from meshd.cli.shared import background, speed
 from meshd.cli.shared.common import Json, NodeUrl, StateDir, console, state_dir
 from meshd.cli.shared.kv_type import KvTypeOption
-from meshd.cli.shared.reach import connect, default_url
+from meshd.cli.shared.reach import connect, default_url, returning
 from meshd.cli.shared.reports import peers_of
 from meshd.cli.shared.seen_room import SeenRoom
 from meshd.errors import DoesNotFit, LocalError, UsageError
@@ -44,6 +45,8 @@ from meshd.status.documents import ModelEntry, PeerEntry
 from meshd.vocabulary import F16, MAX_MODELS, Q8, ModelSpec, NodeId
 
 EXTRA = 3  # exit status: every range already has its target replicas
+# The width of the plan's table without the node names and the bar of layers.
+_TEXT_COLUMNS = 52
 _ME = NodeId("f" * 32)
 
 
@@ -103,8 +106,8 @@ def elect(
 
 def plan(
     model: Annotated[
-        list[str], typer.Argument(help="One model or several: a name, pulled if absent, or hash:L,layer_mb=M.")
-    ],
+        list[str] | None, typer.Argument(help="One model or several: a name, pulled if absent, or hash:L,layer_mb=M.")
+    ] = None,
     nodes: Annotated[
         str | None,
         typer.Option(
@@ -137,12 +140,13 @@ def plan(
 ) -> None:
     """Preview how a model would be sharded across this room's devices, or those in --nodes, and estimate its speed.
 
-    Without MODEL, it plans the models that the room serves."""
+    Without MODEL, it plans the room's models that are stored on this device."""
     seen = seen_room(url, state) if nodes is None else None
     capacities = _numbers("--nodes", nodes or "", 0.0, MOST_MB, user_text.parse_mb)
     relative = _numbers("--speeds", speeds, 1e-9, 1e9)
     if seen is None:  # before any download
         _check_nodes(len(capacities), relative, without)
+    model = model or _default_models(url, state, as_json=as_json)
     _check_models(model, draft)
     found_here = (_local(name, state, as_json=as_json).within(seen.config.context if seen else None) for name in model)
     models = list({local.spec.digest: _typed(local, kv_type, seen) for local in found_here}.values())
@@ -201,6 +205,22 @@ def plan(
         _print_gains(found, more, speedup)
     if not found.covered:
         raise LocalError(f"{spec.name}: {_short(found, judge(room, footprint))}")
+
+
+def _default_models(url: Sequence[str] | None, state: Path | None, *, as_json: bool) -> list[str]:
+    """Return the room's models that can be planned without a download. If there are none, say what to type and exit."""
+    folder = state_dir(state)
+    store = background.store(folder)
+    in_room = [row.model for row in loaded_models(url, state)] or returning(folder)
+    if names := [name for name in in_room if store.find(name)][:MAX_MODELS]:
+        typer.echo(f"planning {', '.join(names)}", err=True)
+        return names
+    example = next(iter([*in_room, *store.names()]), "smollm2-135m")
+    hint = f"name a model to plan, as in `meshd plan {example}`; add `--nodes 8GB,16GB` to try other devices"
+    if as_json:
+        raise UsageError(hint)
+    typer.echo(hint)
+    raise typer.Exit
 
 
 def _guesser(local: LocalModel, small: Footprint | None, found: RoomPlan, setting: str) -> Guesser | None:
@@ -414,7 +434,8 @@ def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str], with_q8: int |
     table = Table(box=None, pad_edge=False)
     for heading in ("node", "MB", "layers", "weights", "why", ""):
         table.add_column(heading)
-    width = min(60, spec.num_layers)
+    free_columns = console.width - _TEXT_COLUMNS - max(map(len, ["node", *names]))
+    width = min(60, spec.num_layers, max(free_columns, 0))
     for seat in found.seats:
         bar = ""
         if seat.layers is not None:

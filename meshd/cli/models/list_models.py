@@ -9,11 +9,11 @@ from typing import Any
 
 import typer
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
 from meshd.cli.models.choices import size_text, weight_mb
-from meshd.cli.models.ps import loaded_models, models_table
+from meshd.cli.models.ps import loaded_models
+from meshd.cli.models.table import ModelsTable, quantisation_label
 from meshd.cli.pulling.pull import document_of, held_mb
 from meshd.cli.shared import background
 from meshd.cli.shared.common import Json, ModelsDir, NodeUrl, StateDir, console, show, state_dir, warn
@@ -59,6 +59,8 @@ def list_models(
     }
     for loaded in loaded_models(url, state):
         elsewhere = {"name": loaded.model, "digest": loaded.digest, "dtype": loaded.dtype, "bytes": 0, "path": None}
+        if loaded.quantisation:
+            elsewhere["quantization"] = loaded.quantisation
         rows.setdefault(loaded.model, elsewhere)["room"] = loaded.room
     for name, listed in _listed(url, state).items():
         row = rows.setdefault(name, {"name": name, "digest": listed.digest, "dtype": None, "bytes": 0, "path": None})
@@ -80,7 +82,7 @@ def _list_table(rows: Sequence[_Row]) -> RenderableType:
         {
             "name": row["name"],
             "digest": (row["digest"] or "")[:8],
-            "quantisation": row.get("quantization") or row["dtype"],
+            "quant": quantisation_label(row["name"], row.get("quantization"), row["dtype"]),
             "weights": _weights(row) if row["path"] else row.get("downloads") and "unfinished",
             "room": row["room"],
         }
@@ -90,7 +92,7 @@ def _list_table(rows: Sequence[_Row]) -> RenderableType:
         return "no models yet: `meshd run` offers some"
     notes = [Text(f"{row['name']}: {gone['text']}: {gone['remedy']}") for row in rows if (gone := row.get("gone"))]
     notes += [Text(describe(download)) for row in rows for download in row.get("downloads", ())]
-    return Group(models_table(cells, "name"), *notes)
+    return Group(ModelsTable(cells), *notes)
 
 
 def _weights(row: _Row) -> str:
@@ -110,24 +112,23 @@ def _weights(row: _Row) -> str:
 def models(state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False) -> None:
     """List the models stored on this device, in detail.
 
-    "reference" shows whether the model's reference outputs (its qspec) are recorded. Nodes are verified against them."""
+    "test outputs" shows whether the model's reference outputs (its qspec) are recorded. Nodes are verified against them."""
     store = background.store(state_dir(state), models_dir)
     found = _readable(store)
     if as_json:
         typer.echo(json.dumps([document_of(model) for model in found], indent=2))
         return
-    table = Table(box=None, pad_edge=False)
-    for heading in ("name", "layers", "dtype", "MB", "qspec", "digest"):
-        table.add_column(heading)
-    for model in found:
-        table.add_row(
-            model.name,
-            str(model.spec.num_layers),
-            model.spec.dtype,
-            str(held_mb(model)),
-            "yes" if model.qspec.exists() else "no",
-            model.spec.digest,
-        )
-    console.print(table if found else "no models yet: meshd pull smollm2-135m")
+    rows = [
+        {
+            "name": model.name,
+            "layers": str(model.spec.num_layers),
+            "quant": quantisation_label(model.name, model.quantisation, model.spec.dtype),
+            "MB": str(held_mb(model)),
+            "test outputs": "recorded" if model.qspec.exists() else "missing",
+            "digest": model.spec.digest,
+        }
+        for model in found
+    ]
+    console.print(ModelsTable(rows) if found else "no models yet: meshd pull smollm2-135m")
     for download in store.downloads.all():
         typer.echo(describe(download.document()))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -10,10 +10,13 @@ from typing import Any, Final
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from meshd.cli.shared.common import Json, NodeUrl, StateDir, Watch, plain_table, show, state_dir
+from meshd.cli.models.table import ModelsTable, quantisation_label
+from meshd.cli.shared.common import Json, NodeUrl, StateDir, Watch, show, state_dir
 from meshd.cli.shared.reach import foreign_urls, no_node_hint, reach
 from meshd.cli.shared.reports import hive_of, listed_in, peers_of, status_of
-from meshd.models.names import short_name
+from meshd.client import Client, RequestFailed
+from meshd.errors import NotFound
+from meshd.models.dtypes import file_format
 from meshd.status.documents import HiveDocument, PlacementRow, to_json
 from meshd.status.model import ModelState, ModelStatus
 from meshd.system.state_folder import holder_of
@@ -39,6 +42,7 @@ class LoadedModel:
     nodes: list[str]
     room: str | None
     placement: Sequence[PlacementRow] = ()
+    quantisation: str | None = None
 
     def json(self) -> dict[str, Any]:
         return {
@@ -69,8 +73,11 @@ def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[LoadedM
         held = [(peer.name, model.model) for peer in heard for model in peer.models if model.layers]
         listed = (listed_in(client) or {}).values()
         contexts = {row.name: row.context_length for row in listed if row.state == ModelState.READY}
+        models = {**own, **peers.models}
+        has_gguf = any(model.dtype and file_format(model.dtype) == "gguf" for model in models.values())
+        quantisations = _quantisations(client) if has_gguf else {}
         rows = []
-        for name, model in {**own, **peers.models}.items():
+        for name, model in models.items():
             here = own.get(name)
             hive = hive_of(client, name)
             row = LoadedModel(
@@ -84,9 +91,21 @@ def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[LoadedM
                 nodes=[node for node, its in held if its == name],
                 room=_in_room(hive),
                 placement=here.placement if here else (),
+                quantisation=quantisations.get(model.digest or ""),
             )
             rows.append(row)
         return rows
+
+
+def _quantisations(client: Client) -> dict[str, str]:
+    """Return the quantisation of each GGUF model by digest. A node too old to have Ollama's API reports none."""
+    try:
+        tags = client.get("/api/tags")["models"]
+    except RequestFailed as error:
+        if error.http_status != NotFound.status:
+            raise
+        return {}
+    return {tag["digest"]: tag["details"]["quantization_level"] for tag in tags if tag["details"]["format"] == "gguf"}
 
 
 def _in_room(hive: HiveDocument | None) -> str | None:
@@ -114,8 +133,8 @@ def _ps_table(rows: Sequence[LoadedModel]) -> RenderableType:
     cells = [
         {
             "model": row.model,
-            "dtype": row.dtype,
-            "here": row.here and _in_words(row.here),
+            "quant": quantisation_label(row.model, row.quantisation, row.dtype),
+            "state": row.here and _in_words(row.here),
             "layers": row.layers and str(row.layers),
             "device": row.device,
             "context": row.context_length and str(row.context_length),
@@ -127,7 +146,7 @@ def _ps_table(rows: Sequence[LoadedModel]) -> RenderableType:
     if not cells:
         return "no model is loaded: `meshd run` offers some"
     beside_gpus = [_placement_text(row) for row in rows if len(row.placement) > 1]
-    return Group(models_table(cells, "model"), *beside_gpus)
+    return Group(ModelsTable(cells), *beside_gpus)
 
 
 def _placement_text(row: LoadedModel) -> Text:
@@ -141,14 +160,3 @@ def _in_words(status: ModelStatus) -> str:
     if status.is_starting:
         return "starting"
     return _STATE_WORDS.get(status.state, status.state.value)
-
-
-def models_table(cells: Sequence[Mapping[str, Any]], heading: str) -> RenderableType:
-    """Render a table of models, with a column of short names after the column ``heading`` if any model has one."""
-    names = [row[heading] for row in cells]
-    shorts = {name: short_name(name, names) for name in names}
-    if not any(shorts.values()):
-        return plain_table(cells)
-    return plain_table(
-        [{heading: row[heading], "short name": shorts[row[heading]] or row[heading], **row} for row in cells]
-    )

@@ -36,6 +36,20 @@ def test_a_plan_without_a_node_says_that_it_is_one(capsys: pytest.CaptureFixture
     assert json.loads(capsys.readouterr().out)["without"] == 3
 
 
+def test_a_bare_plan_uses_the_rooms_model_or_says_what_to_type(tmp_path, monkeypatch, capsys) -> None:
+    words = ["plan", "--nodes", "1000", "--state-dir", str(tmp_path / "state")]
+    assert run(words) == 0
+    assert "`meshd plan smollm2-135m`" in capsys.readouterr().out
+    assert run([*words, "--json"]) == 2
+    write_model(tmp_path / "poet")
+    monkeypatch.setattr(pull, "record", lambda *_, **__: None)
+    assert run(["pull", str(tmp_path / "poet"), *words[3:]]) == 0
+    monkeypatch.setattr("meshd.cli.measuring.plan.returning", lambda _: ["not-stored", "poet"])
+    capsys.readouterr()
+    assert run([*words, "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["model"] == "poet"
+
+
 def test_a_short_context_comes_with_what_q8_would_give(monkeypatch, capsys) -> None:
     spec = replace(HashModel(4).spec, name="m", dtype="Q8_0", kv_bytes_per_token_layer=16384, context=100_000)
     monkeypatch.setattr("meshd.cli.measuring.plan.ensure", lambda *_: (spec, None))

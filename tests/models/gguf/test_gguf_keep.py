@@ -75,6 +75,9 @@ def test_a_gguf_is_called_by_its_mixture_of_types(
     assert run(["models", "--json", "--state-dir", str(tmp_path)]) == 0
     (model,) = json.loads(capsys.readouterr().out)
     assert (model["format"], model["quantization"], model["dtype"]) == ("gguf", told, "Q8_0")
+    for command in ("models", "list"):
+        assert run([command, "--state-dir", str(tmp_path)]) == 0
+        assert told in capsys.readouterr().out.split()
     assert model["boundaries"] == [0, 1, 2]
 
 
