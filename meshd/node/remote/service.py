@@ -19,7 +19,7 @@ from meshd.node.remote import advice, choice
 from meshd.node.remote.advice import NoRouter, NotForwarded, Paused
 from meshd.node.remote.choice import RemoteChoice
 from meshd.node.remote.router import is_overlay, is_routable
-from meshd.node.remote.upnp import Forward, PortMapping
+from meshd.node.remote.upnp import PortForward, PortMapping
 from meshd.signals import Signal
 from meshd.status.documents import RemoteStatus
 from meshd.vocabulary import Endpoint, NodeId
@@ -142,7 +142,7 @@ class RemoteService:
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
-    async def _set_up(self, address: Endpoint | None) -> tuple[Forward, str]:
+    async def _set_up(self, address: Endpoint | None) -> tuple[PortForward, str]:
         """Open the port as the owner asks. Return the forward, and the notice of `turn_on`."""
         self._require_exposable()
         before = self._choice or RemoteChoice()
@@ -163,7 +163,7 @@ class RemoteService:
                     raise Conflict(f"{error.cause}: try again in a minute. {manual}") from None
                 notice = error.cause
         manual_address = Endpoint(address.host, address.port or self._mesh.port)
-        return Forward(RemoteChoice(manual_address, local_host=self._target().host)), notice
+        return PortForward(RemoteChoice(manual_address, local_host=self._target().host)), notice
 
     async def _check(self) -> None:
         try:
@@ -188,7 +188,7 @@ class RemoteService:
                 f"the mesh port listens only at {self._mesh}: start this node without that address in --mesh"
             )
 
-    async def _open(self, wanted: RemoteChoice, *, any_router: bool = False) -> Forward:
+    async def _open(self, wanted: RemoteChoice, *, any_router: bool = False) -> PortForward:
         """Open the port, or keep it open. The router comes before a public address of this device, which may be a VPN's."""
         if wanted.address:
             return self._manual_forward(wanted, wanted.address)
@@ -196,34 +196,34 @@ class RemoteService:
         if wanted.is_direct:
             if not has_public_address:
                 raise Paused
-            return Forward(wanted)
+            return PortForward(wanted)
         may_be_direct = has_public_address and (any_router or wanted.router is None)
         if may_be_direct and not self._local_hosts():  # UPnP forwards only IPv4.
-            return Forward(RemoteChoice(is_direct=True))
+            return PortForward(RemoteChoice(is_direct=True))
         try:
             return await self._ask_router(wanted, any_router=any_router)
         except NoRouter:
             if not may_be_direct:
                 raise
-            return Forward(RemoteChoice(is_direct=True))
+            return PortForward(RemoteChoice(is_direct=True))
 
-    async def _ask_router(self, wanted: RemoteChoice, *, any_router: bool) -> Forward:
+    async def _ask_router(self, wanted: RemoteChoice, *, any_router: bool) -> PortForward:
         keep = partial(self._mapping.keep, self._local_hosts(), wanted, any_router=any_router)
         with trio.move_on_after(_ROUTER_S):
             return await trio.to_thread.run_sync(keep, abandon_on_cancel=True)
         remedy = f"restart it, or {advice.by_hand(self._target())}"
         raise NotForwarded(f"the router has not answered within {_ROUTER_S:g} s", remedy)
 
-    def _manual_forward(self, wanted: RemoteChoice, address: Endpoint) -> Forward:
+    def _manual_forward(self, wanted: RemoteChoice, address: Endpoint) -> PortForward:
         """Return a manual forward, with a warning if this device no longer has the address that it leads to."""
         target = self._target()
         if target.is_any:  # The device has no network now.
-            return Forward(wanted)
+            return PortForward(wanted)
         if Endpoint(wanted.local_host, 0).is_any or wanted.local_host == target.host:
-            return Forward(replace(wanted, local_host=target.host))
+            return PortForward(replace(wanted, local_host=target.host))
         cause = f"this device's address has changed from {wanted.local_host} to {target.host}"
         remedy = f"point the router's rule to {target}, then run `meshd remote on --address {address}`"
-        return Forward(wanted, warning=f"{cause}: {remedy}")
+        return PortForward(wanted, warning=f"{cause}: {remedy}")
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
@@ -279,7 +279,7 @@ class RemoteService:
             return str(error)
         return ""
 
-    async def _adopt(self, forward: Forward, save_error: str = "") -> None:
+    async def _adopt(self, forward: PortForward, save_error: str = "") -> None:
         self._choice = forward.choice
         self._by_owner = forward.by_owner
         problem = forward.warning or save_error or await _dns_problem(forward.choice)

@@ -47,7 +47,7 @@ _PROTOCOLS: Final = ("TCP", "UDP")
 
 
 @dataclass(frozen=True, slots=True)
-class Forward:
+class PortForward:
     """A working forward. ``choice`` is the state to save, and ``by_owner`` says that a rule is not meshd's."""
 
     choice: RemoteChoice
@@ -100,7 +100,7 @@ class PortMapping:
         """Whether the lease of such a rule has not run out yet."""
         return max(self._expiries.values(), default=0.0) > self._clock()
 
-    def keep(self, local_hosts: Sequence[str], choice: RemoteChoice, *, any_router: bool = False) -> Forward:
+    def keep(self, local_hosts: Sequence[str], choice: RemoteChoice, *, any_router: bool = False) -> PortForward:
         """Make, repair or renew the mapping. Raises NotForwarded.
 
         ``local_hosts`` are this device's IPv4 addresses, best first. ``any_router`` accepts a new router.
@@ -202,7 +202,7 @@ class PortMapping:
                 return port
         raise RouterError(f"ports {ports[0]} to {ports[-1]} are not available", code)
 
-    def _keep_port(self, router: Router, port: int, choice: RemoteChoice) -> Forward:
+    def _keep_port(self, router: Router, port: int, choice: RemoteChoice) -> PortForward:
         """Map ``port``, or a fallback port while that is taken. Then release all others."""
         try:
             by_owner = self._map(router, port)
@@ -212,10 +212,10 @@ class PortMapping:
                     by_owner = self._map(router, fallback)
                     effect = f"Until it is free, members come in through port {fallback}, and invites work only at home"
                     remedy = "If this lasts, remove that rule in the router"
-                    return Forward(choice, by_owner, f"{taken}. {effect}. {remedy}")
+                    return PortForward(choice, by_owner, f"{taken}. {effect}. {remedy}")
             raise
         self._release_ports(router, but=port)
-        return Forward(choice, by_owner)
+        return PortForward(choice, by_owner)
 
     def _map(self, router: Router, port: int) -> bool:
         """Forward ``port`` to this device, and return whether a rule of the owner does that. Raises _Taken, RouterError."""
