@@ -85,7 +85,7 @@ def show(
     ca: Annotated[bool, typer.Option("--ca", help="Print the room's CA certificate for HTTPS.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Print the command that adds the key on other devices, and the IDs of all keys."""
+    """Print the command for other devices, and the IDs of all keys."""
     if ca and (api or read):
         raise UsageError("--ca prints a certificate, and no key: leave out --api and --read")
     if read:

@@ -169,7 +169,7 @@ def test_a_room_is_upgraded_under_load_and_a_broken_build_stops_at_the_first_dev
         )
         assert not (folders["second"] / "envs").exists()
         done = upgrade(folders["first"], builds.copy(tmp_path / "newer", "9"), "--room")
-        assert (done.returncode, "third: left alone" in done.stdout) == (0, True), done.stderr
+        assert (done.returncode, "third: skipped" in done.stdout) == (0, True), done.stderr
         assert [get(folder, "/status")["version"] for folder in folders.values()] == ["9", "9", __version__]
         assert meshd("--version", MESHD_STATE_DIR=str(folders["second"])).stdout == "meshd 9\n"
         own = upgrade(folders["third"], tmp_path)
