@@ -14,6 +14,7 @@ import socket
 from collections.abc import Sequence
 
 import httpx
+import ifaddr
 
 from meshd.vocabulary import Endpoint
 
@@ -56,10 +57,8 @@ def _source_addresses(host: str) -> set[str]:
 
 
 def _own_ipv4_addresses() -> set[str]:
-    import psutil  # noqa: PLC0415 - most clients are given IP addresses
-
     try:
-        interfaces = psutil.net_if_addrs().values()
+        interfaces = ifaddr.get_adapters()
     except OSError:  # Android may forbid listing them.
         return set()
-    return {each.address for addresses in interfaces for each in addresses if each.family == socket.AF_INET}
+    return {str(address.ip) for interface in interfaces for address in interface.ips if address.is_IPv4}

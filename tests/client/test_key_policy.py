@@ -1,6 +1,7 @@
 """Which plain HTTP address gets a client's API key."""
 
 import socket
+import sys
 
 import anyio
 import httpx
@@ -79,6 +80,12 @@ def test_an_older_node_without_a_proof_is_used_only_from_the_first_network(addre
             with pytest.raises(NoEntry, match="changed its network"):
                 each.text("/metrics")
     assert KEY not in repr(address.seen)
+
+
+def test_a_host_name_works_without_psutil_which_linux_installations_lack(address, monkeypatch):
+    monkeypatch.setitem(sys.modules, "psutil", None)
+    with Client([address.url, "http://fallback.test:8090"], key=KEY) as client:
+        assert client.get("/mesh/caller")["right"] == "infer"
 
 
 def test_a_wrong_key_is_still_a_401(address):
