@@ -27,7 +27,7 @@ from meshd.models.dtypes import SAFETENSORS
 from meshd.system import device
 from meshd.vocabulary import HTTP_PORT, KV_TYPES, MESH_PORT, Endpoint, LayerRange
 
-_OTHER_NAMES: Final = {  # other servers' names for our settings
+_OTHER_NAMES: Final = {  # This maps other servers' setting names to ours, for "did you mean" suggestions.
     "port": "http",
     "host": "http",
     "bind": "http",
@@ -63,13 +63,13 @@ def default_state_dir() -> Path:
 
 
 def default_name() -> str:
-    """Return the host name, spelled as a node's name."""
+    """Return the host name, converted to a valid node name."""
     return node_names.spelled(socket.gethostname())[:64] or "node"
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """Settings of one daemon. None means: decided at start from the machine or the room."""
+    """The settings of one daemon. A value of None is resolved at startup, from the machine or the room."""
 
     model: str | None = _option(
         parsers.models,
@@ -346,12 +346,12 @@ class Config:
 
     @property
     def may_install(self) -> bool:
-        """Whether the settings let this node fetch software by itself."""
+        """Whether this node may download and install an inference engine automatically."""
         return not self.offline if self.install_engine is None else self.install_engine
 
     @property
     def follows_room(self) -> bool:
-        """Whether this node serves every model on the room's list."""
+        """Whether this node serves every model on the shared model list."""
         return self.room_models if self.room_models is not None else self.model is None and self.layers is None
 
     @property
@@ -361,7 +361,7 @@ class Config:
 
     @property
     def batch(self) -> int:
-        """The most sessions in one step of the engine."""
+        """The maximum number of sessions in one engine batch."""
         return self.max_batch if self.max_batch is not None else self.max_sessions
 
     @property
@@ -370,16 +370,17 @@ class Config:
 
     @property
     def given_hosts(self) -> tuple[str, ...]:
-        """The names and addresses that these settings call this node's."""
+        """The host names and addresses that are explicitly configured for this node."""
         advertised = (endpoint.host for endpoint in (self.advertise, self.advertise_http) if endpoint is not None)
         return (*advertised, *self.host_names)
 
     def speaks_https(self, *, keyed: bool = True) -> bool:
-        """Whether the node speaks HTTPS. With ``--tls auto`` it needs a mesh key for that."""
+        """Return whether the node serves HTTPS. ``--tls auto`` takes effect only with a mesh key."""
         return self.tls_cert is not None or (self.tls == "auto" and keyed)
 
 
-_FIELDS: Final = {f.name.removesuffix("_"): f for f in fields(Config)}  # a field cannot be called ``yield``
+# The suffix is stripped because the setting ``yield`` is a Python keyword, so its field is ``yield_``.
+_FIELDS: Final = {f.name.removesuffix("_"): f for f in fields(Config)}
 _SWITCHES: Final = frozenset(name for name, f in _FIELDS.items() if f.metadata["parse"] is parsers.boolean)
 
 
@@ -404,7 +405,7 @@ def _flags(argv: Sequence[str]) -> list[str]:
     words = list(argv)
     while words:
         word = user_text.plain_flag(words.pop(0))
-        if not re.match(r"--?[^\W\d]{2}", word):  # a value, a negative number, -h
+        if not re.match(r"--?[^\W\d]{2}", word):  # Values, negative numbers and -h pass through unchanged.
             found.append(word)
             continue
         name, given, value = word.partition("=")
@@ -425,7 +426,8 @@ class _Parser(argparse.ArgumentParser):
         raise UsageError(f"{message}; see meshd start --help")
 
 
-_HELP_GROUPS: Final = {  # the order of `meshd start --help`; all other settings follow under "tuning"
+# These are the sections of `meshd start --help`, in order. All other settings follow under "tuning".
+_HELP_GROUPS: Final = {
     "everyday": "model join name http capacity_mb context keep_alive yield state_dir models_dir config",
     "models and layers": "room_models layers target_replicas spare_disk_mb offline draft generation_config",
     "engine": "device gpu_mb dtype threads deterministic install_engine llama_mirror llama_archive",
@@ -435,7 +437,7 @@ _HELP_GROUPS: Final = {  # the order of `meshd start --help`; all other settings
     "memory and queues": "kv_type kv_reserve max_sessions max_queue prefix_cache_mb prefix_cache_ttl cache_disk_mb",
     "log": "event_log log_level log_time",
 }
-_RARE: Final = (  # aliases and fine tuning, which the help only names
+_RARE: Final = (  # The help lists these aliases and fine-tuning settings by name only.
     "exact",
     "fast",
     "kv",

@@ -1,6 +1,7 @@
-"""The parsers of the values in `config.py`. Each takes the text that a user typed, and raises ValueError to say what is wrong.
+"""Parsers for the setting values in `config.py`.
 
-A function that takes bounds or choices returns such a parser.
+Each parser takes the user's text and raises a descriptive ValueError if it is invalid. The functions that take bounds
+or choices return a parser.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from meshd.models.hash_model import parse_hash_model
 from meshd.models.names import ascii_name, without_host
 from meshd.vocabulary import HTTP_PORT, MAX_MODELS, MESH_PORT, Endpoint, LayerRange, is_model_name, is_node_name
 
-_ALIASES: Final = {  # other programs' names for our values
+_ALIASES: Final = {  # This maps the value names that other programs use to ours.
     "bfloat16": "bf16",
     "float16": "fp16",
     "half": "fp16",
@@ -64,7 +65,7 @@ def listen_address(default_port: int) -> Callable[[str], Endpoint]:
 
 
 def _named(endpoint: Endpoint) -> Endpoint:
-    """Return an endpoint with its host as resolvers and HTTP headers spell it (IDNA)."""
+    """Return the endpoint with its host IDNA-encoded, as resolvers and HTTP headers expect."""
     try:
         return replace(endpoint, host=endpoint.host.encode("idna").decode())
     except UnicodeError:
@@ -131,16 +132,17 @@ def layer_range(text: str) -> LayerRange | None:
     """Parse a layer range; None for ``auto``. Raises ValueError."""
     if text.strip().lower() == "auto":
         return None
-    return LayerRange.parse(re.sub(r"(?<=\d)\s*[:,]\s*(?=\d)", "..", text))  # as routes and JSON documents spell it
+    # Route signatures write a range as 0:15 and JSON as 0,15, so both forms are accepted.
+    return LayerRange.parse(re.sub(r"(?<=\d)\s*[:,]\s*(?=\d)", "..", text))
 
 
 def split_models(text: str) -> list[str]:
-    """Split at the commas between models; an option of a rehearsal model stays with it."""
+    """Split a comma-separated model list, keeping a synthetic test model's ``,key=value`` options attached."""
     return [name.strip() for name in re.split(r",(?!\s*\w+=)", text)]
 
 
 def models(text: str) -> str:
-    """Parse a list of models. Of a model that is given twice, the later options count."""
+    """Parse a list of models. If a model is listed twice, its last options win."""
     names = {name.partition(",")[0]: name for name in map(model_name, split_models(text))}.values()
     if len(names) > MAX_MODELS:
         raise ValueError(f"{len(names)} models are given; a node serves at most {MAX_MODELS}")
@@ -148,9 +150,10 @@ def models(text: str) -> str:
 
 
 def model_name(text: str) -> str:
-    """Parse one model of ``--model``. Raises ValueError; for the rehearsal model UsageError."""
+    """Parse one ``--model`` value. Raises ValueError, or UsageError for an invalid synthetic test model."""
     plain = user_text.plain(text)
-    if is_short_name(plain) or "/" in plain or plain.startswith("hash:"):  # a file's name may have any dash
+    # Other names are not normalised, because a file name may contain a typographic dash.
+    if is_short_name(plain) or "/" in plain or plain.startswith("hash:"):
         text = plain
     if text.startswith("hash:"):
         parse_hash_model(text)
@@ -180,7 +183,7 @@ def draft(text: str) -> str:
 
 
 def node_name(text: str) -> str:
-    """Parse a node's name, and spell it in ASCII."""
+    """Parse a node name and transliterate it to ASCII."""
     name = node_names.spelled(text)
     if not (text.isprintable() and is_node_name(name)):
         raise ValueError(f"{text!r} is not a name: one line, of 1 to 64 characters when it is spelled in ASCII")
@@ -195,7 +198,7 @@ def boolean(text: str) -> bool:
 
 
 def integer(low: int, high: int = 1 << 40) -> Callable[[str], int]:
-    """Return a parser for a whole number between the bounds, which are included."""
+    """Return a parser for an integer from ``low`` to ``high`` inclusive."""
 
     def parse(text: str) -> int:
         try:
@@ -235,14 +238,14 @@ def megabytes_or_auto(text: str) -> int | None:
 
 
 def number(low: float, high: float) -> Callable[[str], float]:
-    """Return a parser for a number or a percentage between the bounds, which are included."""
+    """Return a parser for a number or percentage from ``low`` to ``high`` inclusive."""
 
     def parse(text: str) -> float:
         try:
             value = float(text[:-1]) / 100 if text.endswith("%") else float(text)
         except ValueError:
             raise ValueError(f"{text!r} is not a number") from None
-        if not low <= value <= high:  # also false for nan
+        if not low <= value <= high:  # This also rejects NaN.
             raise ValueError(f"{text} is not between {low:g} and {high:g}")
         return value
 
@@ -255,7 +258,7 @@ def seconds(low: float, high: float) -> Callable[[str], float]:
 
 
 def choice(*allowed: str) -> Callable[[str], str]:
-    """Return a parser for one of these words, or another program's name for it."""
+    """Return a parser that accepts one of the ``allowed`` words, or an alias of one."""
 
     def parse(text: str) -> str:
         word = text.strip().lower()
@@ -269,11 +272,11 @@ def choice(*allowed: str) -> Callable[[str], str]:
 
 def path(text: str) -> Path:
     """Parse a path, and expand ``~``."""
-    if not text or "\0" in text:  # "" would be the folder that the daemon happens to start in
+    if not text or "\0" in text:  # An empty path would silently mean the working directory.
         raise ValueError(f"{text!r} is not a path")
     try:
         return Path(text).expanduser()
-    except RuntimeError as error:  # ~nobody/x
+    except RuntimeError as error:  # The user in a ``~user`` prefix may not exist.
         raise ValueError(f"{text!r}: {error}") from None
 
 
@@ -288,8 +291,9 @@ def beacon(text: str) -> str | None:
 
 
 def key_file(text: str) -> Path:
-    """Parse the path of a key's file. A key in its place is refused, and not shown."""
-    if re.search(r"\bmesh-(key-v1:|[0-9a-f]{40})", text, re.IGNORECASE):  # not shown: it is a secret
+    """Parse the path of a key file. If the text is the key itself, reject it without echoing it."""
+    # The error omits the text because it is a secret.
+    if re.search(r"\bmesh-(key-v1:|[0-9a-f]{40})", text, re.IGNORECASE):
         raise ValueError("this is a key; give the file that holds it, or add a mesh key with `meshd key add LINE`")
     if "PRIVATE KEY-----" in text:
         raise ValueError("this is a key; give the file that holds it")
@@ -297,4 +301,4 @@ def key_file(text: str) -> Path:
 
 
 VERBATIM: Final = (path, key_file, beacon, hashed_url, models, draft, str.strip)
-"""The parsers of what may name a file, in which a typographic dash is not a hyphen."""
+"""The parsers whose input may be a file name, and therefore skips Unicode normalisation (of dashes, for example)."""

@@ -97,7 +97,8 @@ if TYPE_CHECKING:
 
 SWEEP_S: Final = 5.0
 TRIM_S: Final = 2.0
-ACCEPTED_S: Final = 5.0  # a shutdown waits so long for new connections to become requests, and no longer for downloads
+# A shutdown waits this long for accepted connections to send a request. Downloads get no more time than this.
+ACCEPTED_S: Final = 5.0
 
 _log = logging.getLogger(__name__)
 
@@ -106,11 +107,11 @@ Signalled = Callable[[], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class NextRun:
-    """The settings and state that the daemon carries over a restart.
+    """The settings and state that the daemon carries across a restart.
 
-    ``former`` is the identity that was given up to a clone, and ``failure`` why a new build was not kept.
-
-    With ``anew`` it is a run of what is installed now, in a new process. A ``trial`` may put another build in use before it.
+    ``former`` is the node id that this node abandoned because a cloned device also uses it. ``failure`` is the reason
+    why a new build was rolled back. If ``anew`` is set, the next run starts the currently installed build in a new
+    process. ``trial`` is an upgrade to test before that, which may switch the installed build.
     """
 
     config: Config
@@ -121,12 +122,13 @@ class NextRun:
 
 
 def start(argv: Sequence[str], config: Config) -> int:
-    """``meshd start``: run until stopped and return the exit status. ``config`` is what ``argv`` gives."""
+    """Run ``meshd start`` until it is stopped, and return the exit status. ``config`` was parsed from ``argv``."""
     console, copy = logging.StreamHandler(sys.stderr), LogCopy(config.state)
-    console.addFilter(lambda _record: takes(sys.stderr))  # a terminal that was stopped must not stop the node
+    # Records are dropped while stderr would block, so a paused terminal cannot stall the node.
+    console.addFilter(lambda _record: takes(sys.stderr))
     console.setFormatter(LineFormatter(timed=config.log_time))
     logging.basicConfig(handlers=[console, copy], level=config.log_level.upper(), force=True)
-    own_build()  # now, before an installation can replace the files
+    own_build()  # Identify the running build now, before an installation can replace its files.
     following = NextRun(config)
     while ended := _runs(argv, following, copy):
         failure = ""
@@ -171,7 +173,8 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
     with Notifier() as notifier, Watchdog(stopping=lambda: notifier.stopping):
         identity = node_key.begin_run(folder)
         ring = mesh_key.load(config.mesh_key_path) if config.mesh_key_path.exists() else None
-        BlockList(config.state / BLOCKED).read()  # raises if damaged: the node would start with no peer blocked
+        # This raises if the file is corrupt. Otherwise the node would start with no peer blocked.
+        BlockList(config.state / BLOCKED).read()
         async with bound(config) as sockets, trio.open_nursery() as nursery:
             note_former_store(config.state)
             folder.write(STORE_FILE, os.fsencode(config.store.absolute()))
@@ -186,13 +189,14 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
         upgrades = daemon.upgrades
         if daemon.devices.removed:
             forget_room(config.state, config.mesh_key_path)
-            node_key.renew(folder)  # the room may block the old identity, and an invite must still work
-            # Its exit status is the one after which no supervisor starts the daemon again.
+            node_key.renew(folder)  # The room may block the old identity, so rejoining by invite needs a new one.
+            # Supervisors do not restart the daemon after the exit status of a UsageError.
             raise UsageError("an admin has removed this device from its room; `meshd join LINK` brings it back")
-        if daemon.node.stopped.is_set():  # the order may have come while it left for a restart
+        if daemon.node.stopped.is_set():  # A stop command may have arrived while the node was draining for a restart.
             trial.stop_watcher(config.state)
             return None
-        if daemon.stopping or (upgrades.on_trial and daemon.anew):  # the daemon that watches a trial goes on
+        # During an upgrade trial, this process exits and the supervising daemon takes over.
+        if daemon.stopping or (upgrades.on_trial and daemon.anew):
             return None
         if daemon.network.cloned.is_set():
             node_key.renew(folder)
@@ -201,7 +205,7 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
 
 
 async def _trim_heap() -> None:
-    """Keep the daemon small: the rows of a prompt or a copy leave megabytes of freed buffers behind."""
+    """Periodically return freed memory to the OS. Prefill and KV replication leave megabytes of freed buffers."""
     while True:
         await trio.sleep(TRIM_S)
         system.trim_heap()
@@ -223,10 +227,10 @@ class Daemon:
         failure: str = "",
     ) -> None:
         self.config, self.nursery, self._sockets = config, nursery, sockets
-        self.stopping = False  # a stop signal arrived
+        self.stopping = False  # This is set once a stop signal has arrived.
         self._argv, self.next_config = argv, config
 
-        # The node itself, and what all of its models share.
+        # These services belong to the node and are shared by all its models.
         self.store = ModelStore(config.store, config.state)
         self.planner = BanditPlanner(
             explore_share=config.route_explore_share,
@@ -254,10 +258,10 @@ class Daemon:
             is_deleted=lambda *model: self.hosting.is_deleted(*model),  # noqa: PLW0108 - that service is made below
         )
 
-        # The models. Each that is found has a host with services of its own.
+        # These services manage the models. Each available model gets a `ModelHost` with its own services.
         self.room_list = ListService(*common, state=config.state, epoch=identity.epoch, ring=ring)
         left_out = LeftOut(roster, self.room_list)
-        # The processor is measured once, before any model takes memory.
+        # The CPU's capability is measured once, before any model uses memory.
         self.hosts = HostTable(roster, Observer(*common, config=config, planner=self.planner), on_processor(config))
         roster.verdict = self.hosts.verdict
         self.residency = ResidencyService(
@@ -309,7 +313,7 @@ class Daemon:
             yielding=self.yielding,
         )
 
-        # What members do together: invites, the list of models, upgrades, logs and orders.
+        # These services span the room: invites, the model list, upgrades, logs and remote commands.
         self.key_file = KeyFileWatch(config.api_key_file, log)
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
@@ -357,7 +361,7 @@ class Daemon:
         )
         self.node.savers = self.room_list.saver, self.invites.saver, self.hosting.own_models.saver, self.devices.saver
 
-        # HTTP.
+        # The HTTP server combines the routes of the services above.
         pdfs = PdfService()
         providers = (
             self.invite_api,
@@ -382,7 +386,8 @@ class Daemon:
         self.network.rekeyed.subscribe(self._use_keys)
         log.subscribe(instruments.event)
 
-        # Inbound streams are dispatched on the kind of their first message, up to the first dot. Other kinds are a model's.
+        # Inbound streams are dispatched on the kind of their first message, up to the first dot. Unlisted kinds go to
+        # the model hosts.
         self.stream_kinds: Mapping[str, StreamHandler] = {
             "gossip": self.network.gossip.serve,
             "device": self.devices.serve,
@@ -393,13 +398,14 @@ class Daemon:
             "keep": keeper.serve,
             "list": self.room_list.serve,
             "log": logs.serve,
-            "models": ShareServer(self.store, self.hosts.rehearsals).serve,  # a transfer outlasts any model's host
+            # File transfers are served at node level, because they may outlive a model host.
+            "models": ShareServer(self.store, self.hosts.rehearsals).serve,
             "upgrade": self.upgrades.serve,
         }
 
     @property
     def anew(self) -> bool:
-        """Whether this run ends so that another build or installation can take over."""
+        """Whether the daemon is restarting in a new process, so that another build can take over."""
         return self.invite_api.anew or self.upgrades.leave.is_set()
 
     def _make_https(self) -> HttpsService:
@@ -493,7 +499,7 @@ class Daemon:
         if self.config.yield_:
             nursery.start_soon(self.yielding.run)
         nursery.start_soon(notifier.run, self.node.summary)
-        notifier.send(READY=1)  # HTTP is up; /readyz reports whether layers are served
+        notifier.send(READY=1)  # HTTP is up. /readyz reports separately whether layers are served.
         # Freeze code and tables so that the GC skips them. A full collection then takes 5 ms and can run five times as often.
         # Otherwise cycles from requests and lost links grow to 2 MB in the minutes between collections (measured).
         gc.collect()
@@ -513,9 +519,10 @@ class Daemon:
             await self._leave(wait_for_stop)
 
     async def _serve_waiting_clients(self) -> None:
-        """Start the HTTP server after a restart, once the models take requests.
+        """Start the HTTP server after a restart, once the models accept requests.
 
-        Clients have connected meanwhile. They would get errors from a node that does not know its models yet.
+        Clients have queued on the inherited socket in the meantime. Serving them before the models are known would
+        return errors.
         """
         with trio.move_on_after(DRAIN_S):
             while not self.hosts.all_are_entries():
@@ -523,17 +530,17 @@ class Daemon:
         await self.server.run()
 
     async def _sweep(self) -> None:
-        """Clean up the store before any model lookup. A failure is not fatal, and a slow one goes on beside the start."""
+        """Clean up the store before any model lookup. Failure is not fatal, and a slow sweep continues in the background."""
         try:
             with trio.move_on_after(SWEEP_S):
                 await in_store_thread(self.store.sweep)
         except StoreMissing:
-            return  # the hosting service reports it
+            return  # The hosting service reports a missing store.
         except MeshdError as error:
             self.log.emit("store", level="warning", text=f"left as it is: {error.message}")
 
     async def _leave(self, signalled: Signalled) -> None:
-        """Graceful shutdown: drain, then leave. A second signal cuts it short."""
+        """Shut down gracefully: drain requests, then leave the room. A second signal aborts the drain."""
         async with trio.open_nursery() as nursery:
 
             async def second_signal() -> None:
@@ -553,10 +560,10 @@ class Daemon:
             if self.anew and any(host.entry for host in self.hosts):
                 hold(self.config, self._sockets)
             if self.anew and any(peer.routable for peer in self.node.directory().peers):
-                with trio.move_on_after(patience_s):  # meanwhile new requests are passed on
+                with trio.move_on_after(patience_s):  # New requests are forwarded to peers during this wait.
                     while any(host.chain.in_flight for host in self.hosts):
                         await trio.sleep(0.05)
-            # A new client finds another entry faster than this node could forward it.
+            # Stop accepting connections: a new client finds another entry node faster than this node could forward it.
             self.server.shutdown(patience_s)
             with trio.move_on_after(patience_s):
                 with trio.move_on_after(ACCEPTED_S):

@@ -30,8 +30,8 @@ from meshd.vocabulary import (
     Spare,
 )
 
-FAR_MS: Final = 15.0  # no LAN's least round trip is as long
-_ALLOWED_TRIPS: Final = 4  # a new connection takes three round trips, and its first answer one more
+FAR_MS: Final = 15.0  # A peer whose minimum round-trip time reaches this value is not on the LAN.
+_ALLOWED_TRIPS: Final = 4  # A new connection takes three round trips, and its first response takes one more.
 _LONGEST_ALLOWANCE_S: Final = 4.0
 
 
@@ -42,42 +42,49 @@ def allowance_s(far_ms: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One node as seen from here. ``admitted``: True proven, False refused, None not yet probed (not routed to)."""
+    """This node's view of one member of the room.
+
+    ``admitted`` is True if the member passed admission and False if it was rejected. It is None until the member has
+    been probed, and no requests are routed to it until then.
+    """
 
     advert: Advert
     state: NodeStatus = NodeStatus.ALIVE
     health: Health = field(default_factory=Health)
     admitted: bool | None = None
-    admission: str = ""  # the reason behind ``admitted``
-    last_heard_s: float | None = None  # age of the last packet from the node itself
+    admission: str = ""  # This is the reason for the value of ``admitted``.
+    last_heard_s: float | None = None  # This is the age of the last packet received directly from the node.
     rtt_ms: float | None = None
     one_way: bool = False
     incompatible: str | None = None
-    claim_ratio: float | None = None  # measured speed / claimed speed
-    via: str = ""  # how it was discovered: a discovery channel, join, hello, gossip, remembered
-    source: Endpoint | None = None  # the address its packets come from
-    gateway: NodeId | None = None  # the member through which it is reached
-    behind_nat: bool = False  # it is reached directly, at an address that is none of its own
-    beacon_only: bool = False  # heard by beacon, although ``state`` is dead
-    far_ms: float = 0.0  # the least recent round trip, if the node is at another site
-    trusted: bool = False  # the last verdict on this run of the node admitted it, whatever layers that was about
-    blocked: bool = False  # it is on the block list, and so not admitted, although it may well be healthy
-    awaited: bool = False  # suspect or dead, but its silence may still be a hiccup (`gossip/recall.py`)
-    refuses: bool = False  # its device answers that nothing listens at its address
+    claim_ratio: float | None = None  # This is the measured speed divided by the advertised speed.
+    # This names how the node was discovered: a discovery channel, "join", "hello", "gossip" or "remembered".
+    via: str = ""
+    source: Endpoint | None = None  # The node's packets arrive from this address.
+    gateway: NodeId | None = None  # Traffic to the node is relayed through this member.
+    behind_nat: bool = False  # The node is reached directly, but at an address that it does not advertise.
+    beacon_only: bool = False  # The node's beacons still arrive, although ``state`` is dead.
+    far_ms: float = 0.0  # This is the minimum recent round-trip time for a node at another site, and 0 otherwise.
+    # The latest admission check since the node started has passed, even if it covered other layers.
+    trusted: bool = False
+    blocked: bool = False  # The node is on the block list, so it is not admitted even if it is healthy.
+    # The node is suspect or dead, but the cause may be a brief network outage (`gossip/recall.py`).
+    awaited: bool = False
+    refuses: bool = False  # The device refuses connections: nothing listens at the node's address.
 
     @property
     def is_here(self) -> bool:
-        """Whether the member is in the room, or is expected back from a hiccup."""
+        """Whether the member is in the room, or is expected back after a brief network outage."""
         return self.awaited or self.state not in (NodeStatus.DEAD, NodeStatus.LEFT)
 
     @property
     def is_unheard(self) -> bool:
-        """Whether the member counts as here, although it does not answer."""
+        """Whether the member is unresponsive but still counts as present."""
         return self.awaited or self.state is NodeStatus.SUSPECT
 
     @property
     def may_return(self) -> bool:
-        """Whether a silence of the member could be a hiccup: its process is not known to have ended, nor is it refused."""
+        """Whether the member could return from an outage: it is not known to have exited, and was not rejected."""
         return not self.refuses and self.state is not NodeStatus.LEFT and self.admitted is not False
 
     @property
@@ -91,7 +98,10 @@ class Member:
 
     @property
     def routable(self) -> bool:
-        """Whether the member may get traffic: alive (or suspect, as a last resort), proven, compatible, with layers."""
+        """Whether requests may be routed to the member.
+
+        It must be alive (or suspect, as a last resort), admitted and compatible, hold layers, and not be draining.
+        """
         return (
             self.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT)
             and self.admitted is True
@@ -101,16 +111,16 @@ class Member:
         )
 
     def proven(self, *, judged: bool) -> bool:
-        """Whether the member's layers can be relied on.
+        """Return whether the member's layers count as verified.
 
-        ``judged``: this node can probe that model. For other models only a refusal counts.
+        ``judged`` says whether this node can probe the model. If it cannot, any member that was not rejected counts.
         """
         return self.admitted is True or (self.admitted is None and not judged)
 
     def focused(self, digest: str) -> Member:
-        """Return the member with its advert focused on its offer of the model ``digest``.
+        """Return a view of the member whose current offer is that of the model ``digest``.
 
-        A verdict on another of its models does not carry over.
+        An admission verdict for one of its other models does not carry over.
         """
         advert = self.advert.focused(digest)
         if advert is self.advert:
@@ -120,9 +130,9 @@ class Member:
         return replace(self, advert=advert, admitted=None, admission="", claim_ratio=None, trusted=False)
 
     def in_form(self, digest: str, *, divided: bool, kv_type: str = F16) -> Member:
-        """Return the member without its layers if it offers the model in the other form (`Offer.divided`).
+        """Return the member, without its layers if they are incompatible with the given form of the model.
 
-        Nodes with one form of a model cannot use layers in the other. The same holds for another KV type.
+        Nodes can use each other's layers only if they agree on `Offer.divided` and on the KV cache type.
         """
         offer = self.advert.offer
         if (offer.divided, offer.kv_type) == (divided, kv_type) or offer.digest != digest:
@@ -131,9 +141,9 @@ class Member:
 
     @property
     def spares(self) -> list[Member]:
-        """A copy of the member for each of its proven spares, each shown as holding that spare's layers.
+        """One view of the member for each of its verified spares (layers on disk), offering that spare's layers.
 
-        A probe would wake a spare, so its node has proven it, and the verdict on that node counts for it.
+        A probe would load the spare, so its own node verifies it, and the spare inherits that node's admission verdict.
         """
         return [self._holding(spare) for spare in self.advert.offer.spares if spare.proven]
 
@@ -193,7 +203,7 @@ class Directory:
 
     @property
     def me(self) -> Member | None:
-        """This node, once it has an advert."""
+        """This node's own entry, or None until it has an advertisement."""
         return self.members.get(self.self_id)
 
     @property
@@ -213,7 +223,7 @@ class Directory:
         ]
 
     def offers_of(self, digest: str) -> list[Offer]:
-        """The offers of all nodes of a model, with layers or without: any of them may take an answer over."""
+        """Return every node's offer of a model. Nodes without layers are included, since a request may fail over to them."""
         return [member.advert.offer for member in self.members.values() if member.advert.offer.digest == digest]
 
     def holders(self, digest: str) -> list[Member]:
@@ -226,25 +236,26 @@ class Directory:
         return [spare for member in members for spare in member.spares if spare.routable]
 
     def stage(self, hop: Hop) -> Member | None:
-        """The member that runs ``hop``, as one of its `Member.spares` if the hop is from the disk."""
+        """Return the member that runs ``hop``. For a hop that runs from disk, return the matching `Member.spares` entry."""
         member = self.members.get(hop.node_id)
         if member is None or not hop.from_disk:
             return member
         return next((spare for spare in member.spares if spare.advert.offer.generation == hop.generation), None)
 
     def far_ms(self, node_id: NodeId) -> float:
-        """Return the network delay to a node of another site (`Member.far_ms`); 0 for a stranger."""
+        """Return the round-trip time to a node at another site, or 0 for a local or unknown node."""
         member = self.members.get(node_id)
         return member.far_ms if member else 0.0
 
     def site_of(self, node_id: NodeId) -> str | None:
-        """The name of a far node's site; None for a near one. Far nodes of released versions all have the name ""."""
+        """Return a remote node's site name, or None for a local node. Nodes of older releases report an empty name."""
         return self.members[node_id].advert.site if self.far_ms(node_id) else None
 
     def crossing_ms(self, nodes: Iterable[NodeId]) -> float:
-        """How long a token spends between sites, on its way from here through ``nodes`` and back.
+        """Estimate the inter-site latency of one token that travels from here through ``nodes`` and back.
 
-        This node knows only its own round trips. Two other sites are taken to be as far apart as the further one is from here.
+        This node knows only its own round-trip times, so it uses the larger of the two as the estimate between two
+        other sites.
         """
         legs = pairwise((self.self_id, *nodes, self.self_id))
         return sum(max(self.far_ms(a), self.far_ms(b)) / 2 for a, b in legs if self.site_of(a) != self.site_of(b))
@@ -259,7 +270,7 @@ class Directory:
         return f"{name}~{node_id[:4]}" if shared else name
 
     def find(self, text: str) -> Member | None:
-        """The member meant by a node id, a label or an unambiguous name."""
+        """Look up a member by node id, label or unambiguous name."""
         by_id = self.members.get(NodeId(text))
         if by_id is not None:
             return by_id
@@ -293,14 +304,13 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
 
 
 def trial_share(members: Iterable[Member], digest: str) -> float | None:
-    """Return how much is done of the furthest trial run of a model on these members; None if none is under way."""
+    """Return the progress (0..1) of the model's most advanced trial run on these members, or None if none is running."""
     offers = (offer for member in members if member.is_here for offer in member.advert.offers)
     return max((each.trial for each in offers if each.digest == digest and each.trial is not None), default=None)
 
 
-# --- building the directory -------------------------------------------------------------------------------------------
-# Pure. Gossip alone decides liveness. `--next` replicas (as candidates) and link events (as evidence) go through gossip too, so
-# each node has a single state.
+# The code below builds the directory and does no I/O. Only gossip decides liveness. `--next` replicas (as candidates)
+# and link events (as evidence) also go through gossip, so each node has a single state.
 
 Verdict = tuple[bool | None, str]
 
@@ -311,22 +321,24 @@ def _no_verdict(_: Advert) -> Verdict:
 
 @dataclass(slots=True)
 class Roster:
-    """Builds the directory from gossip's members, admission's verdicts and this node's advert.
+    """Builds the directory from gossip membership, admission verdicts and this node's advertisement.
 
-    ``verdict`` returns whether an advert's shard is proven. A ``barred`` node keeps its gossip state but is never admitted,
-    because no link to it can be made.
+    ``verdict`` returns whether an advertised shard is verified. ``barred`` returns the blocked nodes. They keep their
+    gossip state but are never admitted, because no link to them can be opened.
     """
 
     self_id: NodeId
     verdict: Callable[[Advert], Verdict] = _no_verdict
     barred: Callable[[], Container[NodeId]] = frozenset
     directory: Directory = field(init=False)
-    health: Health = field(default_factory=Health)  # of this node
+    health: Health = field(default_factory=Health)  # This is the local node's health.
     changed: Signal[[Directory]] = field(default_factory=Signal)
     _me: Member | None = None
     _peers: list[Member] = field(default_factory=list)
-    _claim_ratio: dict[NodeId, tuple[tuple[int, int], float]] = field(default_factory=dict)  # with epoch and generation
-    _trusted: dict[NodeId, int] = field(default_factory=dict)  # with epoch
+    # Each speed ratio is stored with the (epoch, generation) for which it was measured.
+    _claim_ratio: dict[NodeId, tuple[tuple[int, int], float]] = field(default_factory=dict)
+    # This maps each trusted node to the epoch in which it was admitted.
+    _trusted: dict[NodeId, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.directory = Directory(self.self_id)
@@ -340,7 +352,7 @@ class Roster:
         self.changed.emit(self.build())
 
     def follow(self, room: Roster, digest: str, *, divided: bool = False, kv_type: str = F16) -> None:
-        """Publish the members of ``room``, focused on one model in one form (`Offer.divided`) and KV type."""
+        """Publish a per-model view of the ``room`` roster, for the given digest, `Offer.divided` value and KV cache type."""
         self.health, self.barred = room.health, room.barred
         if room._me is not None:
             self.set_self(room._me.advert.focused(digest))
@@ -350,7 +362,7 @@ class Roster:
         self.publish()
 
     def set_self(self, advert: Advert) -> None:
-        """Set this node's advert. It shows layers only after they passed the self-check, so they count as admitted."""
+        """Set this node's advertisement. Layers are advertised only after the self-check, so they count as admitted."""
         state = NodeStatus.DRAINING if advert.draining else NodeStatus.ALIVE
         self._me = Member(
             advert,
@@ -370,8 +382,10 @@ class Roster:
         self._trusted = {node: epoch for node, epoch in self._trusted.items() if node in present}
 
     def set_claim_ratio(self, advert: Advert, ratio: float | None) -> None:
-        """Record measured / claimed speed of the advert's engine, once there are enough samples. The ratio expires when the
-        engine or the node restarts."""
+        """Record the ratio of a node's measured speed to its advertised speed, once there are enough samples.
+
+        The ratio expires when the engine or the node restarts.
+        """
         if ratio is None:
             self._claim_ratio.pop(advert.node_id, None)
         else:
@@ -394,8 +408,8 @@ class Roster:
         return list(dict.fromkeys([*([member.source] if member.source else []), *member.advert.all_addresses]))
 
     def build(self) -> Directory:
-        """Build the current directory. Its version changes only if a route could."""
-        barred = self.barred()  # call once: it may read the disk
+        """Build the current directory. Its version changes only if a routing input has changed."""
+        barred = self.barred()  # This is called only once, because it may read the disk.
         members = [self._judged(member, barred) for member in self._peers]
         if self._me is not None:
             members.append(self._me)
@@ -416,9 +430,10 @@ class Roster:
         return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio, trusted=trusted, blocked=False)
 
     def _trusts(self, advert: Advert, *, admitted: bool | None) -> bool:
-        """Record admission's verdict on a node, and return whether its present run is trusted.
+        """Record a node's admission verdict, and return whether the node is trusted in its current epoch.
 
-        A verdict outlasts the layers that it was about, so that a node's spares serve while it loads others.
+        Trust persists after the verified layers are unloaded, so that the node's spares can serve while it loads other
+        layers.
         """
         if admitted:
             self._trusted[advert.node_id] = advert.epoch

@@ -1,19 +1,19 @@
-"""The error tree. Each leaf identifies the side at fault and its HTTP status.
+"""The exception hierarchy. Each class identifies the side at fault and an HTTP status.
 
-Raise the leaf with a message that names the offending thing and, where there is one, what to do about it. Errors travel between
-nodes as (code, message): a peer's failure is raised here as the same class.
+Raise the most specific class, with a message that names the cause and any remedy. Errors are sent between nodes as
+(code, message), so a peer's error is raised locally as the same class.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, ClassVar
 
-if TYPE_CHECKING:  # mass-equip imports this module where msgspec is not installed
+if TYPE_CHECKING:  # mass-equip imports this module on devices that do not have msgspec.
     from meshd.vocabulary import LayerRange
 
 
 class MeshdError(Exception):
-    """Base of everything meshd raises on purpose. ``code`` is stable and public; ``status`` is the HTTP status."""
+    """The base class of all meshd errors. ``code`` is stable and public, and ``status`` is the HTTP status."""
 
     code: ClassVar[str] = "internal_error"
     status: ClassVar[int] = 500
@@ -29,7 +29,7 @@ class MeshdError(Exception):
         return {"message": self.message, "type": self.kind, "param": self.param, "code": self.code}
 
 
-# --- the caller's fault -----------------------------------------------------------------------------------------------
+# --- Client errors ---
 
 
 class CallerError(MeshdError):
@@ -41,13 +41,13 @@ class CallerError(MeshdError):
 
 
 class UnsupportedParameter(CallerError):
-    """A parameter that would change the answer and is not supported."""
+    """The request has an unsupported parameter that would affect the response."""
 
     code = "unsupported_parameter"
 
 
 class ContextLengthExceeded(CallerError):
-    """The prompt does not fit the context. Messages for clients end with ``cure``."""
+    """The prompt exceeds the context length. Messages for clients end with the advice in ``cure``."""
 
     code = "context_length_exceeded"
     cure: ClassVar[str] = (
@@ -56,9 +56,10 @@ class ContextLengthExceeded(CallerError):
     )
 
     def json(self) -> dict[str, Any]:
-        """Return the error object, with the phrases by which agents recognise a full context.
+        """Return the error object, including the phrases by which agents detect a context overflow.
 
-        Agents shorten their history when they find the words of Anthropic or of llama.cpp. Few read the code.
+        Agents compact their history when the message matches Anthropic's or llama.cpp's wording. Few of them check the
+        error code.
         """
         known_words = "The prompt is too long: it exceeds the available context size"
         fault, cure, _ = self.message.partition(f". {self.cure}")
@@ -86,7 +87,7 @@ class Unauthorized(CallerError):
 
 
 class Forbidden(CallerError):
-    """The request is refused for a foreign Host or Origin, or a key without the right."""
+    """The request's Host or Origin is not allowed, or its API key lacks the required permission."""
 
     code = "forbidden"
     status = 403
@@ -108,7 +109,7 @@ class ModelNotFound(NotFound):
 
 
 class MethodNotAllowed(CallerError):
-    """The path exists, the method does not."""
+    """The path does not support this HTTP method."""
 
     code = "method_not_allowed"
     status = 405
@@ -122,7 +123,7 @@ class RequestTimeout(CallerError):
 
 
 class Conflict(CallerError):
-    """The request disagrees with what this node holds."""
+    """The request conflicts with this node's current state."""
 
     code = "conflict"
     status = 409
@@ -136,7 +137,7 @@ class BadRoute(Conflict):
 
 
 class ModelChanged(Conflict):
-    """The error for a stream that is resumed with another model than it began with."""
+    """A stream was resumed with a different model from the one that started it."""
 
     code = "model_changed"
 
@@ -161,7 +162,7 @@ class PayloadTooLarge(CallerError):
     status = 413
 
 
-# --- the room's state -------------------------------------------------------------------------------------------------
+# --- Availability errors ---
 
 
 class Busy(MeshdError):
@@ -180,7 +181,7 @@ NO_REPLICA = "no live replica"
 
 
 class StageUnavailable(MeshdError):
-    """Layers that no live, admitted replica holds. ``progress`` (0..1) while nodes are loading all of them."""
+    """No live, admitted replica holds some layers. ``progress`` (0..1) is set if all of them are being loaded."""
 
     code = "stage_unavailable"
     status = 503
@@ -215,7 +216,7 @@ class StageUnavailable(MeshdError):
 
 
 class NotReady(MeshdError):
-    """This node cannot take requests now (no model yet, draining, failed): another entry can."""
+    """This node cannot accept requests now (it has no model yet, is draining or has failed). Try another entry node."""
 
     code = "not_ready"
     status = 503
@@ -224,7 +225,7 @@ class NotReady(MeshdError):
 
 
 class Reloading(NotReady):
-    """The model is about to be loaded again, before this request has begun. It can wait for that."""
+    """The model is about to be reloaded. The request has not started, so it can wait for the reload."""
 
 
 class NoOtherEntry(NotReady):
@@ -239,7 +240,7 @@ class DeadlineExceeded(MeshdError):
     kind = "timeout_error"
 
 
-# --- a peer's fault ---------------------------------------------------------------------------------------------------
+# --- Peer errors ---
 
 
 class PeerError(MeshdError):
@@ -250,13 +251,13 @@ class PeerError(MeshdError):
 
 
 class BadFrame(PeerError):
-    """Bytes on a link that are not a frame: the link is closed."""
+    """A link received a malformed frame and is closed."""
 
     code = "bad_frame"
 
 
 class BadDatagram(PeerError):
-    """A datagram that is not one of ours: dropped and counted."""
+    """A datagram is not a valid meshd packet. It is dropped and counted."""
 
     code = "bad_datagram"
 
@@ -295,7 +296,7 @@ class EngineFailed(PeerError):
     code = "engine_failed"
 
 
-# --- this device's fault, or its owner's ------------------------------------------------------------------------------
+# --- Local and usage errors ---
 
 
 class LocalError(MeshdError):
@@ -323,13 +324,13 @@ class StoreMissing(StateError):
 
 
 class ModelRefused(LocalError):
-    """A model that is damaged, unsafe or cannot be cut; names the file and tensor."""
+    """A model is corrupt, unsafe or cannot be sharded. The message names the file and tensor."""
 
     code = "model_refused"
 
 
 class WeightsDamaged(ModelRefused):
-    """A stored tensor whose bytes are not the manifest's. A repair lets its layers load."""
+    """A stored tensor does not match the manifest. Its layers can be loaded after a repair."""
 
     code = "weights_damaged"
 

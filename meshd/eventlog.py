@@ -27,7 +27,7 @@ from meshd.vocabulary import NodeId
 
 LEVELS: Final = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 REMEMBERED: Final = 256
-_PRIORITIES: Final = {"debug": 7, "info": 6, "warning": 4, "error": 3}  # syslog's
+_PRIORITIES: Final = {"debug": 7, "info": 6, "warning": 4, "error": 3}  # These are the syslog priorities.
 
 Event = Mapping[str, Any]
 Subscriber = Callable[[Event], None]
@@ -36,8 +36,8 @@ Subscriber = Callable[[Event], None]
 class EventLog:
     """Writes events and publishes them to subscribers, which must not block or raise.
 
-    ``label`` returns this node's display name, with a suffix if another node shares the name. ``timed``: lines of text
-    begin with the time and the level.
+    ``label`` returns this node's display name, with a suffix if another node shares the name. If ``timed`` is set, text
+    lines begin with the time and the level.
     """
 
     def __init__(
@@ -91,7 +91,10 @@ class EventLog:
             subscriber(event)
 
     def output(self, ev: str, line: str) -> bool:
-        """Write a line for another program, at any log level: verbatim, or in JSON as an event. False if it was dropped."""
+        """Write a line for another program to read, regardless of log level. Return False if it was dropped.
+
+        A text log gets the line verbatim, and a JSON log wraps it in an event.
+        """
         self._write({"ev": ev, "node": self._node_id, "name": self.label(), "t": self._wall_clock(), "line": line})
         return not (self._mute or self._lost_lines)
 
@@ -123,8 +126,8 @@ class EventLog:
             self._lost_lines = 0
         except OSError as error:
             self._lost_lines += 1
-            self._mute = error.errno == errno.EPIPE  # a broken pipe is permanent; a full disk may recover
-        except ValueError:  # a closed file
+            self._mute = error.errno == errno.EPIPE  # A broken pipe is permanent, but a full disk may recover.
+        except ValueError:  # The file is closed.
             self._mute = True
 
     def _with_loss(self, event: Event) -> str:
@@ -139,7 +142,7 @@ class EventLog:
         head = _priority(level) if self._journal else ""
         if self._form == "json":
             return f"{head}{json.dumps(event, default=str)}\n"
-        if "line" in event:  # from `output`
+        if "line" in event:  # Lines from `output` are written verbatim.
             return f"{event['line']}\n"
         return f"{head}{timed_line(event) if self._timed else _text(event)}\n"
 
@@ -172,7 +175,7 @@ def _priority(level: str) -> str:
 
 
 def _is_journal(stream: TextIO) -> bool:
-    """Return whether systemd connected this very stream to its journal. The variable alone may be inherited."""
+    """Return whether the stream is connected to the systemd journal. JOURNAL_STREAM alone could be inherited."""
     try:
         status = os.fstat(stream.fileno())
     except (OSError, ValueError, AttributeError):

@@ -1,6 +1,7 @@
-"""A queue that runs one piece of work at a time, shared fairly between API keys.
+"""A queue that runs one job at a time and is shared fairly between API keys.
 
-The owner goes first, and so waits for at most one piece of a guest. Guests take turns, however many pieces each has sent.
+The owner has priority and waits for at most one guest job. Guests are served round-robin, however many jobs each has
+queued.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ import trio
 from meshd.errors import Busy
 
 LINGER_S: Final = 3.0
-"""A request may have several pieces, one after another. So guests wait this long for the owner's next one."""
+"""How long guests wait after an owner's job, because one request may submit several jobs in sequence."""
 
 
 class FairQueue:
-    """A fair work queue with ``limit`` places for the tenant ``owner``, and as many for all guests together.
+    """A fair job queue with ``limit`` slots for the tenant ``owner``, and another ``limit`` shared by all guests.
 
-    ``what`` names the work in the refusal.
+    ``what`` describes the jobs in the Busy error message.
     """
 
     def __init__(self, limit: int, what: str, *, owner: str) -> None:
@@ -33,12 +34,13 @@ class FairQueue:
         self._held = Counter[str]()
         self._working = trio.Lock()
         self._next_guest = trio.Lock()
-        self._lines = WeakValueDictionary[str, trio.Lock]()  # only the first piece of each guest waits to be next
+        # A lock per guest lets only that guest's oldest job compete for the next turn.
+        self._lines = WeakValueDictionary[str, trio.Lock]()
         self._kept_until = -math.inf
 
     @asynccontextmanager
     async def turn(self, tenant: str) -> AsyncIterator[None]:
-        """Wait until this tenant's piece may be worked on. Raises Busy."""
+        """Wait for the tenant's turn and hold it while the job runs. Raises Busy if the tenant's quota is full."""
         self._check_share(tenant)
         self._held[tenant] += 1
         try:
@@ -48,7 +50,7 @@ class FairQueue:
             self._held -= Counter([tenant])
 
     def _check_share(self, tenant: str) -> None:
-        """Raise Busy if the tenant has its share of the queue. A guest may hold only as many places as it leaves free."""
+        """Raise Busy if the tenant's quota is full. A guest's quota is the number of guest slots that are still free."""
         of_guests = self._held.total() - self._held[self._owner]
         most = self._limit if tenant == self._owner else self._limit - of_guests
         if self._held[tenant] >= most:

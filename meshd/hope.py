@@ -1,4 +1,4 @@
-"""Hope: how long a request waits for nodes that may only have a hiccup. Pure. Times are monotonic seconds."""
+"""Decides how long a request waits for unreachable nodes to reconnect. Times are monotonic seconds."""
 
 from __future__ import annotations
 
@@ -9,17 +9,20 @@ from typing import Final
 from meshd.directory import Member
 from meshd.vocabulary import NodeId
 
-HOPE_S: Final = 15.0  # people prefer such a pause to an error
-TRAVEL_S: Final = 90.0  # for an answer from another site: the device looks for a network, or a DNS name has yet to move
+HOPE_S: Final = 15.0  # Users prefer a pause of this length to an error.
+# A request served from another site waits longer, because the device may be switching networks or waiting for a DNS
+# update.
+TRAVEL_S: Final = 90.0
 GRACE_S: Final = 5.0
-RETURN_S: Final = 0.25  # between a loss and the next try; what is heard sooner may have been sent before it
+# A retry waits this long after a disconnect, because packets that arrive sooner may predate the disconnect.
+RETURN_S: Final = 0.25
 
 
 class Hope:
-    """A wait for the nodes that a request has lost, or that gossip awaits.
+    """The deadline until which a request waits for disconnected nodes to return.
 
-    It lasts for `HOPE_S` from the first loss, or `TRAVEL_S` if that was ``far``, and at least `GRACE_S` longer than gossip's.
-    Nobody waits for a node whose process is known to have ended.
+    It expires `HOPE_S` after the first disconnect, or `TRAVEL_S` after it if ``far`` is set. While gossip still expects
+    a node back, the deadline stays at least `GRACE_S` ahead. Nodes that are known to have exited are not waited for.
     """
 
     def __init__(self, *, far: bool = False) -> None:
@@ -28,17 +31,17 @@ class Hope:
         self._until = -math.inf
 
     def lost(self, node: NodeId, now: float, *, anew: bool = False) -> None:
-        """Record that a node cannot be reached. ``anew``: it was heard until then, so this is another hiccup."""
+        """Record that a node is unreachable. Pass ``anew`` if this is a new outage, which restarts the timeout."""
         if anew or not self._nodes:
             self._until = max(self._until, now + self._lasts_s)
         self._nodes.add(node)
 
     def give_up(self, node: NodeId) -> None:
-        """Wait no more for a node that has failed in another way."""
+        """Stop waiting for a node whose failure is not a network outage."""
         self._nodes.discard(node)
 
     def reset(self) -> None:
-        """End the wait, because the request has advanced."""
+        """Clear the deadline after the request has made progress."""
         self._nodes.clear()
         self._until = -math.inf
 
@@ -46,7 +49,7 @@ class Hope:
         self._until += by_s
 
     def renew(self, members: Iterable[Member], now: float) -> list[Member]:
-        """Prolong the wait for those of ``members`` that gossip awaits, and return all of them that are still waited for."""
+        """Extend the deadline if gossip expects any of ``members`` back, and return the members still worth waiting for."""
         possible = [member for member in members if member.may_return]
         if awaited := {member.node_id for member in possible if member.awaited}:
             self._nodes |= awaited

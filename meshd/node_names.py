@@ -1,6 +1,7 @@
-"""Turns a device's name into a valid node name. Pure, and of the standard library only.
+"""Converts a device name to a valid node name, using only the standard library.
 
-Names are ASCII: every release refuses an advert with another, and they stand in HTTP headers and host names.
+Node names are ASCII, because every release rejects advertisements with other names, and because they appear in HTTP
+headers and host names.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Final
 
 from meshd import user_text
 
-# Latin letters that Unicode does not take apart.
+# These Latin letters have no Unicode decomposition, so they are transliterated explicitly.
 _LETTERS: Final = {"ß": "ss", "æ": "ae", "œ": "oe", "ø": "o", "ł": "l", "đ": "d", "ð": "d", "þ": "th", "\u0131": "i"}
 _SPELLINGS: Final = str.maketrans(
     _LETTERS | {key.upper(): text.title() for key, text in _LETTERS.items() if key != "ß"}
@@ -19,9 +20,10 @@ _SPELLINGS: Final = str.maketrans(
 
 
 def spelled(text: str) -> str:
-    """Return a device's name in the characters of a node's name. A valid name stays as it is.
+    """Transliterate a device name to a node name. A valid name is returned unchanged.
 
-    ``Jürgen's MacBook`` is ``Jurgens-MacBook``. Other scripts become Punycode, as in host names: ``客厅`` is ``xn--imrr2q``.
+    ``Jürgen's MacBook`` becomes ``Jurgens-MacBook``. Other scripts use Punycode, as in host names: ``客厅`` becomes
+    ``xn--imrr2q``.
     """
     name = re.sub(r"['\u2019]", "", user_text.plain(text))
     return ".".join(map(_spelled_label, name.split(".")))

@@ -1,4 +1,4 @@
-"""Saves state that has to outlast a restart. A write that fails, as on a full disk, is repeated until it succeeds."""
+"""Persists state across restarts. A failed write (on a full disk, for example) is retried until it succeeds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ RETRY_S: Final = 1.0
 
 
 class Saver:
-    """Saves one file. ``what`` names its content for people. ``warnings`` has one for as long as the file is out of date."""
+    """Saves one file and retries on failure.
+
+    ``what`` describes the content in messages. ``warnings`` holds a warning while the file is out of date.
+    """
 
     def __init__(self, log: EventLog, what: str) -> None:
         self._log = log

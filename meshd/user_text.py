@@ -19,14 +19,15 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-MAX_BYTES: Final = 4 << 20  # of a file that people edit
+MAX_BYTES: Final = 4 << 20  # This is the size limit for a user-edited file.
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-# Web pages, messengers and word processors insert these. The wide space and the joiners belong to names in some scripts.
+# Web pages, messengers and word processors insert these characters. The ideographic space and the zero-width joiners
+# are listed separately, because names in some scripts contain them.
 _SPACES: Final = (0xA0, 0x1680, *range(0x2000, 0x200B), 0x202F, 0x205F)
 _INVISIBLE: Final = (0xAD, 0x61C, 0x200B, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2060, 0x206A), 0xFEFF)
 _UNSEEN: Final = dict.fromkeys(_SPACES, " ") | dict.fromkeys(_INVISIBLE, "")
@@ -54,7 +55,7 @@ class Unreadable(ValueError):
 
 
 def read(path: Path) -> str:
-    """The text of a file, lines ended by ``\\n``. Raises OSError, Unreadable."""
+    r"""Read a text file and normalise its line endings to ``\\n``. Raises OSError or Unreadable."""
     with path.open("rb") as file:
         data = file.read(MAX_BYTES + 1)
     if len(data) > MAX_BYTES:
@@ -63,9 +64,10 @@ def read(path: Path) -> str:
 
 
 def decode(data: bytes) -> str:
-    """The text of a file's bytes, its line ends as they are. Raises Unreadable."""
+    """Decode UTF-8 or UTF-16 bytes, preserving line endings. Raises Unreadable."""
     mark, encoding = next((found for found in _MARKS if data.startswith(found[0])), (b"", "utf-8"))
-    if not mark and b"\0" in data[:2]:  # UTF-16 without its mark: such a file begins with an ASCII character
+    # This detects UTF-16 without a byte-order mark, assuming that the first character is ASCII.
+    if not mark and b"\0" in data[:2]:
         encoding = "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
     try:
         text = data[len(mark) :].decode(encoding)
@@ -78,7 +80,7 @@ def decode(data: bytes) -> str:
 
 
 def entries(text: str) -> Iterator[tuple[int, str]]:
-    """The lines of a list with their numbers, without blank ones and those that begin with ``#``."""
+    """Yield (line number, text) for each line, skipping blank lines and ``#`` comments."""
     for number, line in enumerate(visible(text).split("\n"), 1):
         entry = line.strip()
         if entry and not entry.startswith("#"):
@@ -89,25 +91,25 @@ def entries(text: str) -> Iterator[tuple[int, str]]:
 
 
 def visible(text: str) -> str:
-    """Return text with ordinary spaces, and without invisible marks. A path keeps its meaning."""
+    """Replace Unicode spaces with ASCII spaces and remove invisible characters. This is safe for paths."""
     return text.translate(_UNSEEN)
 
 
 def plain(text: str) -> str:
-    """Normalise the Unicode dashes, digits and punctuation in a number, an address or a word to ASCII.
+    """Normalise the Unicode dashes, digits and punctuation in a number, address or word to ASCII.
 
-    Letters stay. Not for paths.
+    Letters are not transliterated. Do not use this on paths.
     """
     return unicodedata.normalize("NFKC", visible(text)).translate(_PLAIN).strip()
 
 
 def straight_quotes(text: str) -> str:
-    """Return text with straight quotes for each pair of curly ones. Apostrophes stay, as does what is in straight quotes."""
+    """Replace pairs of curly quotes with straight quotes. Apostrophes and text inside straight quotes are unchanged."""
     return _QUOTED.sub(lambda found: found[0] if found["curly"] is None else f'"{found["curly"]}"', text)
 
 
 def plain_flag(word: str) -> str:
-    """Restore the hyphens in a flag's name that an editor has replaced with dashes. Its value, and any other word, stays."""
+    """Restore the hyphens in a flag name that an editor turned into dashes. Values and other words are unchanged."""
     name, equals, value = word.partition("=")
     flag = None if name.isascii() else re.fullmatch(r"-+([A-Za-z][\w-]*)", plain(name), re.ASCII)
     if flag is None:
@@ -116,7 +118,7 @@ def plain_flag(word: str) -> str:
 
 
 def split_words(text: str, *, comments: bool = False) -> list[str]:
-    """Split as a shell does, whichever spaces, quotes and dashes were typed. Raises ValueError for an open quote."""
+    """Split text like a shell, accepting Unicode spaces, quotes and dashes. Raises ValueError for an unclosed quote."""
     words = shlex.shlex(straight_quotes(visible(text)), posix=True)
     words.whitespace += _WIDE_SPACE
     words.whitespace_split = True
@@ -128,13 +130,14 @@ def split_words(text: str, *, comments: bool = False) -> list[str]:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """A TOML document. Lines that only lack their quotes or have curly ones are accepted. Raises Unreadable."""
-    text = visible(text) + "\n"  # so an error in the last line gets a line number
+    """Parse a TOML document, tolerating missing or curly quotes. Raises Unreadable."""
+    text = visible(text) + "\n"  # The newline gives an error on the last line a line number.
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         problem = error
-    if '"""' not in text and "'''" not in text:  # multi-line strings hold no settings
+    # Line-by-line repair would mistake the content of a multi-line string for settings.
+    if '"""' not in text and "'''" not in text:
         try:
             return tomllib.loads("\n".join(map(_with_quotes, text.split("\n"))))
         except tomllib.TOMLDecodeError as error:
@@ -142,7 +145,7 @@ def parse_toml(text: str) -> dict[str, Any]:
     lines = text.split("\n")
     reason, place = _PLACE.sub("", str(problem)), _PLACE.search(str(problem))
     number = int(place[1]) if place and place[1] else 0
-    if not number:  # an error at EOF means that an earlier line left something open
+    if not number:  # An error at EOF means that an earlier line has an unclosed quote or bracket.
         open_lines = (i for i, line in enumerate(lines, 1) if "=" in line and not _is_toml(_with_quotes(line)))
         number, reason = next(open_lines, len(lines) - 1), "a quote or a bracket is not closed"
     reason = {"Cannot overwrite a value": "this is set twice"}.get(reason, reason)
@@ -152,7 +155,7 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def _with_quotes(line: str) -> str:
-    """A line of TOML with the quotes that it lacks. Other lines stay."""
+    """Add the missing quotes to a line of TOML. A valid line is returned unchanged."""
     if _is_toml(line):
         return line
     line = straight_quotes(re.sub(rf"(?<!\w){_WIDE_SPACE}|{_WIDE_SPACE}(?!\w)", " ", line))
@@ -171,7 +174,7 @@ def _with_quotes(line: str) -> str:
 
 def _quoted(value: str) -> str:
     """Return a TOML value, quoting bare text."""
-    has_syntax = re.search(r"[\"\[\]{}]|\B'|'\B", value)  # an apostrophe within a word is none
+    has_syntax = re.search(r"[\"\[\]{}]|\B'|'\B", value)  # An apostrophe inside a word does not count as TOML syntax.
     return value if _is_toml(f"x = {value}") or has_syntax else json.dumps(value, ensure_ascii=False)
 
 
@@ -184,14 +187,14 @@ def _is_toml(line: str) -> bool:
 
 
 def line_of(text: str, key: str) -> int:
-    """The line that sets ``key``; 0 for none."""
+    """Return the number of the line that sets ``key``, or 0 if there is none."""
     setting = re.compile(rf"\s*[\"']?{re.escape(key)}[\"']?\s*[=:]")
     lines = visible(text).split("\n")
     return next((number for number, line in enumerate(lines, 1) if setting.match(line)), 0)
 
 
 def unquoted(text: str) -> str:
-    """A value without the pair of quotes around it: Docker's env files keep them, messengers make them curly."""
+    """Strip surrounding straight or curly quotes. Docker env files keep quotes, and messengers make them curly."""
     inner = text.strip()
     marks = inner.translate(_QUOTES)
     return inner[1:-1] if len(inner) > 1 and marks[0] == marks[-1] and marks[0] in "\"'" else text
@@ -201,7 +204,10 @@ def unquoted(text: str) -> str:
 
 
 def find_key(given: str, known: Iterable[str]) -> str | None:
-    """The known key that is meant: ``capacity-mb``, ``--Capacity-MB`` and ``MESHD_CAPACITY_MB`` are ``capacity_mb``."""
+    """Return the known key that ``given`` refers to, or None.
+
+    For example, ``capacity-mb``, ``--Capacity-MB`` and ``MESHD_CAPACITY_MB`` all match ``capacity_mb``.
+    """
     key = re.sub(r"[\s_-]+", "_", plain(given).lstrip("-").lower()).removeprefix("meshd_")
     return key if key in known else None
 
@@ -235,7 +241,7 @@ def parse_seconds(text: str) -> float:
 
 
 def parse_keep_alive(text: str) -> float:
-    """Seconds of a keep-alive as Ollama takes it: ``300``, ``5m``, ``1h30m``; infinite if negative. Raises ValueError."""
+    """Parse an Ollama keep-alive (``300``, ``5m``, ``1h30m``) into seconds. Negative means infinite. Raises ValueError."""
     units = {"ns": 1e-9, "us": 1e-6, "\u03bcs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600, "d": 86400}
     number = r"(?:[0-9]{1,20}(?:\.[0-9]{0,20})?|\.[0-9]{1,20})(?:e[-+][0-9]{1,3})?"
     amount = rf"({number}) ?({'|'.join(units)}|\Z)"
@@ -243,6 +249,6 @@ def parse_keep_alive(text: str) -> float:
     if not re.fullmatch(rf"[-+]?(?:{amount}){{1,7}}", given):
         raise ValueError(f"{text[:200]!r} is not a time such as 300, 5m or 1h30m, or -1 for no limit")
     seconds = sum(float(count) * units[unit or "s"] for count, unit in re.findall(amount, given))
-    if seconds * 1e9 >= 2**63:  # beyond the longest duration that Go can express
+    if seconds * 1e9 >= 2**63:  # This exceeds the longest duration that Ollama (Go) can represent.
         return math.inf
     return math.inf if seconds and given.startswith("-") else seconds

@@ -1,13 +1,14 @@
-"""The core data types of the mesh: node ids, endpoints, layer ranges, adverts, health.
+"""The core data types of the mesh: node ids, endpoints, layer ranges, advertisements and health.
 
-Everything here is plain immutable data that every other package may import. This module knows nothing of sockets, clocks, threads
-or torch, and never will.
+Everything here is immutable data that any package may import. This module must not depend on sockets, clocks, threads
+or torch.
 
-Conventions, once for the whole code base:
+These conventions apply to the whole code base:
 
-* layer ranges are half-open; ``0..15`` and ``15..30`` meet;
-* units are part of names: ``_s`` and ``_ms`` are durations, ``_bytes`` sizes, ``_mb`` is 2**20 bytes, ``_tokens`` counts;
-* ``now`` is monotonic seconds as a float, passed in by the caller.
+* Layer ranges are half-open, so ``0..15`` and ``15..30`` are adjacent.
+* Names include their unit: ``_s`` and ``_ms`` for durations, ``_bytes`` and ``_mb`` (2**20 bytes) for sizes, and
+  ``_tokens``.
+* ``now`` is monotonic time in seconds, passed in by the caller.
 """
 
 from __future__ import annotations
@@ -22,35 +23,40 @@ from typing import Annotated, Any, Final, NewType
 from msgspec import Meta, Struct
 
 MB: Final = 1 << 20
-_SLOWEST_BYTES_PER_S: Final = 2 * MB  # poor Wi-Fi, or a memory card
+_SLOWEST_BYTES_PER_S: Final = 2 * MB  # Timeouts assume the throughput of poor Wi-Fi or a memory card.
 MAX_LAYERS: Final = 1 << 20
-MAX_MODELS: Final = 6  # of one node: their offers must fit one datagram
+MAX_MODELS: Final = 6  # A node serves at most this many models, because their offers must fit in one datagram.
 MAX_USED: Final = 1 << 48
-MAX_SPARES: Final = 4  # of one model on one node
-MAX_STORED: Final = 6  # ranges in `Offer.stored`
+MAX_SPARES: Final = 4  # This limit applies per model and node.
+MAX_STORED: Final = 6  # This limits the number of layer ranges in `Offer.stored`.
 FIRST_SPARE: Final = 1 << 24
-"""The generations of a node's spares count from here. So a hop says whether it runs from a disk, even if a released node has
-passed it on."""
+"""The first generation number that is used for spares (layers that run from disk).
+
+A hop's generation therefore shows whether it runs from disk, even after a node of an older release has forwarded it.
+"""
 
 F16: Final = "f16"
 Q8: Final = "q8"
 KV_TYPES: Final = (F16, Q8)
-"""How a model's keys and values are stored: as its engine does by default, or in llama.cpp's Q8_0 blocks."""
+"""The KV cache types: the engine's default, or llama.cpp's Q8_0 quantisation."""
 
-HTTP_PORT: Final = 8090  # the default ports: for clients, and for other nodes
+HTTP_PORT: Final = 8090  # By default, clients connect to `HTTP_PORT` and other nodes to `MESH_PORT`.
 MESH_PORT: Final = 8091
-HTTPS_HEADER: Final = "X-Mesh-Https"  # in a node's plain answers to a caller that must use HTTPS
-AUTHORITY_PATH: Final = "/ca.crt"  # where a node with --tls auto serves the certificate of the room's authority
+HTTPS_HEADER: Final = "X-Mesh-Https"  # A node sets this header on plain HTTP responses to a client that must use HTTPS.
+AUTHORITY_PATH: Final = "/ca.crt"  # A node with --tls auto serves the room's CA certificate at this path.
 
 WIRE: Final = 1
-"""The version of the protocols between nodes: in every datagram, advert and hello. Adding a field with a default or a new kind of
-message needs no new version. The sealed envelope has a version of its own (`links.identity.sealed`)."""
+"""The node-to-node protocol version, sent in every datagram, advertisement and hello.
+
+Adding a message kind, or a field with a default, needs no new version. The encrypted envelope is versioned separately
+(`links.identity.sealed`).
+"""
 
 NodeId = NewType("NodeId", str)
 """32 lower-case hex characters: the hash of a node's public key. Stable across restarts."""
 
 SessionId = NewType("SessionId", str)
-"""32 lower-case hex characters, drawn by the entry for each request."""
+"""32 random lower-case hex characters, which the entry node generates for each request."""
 
 _NODE_ID = re.compile(r"[0-9a-f]{32}\Z")
 _NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}\Z")
@@ -60,7 +66,7 @@ _HASH_MODEL = re.compile(r"hash:[1-9][0-9]{0,4}\Z")
 
 
 def understands(wire: int) -> bool:
-    """Whether this node can talk to one of that wire version: its own, the one before and the one after."""
+    """Return whether a peer's wire version is compatible, that is, within one of this node's."""
     return abs(wire - WIRE) <= 1
 
 
@@ -75,15 +81,15 @@ def is_node_name(text: str) -> bool:
 
 
 def stored_name(name: str) -> str:
-    """Return the stored model's name: ``@dtype`` selects the arithmetic and has no files of its own."""
+    """Return the model's name in the store. The ``@dtype`` suffix is dropped, as it only selects the compute precision."""
     return name.partition("@")[0]
 
 
 def is_model_name(text: str) -> bool:
-    """True when ``text`` may name a model: ``name`` or ``org/name``, either with ``:QUANTISATION`` and ``@dtype``, or ``hash:L``.
+    """Return whether ``text`` is a valid model name: ``[org/]name[:QUANTISATION][@dtype]`` or ``hash:L``.
 
-    ``.`` and ``..`` as a path component are refused although their characters are legal: a name is looked up in a registry
-    and never used as a path, and this keeps a slip elsewhere from becoming a hole.
+    The components ``.`` and ``..`` are rejected as defence in depth. Names are looked up in a registry and never used
+    as paths, but a bug elsewhere must not allow path traversal.
     """
     if len(text) > 200:
         return False
@@ -107,7 +113,7 @@ _NOT_PUBLIC: Final = tuple(
     ipaddress.ip_network(network)
     for network in (
         *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16", "127.0.0.0/8", "0.0.0.0/8"),
-        *("100.64.0.0/10", "192.0.0.0/29"),  # providers' NATs, and DS-Lite
+        *("100.64.0.0/10", "192.0.0.0/29"),  # These ranges are for carrier-grade NAT and DS-Lite.
         *("fc00::/7", "fe80::/10", "::/127"),
     )
 )
@@ -153,7 +159,7 @@ class Endpoint:
 
     @property
     def is_loopback(self) -> bool:
-        """True for ``localhost`` and loopback literals; a name that would have to be resolved counts as not."""
+        """Whether the host is ``localhost`` or a loopback address. Other host names are not resolved and give False."""
         if self.host == "localhost":
             return True
         try:
@@ -171,7 +177,7 @@ class Endpoint:
 
     @property
     def is_public(self) -> bool:
-        """True for an IP address outside the ranges of LANs, providers' NATs and this device. A name counts as not."""
+        """Whether the host is an IP address outside the private, carrier-grade NAT and local ranges. Names give False."""
         try:
             address = ipaddress.ip_address(self.host.partition("%")[0])
         except ValueError:
@@ -215,7 +221,7 @@ class LayerRange(Struct, frozen=True, order=True, array_like=True, forbid_unknow
         return self.start <= layer < self.end
 
     def covers(self, other: LayerRange) -> bool:
-        """True when every layer of ``other`` is held too."""
+        """Return whether this range contains all of ``other``."""
         return self.start <= other.start and other.end <= self.end
 
     def overlaps(self, other: LayerRange) -> bool:
@@ -223,18 +229,18 @@ class LayerRange(Struct, frozen=True, order=True, array_like=True, forbid_unknow
         return self.start < other.end and other.start < self.end
 
     def within(self, other: LayerRange) -> LayerRange | None:
-        """The layers that the two have in common."""
+        """Return the intersection of the two ranges, or None if they do not overlap."""
         return LayerRange(max(self.start, other.start), min(self.end, other.end)) if self.overlaps(other) else None
 
     def __str__(self) -> str:
         return f"{self.start}..{self.end}"
 
     def json(self) -> list[int]:
-        """Return the range as JSON documents spell it: ``[0, 15]``."""
+        """Return the range in its JSON form: ``[0, 15]``."""
         return [self.start, self.end]
 
     def signature(self) -> str:
-        """Return the range as route signatures spell it: ``[0:15]``."""
+        """Format the range for a route signature: ``[0:15]``."""
         return f"[{self.start}:{self.end}]"
 
 
@@ -253,12 +259,12 @@ class Loading:
     """A layer range that a node is loading, with its progress. It is shown to users, but never routed to."""
 
     layers: LayerRange
-    stage: str  # claimed | fetching | loading | proving
-    progress: float  # 0..1
+    stage: str  # The phase is "claimed", "fetching", "loading" or "proving".
+    progress: float  # Progress runs from 0 to 1.
 
 
 class GpuMemory(Struct, frozen=True, array_like=True):
-    """One GPU's memory for weights and KV cache in MB, and its speed of reading weights in MB/s."""
+    """One GPU's memory for weights and KV cache in MB, and its memory bandwidth in MB/s."""
 
     size_mb: Annotated[int, Meta(ge=0, lt=1 << 32)]
     mb_per_s: Annotated[int, Meta(ge=1, lt=1 << 32)]
@@ -266,28 +272,28 @@ class GpuMemory(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """A device's advertised capability. ``layer_ms`` is measured by its own self-check, per layer.
+    """A device's advertised memory and speed. Its own self-check measures the ``layer_ms`` timings.
 
-    ``capacity_mb`` is all its memory: that of its ``gpus``, and the rest in RAM.
+    ``capacity_mb`` is the total of the memory in ``gpus`` and in RAM.
     """
 
     device: str = "cpu"
     capacity_mb: int = 0
-    layer_ms_1: float = 0.0  # one decode row
-    layer_ms_64: float = 0.0  # a 64-row prefill chunk
+    layer_ms_1: float = 0.0  # This is the time per layer to decode one token.
+    layer_ms_64: float = 0.0  # This is the time per layer to prefill a 64-token chunk.
     gpus: tuple[GpuMemory, ...] = ()
-    ram_mb_per_s: int = 0  # how fast the processor reads weights; 0: no speed is known, as of a released node
-    disk_mb: int | None = None  # the most of the model's weights that its disk holds; None: no limit is known
+    ram_mb_per_s: int = 0  # This is the CPU's memory bandwidth, or 0 if it is unknown, as for older releases.
+    disk_mb: int | None = None  # The disk can hold this much of the model's weights. None means that no limit is known.
 
 
 class Demand(IntEnum):
-    """How much a model is wanted at a node."""
+    """The level of demand for a model on one node, from lowest to highest."""
 
-    EXPIRED = 0  # its keep-alive is over
+    EXPIRED = 0  # The model's keep-alive has expired.
     KEPT = 1
     RECENT = 2
     BUSY = 3
-    WAITING = 4  # a request waits for it to load
+    WAITING = 4  # A request is waiting for the model to load.
     OVERDUE = 5
 
 
@@ -295,21 +301,23 @@ class Residence(Struct, frozen=True, array_like=True):
     """A model's demand and assigned layers on one node, from which `planning.planner` decides which models are in memory."""
 
     demand: Demand = Demand.EXPIRED
-    used: Annotated[int, Meta(ge=0, le=MAX_USED)] = 0  # the last use here, on the room's Lamport clock
-    keep_s: Annotated[float, Meta(ge=0)] | None = None  # the keep-alive that this use asked for
-    movable: bool = False  # the plan may give it layers here, and take them away
-    layers: LayerRange | None = None  # assigned
-    size_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] = 0  # what they take of the node's budget
-    young: bool = False  # they may not leave yet: `ModelPart.pinned_by_turn`, by its name on the wire
-    idle: bool = False  # the room does not cover the model, and would for a request
-    stored: LayerRange | None = None  # the layers that it held last, which its disk has
-    resuming: bool = False  # the node has just started, and served them when it stopped
+    # This is the Lamport timestamp of the model's last use on this node.
+    used: Annotated[int, Meta(ge=0, le=MAX_USED)] = 0
+    keep_s: Annotated[float, Meta(ge=0)] | None = None  # The last request asked for this keep-alive.
+    movable: bool = False  # The planner may assign and remove the model's layers on this node.
+    layers: LayerRange | None = None  # These layers are assigned to this node.
+    # The assigned layers use this much of the node's memory budget.
+    size_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] = 0
+    young: bool = False  # The layers may not be evicted yet. This is the wire name of `ModelPart.pinned_by_turn`.
+    idle: bool = False  # The model is not fully loaded in the room, but a request would load it.
+    stored: LayerRange | None = None  # The node last held these layers and still has them on disk.
+    resuming: bool = False  # The node has just started, and was serving the ``stored`` layers when it stopped.
 
 
 class Spare(Struct, frozen=True, array_like=True):
-    """Layers that a node keeps on its disk, to run them from there when no node has them in memory.
+    """Layers that a node keeps on disk, and runs from disk when no node has them in memory.
 
-    The fields mean what they do in an `Offer` and a `Capability`. While the layers are fetched, only they are set.
+    The fields have the same meaning as in `Offer` and `Capability`. During the download, only ``layers`` is set.
     """
 
     layers: LayerRange
@@ -332,7 +340,7 @@ class SpareDisk(Struct, frozen=True, array_like=True):
 
 
 class NoSpare(StrEnum):
-    """Why a node keeps no spare of layers that need one."""
+    """The reason why a node does not keep a spare (a fallback on disk) for layers that need one."""
 
     OFF = "off"
     FORMAT = "format"
@@ -343,16 +351,16 @@ class NoSpare(StrEnum):
 
 
 class NoTrial(StrEnum):
-    """Why a node that lacks a model's qspec cannot record or fetch it now."""
+    """The reason why a node cannot currently record or fetch a model's qspec (its reference outputs)."""
 
     DISK_FULL = "full"
     ERROR = "error"
-    REFUSED = "refused"  # the model itself has failed the trial run
-    INCOMPLETE = "partial"  # the node lacks some layers, or the engine
+    REFUSED = "refused"  # The model itself failed the trial run.
+    INCOMPLETE = "partial"  # The node lacks some layers or the engine.
 
 
 CAPABILITY_VERSION: Final = 5
-"""What this node understands. Raise it when peers must treat older nodes differently.
+"""The protocol feature level of this node. Increment it when peers must treat older nodes differently.
 
 * 0: plain steps.
 * 1: `Offer.guides`.
@@ -365,9 +373,9 @@ CAPABILITY_VERSION: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """One model as a node serves it. ``layers`` is set only while they can be run.
+    """The part of a node's advertisement that describes one model. ``layers`` is set only when they are ready.
 
-    ``generation`` counts engine starts within a run of the node; verdicts and steps name it.
+    ``generation`` counts engine starts since the node started. Admission verdicts and steps refer to it.
     """
 
     model: str = ""
@@ -378,76 +386,89 @@ class Offer:
     layers: LayerRange | None = None
     generation: int = 0
     loading: Loading | None = None
-    layout: str = ""  # the format of its KV copies; "": it neither sends nor keeps any
-    capability_version: int = 0  # see `CAPABILITY_VERSION`
-    residence: Residence | None = None  # only in a room where some node shares its memory among models
-    age_s: float | None = None  # only while another digest has this name: how long it had been served by then
-    own_capability: Capability | None = None  # only beside other offers: these two stand for the advert's
+    # This is the format for KV replication. It is empty if the node neither sends nor stores KV caches.
+    layout: str = ""
+    capability_version: int = 0  # See `CAPABILITY_VERSION`.
+    residence: Residence | None = None  # This is set only if some node in the room shares its memory among models.
+    # This is set only while two digests share a model name. It is how long this one had been served when the conflict
+    # began.
+    age_s: float | None = None
+    # If a node has several offers, these two fields override `Advert.capability` and `Advert.entry`.
+    own_capability: Capability | None = None
     own_entry: bool = False
     private: bool = (
-        False  # a node without a model does not adopt it: the room's list decides, or it is for this node only
+        # Nodes without a model must not adopt this one, because the model list manages it or it is for this node only.
+        False
     )
-    kv_tokens: int = 0  # the longest session that its layers hold; 0: a released node, which does not say
-    split_tokens: int = 0  # the tokens of all sessions together, if it may serve any part of its layers as a stage
-    task: str = ""  # "embedding" or "rerank"; "" for a model that generates
-    projector: str = ""  # the beginning of its hash, while the node encodes pictures with it
+    # This is the longest session that fits in the KV cache. It is 0 for older releases, which do not report it.
+    kv_tokens: int = 0
+    # This is the token capacity across all sessions. It is set only if the node can serve any subrange of its layers as
+    # a stage.
+    split_tokens: int = 0
+    task: str = ""  # The task is "embedding" or "rerank", or empty for text generation.
+    projector: str = ""  # This is the hash prefix of the vision projector, while the node uses one to encode images.
     spares: tuple[Spare, ...] = ()
-    spare_disk: SpareDisk | None = None  # only while some layer lacks a replica, and the node would take spares
-    no_spare: str = ""  # a `NoSpare`, or a later version's word
+    # This is set only while some layer lacks a replica and the node would accept spares.
+    spare_disk: SpareDisk | None = None
+    no_spare: str = ""  # This is a `NoSpare` value, or an unknown value from a newer release.
     stored: tuple[
         LayerRange, ...
-    ] = ()  # on its disk, to become spares if no node holds them; see `hosting/spares/pooled_models.py`
-    overflows: bool = False  # the layers which no memory holds run as spares: by consent, or because devices are gone
-    divided: bool = False  # the model has two forms, and this is not the whole one of released nodes
-    concealed: bool = False  # released nodes read it as that of an entry without memory
+        # The ``stored`` ranges are on disk, and become spares if no node loads them (`hosting/spares/pooled_models.py`).
+    ] = ()
+    # Layers that fit in no node's memory run from disk, because the user agreed or because devices have left.
+    overflows: bool = False
+    # The model has a sharded and an unsharded form, and this is the sharded one. Older releases use the other.
+    divided: bool = False
+    concealed: bool = False  # Older releases see this offer as that of an entry node with no memory.
     local_only: bool = False  # The layers serve only this node's requests. Peers are sent an offer without them.
-    kv_type: str = F16  # nodes with different ones share no answer
-    trial: float | None = None  # the share that is done, while the node records the model's qspec
-    no_trial: str = ""  # a `NoTrial`, or a later version's code
+    kv_type: str = F16  # Nodes with different KV cache types cannot serve the same request.
+    # This is the progress (0..1) of the trial run, while the node records the model's qspec.
+    trial: float | None = None
+    no_trial: str = ""  # This is a `NoTrial` value, or an unknown value from a newer release.
 
     @property
     def guides(self) -> bool:
-        """Whether the node, as an exit, samples under constraints and scores prompts."""
+        """Whether the node supports constrained sampling and prompt scoring as the exit stage."""
         return self.capability_version >= 1
 
     @property
     def follows_turns(self) -> bool:
-        """Whether the node computes a prompt's earlier answers as it did when decoding, and caches the KV of its answers."""
+        """Whether the node prefills earlier responses exactly as it decoded them, and keeps responses in its prefix cache."""
         return self.capability_version >= 2
 
     @property
     def takes_pictures(self) -> bool:
-        """Whether the node's layers compute the rows of pictures."""
+        """Whether the node's layers accept image embeddings."""
         return self.capability_version >= 3
 
     @property
     def slides_penalties(self) -> bool:
-        """Whether the node passes `Sampling.penalty_window` on, and moves it along the rows of a step."""
+        """Whether the node forwards `Sampling.penalty_window` and slides the window across the tokens of a step."""
         return self.capability_version >= 4
 
     @property
     def reads_markup(self) -> bool:
-        """Whether the node's masks take the control tokens of `AnswerGrammar.markup`."""
+        """Whether the node's grammar masks support the control tokens in `AnswerGrammar.markup`."""
         return self.capability_version >= 4
 
     @property
     def pipelines(self) -> bool:
-        """Whether the node runs steps that hold only draft tokens, and drops them when one turns out wrong."""
+        """Whether the node runs steps that contain only draft tokens, and discards them when a draft token is rejected."""
         return self.capability_version >= 3
 
     @property
     def shares_prefills(self) -> bool:
-        """Whether the node, as an entry, tells others of the long prompts that it is reading."""
+        """Whether the node, as an entry node, announces its long prefills to peers."""
         return self.capability_version >= 5
 
     @property
     def merges_hops(self) -> bool:
-        """Whether one hop can replace several of a session at this node, also during the prefill."""
+        """Whether the node can merge several hops of a session into one, even during prefill."""
         return self.capability_version >= 5
 
     @property
     def has_kv_types(self) -> bool:
-        """Whether the node follows the room's KV type of a model. Others always have `F16`."""
+        """Whether the node adopts the room's KV cache type for a model. Older nodes always use `F16`."""
         return self.capability_version >= 5
 
     @property
@@ -463,49 +484,51 @@ NO_OFFER: Final = Offer()
 
 @dataclass(frozen=True, slots=True)
 class Advert:
-    """A node's signed self-description, spread by gossip. Only its owner changes it.
+    """A node's advertisement: its signed self-description, which gossip spreads and only that node changes.
 
-    Identity is ``(node_id, epoch, incarnation)``: ``epoch`` orders runs of one device and is persisted, ``incarnation`` is raised
-    by the owner within a run.
+    It is versioned by ``(node_id, epoch, incarnation)``. ``epoch`` is persisted and increases with each restart. The
+    node increments ``incarnation`` while it runs.
     """
 
     node_id: NodeId
     name: str
     epoch: int
     incarnation: int
-    addresses: tuple[Endpoint, ...]  # where links and gossip reach it, best first
+    addresses: tuple[Endpoint, ...]  # Links and gossip use these addresses, in order of preference.
     http: Endpoint | None = None
     version: str = ""
     wire: int = WIRE
     offers: tuple[Offer, ...] = ()
     capability: Capability = field(default_factory=Capability)
-    entry: bool = False  # has a tokenizer: may own requests
+    entry: bool = False  # The node has a tokenizer, so it can be the entry node of a request.
     draining: bool = False
-    former: NodeId | None = None  # the identity this device gave up to a clone of its disk
-    free_bytes: int | None = None  # unassigned memory, if the node shares it among models
-    focus: int = 0  # local, see `focused`
-    site: str = ""  # the same for nodes near each other (`gossip.sites`); "" while no member is far
-    outside: Endpoint | None = None  # where its mesh port is reached from the internet (`meshd remote`); may be a name
-    https: bool = False  # other devices must speak it to ``http``
-    # The Unix time at which a member last connected through ``outside``: 0 for never, None if the node does not say.
+    former: NodeId | None = None  # The device abandoned this node id because a clone of its disk also uses it.
+    free_bytes: int | None = None  # This is the unassigned memory, if the node shares its memory among models.
+    focus: int = 0  # This index selects `offer`. It is local and never sent (see `focused`).
+    site: str = ""  # Nearby nodes share a site name (`gossip.sites`). It is empty while no member is remote.
+    # This is the mesh port's public address (`meshd remote`). Its host may be a DNS name.
+    outside: Endpoint | None = None
+    https: bool = False  # Other devices must use HTTPS to connect to ``http``.
+    # This is the Unix time at which a member last connected through ``outside``. It is 0 for never, and None if not
+    # reported.
     outside_reached: int | None = None
-    https_host: str = ""  # The host for its URLs, if its certificate does not cover ``http``.
-    black_holes: tuple[NodeId, ...] = ()  # Its large packets do not reach these peers (`links/black_holes.py`).
+    https_host: str = ""  # URLs use this host if the node's certificate does not cover ``http``.
+    black_holes: tuple[NodeId, ...] = ()  # The node's large packets do not reach these peers (`links/black_holes.py`).
 
     @property
     def all_addresses(self) -> tuple[Endpoint, ...]:
-        """``addresses``, and then ``outside``."""
+        """The node's own addresses, followed by its public address if it has one."""
         return (*self.addresses, self.outside) if self.outside else self.addresses
 
     @property
     def offer(self) -> Offer:
-        """The offer in focus: by default the first, which is the only one that released nodes read."""
+        """The currently selected offer. The default is the first, which is the only one that older releases read."""
         return self.offers[self.focus] if self.focus < len(self.offers) else NO_OFFER
 
     def focused(self, digest: str) -> Advert:
-        """Return the advert with the model ``digest`` as its current `offer`, which is `NO_OFFER` if the node lacks it.
+        """Return the advertisement with the model ``digest`` selected as its `offer`.
 
-        "" means its first.
+        The offer is `NO_OFFER` if the node lacks that model. An empty digest selects the first offer.
         """
         digests = [offer.digest for offer in self.offers]
         at = 0 if not digest else digests.index(digest) if digest in digests else len(digests)
@@ -517,7 +540,7 @@ class Advert:
         return replace(self, focus=at, capability=offer.own_capability or self.capability, entry=offer.own_entry)
 
     def as_entry_only(self) -> Advert:
-        """Return the advert with no layers or memory for the model in focus, so that the node can only be an entry."""
+        """Return the advertisement without layers or memory for the selected model, so the node is only an entry node."""
         offer = replace(
             self.offer, layers=None, loading=None, spares=(), spare_disk=None, stored=(), own_capability=None
         )
@@ -526,7 +549,7 @@ class Advert:
         return replace(self, offers=tuple(offers), capability=Capability())
 
     def may_hold(self, digest: str) -> bool:
-        """Whether the offer in focus is of that model, or the node has none yet and may adopt it."""
+        """Return whether the selected offer is for this model, or the node has no model yet and may adopt it."""
         return not self.offers or self.offer.digest == digest
 
 
@@ -549,19 +572,22 @@ class Health:
     on_ac: bool | None = None
     temp_c: float | None = None
     yielding: bool = (
-        False  # it steps back for its owner's programs. It is ``jammed`` then too, which every version heeds
+        # The node is yielding to its owner's programs. It then also sets ``jammed``, which every release understands.
+        False
     )
     jammed: bool = False
-    copies_behind: int = 0  # positions of its running sessions that their standbys lack
-    disk_free_mb: int | None = None  # what its store may still take, for forecasts; None: not known
+    # This is the KV replication lag: the number of token positions that the standbys still lack.
+    copies_behind: int = 0
+    # This is the space left for the model store, which forecasts use. None means unknown.
+    disk_free_mb: int | None = None
 
     def json(self) -> dict[str, Any]:
-        """The STATUS object of the HTTP interface: every field."""
+        """Return all fields as the STATUS object of the HTTP API."""
         return {**asdict(self), "load1": round(self.load1, 2), "tokens_per_s": round(self.tokens_per_s, 2)}
 
 
 Stride = int | tuple[int, ...]
-"""Where a model may be cut: at the multiples of a number or, if its cuts are uneven, before these layers."""
+"""The allowed shard boundaries: the multiples of an integer, or explicit layer indexes if they are uneven."""
 
 
 def boundaries_of(num_layers: int, stride: Stride) -> list[int]:
@@ -572,10 +598,11 @@ def boundaries_of(num_layers: int, stride: Stride) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
-    """A model's dimensions and weight sizes, from its config and tensor headers alone. Sizes are of the checkpoint's dtype.
+    """A model's dimensions and weight sizes, derived from its config and tensor headers.
 
-    ``layer_bytes[i]`` is the weight bytes of layer i; ``embed_bytes`` goes with layer 0, ``head_bytes`` (final norm and
-    head) with the last layer: for a tied head that is the embedding again, counted once where one node holds both ends.
+    Sizes are for the checkpoint's dtype. ``layer_bytes[i]`` is the size of layer i's weights. ``embed_bytes`` belongs
+    to the first layer and ``head_bytes`` (final norm and head) to the last. Tied embeddings are included in both, but
+    are counted once if one node holds both ends.
     """
 
     name: str
@@ -635,7 +662,7 @@ class ModelSpec:
 
 @dataclass(frozen=True, slots=True)
 class Hop:
-    """One stage of a route: a node and the layers it runs for this session (inside what it holds)."""
+    """One pipeline stage of a route: a node, and the subrange of its layers that it runs for this session."""
 
     node_id: NodeId
     layers: LayerRange

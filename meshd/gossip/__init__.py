@@ -1,7 +1,6 @@
-"""Gossip: replicates membership (SWIM), the model list and the invites to every node.
+"""Gossip replicates membership (SWIM), the model list and the invites to every node.
 
-Needs no coordinator or synchronised clocks.
-
-A daemon makes a `service.GossipService` and hands it sockets, keys and links. Everything that decides is pure and runs in the
-simulator of ``tests/sim/gossip_net.py`` as it runs here. docs/benchmarks.md has what it costs and how fast it is.
+It needs no coordinator or synchronised clocks. Start with `core`, the protocol's state machine, and then `service`,
+which connects it to sockets, keys and links. The protocol logic does no I/O, so it runs unchanged in the simulator
+(``tests/sim/gossip_net.py``). See docs/benchmarks.md for its overhead and speed.
 """

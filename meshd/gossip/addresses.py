@@ -1,9 +1,10 @@
 """Selects the addresses that this node advertises.
 
-Selection is per interface: with a VPN up, the default route's address is the tunnel's, which neighbours may not reach.
-The addresses of WireGuard and Tailscale follow those of the LAN, for peers in other places. Loopback, wildcard, other tunnels and
-virtual bridges are skipped, but a node bound to one address advertises it. Link-local IPv4 stands in for a LAN address (a direct
-cable, or no DHCP). Peers keep to the first address that answers them (`sites`).
+Addresses are chosen per interface, because with a VPN up the default route uses the tunnel, which LAN peers may not
+reach. LAN addresses come first, then WireGuard and Tailscale addresses for remote peers. Loopback, wildcards, other
+tunnels and virtual bridges are skipped, unless the node is bound to one specific address. Link-local IPv4 is the
+fallback when there is no LAN address (a direct cable, or no DHCP). Peers keep using the first address that responds
+(`sites`).
 """
 
 from __future__ import annotations
@@ -25,11 +26,13 @@ from meshd.vocabulary import Endpoint
 _NOT_FOR_PEERS: Final = (
     *("tun", "tap", "utun", "ppp", "zt", "ipsec", "gre", "sit", "teredo", "isatap"),
     *("docker", "br-", "virbr", "cni", "flannel", "cali", "vmnet", "vboxnet", "lxcbr", "lxdbr", "podman"),
-    *("awdl", "llw", "bridge10"),  # macOS: AirDrop and virtual machines; bridge0 is a Thunderbolt cable
-    *("rmnet", "ccmni", "v4-"),  # Android: mobile data
-    *("vEthernet (WSL", "vEthernet (Default", "VMware", "VirtualBox", "ZeroTier", "OpenVPN"),  # Windows
+    # macOS uses these for AirDrop and virtual machines. bridge0 is allowed, as it is a Thunderbolt cable.
+    *("awdl", "llw", "bridge10"),
+    *("rmnet", "ccmni", "v4-"),  # Android uses these for mobile data.
+    # These are virtual adapters on Windows.
+    *("vEthernet (WSL", "vEthernet (Default", "VMware", "VirtualBox", "ZeroTier", "OpenVPN"),
 )
-_VPNS: Final = ("wg", "tailscale", "utun", "Tailscale", "WireGuard")  # macOS calls every tunnel utun
+_VPNS: Final = ("wg", "tailscale", "utun", "Tailscale", "WireGuard")  # macOS names every tunnel utun.
 _TAILNET: Final = (ipaddress.ip_network("100.64.0.0/10"), ipaddress.ip_network("fd7a:115c:a1e0::/48"))
 _INTERFACES: Final = Path("/sys/class/net")
 _UP: Final = 0x1
@@ -45,11 +48,15 @@ class Interface:
     addresses: tuple[str, ...]
     up: bool = True
     point_to_point: bool = False
-    wireguard: bool = False  # by Linux's word: wg-quick names an interface after its file
+    # Linux reports the device type. The name is not enough, since wg-quick takes it from the config file.
+    wireguard: bool = False
 
     @property
     def is_vpn(self) -> bool:
-        """Whether it leads to other devices by WireGuard or Tailscale. Mobile networks use Tailscale's IPv4 range too."""
+        """Whether this is a WireGuard or Tailscale interface.
+
+        The address alone does not show this, because mobile networks also use Tailscale's IPv4 range.
+        """
         return self.wireguard or self.name.startswith(_VPNS) or (self.name.startswith("tun") and self.in_tailnet)
 
     @property
@@ -69,7 +76,7 @@ def interfaces() -> list[Interface]:
     """List the current interfaces. Raises OSError."""
     try:
         adapters = list(ifaddr.get_adapters())
-    except AssertionError as error:  # ifaddr 0.2 for an address without a netmask
+    except AssertionError as error:  # ifaddr 0.2 raises this for an address without a netmask.
         raise OSError(errno.EADDRNOTAVAIL, str(error)) from error
     if platform.system() in ("Windows", "Darwin"):
         return _described_by_psutil(adapters)
@@ -77,7 +84,8 @@ def interfaces() -> list[Interface]:
         Interface(
             adapter.name,
             _addresses(adapter),
-            up=bool(flags & _UP) and _read(adapter.name, "carrier") != "0",  # "0": no cable or radio is connected
+            # A carrier of "0" means that the link is down.
+            up=bool(flags & _UP) and _read(adapter.name, "carrier") != "0",
             point_to_point=bool(flags & _POINT_TO_POINT),
             wireguard="DEVTYPE=wireguard" in _read(adapter.name, "uevent"),
         )
@@ -87,15 +95,16 @@ def interfaces() -> list[Interface]:
 
 
 def _described_by_psutil(adapters: list[ifaddr.Adapter]) -> list[Interface]:
-    """Return the interfaces of a system without /sys, with their states from psutil.
+    """Return the interfaces on a system without /sys, taking their states from psutil.
 
-    Windows names an adapter by a GUID, and keeps its address while it is unplugged. An address has the readable name.
+    Windows identifies an adapter by GUID and keeps its address while it is unplugged. The readable name comes from the
+    address entry.
     """
     import psutil  # noqa: PLC0415 - installed only where there is no /sys
 
     try:
         down = {name for name, stats in psutil.net_if_stats().items() if not stats.isup}
-    except RuntimeError:  # an adapter went away meanwhile
+    except RuntimeError:  # An adapter was removed during the call.
         down = set()
     named = [(adapter.ips[0].nice_name, adapter) for adapter in adapters if adapter.ips]
     return [Interface(name, _addresses(adapter), up=name not in down) for name, adapter in named]
@@ -138,7 +147,7 @@ def in_vpns(bound: Endpoint, present: Iterable[Interface]) -> tuple[Endpoint, ..
     vpns = [each for each in present if each.is_vpn]
     if _wildcard_version(bound.host) is None:
         return (bound,) if any(bound.host in each.addresses for each in vpns) else ()
-    # Tailscale's first: another tunnel may be a company's or a provider's, which leads to no device of ours.
+    # Tailscale addresses come first, because another tunnel may be a corporate or commercial VPN that reaches no peer.
     groups = ([each for each in vpns if each.in_tailnet], [each for each in vpns if not each.in_tailnet])
     return tuple(endpoint for group in groups for endpoint in _ranked(bound, group, link_local=False))
 
@@ -155,7 +164,7 @@ def _ranked(bound: Endpoint, present: Iterable[Interface], *, link_local: bool) 
     usable = [each for each in found if not each[-1].is_link_local]
     if (
         not usable and link_local and wildcard == 4
-    ):  # those of IPv6 mean nothing without the name of the peer's interface
+    ):  # Only IPv4 falls back to link-local. An IPv6 link-local address would need the peer's interface name.
         usable = found
     ranked = sorted(usable, key=lambda each: (*each[:-1], str(each[-1])))
     return tuple(dict.fromkeys(Endpoint(str(address), bound.port) for *_, address in ranked))
@@ -172,7 +181,7 @@ def _wildcard_version(host: str) -> int | None:
 
 @lru_cache(maxsize=1024)
 def is_literal(host: str) -> bool:
-    """True for an address that needs no looking up. The scope of an IPv6 one belongs to it; IPv4 has none."""
+    """Return whether ``host`` is an IP literal, which needs no DNS lookup. Only IPv6 literals may have a scope."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

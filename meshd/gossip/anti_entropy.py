@@ -1,6 +1,7 @@
-"""Anti-entropy: keeps a small table alike on all nodes, by push-pull exchanges of the whole table (Demers et al., 1987).
+"""Anti-entropy: synchronises a small table across nodes by full push-pull exchanges (Demers et al., 1987).
 
-A node exchanges tables with a peer when its own has changed or the peer has restarted. An empty table sends nothing.
+A node exchanges tables with a peer when its own table has changed or the peer has restarted. An empty table is not
+sent.
 """
 
 from __future__ import annotations
@@ -18,20 +19,20 @@ from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import NodeId, NodeStatus
 
 EXCHANGE_S: Final = 3.0
-RETRY_S: Final = 10.0  # the longest pause; the first is a second
+RETRY_S: Final = 10.0  # The retry backoff starts at one second and is capped at this value.
 
 
 class Replicated(Protocol):
     """A table whose merge is commutative, associative and idempotent."""
 
     def version(self) -> int | None:
-        """A number that grows with each change that peers should get. None while there is nothing to tell."""
+        """Return a counter that increases with each change to replicate, or None if there is nothing to send."""
         ...
 
     def message(self) -> Message: ...
 
     async def merge_untrusted(self, peer: NodeId, message: Message) -> Message | None:
-        """Take in a peer's table. If that peer cannot read `message`, return the table in a form that it can."""
+        """Merge a peer's table. If the peer cannot decode `message`, return our table in a format that it can."""
         ...
 
 
@@ -43,13 +44,13 @@ class _Peer:
     version: int = -1
     retry_at: float = 0.0
     pause_s: float = 1.0
-    older: bool = False  # it does not know this kind of table
+    older: bool = False  # The peer runs an older release that does not support this table.
 
 
 class AntiEntropy:
-    """Keeps one replicated table in step with all peers.
+    """Synchronises one replicated table with all peers.
 
-    Call `catch_up` regularly. `spread` makes a change take effect at once.
+    Call `catch_up` periodically, and `spread` to push a change immediately.
     """
 
     def __init__(self, roster: Roster, links: Links, table: Replicated, now: Callable[[], float]) -> None:
@@ -57,22 +58,22 @@ class AntiEntropy:
         self._peers: dict[NodeId, _Peer] = {}
 
     async def catch_up(self) -> None:
-        """Exchange tables with the peers that may be out of date, unless they have just failed to answer."""
+        """Exchange tables with the peers that may be out of date, skipping those in retry backoff."""
         await self._exchange_with([node for node in self._behind() if self._peers[node].retry_at <= self._now()])
 
     async def spread(self) -> list[str]:
-        """Send the table to all peers now. Return the names of those that did not take it."""
+        """Push the table to all peers now, and return the names of those that did not acknowledge it."""
         version, behind = self._table.version() or 0, {node: self._peers[node] for node in self._behind()}
         await self._exchange_with(list(behind))
         return [self._roster.directory.label(node) for node, peer in behind.items() if peer.version < version]
 
     def is_older(self, member: Member) -> bool:
-        """Whether a member has refused the table as a kind of stream that its version does not know."""
+        """Return whether a member rejected the exchange because its release does not support this table."""
         peer = self._peers.get(member.node_id)
         return peer is not None and peer.older and peer.epoch == member.advert.epoch
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Take in a peer's table, and answer with ours."""
+        """Merge a peer's table and reply with the local one."""
         translated = await self._table.merge_untrusted(peer, message)
         with trio.move_on_after(EXCHANGE_S):
             await stream.send(translated or self._table.message())
@@ -103,7 +104,7 @@ class AntiEntropy:
             version = self._table.version() or 0
             if translated := await self._push_pull(link, node, self._table.message()):
                 await self._push_pull(link, node, translated)
-        except MeshdError as error:  # the peer is away, or of a release without this table
+        except MeshdError as error:  # The peer is unreachable, or its release does not support this table.
             peer.older = isinstance(error, UnknownStreamKind)
         else:
             peer.version, peer.retry_at, peer.pause_s = max(version, peer.version), 0.0, 1.0

@@ -1,1 +1,4 @@
-"""Beacons: a sealed "I am here" over a channel other than the network. `gossip.sightings` decides what follows from one."""
+"""Beacons are authenticated presence announcements sent out of band, for example over Bluetooth LE.
+
+Start with `service`. `gossip.sightings` decides how to react to a received beacon.
+"""

@@ -29,7 +29,7 @@ from jeepney.io.trio import DBusConnection, open_dbus_connection
 from meshd.errors import LocalError
 from meshd.gossip.beacons.messages import BEACON_BYTES
 
-_COMPANY: Final = 0xFFFF  # the Bluetooth company identifier that is assigned to no company
+_COMPANY: Final = 0xFFFF  # This Bluetooth company identifier is reserved and belongs to no company.
 _BLUEZ: Final = "org.bluez"
 _ADAPTER: Final = "org.bluez.Adapter1"
 _DEVICE: Final = "org.bluez.Device1"
@@ -53,7 +53,7 @@ class BleChannel:
     """A `BeaconChannel` on the first powered adapter that can advertise."""
 
     name = "Bluetooth LE"
-    lifetime_s = 30.0  # an adapter may report each device only once a scan, and a scan lasts about 10 s
+    lifetime_s = 30.0  # An adapter may report each device only once per scan, and a scan lasts about 10 s.
 
     _bus: DBusConnection
 
@@ -64,7 +64,8 @@ class BleChannel:
     @contextlib.asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
         try:
-            with trio.fail_after(_CONNECT_S, shield=True):  # jeepney leaks the socket if it is cancelled
+            # The call is shielded because jeepney leaks the socket on cancellation.
+            with trio.fail_after(_CONNECT_S, shield=True):
                 self._bus = await open_dbus_connection("SYSTEM")
         except (OSError, trio.TooSlowError):
             raise LocalError("no system D-Bus; start dbus, or mount /run/dbus into the container") from None
@@ -83,7 +84,7 @@ class BleChannel:
         return False
 
     async def receive(self) -> list[bytes]:
-        if not self._registered.is_set():  # here, because only one task may read the bus
+        if not self._registered.is_set():  # Registration happens here because only one task may read the bus.
             await self._has_beacon.wait()
             manager = DBusAddress(self._adapter, _BLUEZ, _MANAGER)
             await self._call(new_method_call(manager, "RegisterAdvertisement", "oa{sv}", (_OURS.object_path, {})))

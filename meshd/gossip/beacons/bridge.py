@@ -20,19 +20,19 @@ from meshd.eventlog import EventLog
 from meshd.gossip.beacons.messages import BeaconLines, line_of
 
 POLL_S: Final = 0.2
-BACKLOG_BYTES: Final = 64 << 10  # how much of a file's past is read at the start
+BACKLOG_BYTES: Final = 64 << 10  # At startup, this many bytes are read from the end of an existing file.
 
 if sys.platform == "win32":
-    _QUIETLY = 0  # it cannot open a device without blocking
+    _QUIETLY = 0  # Windows cannot open a device in non-blocking mode.
 else:
     _QUIETLY = os.O_NONBLOCK | os.O_NOCTTY
-_CHUNK_BYTES: Final = 8 << 10  # 200 beacons, a few milliseconds of the event loop
+_CHUNK_BYTES: Final = 8 << 10  # A chunk holds about 200 beacons and occupies the event loop for a few milliseconds.
 _OVERLAP_BYTES: Final = 256
 _CHOICES: Final = "give a writable file, a FIFO, a serial port, - or ble"
 
 
 def bridge_at(path: Path, log: EventLog) -> FileBridge | FifoBridge | SerialBridge:
-    """Return the bridge for what is at ``path``; a missing file is created. Raises LocalError."""
+    """Return the bridge for the file type at ``path``, creating a missing file. Raises LocalError."""
     try:
         if path.is_fifo():
             return FifoBridge(path, log)
@@ -78,9 +78,9 @@ class StdioBridge(_Bridge):
         return self._log.output("beacon", line_of(sealed))
 
     async def _read(self) -> bytes:
-        if not sys.stdin:  # closed at the start: descriptor 0 is another file by now
+        if not sys.stdin:  # stdin was closed at startup, so descriptor 0 now belongs to another file.
             return b""
-        # In a thread: O_NONBLOCK would also apply to the shell that shares the terminal.
+        # Read in a thread, because O_NONBLOCK would also affect the shell that shares the terminal.
         return await trio.to_thread.run_sync(os.read, sys.stdin.fileno(), _CHUNK_BYTES, abandon_on_cancel=True)
 
 
@@ -108,7 +108,11 @@ class FileBridge(_Bridge):
         self._offset, self._overlap = max(0, size - BACKLOG_BYTES), b""
 
     def _follow(self) -> bytes:
-        """Return new bytes. The last ones are compared first: lines are equally long, so the size may not show a rewrite."""
+        """Return the bytes appended since the last call.
+
+        A rewritten file is detected by comparing the last bytes read. All lines have the same length, so the size may
+        not reveal it.
+        """
         with contextlib.suppress(FileNotFoundError), self._path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             file.seek(self._offset - len(self._overlap))
@@ -147,7 +151,10 @@ class _SpecialFile(_Bridge):
 
 
 class FifoBridge(_SpecialFile):
-    """Reads a FIFO, whose writers may come and go. Our beacons are events: we would read back what we wrote to it."""
+    """Reads beacons from a FIFO, across any number of writers.
+
+    Outgoing beacons go to the event log, because this node would read back anything that it wrote to the FIFO.
+    """
 
     def __init__(self, path: Path, log: EventLog) -> None:
         super().__init__(path, "r")
@@ -186,7 +193,7 @@ class SerialBridge(_SpecialFile):
 
 @contextlib.contextmanager
 def _raw(port: FileIO) -> Iterator[None]:
-    """Use a port in raw mode. By default it echoes, so the radio would send on all that it hears."""
+    """Put a serial port in raw mode. With the default echo, the radio would retransmit everything that it receives."""
     if sys.platform == "win32":
         yield
     else:
@@ -198,4 +205,5 @@ def _raw(port: FileIO) -> Iterator[None]:
             yield
         finally:
             with contextlib.suppress(termios.error):
-                termios.tcflush(port, termios.TCOFLUSH)  # closing would wait for a stalled reader
+                # Discard pending output, or closing would block on a stalled reader.
+                termios.tcflush(port, termios.TCOFLUSH)

@@ -1,7 +1,8 @@
-"""The beacon counter, which keeps rising across restarts: peers drop a beacon that is older than the newest they heard.
+"""The beacon sequence number, which must increase across restarts because peers drop older beacons.
 
-Numbers are reserved on disk in blocks, so a device needs no clock. The counter also starts no lower than the seconds since 2025,
-which covers a lost, restored or unwritable file: a node sends at most one beacon a second.
+Numbers are reserved on disk in blocks, so a device needs no clock. In case the file is lost, restored or unwritable,
+the counter also starts no lower than the seconds since 2025. That suffices because a node sends at most one beacon a
+second.
 """
 
 from __future__ import annotations
@@ -18,14 +19,15 @@ from meshd.system.state_folder import write_whole
 BLOCK: Final = 120
 
 _ORIGIN_S: Final = 1_735_689_600
-_MAX_CLOCK: Final = 1 << 31  # of 32 bits: a clock that is centuries ahead still leaves decades of numbers
+# The counter has 32 bits. With this cap, a clock that is centuries ahead still leaves decades of numbers.
+_MAX_CLOCK: Final = 1 << 31
 _MAX_STORED: Final = 3 << 30
 
 _log = logging.getLogger(__name__)
 
 
 class BeaconCounter:
-    """Hands out rising numbers. ``unix_s`` is the wall clock at the start, which may be wrong."""
+    """Generates increasing sequence numbers. ``unix_s`` is the wall-clock time at startup, which may be wrong."""
 
     def __init__(self, path: Path, unix_s: float) -> None:
         self._path = path

@@ -39,7 +39,7 @@ def short_id(node_id: NodeId) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Beacon:
-    """An opened beacon. ``sender`` is a `short_id`; ``counter`` rises with each of its beacons, across restarts."""
+    """A decoded beacon. ``sender`` is a `short_id`, and ``counter`` increases with each beacon, even across restarts."""
 
     sender: str
     address: Endpoint | None
@@ -51,16 +51,16 @@ class Beacon:
 
     @classmethod
     def of(cls, advert: Advert, counter: int) -> Beacon:
-        """Build a beacon from an advert's best IPv4 address and the layers of its first model."""
+        """Build a beacon from an advertisement's preferred IPv4 address and the layers of its first model."""
         address = next((each for each in advert.addresses if is_literal(each.host) and ":" not in each.host), None)
         layers = advert.offers[0].layers if advert.offers else None
         return cls(short_id(advert.node_id), address, layers if layers and layers.end < 256 else None, counter)
 
 
 class BeaconCodec:
-    """Seals beacons with the first key of a key ring, and opens them with any of its keys.
+    """Encrypts beacons with the first key of a key ring, and decrypts them with any of its keys.
 
-    Accepts only a sender's newest beacon, once.
+    To prevent replays, it accepts a beacon only if it is newer than the sender's previous one.
     """
 
     def __init__(self, ring: KeyRing | None) -> None:
@@ -68,7 +68,7 @@ class BeaconCodec:
         self.rekey(ring)
 
     def rekey(self, ring: KeyRing | None) -> None:
-        """Switch to another key ring. The counters heard so far are kept."""
+        """Switch to another key ring, keeping the counters that detect replays."""
         secrets = [key.gossip_key() for key in ring.keys] if ring else [b""]
         self._keys = [hmac.digest(secret, b"beacon v1", "sha256") for secret in secrets]
 

@@ -1,6 +1,6 @@
-"""The beacon service: sends this node's beacon every second, and opens and counts those of others.
+"""The beacon service sends this node's beacon every second, and verifies and counts incoming beacons.
 
-No fault of a channel ends the daemon. It is logged once, shown in ``/status``, and the channel is opened again.
+A channel error never stops the daemon. It is logged once and shown in ``/status``, and the channel is reopened.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 
 class BeaconChannel(Protocol):
-    """Carries sealed beacons. A sender counts as heard for ``lifetime_s`` after its last one."""
+    """A transport for encrypted beacons. A sender counts as present for ``lifetime_s`` after its last beacon."""
 
     name: str
     lifetime_s: float
@@ -64,7 +64,7 @@ def _channel(setting: str, log: EventLog) -> BeaconChannel:
 
 
 class BeaconService:
-    """Sends and receives beacons on one channel. ``fault`` says why it does not work; ``rejected`` counts by reason."""
+    """Sends and receives beacons on one channel. ``fault`` is the current error, and ``rejected`` counts drops by reason."""
 
     def __init__(self, channel: BeaconChannel, ring: KeyRing | None, state: Path) -> None:
         self.channel = channel
@@ -97,7 +97,9 @@ class BeaconService:
             sent = await self.channel.send(self.codec.seal(Beacon.of(advert(), counter)))
             self.traffic["sent" if sent else "unsent"] += 1
             await trio.sleep(EVERY_S)
-            self.fault = ""  # only now: a channel that fails right after each opening is logged once
+            # The error is cleared only after the sleep, so a channel that fails right after each reopening is logged
+            # once.
+            self.fault = ""
 
     async def _listen(self, own: str, heard: Callable[[Beacon, float], None]) -> None:
         while True:
