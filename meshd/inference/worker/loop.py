@@ -7,7 +7,7 @@ engines share it. The rehearsal model runs it within the daemon, so it must not 
 
 Invariants: every call gets exactly one answer, rows or an error. A bad run never fails its batch: if a batched step
 raises, each run is retried alone. A withdrawn run is dropped before the next tick, and one that holds only guesses may end
-in the middle of its pass.
+in the middle of its pass, unless it shares a batch.
 """
 
 from __future__ import annotations
@@ -558,7 +558,7 @@ class Loop:
         ready: list[tuple[Slice[int], Item]] = []
         for piece in pieces:
             try:
-                ready.append((piece, self._item(piece)))
+                ready.append((piece, self._item(piece, alone=len(pieces) == 1)))
             except Exception as error:  # noqa: BLE001  # as in _accept
                 self._fail(piece.tag, error)
         if not ready:
@@ -589,7 +589,7 @@ class Loop:
                     self._fail(piece.tag, error)
         return tokens
 
-    def _item(self, piece: Slice[int]) -> Item:
+    def _item(self, piece: Slice[int], *, alone: bool) -> Item:
         running = self._runs[piece.tag]
         run = running.run
         start = run.start + piece.first
@@ -608,7 +608,9 @@ class Loop:
         turn_prompt_len = run.schedule.turn_prompt_len(start)
         session.final, session.latest = run.start + run.n - run.guessed if run.guessed else MAX_POSITION, None
         facts = run.prompt_len, run.spans, session.final
-        unwanted = (lambda: self._answers.withdrawn(piece.tag)) if 0 < run.n <= run.guessed else None
+        # An abort rolls back the whole step, so it would cost the other runs of a batch their work.
+        may_abort = alone and 0 < run.n <= run.guessed
+        unwanted = (lambda: self._answers.withdrawn(piece.tag)) if may_abort else None
         return Item(session.state, start, piece.n, piece.emit, turn_prompt_len, rows, *facts, unwanted=unwanted)
 
     def _emit(self, piece: Slice[int], output: Array, began: float, took_ms: float, batch: int) -> None:

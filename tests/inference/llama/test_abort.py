@@ -15,6 +15,7 @@ from meshd.inference.worker import process
 from meshd.inference.worker.calls import framing, link
 from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.vocabulary import LayerRange
+from tests.inference.worker.counting_stage import Bench
 from tests.models.tiny_gguf import served_logits, stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
@@ -57,3 +58,22 @@ def test_a_withdrawn_guess_ends_in_the_middle_of_its_pass(tmp_path, monkeypatch,
     assert (list(answers), set(asked), vitals.failed) == ([1, 2, 4], {3}, 0)
     assert len(asked) < 55
     assert Ran.read_untrusted(answers[4]).choices[0].logit == served_logits(source, IDS, prompt=PROMPT)[-1].max()
+
+
+@pytest.mark.parametrize("architecture", ["llama", "qwen35"])
+def test_withdrawn_draft_tokens_do_not_abort_the_other_runs_of_their_batch(tmp_path, capsys, architecture):
+    source = tiny_gguf(tmp_path / "tiny.gguf", architecture)
+    config = WorkerConfig(str(stored(source, tmp_path / "m")), WHOLE)
+    stage, _ = load(config, lambda _part: None)
+    stage.answer_rows = 1  # Each run of the batch gets a pass of its own.
+    bench = Bench(stage=stage, kv_budget_bytes=config.kv_budget_bytes)
+    for session in "ab":
+        bench.run(session, 0, IDS[:PROMPT], layers=WHOLE)
+        bench.turns()
+    wanted = bench.run("a", PROMPT, IDS[-1:], layers=WHOLE, prompt_len=PROMPT)
+    withdrawn = bench.run("b", PROMPT, IDS[-1:], layers=WHOLE, prompt_len=PROMPT, guessed=1)
+    bench.desk.withdrawn = lambda number: number == withdrawn
+    bench.turns()
+    stage.close()
+    assert "Traceback" not in capsys.readouterr().err
+    assert bench.ran(wanted).batch == 2
