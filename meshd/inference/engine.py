@@ -432,6 +432,7 @@ class EngineHealth:
     kv_total_bytes: Size = 0
     kv_held_bytes: Size = 0  # what sessions, cached prompts and copies occupy
     kv_kept_bytes: Size = 0  # of sessions, and of the cached chats that are likely to go on
+    kv_claimed_bytes: Size = 0  # The spares of this node must leave this much to the engine.
     tokens_per_s: Amount = 0.0
     alive: bool = True
     reason: str = ""

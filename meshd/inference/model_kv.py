@@ -101,7 +101,7 @@ class ModelKv:
         info = engine.info
         state_bytes = states_bytes(self._spec, info.layers, health.kv_total_bytes)
         used = health.kv_used_bytes, health.kv_held_bytes
-        return KvUse(self._cost(info.layers), *used, info.needed, state_bytes, health.kv_kept_bytes)
+        return KvUse(self._cost(info.layers), *used, info.needed, state_bytes, health.kv_claimed_bytes)
 
     def _cost(self, layers: LayerRange) -> int:
         return max(1, kv_bytes_for(self._spec, layers, min(self._spec.context, _TYPICAL_TOKENS)))

@@ -140,8 +140,8 @@ def draft_size(small: Footprint, most_tokens: int, unused_bytes: int) -> DraftSi
 
 
 # --- spares -----------------------------------------------------------------------------------------------------------
-# While the engines from the disk only stand by, the node's own keeps its whole context. They keep copies in what its sessions
-# and live chats leave, and its other cached prompts give way.
+# While the engines from the disk only stand by, the node's own keeps its whole context. They keep copies in what its ledger
+# does not claim for sessions and live chats, and its other cached prompts give way.
 # Once one of them serves, both get space for equally many tokens.
 #
 # The node's own engine gives way only by and by. Copies may count on that, as they grow slowly. But weights and pools fill their
@@ -168,7 +168,7 @@ class KvUse:
     held_bytes: int = 0
     needed: bool = False
     state_bytes: int = 0
-    kept_bytes: int = 0  # of its sessions and live chats
+    claimed_bytes: int = 0  # Its ledger gives none of this memory to a spare.
 
     @property
     def serves(self) -> bool:
@@ -234,7 +234,7 @@ def divide_kv(
         claim_bytes = min(own_bytes, int(growth * own.held_bytes))
         own_grant = KvGrant(own_bytes)
     else:
-        claim_bytes = min(own.held_bytes, int(LEAST_GROWTH * max(own.used_bytes, own.kept_bytes)))
+        claim_bytes = max(own.claimed_bytes, min(own.held_bytes, own.used_bytes))
         keeping = [use for use in from_disk if use.held_bytes]
         lent_bytes = sum(use.held_bytes for use in keeping) + margin_of(keeping)
         lent_bytes += -lent_bytes % step_bytes

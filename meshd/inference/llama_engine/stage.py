@@ -60,7 +60,7 @@ from meshd.models.gguf.architectures import Metadata, architecture_of, row_width
 from meshd.models.gguf.assistant import takes_assistant
 from meshd.models.sizes.kv_budget import beside_states
 from meshd.models.sizes.offload import GpuLimit
-from meshd.planning.node_memory import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS
+from meshd.planning.node_memory import RESERVED_ROWS, WORKING_ROWS
 from meshd.vocabulary import MB, LayerRange
 
 _BULK_ROWS: Final = 256
@@ -270,17 +270,10 @@ class LlamaStage:
     def resize_kv(self, kv_bytes: int) -> None:
         self.memory.resize(kv_bytes)
 
-    def limit_caches(self, space_bytes: int, kept_bytes: int, copies_bytes: int, standby_bytes: int = 0) -> None:
-        """Limit the pools and the weights from the disk (`worker.stage.PooledStage`).
-
-        The pools keep space for the ``kept_bytes`` of sessions and live chats to grow.
-        """
-        kv_bytes = self.memory.kv_bytes
-        unused_share = 1 - LEAST_GROWTH * kept_bytes / max(1, kv_bytes)
-        lendable_bytes = int(unused_share * beside_states(kv_bytes, self.plan.state_bytes))
-        self.memory.lend(max(0, min(kv_bytes - space_bytes, lendable_bytes)))
-        self.memory.set_aside(standby_bytes)
-        self._weights_space_bytes = space_bytes - copies_bytes
+    def limit_caches(self, limit_bytes: int, standby_bytes: int, memory_bytes: int) -> None:
+        """Limit the pools and the weights from the disk (`worker.stage.PooledStage`)."""
+        self.memory.limit(limit_bytes, standby_bytes)
+        self._weights_space_bytes = memory_bytes
         self._fit_weights()
 
     def _before_growth(self) -> None:
@@ -554,6 +547,10 @@ class LlamaStage:
         return self.memory.pool_bytes + (self.disk.held_bytes if self.disk else 0)
 
     @property
+    def fixed_bytes(self) -> int:
+        return self.memory.kv_bytes - beside_states(self.memory.kv_bytes, self.plan.state_bytes)
+
+    @property
     def checkpoint_bytes(self) -> int:
         return self.memory.checkpoint_bytes
 
@@ -570,6 +567,9 @@ class LlamaStage:
 
     def shrink(self) -> None:
         self.memory.shrink()
+
+    def shrink_to_limit(self) -> None:
+        self.memory.shrink_to_limit()
 
 
 def _in_equal_passes(items: Sequence[Item], most_rows: int) -> Iterator[list[Item]]:

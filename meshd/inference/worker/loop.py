@@ -320,6 +320,7 @@ class Loop:
             system.trim_heap()
         vitals.kv_held = held_bytes
         vitals.kv_kept = self._ledger.kept_bytes
+        vitals.kv_claimed = self._ledger.claimed_bytes
         vitals.evicted = self._sessions.evicted
         vitals.draft_warning = self._head.warning if self._head else ""
         vitals.generated(tokens)
@@ -331,6 +332,7 @@ class Loop:
             self._vitals.gpu_warning = self._gpus.warning
 
     def _before_growth(self) -> None:
+        self._vitals.kv_claimed = self._ledger.claimed_bytes  # Spares can make space before the pass has ended.
         self._ledger.fit_copies()
         system.trim_heap()
 

@@ -164,6 +164,11 @@ class PooledStage(Protocol):
         ...
 
     @property
+    def fixed_bytes(self) -> int:
+        """The bytes of the KV budget that recurrent states take, however small the pool is."""
+        ...
+
+    @property
     def checkpoint_bytes(self) -> int:
         """The bytes of the earlier sliding windows that states keep to go back to. Their own sizes leave these out."""
         ...
@@ -176,8 +181,15 @@ class PooledStage(Protocol):
     def drop_checkpoints(self, *, marks: bool) -> None:
         """Free those windows that are at no mark. With ``marks``, free all but each state's last, or else those too."""
 
-    def limit_caches(self, space_bytes: int, kept_bytes: int, copies_bytes: int, standby_bytes: int = 0) -> None:
-        """Give back what exceeds ``space_bytes`` (`Engine.limit_caches`), and grow into ``standby_bytes`` only if need be."""
+    def limit_caches(self, limit_bytes: int, standby_bytes: int, memory_bytes: int) -> None:
+        """Limit the pool to states with a total charge of ``limit_bytes``. This resizes nothing.
+
+        The pool grows into the last ``standby_bytes`` of the limit, or beyond it, only if its tokens need that. Weights from the
+        disk get what the pool leaves of ``memory_bytes``.
+        """
+
+    def shrink_to_limit(self) -> None:
+        """Shrink a pool that is over its limit, as far as its states allow. If that fails, the pool stays as it is."""
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
         """Grow now for a session of ``tokens``. Raises Busy."""

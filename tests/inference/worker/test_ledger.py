@@ -75,6 +75,7 @@ class Pool:
     """It grows and shrinks as llama.cpp's does, and notes the sessions that waited for a copy."""
 
     after_resize = None
+    fixed_bytes = 0
     checkpoint_bytes = 0
     checkpoint_places = None
 
@@ -85,8 +86,11 @@ class Pool:
         self.ledger = None
         self.before_growth = None
 
-    def limit_caches(self, space_bytes, kept_bytes, copies_bytes, standby_bytes=0):
+    def limit_caches(self, limit_bytes, standby_bytes, *_):
         self.standby_bytes = standby_bytes
+
+    def shrink_to_limit(self):
+        pass
 
     def _size_for(self, more):
         needed = self.ledger.total(Use.SESSION, *CACHED) + more
@@ -182,6 +186,67 @@ def test_chats_that_have_ended_go_before_those_that_take_turns():
     for chat in range(10, 20):
         node.turn(chat, BUDGET // 11)
     assert reused_share(node, 3, 0.85) == 1.0
+
+
+def one_off(node, ids, answers=()):
+    node.now += 1.0
+    prompt = prompt_prefix((), ids, answers=answers)
+    whole = Prefix((), ids + Random(ids).randbytes(4 * ANSWER), prompt.schedule)
+    node.sessions.begin("once", LAYER, prompt, most=prompt.tokens - 1, tokens=prompt.tokens, now=node.now)
+    found = node.sessions.open("once", LAYER, start=0, n=whole.tokens, reserve_tokens=0, now=node.now)
+    found.state.have = whole.tokens
+    node.sessions.drop("once", {LAYER: whole})
+
+
+@pytest.mark.parametrize("quoted", [slice(120, None), slice(120, -4 * (ANSWER + 5)), slice(-4 * ANSWER, None)])
+@pytest.mark.parametrize("chats", [1, 3])
+@pytest.mark.parametrize("abandoned_share", [0.1, 0.9])
+def test_side_requests_are_evicted_before_the_chats_that_they_quote(quoted, chats, abandoned_share):
+    node = Node()
+    reused_share(node, 3, abandoned_share)
+    dice = Random("instructions")
+    for tokens in range(4000, 4300, 100):
+        for chat in range(10, 10 + chats):
+            assert node.turn(chat, tokens).have == (0 if tokens == 4000 else tokens - 100 + ANSWER)
+            quote = TEXTS[chat][: 4 * (tokens + ANSWER)][quoted]
+            for _task in ("title", "tags", "follow-ups"):
+                one_off(node, dice.randbytes(4 * 6000 - len(quote)) + quote + dice.randbytes(4 * 30))
+
+
+def test_cache_warming_does_not_turn_a_side_request_into_a_chat():
+    node = Node()
+    question = TEXTS[0][: 4 * 6000]
+    for ids in (question, *(TEXTS[task][:800] + question + TEXTS[task][-200:] for task in (1, 2, 3))):
+        one_off(node, ids)
+        end = len(ids) // 4 + ANSWER
+        one_off(node, ids + TEXTS[4][: 4 * (ANSWER + 1)], answers=((end, end),))
+    assert node.turn(0, 6100).have == 6000
+
+
+def test_a_growing_chat_evicts_a_one_off_request_before_the_chat_that_it_takes_turns_with():
+    node = Node()
+    for chat, tokens in ((0, 6000), (1, 6000), (0, 6100), (9, 6000), (1, 6100), (0, 10_000)):
+        node.turn(chat, tokens)
+    assert node.turn(1, 6200).have == 6120
+
+
+def test_unrelated_one_off_requests_are_evicted_before_chats_with_several_turns():
+    node = Node()
+    for tokens in (5900, 6000):
+        node.turn(0, tokens)
+        node.turn(1, tokens)
+    for request in range(10, 20):
+        node.turn(request, 5000)
+    assert [node.turn(chat, 6100).have for chat in (0, 1)] == [6020, 6020]
+
+
+@pytest.mark.parametrize(("before", "after"), [(30, 40), (90, 5), (5, 5)])
+def test_another_chat_about_the_same_text_is_no_side_request(before, after):
+    node = Node()
+    document = TEXTS[0][: 4 * 1000]
+    one_off(node, TEXTS[1][: 4 * 30] + document + TEXTS[2][: 4 * 5])
+    one_off(node, TEXTS[3][: 4 * before] + document + TEXTS[4][: 4 * after])
+    assert node.ledger.kept_bytes == node.ledger.total(Use.CACHED) > 2000
 
 
 def test_a_chat_loses_its_end_and_learns_why():
@@ -329,17 +394,18 @@ def test_a_pool_gives_memory_to_a_spare_only_between_answers():
     node.ledger.settle()
     assert told[-1] == BUDGET
     node.begin(1, 1000)
-    assert told[-1] == BUDGET // 2
+    assert BUDGET // 4 < told[-1] <= BUDGET // 2
 
 
-def test_a_spare_gets_the_memory_of_old_prompts_and_of_no_live_chat():
+@pytest.mark.parametrize(("fixed_bytes", "copy_fits"), [(BUDGET // 5, True), (BUDGET // 2, False)])
+def test_a_spare_gets_the_memory_of_old_prompts_and_of_no_live_chat(fixed_bytes, copy_fits):
     node = Node()
     node.turn(9, 3000)
     node.now += LIVE_S
-    node.ledger.reserve = CopyReserve(BUDGET // 2, 1.0)
+    node.ledger.reserve = CopyReserve(fixed_bytes, 1.0)
     node.ledger.limit_bytes = BUDGET // 4
     assert reused_share(node, 3, 0.6) == 1.0
-    assert not node.turn(9, 3030).have
+    assert (node.turn(9, 3030).have == 0) == copy_fits
 
 
 def test_a_takeover_gives_up_an_old_copy_before_a_live_chat():

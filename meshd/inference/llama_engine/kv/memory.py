@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from contextlib import suppress
 from typing import Protocol
@@ -35,8 +36,8 @@ class KvMemory:
         self.sequences = Sequences(range(GONE + 1, plan.sequences - 1), segments.forget)
         self._most_cells = plan.cells_in(kv_bytes, cost)
         self._front_parts = weakref.WeakSet[_Logging]()  # the sessions with `extra_log_bytes`
-        self._lent_cells = 0  # the cells whose memory their logs have
-        self._lent_bytes = 0  # of the budget, to another engine
+        self._log_cells = 0  # the cells whose memory their logs have
+        self._lent_cells = 0  # left to another engine
         self._standby_cells = 0  # set aside for copies
 
     def charge_for(self, tokens: int) -> int:
@@ -95,30 +96,27 @@ class KvMemory:
         self.kv_bytes = kv_bytes
         self._most_cells = self.plan.cells_in(kv_bytes, self.cost)
         self.segments.limit(self._most_cells)
+        self._lent_cells = 0  # The ledger sets a new limit for the new budget.
         self._divide_budget()
         self.keep_limit()
 
-    def lend(self, size_bytes: int) -> None:
-        """Leave ``size_bytes`` of the KV budget to another engine, unless this one's tokens need them."""
-        if size_bytes != self._lent_bytes:
-            self._lent_bytes = size_bytes
-            self.make_space_for_logs()
-
-    def set_aside(self, size_bytes: int) -> None:
-        """Let the pools grow into ``size_bytes`` of the budget only if their tokens need that. None shrinks for it yet."""
-        cells = GRAIN * -(-self._most_cells * size_bytes // (GRAIN * max(1, self.kv_bytes)))
-        if cells != self._standby_cells:
-            self._standby_cells = cells
-            self._lend_cells()
+    def limit(self, limit_bytes: int, standby_bytes: int, /) -> None:
+        """Limit the growth of the pools (`worker.stage.PooledStage.limit_caches`)."""
+        lent_bytes = max(0, self.kv_bytes - limit_bytes)
+        # Rounding down leaves a cell for every token that the ledger admits.
+        self._lent_cells = GRAIN * math.floor(self._grains_in(lent_bytes))
+        outside_cells = GRAIN * math.ceil(self._grains_in(lent_bytes + standby_bytes))
+        self._standby_cells = outside_cells - self._lent_cells if standby_bytes else 0
+        self._limit_pools()
 
     def make_space_for_logs(self) -> None:
         """Take the memory of the boundary logs from the pools.
 
         Charging a log to its session frees no memory, because a pool keeps that of ended sessions.
         """
-        cells = GRAIN * -(-(self._logs_bytes + self._lent_bytes) // (GRAIN * self.cost.lasting_bytes))
-        if cells != self._lent_cells:
-            self._lent_cells = cells
+        cells = GRAIN * -(-self._logs_bytes // (GRAIN * self.cost.lasting_bytes))
+        if cells != self._log_cells:
+            self._log_cells = cells
             self._divide_budget()
             self.keep_limit()
 
@@ -135,7 +133,15 @@ class KvMemory:
 
     def keep_limit(self) -> None:
         """Shrink pools that date from a larger budget, as soon as their sessions fit."""
-        if any(segment.kv.pool.cells + self._lent_cells > self._most_cells for segment in self.segments):
+        self._shrink_above(self._most_cells - self._log_cells)
+
+    def shrink_to_limit(self) -> None:
+        """Shrink pools that occupy memory which `limit` leaves to another engine."""
+        if self._lent_cells:
+            self._shrink_above(self._most_cells - self._log_cells - self._lent_cells)
+
+    def _shrink_above(self, cells: int) -> None:
+        if any(segment.kv.pool.cells > cells for segment in self.segments):
             with suppress(Busy):  # tried again at the next rest
                 self.shrink()
 
@@ -150,12 +156,15 @@ class KvMemory:
         """The bytes of the boundary logs that the cost of KV cells does not include."""
         return sum(session.log_bytes for session in self._front_parts)
 
-    def _divide_budget(self) -> None:
-        self._lend_cells()
+    def _grains_in(self, charge_bytes: int) -> float:
+        return self._most_cells * charge_bytes / (GRAIN * max(1, self.kv_bytes))
 
-    def _lend_cells(self) -> None:
+    def _divide_budget(self) -> None:
+        self._limit_pools()
+
+    def _limit_pools(self) -> None:
         for segment in self.segments:
-            segment.kv.pool.lent_cells = self._lent_cells + self._standby_cells
+            segment.kv.pool.soft_limit = self._most_cells - self._log_cells - self._lent_cells - self._standby_cells
 
 
 class WindowMemory(KvMemory):
@@ -172,7 +181,7 @@ class WindowMemory(KvMemory):
         super().__init__(plan, segments, cost, kv_bytes)
         self.window = window
         self.cache = cache
-        self._asked_bytes = 0  # by the last `lend`
+        self._limit_bytes = kv_bytes
         self._budget = WindowBudget(segments.first.kv.pool, cache, cost, kv_bytes)
 
     @property
@@ -202,19 +211,20 @@ class WindowMemory(KvMemory):
         self._budget.make_space(tokens - have, max(0, min(tokens, self.cost.kept) - have))
         super().reserve(layers, tokens, have)
 
-    def lend(self, size_bytes: int) -> None:
-        """Give another engine only what is unused, as these limits are hard ones."""
-        if size_bytes > self._asked_bytes:
-            with suppress(Busy):
-                self.shrink()
-        self._asked_bytes = size_bytes
+    def limit(self, limit_bytes: int, _standby_bytes: int, /) -> None:
+        """Set nothing aside for copies, because the window cache takes memory only as far as it is used."""
+        self._limit_bytes = limit_bytes
+        super().limit(limit_bytes, 0)
 
-    def set_aside(self, size_bytes: int) -> None:
-        """Do nothing: the window cache takes memory only as far as it is used, and `WindowBudget` limits the pool."""
+    def shrink_to_limit(self) -> None:
+        super().shrink_to_limit()
+        if self._lent_cells and self.pool_bytes > self._limit_bytes:
+            self._budget.shrink()
 
     def shrink(self) -> None:
         super().shrink()
         self._budget.shrink()
 
     def _divide_budget(self) -> None:
+        super()._divide_budget()
         self._budget.resize(self.kv_bytes - self._logs_bytes)

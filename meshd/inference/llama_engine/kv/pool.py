@@ -83,14 +83,15 @@ class Pool:
 
     ``new_context`` makes a context of so many cells. ``folder`` takes the temporary file.
 
-    The memory of ``lent_cells`` of the ``most_cells`` has another use. The pool takes it only if its tokens need it.
+    The pool never grows beyond ``most_cells``, and beyond ``soft_limit`` cells only if its tokens need that.
     """
 
     shares_cells: ClassVar[bool] = True  # between sequences with a common beginning
 
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
         self._new_context, self._shape, self._folder = new_context, shape, folder
-        self.most_cells, self.lent_cells = most_cells, 0
+        self.most_cells = most_cells
+        self.soft_limit = ANY_CELLS
         self.cells = self._fewest
         self.context = new_context(self.cells)
         # Each cell has a serial number, which rises with its place in the pool. The library may reorder the rows of one pass, so
@@ -164,7 +165,7 @@ class Pool:
         """Compact (defragment) the pool, or enlarge it if it would soon be full again. Raises Busy."""
         needed = self.live + rows
         if needed > _CROWDED * self.cells and self.cells < self._limit(needed):
-            self._resize(self._size_for(needed))
+            self._resize(self._grown_size(needed))
         else:
             self._compact()
 
@@ -204,8 +205,15 @@ class Pool:
         cells = max(1, int(_GROWTH * needed))
         return min(cells + -cells % GRAIN, self._limit(needed))
 
+    def _grown_size(self, needed: int) -> int:
+        """Return the size of an enlarged pool. It about doubles, and leaves no small last step before its limit."""
+        limit = self._limit(needed)
+        doubled = 2 * min(self.cells, needed)
+        cells = max(self._size_for(needed), doubled + -doubled % GRAIN)
+        return limit if cells > _NEARLY * limit else cells
+
     def _limit(self, needed: int = 1) -> int:
-        limit = min(self.most_cells, max(self.most_cells - self.lent_cells, needed + -needed % GRAIN))
+        limit = min(self.most_cells, max(self.soft_limit, needed + -needed % GRAIN))
         fitting = self._shape.fitting_cells()
         return min(limit, fitting) if needed <= fitting else limit
 

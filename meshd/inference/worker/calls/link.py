@@ -205,6 +205,7 @@ class Vitals:
         self.kv_total = 0
         self.kv_held = 0
         self.kv_kept = 0
+        self.kv_claimed = 0
         self.tokens_per_s = 0.0
         self.runs = 0
         self.rows = 0
@@ -247,6 +248,7 @@ class Vitals:
             kv_total_bytes=self.kv_total,
             kv_held_bytes=self.kv_held,
             kv_kept_bytes=self.kv_kept,
+            kv_claimed_bytes=self.kv_claimed,
             tokens_per_s=self.tokens_per_s,
             draft_warning=self.draft_warning,
             placement=self.placement,

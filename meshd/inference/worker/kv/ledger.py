@@ -19,18 +19,19 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
-from itertools import islice
+from itertools import takewhile
 from typing import Final, cast
 
 from meshd.errors import Busy
 from meshd.inference.misses import EvictionCause
+from meshd.inference.worker.kv.pool_limit import PoolDemand, PoolLimit
 from meshd.inference.worker.stage import PooledStage
-from meshd.planning.node_memory import NO_RESERVE
+from meshd.planning.node_memory import LEAST_GROWTH, NO_RESERVE
 from meshd.vocabulary import LayerRange
 
 IDLE_S: Final = 10.0  # a session without a step for so long may be evicted
 LIVE_S: Final = 900.0  # a chat is live for so long, and so long memory stays set aside for copies
-LIVE_CHATS: Final = 8  # the latest cached states
+LIVE_CHATS: Final = 8  # A first turn is live only while it is among this many latest chats.
 _TURN_CHECKPOINTS: Final = 3  # of recurrent state, around the end of a running prompt
 _ORPHAN_S: Final = 60.0  # a copy that has ended since may wait for its own takeover
 PASSING_BYTES: Final = 40 << 20  # in all; these are buffers, and no part of the space
@@ -72,7 +73,8 @@ class Account:
     used_at: float = 0.0
     session: str = ""
     size_bytes: int = 0
-    has_returned: bool = False  # a cached chat that has had several turns
+    is_chat: bool = False  # A later request has continued or quoted this cached state, or an earlier turn of it.
+    is_side_request: bool = False  # It quotes a chat, for example to get a title for it, so it will have no next turn.
 
 
 class KvLedger:
@@ -105,8 +107,10 @@ class KvLedger:
         self._standby_bytes = 0  # set aside for copies
         self._copied_at = -math.inf
         self._one_off_at = -math.inf  # the last use of the latest evicted chat that never returned
+        self._one_off_bytes = 0  # Such chats have lost this much since a first turn was last continued.
         self._shrink_is_due = False
-        self._pool_space_bytes = budget_bytes  # as the pool was told
+        self._pool_limit = PoolLimit(budget_bytes, LIVE_S) if pool and not borrows else None
+        self._applied_limit_bytes = budget_bytes
         if pool is not None:
             pool.before_pass = self._fit_checkpoints
 
@@ -128,6 +132,12 @@ class KvLedger:
         self.book(account, 0)
         del self._accounts[account.use][account]
 
+    def confirm_chat(self, account: Account) -> None:
+        """Note that a cached state belongs to a chat. If it is a first turn, other first turns may get a second one too."""
+        if not account.is_chat:
+            account.is_chat = True
+            self._one_off_bytes = 0
+
     def total(self, *uses: Use) -> int:
         """Return the bytes of all accounts of these uses."""
         return sum(self._sums[use] for use in uses)
@@ -136,7 +146,9 @@ class KvLedger:
     def space_bytes(self) -> int:
         """The bytes up to which cached prompts and copies may fill the memory, with the sessions. A spare gets no live chat's."""
         space_bytes = self.budget_bytes if self.limit_bytes is None else self.limit_bytes
-        if reserved_bytes := self.reserve.beside(self.total(Use.SESSION)):
+        if self._pool_limit:
+            space_bytes = min(self.budget_bytes, self._pool_limit.limit_bytes)
+        elif reserved_bytes := self.reserve.beside(self.total(Use.SESSION)):
             space_bytes = min(space_bytes, self.budget_bytes - reserved_bytes)
         if self.borrows or space_bytes >= self.budget_bytes:
             return space_bytes
@@ -156,6 +168,13 @@ class KvLedger:
     def kept_bytes(self) -> int:
         """The bytes of sessions and live chats, which no copy may take."""
         return self.total(Use.SESSION, Use.CONTINUED) + sum(each.size_bytes for each in self._live_chats())
+
+    @property
+    def claimed_bytes(self) -> int:
+        """The memory that the spares of this node must leave to this worker."""
+        if self._pool_limit:
+            return self._pool_limit.claimed_bytes
+        return min(self.held_bytes, int(LEAST_GROWTH * self.kept_bytes))
 
     @property
     def copy_space_bytes(self) -> int:
@@ -184,9 +203,30 @@ class KvLedger:
 
     def _live_chats(self) -> list[Account]:
         """Return the chats that are likely to go on. Where single requests flood the cache, a first turn is not."""
-        is_flooded = self.now < self._one_off_at + LIVE_S
-        chats = (each for each in reversed(self._cached_by_age()) if each.has_returned or not is_flooded)
-        return [each for each in islice(chats, LIVE_CHATS) if self.now < each.used_at + LIVE_S]
+        first_turns = 0 if self._is_flooded else LIVE_CHATS
+        recent = takewhile(lambda each: self.now < each.used_at + LIVE_S, reversed(self._cached_by_age()))
+        chats = (each for each in recent if not each.is_side_request)
+        return [each for rank, each in enumerate(chats) if each.is_chat or rank < first_turns]
+
+    @property
+    def _is_flooded(self) -> bool:
+        """Whether recent first turns were mostly one-off requests."""
+        # A spare causes evictions while the budget is far from full, so a few of them prove nothing.
+        tolerated_bytes = 0 if self.reserve == NO_RESERVE else self.budget_bytes // _PART
+        return self.now < self._one_off_at + LIVE_S and self._one_off_bytes > tolerated_bytes
+
+    def _protected_chats(self) -> set[Account]:
+        """Return the confirmed chats that outlast first turns: the latest ones, until they fill half of the budget.
+
+        This is the protected segment of a segmented LRU cache. Its bound keeps abandoned chats from shutting new ones out.
+        """
+        protected: set[Account] = set()
+        total_bytes = 0
+        for chat in (each for each in self._live_chats() if each.is_chat):
+            if total_bytes < self.budget_bytes // 2:
+                protected.add(chat)
+            total_bytes += chat.size_bytes
+        return protected
 
     def _beside_pool(self) -> int:
         """Return the bytes that the pool and the copies leave. A spare's first, small pool is paid for with its runtime."""
@@ -212,12 +252,11 @@ class KvLedger:
         missing_bytes = self.total(Use.SESSION) + size_bytes - account.size_bytes - self.budget_bytes
         if missing_bytes > sum(each.size_bytes for each in idle):
             return False
-        if not account.size_bytes:  # its prefill stalls the others anyway
-            self._pool_space_bytes = 0
+        is_new = not account.size_bytes
         self.book(account, size_bytes)
         victims = ((each, Loss.STATE) for each in idle)
         self._evict(lambda: self.total(Use.SESSION) - self.budget_bytes, victims, EvictionCause.SESSION)
-        self.settle(EvictionCause.SESSION, since, takeover=takeover)
+        self.settle(EvictionCause.SESSION, since, takeover=takeover, before_prefill=is_new)
         return True
 
     def reserve_copy(self, more_bytes: int, account: Account | None = None) -> bool:
@@ -255,8 +294,11 @@ class KvLedger:
                 self._pool.expect(layers, tokens)
 
     def rest(self) -> None:
-        """Shrink a pool that was in the way of a copy, unless a session would wait for that."""
-        if self._pool and self._shrink_is_due and not self.total(Use.SESSION):
+        """Shrink a pool that is over its limit or was in the way of a copy, unless a session would wait for that."""
+        if self._pool is None or self.total(Use.SESSION):
+            return
+        self._pool.shrink_to_limit()
+        if self._shrink_is_due:
             self._shrink_is_due = False
             self.settle(EvictionCause.COPY)
             with suppress(Busy):  # the copy is then refused
@@ -276,10 +318,21 @@ class KvLedger:
     # --- eviction -----------------------------------------------------------------------------------------------------
 
     def settle(
-        self, why: EvictionCause = EvictionCause.LIMIT, since: float = math.inf, *, takeover: bool = False
+        self,
+        why: EvictionCause = EvictionCause.LIMIT,
+        since: float = math.inf,
+        *,
+        takeover: bool = False,
+        before_prefill: bool = False,
     ) -> None:
-        """Evict until the rules hold, and tell the pool its limits."""
+        """Evict until the rules hold, and tell the pool its limits.
+
+        While sessions run, the pool shrinks for a spare only ``before_prefill``, which stalls them anyway.
+        """
         self._measure_checkpoints()
+        if self._pool and self._pool_limit:
+            may_fall = before_prefill or not self.total(Use.SESSION)
+            self._pool_limit.update(self._demand_on(self._pool), self.now, may_fall=may_fall)
         if self._standby_bytes:
             sizes = self._standby_sizes(_POOL_SLACK[0]) if self.now < self._copied_at + LIVE_S else []
             self._standby_bytes = min(self._standby_bytes, max(sizes, default=0))
@@ -294,13 +347,31 @@ class KvLedger:
             self._evict(lambda: self._over_pool_limit() + self.space_bytes // _PART, stale, why)
         self._evict(lambda: -self.free_bytes, self._order(since=since, takeover=takeover), why)
         if self._pool:
-            vacant_bytes = self.space_bytes - self.occupied_bytes
-            if self.total(Use.SESSION) and not self.borrows:  # no answer waits for a pool to shrink
-                vacant_bytes = max(vacant_bytes, self._pool_space_bytes)
-            self._pool_space_bytes = vacant_bytes
-            kept_bytes = self.total(Use.SESSION) if self.borrows else self.kept_bytes
-            self._pool.limit_caches(vacant_bytes, kept_bytes, self.total(*COPIES), self._standby_bytes)
+            self._limit_pool(self._pool)
             self.fit_copies()
+
+    def _demand_on(self, pool: PooledStage) -> PoolDemand:
+        return PoolDemand(
+            budget_bytes=self.budget_bytes,
+            fixed_bytes=pool.fixed_bytes,
+            kept_bytes=self.kept_bytes + self.total(Use.CHECKPOINTS),
+            session_sizes=tuple(each.size_bytes for each in self._accounts[Use.SESSION]),
+            vacant_bytes=self.budget_bytes if self.limit_bytes is None else self.limit_bytes,
+            reserve=self.reserve,
+        )
+
+    def _limit_pool(self, pool: PooledStage) -> None:
+        """Tell the pool its limits, and shrink it if they have fallen."""
+        vacant_bytes = self.space_bytes - self.occupied_bytes
+        limit_bytes = vacant_bytes
+        if self.borrows:
+            needed_bytes = int(LEAST_GROWTH * self.total(Use.SESSION))
+            limit_bytes = max(self._demand_on(pool).capacity_of(vacant_bytes), needed_bytes)
+        pool.limit_caches(limit_bytes, self._standby_bytes, vacant_bytes - self.total(*COPIES))
+        has_fallen = limit_bytes < self._applied_limit_bytes
+        self._applied_limit_bytes = limit_bytes
+        if has_fallen:
+            pool.shrink_to_limit()
 
     def fit_copies(self) -> None:
         """Evict the copies that do not fit beside the pool. This touches no state in it, so it may be called as that grows."""
@@ -336,11 +407,12 @@ class KvLedger:
         have just ended go last, since other answers may need theirs.
         """
         accounts = self._of(*(uses or (*CACHED, *COPIES, Use.CHECKPOINTS)))
-        live = self._live_chats()
+        live = set(self._live_chats())
         copies = [each for each in accounts if each.use in COPIES]
         running = [each for each in reversed(copies) if each.use is Use.COPY]
         ended = [each for each in copies if each.use is Use.ENDED_COPY]
-        cached = [each for each in accounts if each.use is Use.CACHED]
+        side_requests = [each for each in accounts if each.use is Use.CACHED and each.is_side_request]
+        cached = [each for each in accounts if each.use is Use.CACHED and not each.is_side_request]
         overdue = [each for each in cached if each.used_at < since]
         stale = [each for each in overdue if each not in live]
         orphans = [each for each in ended if takeover and self.now < each.used_at + _ORPHAN_S]
@@ -348,13 +420,18 @@ class KvLedger:
 
         yield from ((each, Loss.STATE) for each in copies if each.use is Use.RESTORED_COPY)
         yield from ((each, Loss.SLACK) for each in (*ended, *running))
-        for each in cheap:
+        for each in (*side_requests, *cheap):
             yield from [(each, Loss.MARKS)] * (each in ended)
             yield each, Loss.STATE
         yield from ((each, Loss.MARKS) for each in running)
         if gently:
             return
-        chats = [*(each for each in overdue if each in live), *reversed(cached[len(overdue) :])]
+        # A first turn that has only just ended must be able to enter a full cache.
+        protected = self._protected_chats() | {each for each in cached[-1:] if each.used_at == self.now}
+        chats = sorted((each for each in overdue if each in live), key=lambda each: each in protected)
+        latest_first = reversed(cached[len(overdue) :])
+        chats += sorted(latest_first, key=lambda each: each.is_chat)
+        chats.sort(key=lambda each: each in live)
         yield from ((each, Loss.STATE) for each in accounts if each.use is Use.CONTINUED)
         yield from ((each, Loss.STATE) for each in running if not takeover)
         if self._checkpoints in accounts:
@@ -367,14 +444,27 @@ class KvLedger:
             self._take(*victim, missing_bytes, why)
 
     def _take(self, account: Account, loss: Loss, missing_bytes: int, why: EvictionCause) -> None:
-        if account.use is Use.CACHED and why is EvictionCause.SESSION and not account.has_returned:
-            self._one_off_at = max(self._one_off_at, account.used_at)
+        is_first_turn = account.use is Use.CACHED and not (account.is_chat or account.is_side_request)
+        if is_first_turn and why is EvictionCause.SESSION:
+            self._count_one_off(account, min(missing_bytes, account.size_bytes))
         if (left_bytes := account.give_up(loss, missing_bytes, why)) is None:
             self.release(account)
         else:
             self.book(account, left_bytes)
         if account.use not in COPIES:
             self._measure_checkpoints()
+
+    def _count_one_off(self, account: Account, lost_bytes: int) -> None:
+        """Count the eviction of a recent first turn as evidence that one-off requests flood the cache."""
+        if self.now >= account.used_at + LIVE_S:
+            return
+        if self.now >= self._one_off_at + LIVE_S:
+            self._one_off_bytes = 0
+        was_flooded = self._is_flooded
+        self._one_off_at = max(self._one_off_at, account.used_at)
+        self._one_off_bytes += lost_bytes
+        if self._pool_limit and self._is_flooded and not was_flooded:
+            self._pool_limit.forget_chats()
 
     def _measure_checkpoints(self) -> None:
         if self._pool and (size_bytes := self._pool.checkpoint_bytes) != self._checkpoints.size_bytes:

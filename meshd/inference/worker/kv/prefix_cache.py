@@ -7,7 +7,7 @@ what is evicted, and the cache remembers why. Units: bytes, tokens, seconds.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,11 +17,13 @@ from meshd.errors import Busy
 from meshd.inference.misses import EvictionCause
 from meshd.inference.prefix import Prefix
 from meshd.inference.worker.kv.ledger import LIVE_S, Account, KvLedger, Loss, Use
+from meshd.inference.worker.kv.quotes import quotes
 from meshd.inference.worker.state import SharingState, ShrinkingState, StateT, most_tokens
 
 MAX_ENTRIES: Final = 1024  # a lookup compares with each
 _LEAST_PART: Final = 8  # of a state that moves when it is cut
 _MAX_EVICTED: Final = 64  # entries that are remembered without their state
+_QUOTABLE_ENTRIES: Final = 16  # A prompt is searched for quotes of only the newest entries.
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,7 @@ class CachedState(Generic[StateT]):
     last: LastRow | None
     empty: Callable[[], StateT]
     lost: str = ""
+    generated: Prefix | None = None  # If cache warming has rewritten the last turn, this is its original form.
     account: Account = field(init=False)
 
     @property
@@ -85,6 +88,15 @@ class PrefixCache(Generic[StateT]):
         since = best.account.used_at if 2 * shared > best.whole.tokens else math.inf
         return since, best.lost if prefix.shared(best.prefix) < shared else ""
 
+    def note_quotes(self, prompt: Prefix) -> None:
+        """Protect the chats that ``prompt`` quotes, so that a side request does not evict the chat that it is about."""
+        for entry in self._quoted_by(prompt):
+            self._ledger.confirm_chat(entry.account)
+
+    def _quoted_by(self, prefix: Prefix) -> list[CachedState[StateT]]:
+        chats = (entry for entry in self._entries[:_QUOTABLE_ENTRIES] if not entry.account.is_side_request)
+        return [entry for entry in chats if quotes(prefix, entry.generated or entry.whole)]
+
     def share(self, entry: CachedState[StateT], tokens: int = 0, more: int = 0) -> None:
         """Note that a session has the first ``tokens`` of an entry and grows by ``more``. Common memory is charged only to it."""
         if entry.prefix.ids:
@@ -116,9 +128,27 @@ class PrefixCache(Generic[StateT]):
         if len(self) >= MAX_ENTRIES:
             self._ledger.evict_cached()
         entry = CachedState(prefix, prefix, state, last, empty)
-        entry.account = Account(Use.CACHED, partial(self._give_up, entry), self._ledger.now, has_returned=bool(earlier))
+        entry.account = Account(Use.CACHED, partial(self._give_up, entry), self._ledger.now)
+        self._classify(entry, earlier)
         self._entries.insert(0, entry)
         self.share(entry)
+
+    def _classify(self, entry: CachedState[StateT], earlier: Sequence[CachedState[StateT]]) -> None:
+        """Decide whether a new entry, which replaces the ``earlier`` ones, is a chat, a side request or not yet known."""
+        schedule = entry.whole.schedule
+        account = entry.account
+        # Cache warming prefills a response again in the form that it has as history. That is not a new turn.
+        ends_with_response = bool(schedule.answers) and schedule.answers[-1][1] + 1 == schedule.prompt_len
+        is_first_chat_turn = not schedule.answers and entry.whole.tokens > schedule.prompt_len
+        if earlier and ends_with_response:
+            entry.generated = earlier[0].whole
+            account.is_chat = earlier[0].account.is_chat
+            account.is_side_request = earlier[0].account.is_side_request
+        elif earlier:
+            self._ledger.confirm_chat(earlier[0].account)
+            account.is_chat = True
+        elif is_first_chat_turn:
+            account.is_side_request = bool(self._quoted_by(entry.whole))
 
     def note_move(self, prefix: Prefix) -> None:
         """Note that ``prefix`` is computed elsewhere. If it is a chat's next turn, that chat is no longer live here."""

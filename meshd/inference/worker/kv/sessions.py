@@ -88,6 +88,7 @@ class Sessions(Generic[StateT]):
         self._prompts[session, layers] = prefix
         while len(self._prompts) > MAX_PROMPTS:
             self._prompts.popitem(last=False)
+        self.prefixes.note_quotes(prefix)
         _, lost = self.prefixes.history(prefix)
         if (found := self.prefixes.find(prefix)) is None:
             return Reuse(0, lost)

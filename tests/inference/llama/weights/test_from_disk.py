@@ -136,9 +136,9 @@ def test_it_wakes_with_the_smallest_pool(tmp_path, kernels):
 def test_recurrent_states_are_not_lent_out_of_the_cells_of_a_session(tmp_path, kernels):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35moe"), tmp_path / "m")
     stage = LlamaStage(folder, FRONT, threads=1, kv_bytes=8 * MB, kernels=kernels)
-    stage.limit_caches(0, stage.state(FRONT).bytes_for(2500), 0)
+    stage.limit_caches(stage.state(FRONT).bytes_for(2500), 0, 0)
     pool = stage.memory.segments.first.kv.pool
-    assert pool.most_cells - pool.lent_cells >= 2500
+    assert pool.soft_limit >= 2500
     stage.close()
 
 

@@ -1,0 +1,118 @@
+"""Decides how much of a worker's KV budget its pool may use while spares on the same node need memory. Pure.
+
+Resizing the pool stalls every request, and the spares' demand changes with each one. The limit therefore follows recent peaks,
+and moves only in large steps. Memory goes to these uses, in this order:
+
+1. running sessions and live chats;
+2. the spares' copies of running sessions, if they fit;
+3. space for the live chats to double;
+4. the other copies that the spares hold;
+5. other cached prompts.
+
+Units: bytes and seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.planning.node_memory import CopyReserve
+
+_CHAT_HEADROOM: Final = 2
+# A new limit leaves space for copies of sessions that are longer than the recent ones by this factor.
+_COPY_HEADROOM: Final = 1.5
+# Unless a live chat or a running copy needs it, the limit rises by no smaller factor and falls by no smaller share of the budget.
+_MIN_RISE: Final = 1.5
+_MIN_FALL: Final = 0.125
+
+
+@dataclass(frozen=True, slots=True)
+class PoolDemand:
+    """The current demands on a KV budget.
+
+    ``kept_bytes`` is the charge of sessions and live chats. The copies that spares hold leave ``vacant_bytes`` of the budget.
+    ``fixed_bytes`` of the pool hold recurrent states, and do not shrink with it.
+    """
+
+    budget_bytes: int
+    fixed_bytes: int
+    kept_bytes: int
+    session_sizes: tuple[int, ...]
+    vacant_bytes: int
+    reserve: CopyReserve
+
+    def capacity_of(self, memory_bytes: int) -> int:
+        """Return the total charge of the states that fit into a pool of ``memory_bytes``."""
+        share = (memory_bytes - self.fixed_bytes) / max(1, self.budget_bytes - self.fixed_bytes)
+        return int(self.budget_bytes * min(1.0, max(0.0, share)))
+
+    def memory_for(self, charge_bytes: int) -> int:
+        """Return the size of a pool that holds states with a total charge of ``charge_bytes``."""
+        return self.fixed_bytes + charge_bytes * (self.budget_bytes - self.fixed_bytes) // max(1, self.budget_bytes)
+
+    def beside_copies(self, sessions_bytes: float) -> int:
+        """Return the capacity that is left when the spares copy sessions of this size."""
+        return self.capacity_of(self.budget_bytes - self.reserve.beside(int(sessions_bytes)))
+
+
+@dataclass(slots=True)
+class _Peak:
+    """A high-water mark that expires after ``hold_s``."""
+
+    hold_s: float
+    value: int = 0
+    expires_at: float = -math.inf
+
+    def observe(self, value: int, now: float) -> None:
+        if value >= self.value or now >= self.expires_at:
+            self.value = value
+            self.expires_at = now + self.hold_s
+
+
+class PoolLimit:
+    """The limit on the total charge of a pool's states (``limit_bytes``). A peak of demand counts for ``hold_s``.
+
+    ``claimed_bytes`` is the memory that the pool will not give up or may soon grow into. Spares must stay out of it.
+    """
+
+    def __init__(self, budget_bytes: int, hold_s: float) -> None:
+        self.limit_bytes = budget_bytes
+        self.claimed_bytes = 0
+        self._kept = _Peak(hold_s)
+        self._all_sessions = _Peak(hold_s)
+        self._largest_session = _Peak(hold_s)
+
+    def forget_chats(self) -> None:
+        """Reset the peak size of the live chats, because they have turned out to be one-off requests."""
+        self._kept.value = 0
+
+    def update(self, demand: PoolDemand, now: float, *, may_fall: bool) -> None:
+        """Move the limit if ``demand`` justifies a resize."""
+        self._kept.observe(demand.kept_bytes, now)
+        if demand.session_sizes:
+            self._all_sessions.observe(sum(demand.session_sizes), now)
+            self._largest_session.observe(max(demand.session_sizes), now)
+        kept_bytes = self._kept.value
+        choices = (self._all_sessions.value, self._largest_session.value)
+        copied_bytes = next((size for size in choices if demand.beside_copies(size) >= kept_bytes), 0)
+        most_bytes = demand.beside_copies(copied_bytes)
+        # Where memory is too short for the copies' headroom, chats and copies get half of what is left each.
+        ceiling_bytes = max(demand.beside_copies(_COPY_HEADROOM * copied_bytes), (kept_bytes + most_bytes) // 2)
+        ceiling_bytes = min(ceiling_bytes, demand.budget_bytes)
+        floor_bytes = min(_CHAT_HEADROOM * kept_bytes, ceiling_bytes)
+
+        step_bytes = int(_MIN_FALL * demand.budget_bytes)
+        vacant_bytes = demand.capacity_of(demand.vacant_bytes)
+        margin_bytes = step_bytes if vacant_bytes < demand.budget_bytes else 0
+        target_bytes = min(max(floor_bytes, vacant_bytes - margin_bytes), ceiling_bytes)
+
+        limit_bytes = min(self.limit_bytes, demand.budget_bytes)
+        is_too_low = limit_bytes < kept_bytes or target_bytes >= min(_MIN_RISE * limit_bytes, demand.budget_bytes)
+        crowds_held_copies = limit_bytes > vacant_bytes and limit_bytes >= target_bytes + step_bytes
+        is_too_high = limit_bytes > most_bytes or crowds_held_copies
+        self.limit_bytes = target_bytes if is_too_low or (is_too_high and may_fall) else limit_bytes
+
+        could_fall = self.limit_bytes >= floor_bytes + step_bytes
+        self.claimed_bytes = demand.memory_for(floor_bytes if could_fall else max(floor_bytes, self.limit_bytes))
