@@ -80,7 +80,7 @@ PURE = [
         "inference.text.worker.": "conversation",
         "inference.worker.": "scheduler threads drafting copy_pieces",
         "inference.worker.calls.": "framing",
-        "inference.worker.kv.": "copy_store ledger prefix_cache sessions",
+        "inference.worker.kv.": "copy_store ledger pool_limit prefix_cache quotes sessions",
         "links.": "backoff black_holes frame flow_control multiplex interface codec fault",
         "models.": "modelfile dtypes",
         "models.eviction.": "gate",

@@ -7,6 +7,10 @@ most that any order of eviction could keep (``possible``). ``worst_gap`` is in a
 is of the room's memory, at each chat's last turn. A node holds about ``CHATS_CONTEXT`` (3000) tokens,
 times `WIDER`.
 
+``CHATS_APPS`` chooses among `APPS`, in which SmolLM2 serves a chat app: ``full_context`` has 20 turns after the context of
+4,096 tokens has filled up, and ``side_requests`` asks for a title, tags and follow-up questions after every response.
+There, ``reused`` is a share of all prompt tokens.
+
 Then two replicas of Granite get a chat of each length in ``CHATS_LONG`` (3000,30000), and one is killed in its second answer.
 """
 
@@ -16,11 +20,13 @@ import time
 from bisect import bisect
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from random import Random
 
 from benchmarks import Recorder
+from benchmarks.failures.second_turn import await_protection
 from benchmarks.rigs.gguf_file import FOLDER, pulled, quantised, smollm2
 from meshd.cli.local_room import LocalRoom
 from meshd.models.formats.manifest import read_facts, read_manifest
@@ -37,6 +43,7 @@ CASES = ",".join(
     [
         *(f"one:{chats}:{share}:4" for share in (0.85, 1.5) for chats in (2, 3, 4)),
         "two:3:0.4:4,four:6:0.4:4,divided:3:0.4:4,two:3:0.4:17",
+        "divided:6:0.7:3,divided:6:0.85:3,no_spares:6:0.7:3",
     ]
 )
 LONG = [int(tokens) for tokens in os.environ.get("CHATS_LONG", "3000,30000").split(",") if tokens]
@@ -46,7 +53,15 @@ KILLED_AT = 4
 ANSWER_TOKENS = 16
 QUESTION_TOKENS = 4
 PATIENCE_S = 3600
-ROOMS = {"one": (1, 1), "two": (2, 1), "four": (4, 1), "divided": (1, 2)}  # replicas, and the stages of each
+# Each room has a number of replicas, the stages of each, and flags. Stages without a replica are each other's spares by default.
+ROOMS = {
+    "one": (1, 1),
+    "two": (2, 1),
+    "four": (4, 1),
+    "divided": (1, 2),
+    "no_spares": (1, 2, "--spare-disk-mb", "0"),
+}
+SIDE_TASKS = ("Suggest three follow-up questions for", "Write a short title for", "List a few tags for")
 
 
 def random_model(architecture):
@@ -69,6 +84,7 @@ class Tally:
     same: int = 0
     reused: int = 0
     gaps: list = field(default_factory=list)  # the longest of each answer, in its usual ones
+    resizes: list = field(default_factory=list)  # This is the total of all nodes after each round.
 
 
 def spec_of(model):
@@ -76,10 +92,10 @@ def spec_of(model):
 
 
 @contextmanager
-def a_room(model, replicas, stages, context):
+def a_room(model, replicas, stages, context, *flags):
     spec = spec_of(model)
     edges = [spec.num_layers * stage // stages for stage in range(stages + 1)]
-    with LocalRoom(model.name, model.path.parent, common=["--threads", "1", "--kv-reserve", "0"]) as room:
+    with LocalRoom(model.name, model.path.parent, common=["--threads", "1", "--kv-reserve", "0", *flags]) as room:
         for number, (start, end) in enumerate(list(pairwise(edges)) * replicas, 1):
             layers = LayerRange(start, end)
             size_mb = -(-(spec.weight_bytes(layers) + kv_bytes_for(spec, layers, context)) // MB)
@@ -122,7 +138,7 @@ class Chat:
         return times[0] - began, max(gaps)
 
 
-def replay(client, chats, last_tokens, turns):
+def replay(room, client, chats, last_tokens, turns):
     """A short chat first shows how much a turn adds with this model's template."""
     probe = Chat("probe")
     probe.take_turn(client, 1, Tally())
@@ -133,6 +149,7 @@ def replay(client, chats, last_tokens, turns):
     for tokens in (first_tokens, *[QUESTION_TOKENS] * (turns - 1)):
         for chat in chats:
             chat.take_turn(client, tokens, tally)
+        tally.resizes.append(resizes(room))
     return tally
 
 
@@ -152,17 +169,19 @@ def resizes(room):
 
 def in_turns(recorder, name, case):
     kind, count, share, turns = case.split(":")
-    replicas, stages = ROOMS[kind]
+    replicas, stages, *flags = ROOMS[kind]
     chats = [Chat(seed) for seed in range(int(count))]
     model = pulled(MODELS[name]())
     spec = spec_of(model)
     size = token_cost(spec, spec.whole).of
     wanted = CONTEXT * WIDER.get(name, 1)
-    with a_room(model, replicas, stages, wanted) as room, room.client("n1", timeout_s=PATIENCE_S) as client:
+    with a_room(model, replicas, stages, wanted, *flags) as room, room.client("n1", timeout_s=PATIENCE_S) as client:
+        if kind == "divided":
+            await_protection(room, drafts=False)
         context = client.get("/status")["models"][0]["context_length"]
         room_bytes = replicas * size(context)
         last_tokens = bisect(range(context), float(share) * room_bytes / len(chats), key=size)
-        tally = replay(client, chats, last_tokens, int(turns))
+        tally = replay(room, client, chats, last_tokens, int(turns))
         filled = sum(size(chat.tokens + ANSWER_TOKENS) for chat in chats) / room_bytes
         recorder.row(
             model=name,
@@ -174,6 +193,60 @@ def in_turns(recorder, name, case):
             worst_gap=max(tally.gaps),
             answers_with_gap=sum(gap > 3 for gap in tally.gaps),
             resizes=resizes(room),
+            resizes_in_first_turns=tally.resizes[0],
+        )
+
+
+def app_turn(client, model, history, question):
+    """Add a question and its response to ``history``. Return the number of prompt tokens, and of those from the cache."""
+    history.append({"role": "user", "content": question})
+    body = {"model": model.name, "messages": history, "max_tokens": ANSWER_TOKENS, "temperature": 0, "truncate": True}
+    reply = client.post("/v1/chat/completions", body)
+    history.append({"role": "assistant", "content": reply["choices"][0]["message"]["content"]})
+    return reply["usage"]["prompt_tokens"], reply["usage"]["prompt_tokens_details"]["cached_tokens"]
+
+
+def full_context(ask):
+    """Return the prompt tokens and the reused ones of 20 turns of 270 words, after 16 such turns."""
+    dice = Random(0)
+
+    def question():
+        return ". ".join(" ".join(dice.choices(WORDS, k=5)) for _ in range(54))
+
+    history = []
+    for _ in range(15):
+        history += [{"role": "user", "content": question()}, {"role": "assistant", "content": "Go on."}]
+    ask(history, question())
+    return [ask(history, question()) for _ in range(20)]
+
+
+def side_requests(ask):
+    """Return the prompt tokens and the reused ones of a chat's later turns. The side requests are shaped like Open WebUI's."""
+    history = []
+    ask(history, " ".join(Random(0).choices(WORDS, k=900)) + ". Write a story.")
+    turns = []
+    for _ in range(2):
+        quote = "\n".join(f"{message['role'].upper()}: {message['content']}" for message in history[-6:])
+        for task in SIDE_TASKS:
+            rules = "- Keep it brief, and reply in JSON.\n" * 15
+            ask([], f"### Task:\n{task} this chat.\n{rules}<chat_history>\n{quote}\n</chat_history>")
+        turns.append(ask(history, "Go on."))
+    return turns
+
+
+APPS = {"full_context": (full_context, 4096), "side_requests": (side_requests, 3000)}
+
+
+def as_an_app(recorder, name, case):
+    converse, context = APPS[case]
+    model = pulled(MODELS[name]())
+    with (
+        a_room(model, 1, 1, context, "--context", str(context)) as room,
+        room.client("n1", timeout_s=PATIENCE_S) as client,
+    ):
+        prompts, reused = zip(*converse(partial(app_turn, client, model)), strict=True)
+        recorder.row(
+            model=name, case=case, longest_prompt=max(prompts), reused=sum(reused) / sum(prompts), resizes=resizes(room)
         )
 
 
@@ -231,8 +304,10 @@ def is_quiet(client):
 def run() -> None:
     recorder = Recorder("chats")
     for name in filter(None, os.environ.get("CHATS_MODELS", "smollm2,gemma,recurrent").split(",")):
-        for case in os.environ.get("CHATS_CASES", CASES).split(","):
+        for case in filter(None, os.environ.get("CHATS_CASES", CASES).split(",")):
             in_turns(recorder, name, case)
+    for case in filter(None, os.environ.get("CHATS_APPS", ",".join(APPS)).split(",")):
+        as_an_app(recorder, "smollm2", case)
     for tokens in LONG:
         long_chat(recorder, tokens)
 
