@@ -59,6 +59,6 @@ def _source_addresses(host: str) -> set[str]:
 def _own_ipv4_addresses() -> set[str]:
     try:
         interfaces = ifaddr.get_adapters()
-    except OSError:  # Android may forbid listing them.
+    except (OSError, AssertionError):  # Android may forbid this, and ifaddr asserts that each address has a netmask.
         return set()
     return {str(address.ip) for interface in interfaces for address in interface.ips if address.is_IPv4}
