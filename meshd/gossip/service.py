@@ -384,6 +384,7 @@ class GossipService:
         """Try the outside addresses of members that are not heard. Names are looked up anew, as they may have moved."""
         tried: list[Endpoint] = []
         heard_at = trio.current_time()
+        dialled_at = heard_at
         while True:
             sought = homing.sought(self._roster.directory.peers)
             found = []
@@ -401,6 +402,10 @@ class GossipService:
                 self.join(found, via="remembered")
             if is_urgent:
                 self._perform(self._core.greet(found, trio.current_time()))
+            if homing.lost_home(self._roster.directory.peers) and trio.current_time() - dialled_at >= _FALLBACK_S:
+                # Where UDP is blocked, the seed dialler's random choice could miss the right port for long.
+                dialled_at = trio.current_time()
+                self._perform([Exchange(None, (each,)) for each in found])
             has_names = not all(is_literal(address.host) for address in sought)
             await trio.sleep(_LOOK_UP_S if has_names else _HOMING_S)
 
