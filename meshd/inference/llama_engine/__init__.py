@@ -1,17 +1,21 @@
 """The llama.cpp engine: runs GGUF models without dequantising them, in its own process, without torch.
 
-A `stage` holds sessions, and computes them in segments. A `segment` is its weights (`weights/interface.py`) and its KV
-(`kv/interface.py`), whose kinds `variants` chooses. `graph` computes a pass, and `library` has the bindings.
+Start reading at `stage`, which holds the sessions and runs them through one or more segments of layers. A `segment`
+combines weights (`weights/interface.py`) with a KV cache (`kv/interface.py`), and `variants` chooses the implementation
+of each. `graph` computes a forward pass, and `library` wraps llama.cpp. A *slice* is a range of layers that llama.cpp
+loads as a model of its own, and a *row* is one token of a batch.
 
-What it relies on outside the library's stable interface, and what happens if the check of that fails at start:
+The engine relies on these llama.cpp internals, and checks them at start-up:
 
-* The structure of a tensor: a warning. The library computes the graph itself, which is slower, and each load writes a temporary
-  file. There are neither meshd's kernels nor spares.
-* The structure of a buffer: a warning. The cache keeps the library's layout.
-* The bytes of a saved state: a warning. No copies are made.
-* The number of rows from which a kernel changes: batches become smaller, with a warning if only single rows are left.
-* That the file sets the sliding window, and only flash attention reads its cache: a warning. These layers keep all tokens.
-* The table of dequantisers: the `gguf` package dequantises.
-* The names of tensors in the graph, such as ``l_out-3``, and where a model keeps its parameters, its tensors, and a scale of
-  Gemma 27B or Qwen3.8-Flash: the layers do not load.
+* The tensor struct. On a mismatch the engine warns and llama.cpp computes the graph itself, which is slower. Each load
+  then writes a temporary file, and meshd's kernels and spares are unavailable.
+* The buffer struct. On a mismatch the engine warns, and the KV cache keeps llama.cpp's layout.
+* The format of a saved state. On a mismatch the engine warns and disables KV replication.
+* The batch size at which llama.cpp switches kernels. Batches shrink as needed, with a warning if they shrink to one
+  row.
+* That the GGUF file sets the sliding window, and only flash attention reads its cache. Otherwise the engine warns, and
+  those layers keep all tokens.
+* The table of dequantisers. On a mismatch the `gguf` package dequantises instead.
+* The names of graph tensors, such as ``l_out-3``, and where a model stores its parameters, its tensors, and a scale
+  factor of Gemma 27B or Qwen3.8-Flash. On a mismatch the layers do not load.
 """

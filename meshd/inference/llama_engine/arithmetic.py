@@ -1,7 +1,8 @@
-"""Names for an engine's arithmetic (``arith``). Two engines with one name compute the same bits.
+"""Computes ``arith``, the fingerprint of an engine's arithmetic.
 
-The library's version and the processor's features do not say enough. Its results also depend on the compiler that built it and on
-the system's C library, whose ``sinf`` and ``expf`` round differently. So its name includes what it really computes.
+Two engines with the same fingerprint produce bit-identical results. The llama.cpp version and the CPU features are not
+enough to identify that: results also depend on the compiler and on the system's C library, whose ``sinf`` and ``expf``
+may round differently. The fingerprint therefore includes the results of sample computations.
 """
 
 from __future__ import annotations
@@ -24,13 +25,14 @@ from meshd.models.gguf.tensor_types import TYPES
 _ADDRESS, _INT, _INT64, _FLOAT = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64, ctypes.c_float
 _ARENA_BYTES: Final = 4 << 20
 _WIDTH: Final = 256
-_ROWS: Final = 64  # and positions; with the 128 frequencies of a row they make thousands of angles
+# Each sample row has its own position and 128 frequencies, so the sample covers thousands of RoPE angles.
+_ROWS: Final = 64
 _ON_ROWS: Final = ("silu", "gelu", "sigmoid", "tanh", "exp", "softplus", "soft_max")
 _WEIGHTS: Final = ("F16", "Q8_0", "Q4_K", "Q6_K")
 
 
 def name_of(*facts: object) -> str:
-    """A short hash of values with a stable ``repr``."""
+    """Return a short hash of values that have a stable ``repr``."""
     return hashlib.sha256(repr(facts).encode()).hexdigest()[:12]
 
 
@@ -40,7 +42,7 @@ def library_name(*facts: object) -> str:
 
 
 def gpu_name(gpu_model: str) -> str:
-    """The name of a GPU's arithmetic, which does not promise the same bits."""
+    """Return the arithmetic fingerprint of a GPU, with a prefix that marks its results as not reproducible."""
     return UNREPEATABLE + name_of(describe(), gpu_model)[len(UNREPEATABLE) :]
 
 

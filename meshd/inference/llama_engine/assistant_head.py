@@ -1,8 +1,9 @@
-"""Gemma 4's draft head, its *assistant*: a few narrow layers that attend to the KV of the model's last two layers.
+"""Gemma 4's draft head (its *assistant*): a few narrow layers that attend to the model's KV cache.
 
-llama.cpp lets it read only the cache of another context. The stage's own caches change their size, and keep sliding windows
-outside the library. So the end of each answer's KV is copied into a context of two stand-in layers, which computes nothing.
-Single-threaded.
+The assistant attends to the model's last two layers, and llama.cpp only lets it read them from the cache of another
+context. The stage's own caches are unsuitable, because they are resized and keep sliding windows outside llama.cpp. The
+tail of each request's KV cache is therefore copied into a context of two placeholder layers, which serves only as
+storage. The module is single-threaded.
 """
 
 from __future__ import annotations
@@ -40,18 +41,21 @@ from meshd.models.gguf.architectures import Architecture, GgufFacts, cached_valu
 from meshd.models.sizes.offload import PROCESSOR
 from meshd.vocabulary import LayerRange, ModelSpec
 
-PROMPT_TOKENS: Final = 256  # of the text before an answer; reading more would delay its first guess
-_PIECE_TOKENS: Final = 32  # a read returns the KV of all layers, which is a megabyte for each token
-_PASSING: Final = SESSIONS  # the sequence through which positions enter
+# Only this many of the latest prompt tokens are copied, because more would delay the first draft token.
+PROMPT_TOKENS: Final = 256
+# The KV cache is read in small chunks, because a read returns all layers, which is a megabyte per token.
+_PIECE_TOKENS: Final = 32
+# New KV entries are loaded into this extra sequence, and then moved to the request's sequence.
+_PASSING: Final = SESSIONS
 _WINDOWED_BLOCK: Final = 0
 _FULL_BLOCK: Final = 1
 
 ReadRows = Callable[[Any, LayerRange, int, int], StateRows]
-"""Reads some layers' KV of a session's state, from one position up to another or fewer."""
+"""A function that reads a session's KV cache for a range of layers and positions. It may return fewer positions."""
 
 
 class AssistantHead(DraftHead):
-    """The assistant of the model in ``folder``. It reads the stage's KV, which is of ``kv_type``, with ``read``."""
+    """The assistant of the model in ``folder``. It calls ``read`` to get the stage's KV cache, of type ``kv_type``."""
 
     def __init__(self, folder: Path, layers: LayerRange, *, threads: int, kv_type: KvType, read: ReadRows) -> None:
         self._kv_type = kv_type
@@ -69,7 +73,8 @@ class AssistantHead(DraftHead):
             raise ModelRefused("it reads the last two layers, and this node holds only one")
         self._slice = assistant_slice(folder)
         self._stand_ins = stand_in_slice(folder, self._last_two)
-        self._table = TokenTable(open_folder(folder), facts, Architecture())  # unscaled, since the assistant scales
+        # The embeddings are left unscaled, because the assistant scales them itself.
+        self._table = TokenTable(open_folder(folder), facts, Architecture())
         cell_bytes = self._kv_type.bytes_of(
             cached_values(facts.values, range(self._last_two.start, self._last_two.end))
         )
@@ -87,7 +92,7 @@ class AssistantHead(DraftHead):
 
     def _catch_up(self, context: HeadContext, answer: HeadAnswer, state: Any, /) -> tuple[int, list[HeadRow]]:
         cache = cast(_AssistantContext, context).cache
-        position = answer.end - 1  # of the last token, which the model has not read yet
+        position = answer.end - 1  # This is the position of the last token, which the model has not processed yet.
         start = max(answer.borrowed, position - PROMPT_TOKENS)
         cache.forget(answer.sequence, answer.borrowed)
         if position - WINDOW > SINKS:
@@ -105,7 +110,10 @@ class AssistantHead(DraftHead):
 
 
 class _BorrowedKv:
-    """A context that only keeps the KV of two layers. It closes ``model`` with itself. Raises MemoryError, EngineFailed."""
+    """A llama.cpp context that only stores a copy of two layers' KV cache.
+
+    It takes ownership of ``model``. Raises MemoryError or EngineFailed.
+    """
 
     def __init__(self, model: Model, kv_type: KvType) -> None:
         self.width = model.width
@@ -115,7 +123,7 @@ class _BorrowedKv:
             held.callback(model.close)
             options = lib.llama_context_default_params()
             self.configure(options, model)
-            options.op_offload = False  # its weights are holes in RAM
+            options.op_offload = False  # The weights are unallocated placeholders in RAM.
             self.handle = lib.llama_init_from_model(model.handle, options)
             if not self.handle:
                 raise MemoryError(last_error())
@@ -136,11 +144,14 @@ class _BorrowedKv:
         options.flash_attn_type = self._flash_attention
 
     def end(self, sequence: int) -> int:
-        """Return the position behind a sequence's last."""
+        """Return the position after the last token of a sequence."""
         return int(lib.llama_memory_seq_pos_max(self._memory, sequence)) + 1
 
     def append(self, sequence: int, rows: StateRows) -> None:
-        """Add positions to a sequence. Those that have left the sliding window are zeros there, and are never attended to."""
+        """Append KV entries to a sequence.
+
+        Entries outside the sliding window are zeros in the windowed layer, which never attends to them.
+        """
         data = np.frombuffer(self._format.join(rows.start, rows.n, dict(enumerate(rows.planes)), {}), np.uint8)
         if not lib.llama_state_seq_set_data(self.handle, _pointer(data), len(data), _PASSING):
             raise EngineFailed(f"llama.cpp did not take the keys of {rows.n} tokens: {last_error()}")
@@ -156,7 +167,7 @@ class _BorrowedKv:
         self._held.close()
 
     def _sample(self, *, on_gpu: bool) -> bytes:
-        """Return a saved sequence of one token, which shows how the library lays one out."""
+        """Return the saved state of a one-token sequence, from which llama.cpp's state format is inferred."""
         batch = lib.llama_batch_ext_init(self.handle)
         try:
             row = lib.llama_batch_ext_add_token(batch, _PASSING, 0)
@@ -173,7 +184,7 @@ class _BorrowedKv:
 
 
 class _AssistantContext(HeadContext):
-    """The assistant's context, which reads ``cache`` and closes it. ``table`` is the model's, and embeds the tokens."""
+    """The assistant's llama.cpp context. It reads and owns ``cache``, and embeds tokens with the main model's ``table``."""
 
     def __init__(self, model: Model, cache: _BorrowedKv, table: TokenTable) -> None:
         self.cache = cache
@@ -183,7 +194,7 @@ class _AssistantContext(HeadContext):
         self.width = cache.width
 
     def run(self, sequence: int, _start: int, rows: Sequence[HeadRow], threads: int) -> tuple[Array, Array]:
-        """Compute one row. All guesses of a step have the same position, and add nothing to the cache."""
+        """Compute one row. All draft tokens of a step share one position and add nothing to the KV cache."""
         return super().run(sequence, self.cache.end(sequence), rows, threads)
 
     def close(self) -> None:

@@ -1,4 +1,7 @@
-"""``llama-cpp-python`` as ``lib``, bound to this device's library. Import it from here: it loads the library at its import."""
+"""Exposes ``llama-cpp-python`` as ``lib``, bound to the llama.cpp build installed on this device.
+
+Always import the package from here, because it chooses its shared library at import time.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,10 @@ from meshd.inference.llama_engine.location import library_folder
 
 
 def import_bound(module: str, variable: str) -> Any:
-    """Import a module of the bindings, which takes its library's folder from ``variable``.
+    """Import a bindings module that reads its library folder from the environment variable ``variable``.
 
-    That is set only meanwhile: a child process would take it for the owner's choice, and keep this library after an upgrade.
+    The variable is set only during the import. Otherwise a child process would treat it as a user override, and keep
+    using the old library after an upgrade.
     """
     folder = library_folder()
     if folder is None or os.environ.get(variable):
@@ -29,7 +33,8 @@ def _import() -> Any:
     system = sys.platform
     if system != "android":
         return import_bound("llama_cpp", "LLAMA_CPP_LIB_PATH")
-    # The package's loader refuses the name that Python has for Android since 3.13. Its dependencies must see the true one.
+    # The package's loader rejects the platform name "android", which Python reports since 3.13. Its dependencies are
+    # imported first, so that they see the real name.
     for dependency in ("ctypes", "multiprocessing", "uuid", "numpy", "jinja2", "diskcache"):
         importlib.import_module(dependency)
     vars(sys)["platform"] = "linux"

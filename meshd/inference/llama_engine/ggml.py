@@ -1,7 +1,7 @@
-"""ggml bindings: its tensors, its graphs, and its backend for the processor.
+"""ctypes bindings for ggml's tensors, graphs and CPU backend.
 
-The structure of a tensor is public in ggml.h, but the library offers no accessors for most of it. So it is mirrored here, and
-`tensors_are_known` checks at run time that this build has it. Errors: EngineFailed.
+The tensor struct is public in ggml.h, but most fields have no accessors. It is therefore mirrored here, and
+`tensors_are_known` checks at run time that the loaded build matches. Failures raise EngineFailed.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ import numpy as np
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.devices import ArenaOptions, backend_call, shared_library
 
-Array = Any  # numpy has no types of its own here, see pyproject.toml
+Array = Any  # numpy arrays are not type-checked in this project (see pyproject.toml).
 
 F32, F16, Q8_0 = 0, 1, 8
-"""The library's ids of these types."""
-COMPUTE: Final = 16  # the flag of a node that is to be computed
-VIEW_OPERATORS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")  # they compute nothing
+"""These are values of ``ggml_type``."""
+COMPUTE: Final = 16  # ggml computes only the nodes that have this tensor flag.
+VIEW_OPERATORS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")  # These operators do no computation.
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _ABORT_CALLBACK: Final = ctypes.CFUNCTYPE(ctypes.c_bool, _ADDRESS)
-_CPU: Final = 0  # a type of device
-_OPERATORS: Final = 101  # in the pinned release
+_CPU: Final = 0  # This is a value of ``ggml_backend_dev_type``.
+_OPERATORS: Final = 101  # The pinned llama.cpp release has this many operators.
 
 
 class GgmlTensor(ctypes.Structure):
-    """``struct ggml_tensor``: ``ne`` is the shape from the innermost dimension on, ``nb`` the strides in bytes."""
+    """A mirror of ``struct ggml_tensor``. ``ne`` is the shape, innermost first, and ``nb`` has the strides in bytes."""
 
     _fields_ = [
         ("type", ctypes.c_int),
@@ -52,23 +52,23 @@ class GgmlTensor(ctypes.Structure):
     ]
 
     def rows(self) -> Array:
-        """Its float32 values as ``[n, width]``: a view where they are contiguous, as a product's result is."""
+        """Return the float32 values as ``[n, width]``. The result is a view if they are contiguous, as after a matmul."""
         if not all(self.ne):
             return np.empty((0, self.ne[0]), np.float32)
         return self.floats().reshape(-1, self.ne[0])
 
     def floats(self) -> Array:
-        """Return a view of its float32 values, in four dimensions. It must have some."""
+        """Return a four-dimensional view of the float32 values. The tensor must not be empty."""
         size = sum((count - 1) * stride for count, stride in zip(self.ne, self.nb, strict=True)) + 4
         memory = (ctypes.c_char * size).from_address(self.data)
         return np.ndarray(self.ne[::-1], np.float32, memory, strides=self.nb[::-1])
 
     def source(self, index: int) -> GgmlTensor:
-        """An operand of this node."""
+        """Return the operand of this node at ``index``."""
         return GgmlTensor.from_address(self.src[index])
 
     def whole(self) -> GgmlTensor:
-        """Return the tensor that this is a view of, or else itself."""
+        """Return the underlying tensor if this is a view, and otherwise this tensor."""
         return GgmlTensor.from_address(self.view_src) if self.view_src else self
 
     def reshaped(self, shape: Sequence[int], strides: Sequence[int]) -> GgmlTensor:
@@ -78,7 +78,7 @@ class GgmlTensor(ctypes.Structure):
         return copy
 
     def with_sources(self, sources: dict[int, GgmlTensor]) -> GgmlTensor:
-        """A copy of this node with other operands, which it keeps alive."""
+        """Return a copy of this node with some operands replaced. The copy keeps references to them."""
         copy = GgmlTensor.from_buffer_copy(self)
         copy.sources = sources
         for index, tensor in sources.items():
@@ -105,7 +105,7 @@ def _arena(size: int) -> int:
 
 @functools.cache
 def operator(name: str) -> int:
-    """The library's number for an operator, such as ``MUL_MAT``."""
+    """Return ggml's enum value for an operator name such as ``MUL_MAT``."""
     name_of = function("op_name", ctypes.c_char_p, ctypes.c_int)
     return next(number for number in range(_OPERATORS) if name_of(number) == name.encode())
 
@@ -125,17 +125,17 @@ def tensors_are_known() -> bool:
         and node.op == operator("MUL_MAT")
         and function("get_name", _ADDRESS, _ADDRESS)(address) == address + GgmlTensor.name.offset
         and address - right == overhead
-        and overhead - ctypes.sizeof(GgmlTensor) <= 32  # the header of an object
+        and overhead - ctypes.sizeof(GgmlTensor) <= 32  # The difference is ggml's object header.
     )
     function("free", None, _ADDRESS)(arena)
     return bool(known)
 
 
 class Graph:
-    """Nodes that are computed in the given order. The library fuses no operators in such a graph."""
+    """A ggml graph whose nodes are computed in the given order, without operator fusion."""
 
     def __init__(self, nodes: Sequence[GgmlTensor]) -> None:
-        self._nodes = nodes  # the library holds only their addresses
+        self._nodes = nodes  # Keep references, because ggml stores only the addresses.
         arena = _arena(function("graph_overhead_custom", _SIZE, _SIZE, ctypes.c_bool)(len(nodes), False))
         weakref.finalize(self, function("free", None, _ADDRESS), arena).atexit = False
         self.handle = function("new_graph_custom", _ADDRESS, _ADDRESS, _SIZE, ctypes.c_bool)(arena, len(nodes), False)
@@ -155,7 +155,7 @@ def _cpu_function(name: str, result: Any, *arguments: Any) -> Any:
 class _PoolOptions(ctypes.Structure):
     """The options of a thread pool: ``struct ggml_threadpool_params``.
 
-    Zeros mean any core, the usual priority, and sleep between graphs.
+    Zero values select no CPU affinity, normal priority, and no polling between graphs.
     """
 
     _fields_ = [
@@ -169,10 +169,11 @@ class _PoolOptions(ctypes.Structure):
 
 
 class ThreadPool:
-    """The threads of one backend. Without a pool, a build that lacks OpenMP, as a Mac's does, starts new ones for each graph."""
+    """The thread pool of one backend. Without a pool, builds that lack OpenMP (as on macOS) start new threads for every graph."""
 
     def __init__(self) -> None:
-        self._handles: list[int] = []  # outgrown ones stay: a backend still touches its pool when it gets the next
+        # Replaced pools are kept, because a backend still accesses its old pool while switching to a new one.
+        self._handles: list[int] = []
         self._threads = 0
 
     def of(self, threads: int) -> int:
@@ -184,7 +185,7 @@ class ThreadPool:
         return self._handles[-1]
 
     def close(self) -> None:
-        """End the threads, once their backend is gone."""
+        """Stop the threads. The backend must be freed first."""
         while self._handles:
             _cpu_function("threadpool_free", None, _ADDRESS)(self._handles.pop())
 
@@ -199,19 +200,20 @@ class CpuBackend:
         self._set_threads = _cpu_function("backend_set_n_threads", None, _ADDRESS, ctypes.c_int)
         self._set_abort = _cpu_function("backend_set_abort_callback", None, _ADDRESS, _ADDRESS, _ADDRESS)
         self._compute = function("backend_graph_compute", ctypes.c_int, _ADDRESS, _ADDRESS)
-        self._abort: object = None  # the present callback
+        self._abort: object = None  # This is the current abort callback.
         self.use_threads(threads)
 
     def use_threads(self, threads: int) -> None:
-        """Change the number of threads. No bit of a result depends on it."""
+        """Change the number of threads. Results are bit-identical for any number."""
         self._set_pool(self._handle, self._pool.of(threads))
         self._set_threads(self._handle, threads)
 
     @contextmanager
     def abortable(self, unwanted: Callable[[], bool] | None) -> Iterator[None]:
-        """Abort computations in this context once ``unwanted()`` is true.
+        """Abort computations inside this ``with`` block once ``unwanted()`` returns true.
 
-        It is asked after every node, and `compute` then fails with its graph half done. The innermost context counts.
+        The function is polled after every node, and an abort makes `compute` raise with the graph partly computed. If
+        blocks are nested, the innermost one applies.
         """
         outer = self._abort
         self._abort = _ABORT_CALLBACK(lambda _data: unwanted()) if unwanted else None
@@ -231,6 +233,6 @@ class CpuBackend:
             raise EngineFailed(f"llama.cpp did not compute a graph ({status})")
 
     def close(self) -> None:
-        """Free the memory, and end the threads."""
+        """Free the backend and stop its threads."""
         backend_call("free", None, self._handle)
         self._pool.close()

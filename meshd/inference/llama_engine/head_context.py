@@ -1,4 +1,4 @@
-"""The contexts in which a draft head is computed (`draft_head.py`): by llama.cpp, or with meshd's kernels. Single-threaded."""
+"""Single-threaded contexts that run a draft head (`draft_head.py`) with llama.cpp's kernels or meshd's."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from meshd.inference.llama_engine.library import Model, flash_attention, process
 from meshd.inference.llama_engine.library_log import last_error
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 
-SESSIONS: Final = 8  # with more answers at once, no stage has time for guesses
-CELLS: Final = 1024  # of each session
-MOST_ROWS: Final = 32  # that wait while no guess is asked for
-_NEXT_HIDDEN: Final = b"h_nextn"  # the library's name for the hidden state of a further guess
+SESSIONS: Final = 8  # With more concurrent requests than this, no stage has idle time for speculative decoding.
+CELLS: Final = 1024  # Each session gets this many cells in the draft head's KV cache.
+MOST_ROWS: Final = 32  # At most this many input rows are queued while no draft tokens are requested.
+_NEXT_HIDDEN: Final = b"h_nextn"  # This is llama.cpp's name for the hidden state that feeds the next draft step.
 
 HeadRow = tuple[int, Array]
-"""A token, and the hidden state from which it was drawn."""
+"""A token and the hidden state that it was sampled from."""
 
 
 class HeadContext:
-    """The library's context for a draft head. It closes ``model`` with itself. Raises MemoryError, EngineFailed, GpuFailed."""
+    """The llama.cpp context of a draft head. It takes ownership of ``model``. Raises MemoryError, EngineFailed or GpuFailed."""
 
     def __init__(self, model: Model) -> None:
         self.width, self._vocabulary = model.width, model.vocabulary
@@ -57,7 +57,8 @@ class HeadContext:
     def run(self, sequence: int, start: int, rows: Sequence[HeadRow], threads: int) -> tuple[Array, Array]:
         """Append ``rows`` at position ``start``. Returns the last one's logits ``[1, vocab_size]`` and its hidden state."""
         lib.llama_set_n_threads(self._handle, threads, threads)
-        if len(rows) > 1:  # apart, because some heads hand out the first row's results in place of the last one's
+        # The last row runs separately, because some heads return the first row's results instead of the last row's.
+        if len(rows) > 1:
             self._process(sequence, start, rows[:-1], output=False)
         self._process(sequence, start + len(rows) - 1, rows[-1:], output=True)
         logits = np.ctypeslib.as_array(lib.llama_get_logits_ith(self._handle, 0), (1, self._vocabulary))
@@ -65,7 +66,7 @@ class HeadContext:
         return logits.copy(), hidden.copy()
 
     def _configure(self, _options: Any, /) -> None:
-        """Change the library's options for another kind of head."""
+        """Let a subclass adjust the context options."""
 
     def _add_token(self, sequence: int, token: int) -> int:
         return int(lib.llama_batch_ext_add_token(self._batch, sequence, token))
@@ -92,7 +93,7 @@ class HeadContext:
 
 
 class _HeadProgram:
-    """The ``nodes`` of a head's graph, with their matrix products given to meshd's kernels."""
+    """A draft head's graph, with its matmuls replaced by calls to meshd's kernels."""
 
     def __init__(self, nodes: Sequence[GgmlTensor], packed: SliceKernels) -> None:
         self._calls = GraphCalls(packed)
@@ -107,9 +108,9 @@ class _HeadProgram:
 
 
 class PackedHeadContext(HeadContext):
-    """A head on the processor whose matrices meshd's ``kernels`` multiply. The library only builds its graphs.
+    """A draft head context that runs its matmuls on the CPU with meshd's ``kernels``.
 
-    Its first pass packs them. Raises as `HeadContext` does.
+    llama.cpp only builds the graphs. The first pass packs the weights. It raises the same errors as `HeadContext`.
     """
 
     def __init__(self, piece: GgufSlice, kernels: Kernels, threads: int) -> None:
@@ -145,5 +146,5 @@ class PackedHeadContext(HeadContext):
 
 
 def as_embedding(row: Array) -> Any:
-    """Return the library's view of one float32 row."""
+    """Wrap one float32 row as a ``llama_embd`` without copying it."""
     return lib.llama_embd(row.ctypes.data_as(ctypes.POINTER(ctypes.c_float)), 1, len(row))

@@ -1,1 +1,1 @@
-"""GPU support for a stage: testing each GPU, budgeting its memory, and placing the weights."""
+"""GPU support for a stage: tests each GPU, budgets its memory and places the weights. Start at `budget`."""

@@ -1,22 +1,24 @@
-"""Keeps a stage within the memory of its GPUs, and fills it.
+"""Offloads as much of a stage as fits in GPU memory.
 
-Weights and KV share that memory. So a segment's weights are placed (`sizes.offload`) whenever its pool of cells gets a new
-size: a long text moves weights to RAM, and they return when it is gone. The space is the node's limit, or what is free if that is
-less. If an allocation fails all the same, the limit is lowered for good. Sizes are in bytes. Single-threaded.
+Weights and the KV cache share that memory, so a segment's weights are placed again (`sizes.offload`) whenever its KV
+pool is resized. A long context pushes weights out to RAM, and they move back once it is freed. The budget is the
+smaller of the node's limit and the free memory. If an allocation still fails, the limit is lowered permanently. Sizes
+are in bytes, and the module is single-threaded.
 
-How this differs from ``llama-server --fit``:
+This differs from ``llama-server --fit`` as follows:
 
-* That cuts the context to 4,096 tokens before it moves a weight to RAM. Here the context stays whole, and sessions wait on the
-  disk while weights are placed again. Of the prefix cache, only the latest conversation may move weights. They return when the
-  node is idle.
-* Recurrent layers keep at least 13 states on the GPU, for sessions and checkpoints. The server keeps 4, and so more experts.
-* Where only some of a layer's experts fit, the GPU gets the tensor with the widest results first. Those results are nearly all
-  that a token sends to it.
-* A model that fits the first GPU leaves the others alone, which saves crossings.
-* The memory that a pass needs is estimated, because the library tells it only to C++.
+* llama-server shrinks the context to 4,096 tokens before it moves weights to RAM. meshd keeps the full context, and
+  swaps sessions to disk while weights move. In the prefix cache, only the latest conversation may displace weights,
+  which move back when the node is idle.
+* Recurrent layers keep at least 13 states on the GPU, for sessions and checkpoints. llama-server keeps 4, which leaves
+  space for more experts.
+* If only some of a layer's expert tensors fit, the one with the widest output is offloaded first, because that output
+  is nearly all of the per-token traffic to the GPU.
+* A model that fits on the first GPU does not use the others, which avoids transfers between them.
+* The compute buffer size is estimated, because llama.cpp exposes it only to C++.
 
-For a prompt, the library copies the weights in RAM to the GPU, once for each pass. So a pass has up to 1,024 rows, and is not cut
-at the turns of a chat. The entry sends fewer rows at a time if a stage without a GPU would take more than 6 s for them.
+During prefill, llama.cpp uploads the weights in RAM to the GPU once per pass. A pass therefore has up to 1,024 rows and
+is not split at chat turns. The entry node sends smaller chunks if a CPU-only stage would need more than 6 s for one.
 """
 
 from __future__ import annotations
@@ -45,12 +47,13 @@ from meshd.models.sizes.offload import (
 )
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-_MARGIN_BYTES: Final = 256 * MB  # stay free on a GPU, or else `_MARGIN_SHARE` of its limit
+_MARGIN_BYTES: Final = 256 * MB  # This much GPU memory is left free, or `_MARGIN_SHARE` of the limit if that is less.
 _MARGIN_SHARE: Final = 1 / 6
-_WORTH_A_LOAD: Final = 0.05  # of the space: fewer weights than that do not return from RAM
-_DRAFT_HEAD_SHARE: Final = 1 / 3  # of the first GPU, at most
+# Moving only some weights back from RAM is worth a reload if they exceed this fraction of the GPU budget.
+_WORTH_A_LOAD: Final = 0.05
+_DRAFT_HEAD_SHARE: Final = 1 / 3  # A draft head may use at most this fraction of the first GPU's limit.
 _PASSES: Final = {GPU_PASS_ROWS: 0.25, 512: 0.5, 256: 0.5, 128: 0.5}
-"""The rows of a prompt's pass, and the share of the first GPU that their results may take."""
+"""Maps each prefill batch size to the fraction of the first GPU's memory that its compute buffers may use."""
 
 
 class GpuBudget:
@@ -65,10 +68,10 @@ class GpuBudget:
         self.model = " + ".join(gpu_named(name)[0].model for name in self.names)
         self.context = context or spec.context
         self.spec = spec
-        self.segments: dict[LayerRange, SegmentOffload | None] = {}  # None until it is loaded
+        self.segments: dict[LayerRange, SegmentOffload | None] = {}  # A segment's value is None until it is loaded.
         self.placement: tuple[DeviceShare, ...] = ()
         self.warning = ""
-        self.uploads_weights = False  # for a prompt, weights in RAM are copied to a GPU
+        self.uploads_weights = False  # This is true if prefill copies weights from RAM to a GPU.
         self._layers = layers
         self._limits = [limit.size_mb * MB for limit in limits]
         self._margins = [min(_MARGIN_BYTES, int(size * _MARGIN_SHARE)) for size in self._limits]
@@ -76,23 +79,26 @@ class GpuBudget:
         self._failures = 0
 
     def set_aside(self, size: int) -> str:
-        """Keep space for a draft head. Returns its GPU, or "" if it would take too much from the layers."""
+        """Reserve GPU memory for a draft head. Returns the GPU's name, or "" if the head is too large."""
         if size > _DRAFT_HEAD_SHARE * self._limits[0]:
             return ""
         self._limits[0] -= size
         return self.names[0]
 
     def pass_rows(self, sizes: SliceSizes) -> int:
-        """Return the largest number of rows per pass whose buffers a segment can afford.
+        """Return the largest batch size whose compute buffers fit a segment's budget.
 
-        Each segment has its own memory for their results.
+        Each segment has its own compute buffers.
         """
         limit = self._limits[0] / len(self.segments)
         affordable = (rows for rows, share in _PASSES.items() if sizes.buffer_bytes(0, rows, 0) <= share * limit)
         return next(affordable, PASS_ROWS)
 
     def space_for(self, layers: LayerRange, buffer_bytes: int) -> list[int]:
-        """Return the bytes that a segment may take on each GPU: a share by its weights, plus any that earlier ones leave."""
+        """Return a segment's budget on each GPU, in bytes.
+
+        It is proportional to the segment's weights, plus any memory that earlier segments leave unused.
+        """
         found = []
         for gpu, name in enumerate(self.names):
             ours = sum(each.allocated(gpu) for each in self._loaded)
@@ -114,7 +120,7 @@ class GpuBudget:
         return sum(self.spec.layer_bytes[layers.start : layers.end]) + head_bytes
 
     def take_less(self, failed: SegmentOffload) -> bool:
-        """Lower the limits after an allocation for that segment has failed. False if it wanted nothing of a GPU."""
+        """Lower the limits after a segment's allocation has failed. Returns False if the segment used no GPU memory."""
         used = [gpu for gpu in range(len(self.names)) if failed.claimed(gpu)]
         for gpu in used:
             waiting = sum(self._weight_bytes(layers) for layers, each in self.segments.items() if each is None)
@@ -135,7 +141,7 @@ class GpuBudget:
 
     @property
     def is_crowded_out(self) -> bool:
-        """Whether weights are in RAM for want of memory that other programs or engines have."""
+        """Whether weights are in RAM because other programs or engines are using the GPU's memory."""
         in_ram = any(each.in_ram for each in self._loaded)
         return in_ram and sum(self._available) < (1 - _WORTH_A_LOAD) * sum(self._limits)
 
@@ -144,7 +150,7 @@ class GpuBudget:
 
     @property
     def bulk_rows(self) -> int:
-        """The most rows of a pass through all segments."""
+        """The largest batch size, in rows, that every segment supports."""
         return min(each.pass_rows for each in self._loaded)
 
     def _claimed(self, gpu: int) -> int:
@@ -190,8 +196,9 @@ class SegmentOffload:
         self._sizes = sizes
         self.layer_bytes = sizes.layers(0)
         self._fit = _Fit(offload(self.layer_bytes, []), 0)
-        self._cells: int | None = None  # of its context; 0: it has only its weights; None: nothing
-        self.fitting_cells = ANY_CELLS  # a larger pool moves weights
+        # This is the context's size in KV cells. It is 0 if only the weights are loaded, and None if nothing is.
+        self._cells: int | None = None
+        self.fitting_cells = ANY_CELLS  # Growing the KV pool beyond this size forces weights to move.
         self.pass_rows = budget.pass_rows(sizes)
         budget.segments[layers] = self
 
@@ -205,7 +212,7 @@ class SegmentOffload:
 
     @property
     def in_ram(self) -> int:
-        """The bytes of its weights that lie in RAM."""
+        """The size in bytes of the segment's weights that are in RAM."""
         return self._in_ram(self._fit)
 
     @property
@@ -223,7 +230,7 @@ class SegmentOffload:
 
     @property
     def most_outputs(self) -> int:
-        """The largest number of rows in a pass that can get logits. Only a segment that ends the model pays much for them."""
+        """The maximum number of rows per pass that can return logits. Logits are expensive only in the model's last segment."""
         return PASS_ROWS if self._layers.end == self._budget.spec.num_layers else self.pass_rows
 
     def claimed(self, gpu: int) -> int:
@@ -239,9 +246,9 @@ class SegmentOffload:
         return self._needed(gpu, _Fit(self.places, self._cells))
 
     def place(self, cells: int) -> bool:
-        """Place the weights so that a KV pool of ``cells`` fits, and return whether they must be loaded anew.
+        """Place the weights so that a KV pool of ``cells`` fits, and return whether they must be reloaded.
 
-        The segment's former context must be closed.
+        The segment's previous context must be closed first.
         """
         loaded = self.is_loaded
         self._cells = 0 if loaded else None
@@ -258,12 +265,12 @@ class SegmentOffload:
         return not loaded or places != before
 
     def placed(self, cells: int) -> None:
-        """Note that its weights are loaded, and its context is made."""
+        """Record that the segment's weights are loaded and its context has been created."""
         self._cells = cells
         self._budget.describe()
 
     def failed(self) -> bool:
-        """Note that an allocation has failed, and that all was freed. False if there is no other way to place it."""
+        """Record that an allocation failed and the segment was freed. Returns False if no other placement can be tried."""
         self._cells = None
         return self._budget.take_less(self)
 
@@ -279,9 +286,9 @@ class SegmentOffload:
         return self._is_better(self._best(cells, space), space)
 
     def _best(self, cells: int, space: Sequence[int]) -> _Fit:
-        """Return the best places for the weights beside a pool of ``cells``.
+        """Return the best placement of the weights alongside a KV pool of ``cells``.
 
-        Space for more tokens is kept, unless all weights fit without that.
+        Headroom for more tokens is reserved, unless giving it up lets all weights fit on the GPUs.
         """
         standing = standing_tokens(self._sizes.token_bytes, self._budget.context, max(sum(space), 0))
         ample = max(cells, standing + -standing % GRAIN)
@@ -319,7 +326,7 @@ class SegmentOffload:
 
     @property
     def _upload_bytes(self) -> int:
-        """The memory that a GPU needs for weights from RAM, which it gets one tensor at a time."""
+        """The GPU memory needed to upload weights from RAM, one tensor at a time."""
         return self._sizes.largest_bytes
 
     def _buffer_bytes(self, cells: int) -> int:

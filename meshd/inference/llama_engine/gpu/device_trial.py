@@ -1,9 +1,11 @@
 """Tests that a device multiplies quantised weights correctly, and optionally measures its speed.
 
-``python -m meshd.inference.llama_engine.gpu.device_trial DEVICE THREADS [MOST_MB]`` exits with the reason if a GPU does not
-compute. Unless the threads are 0, it prints how fast that GPU, or "cpu" with so many threads, reads weights.
-It is a process of its own, because a GPU that is listed may still abort or hang.
-Standard library only: the installer runs it before the bindings are there.
+``python -m meshd.inference.llama_engine.gpu.device_trial DEVICE THREADS [MOST_MB]`` exits with an error message if the
+GPU fails the test. Unless THREADS is 0, it prints the rate at which the device reads weights. DEVICE may also be "cpu",
+which is measured with up to THREADS threads.
+
+The test runs in its own process, because a listed GPU may still crash or hang. It uses only the standard library,
+because the installer runs it before the bindings are installed.
 """
 
 from __future__ import annotations
@@ -31,25 +33,29 @@ from meshd.inference.llama_engine.devices import (
 )
 from meshd.system.device import memory, quota_cores
 
-_F32: Final = 0  # ggml_type
+_F32: Final = 0  # These are values of ``ggml_type``.
 _Q8_0: Final = 8
-_BLOCK: Final = 32  # weights that share a scale
-_SCALE: Final = 1 / 16  # so that even sums in 16 bits are exact
+_BLOCK: Final = 32  # This many Q8_0 weights share one scale.
+_SCALE: Final = 1 / 16  # With this scale, sums are exact even in 16-bit floats.
 _WIDTH: Final = 4096
-_KINDS: Final = 8  # of rows; they repeat, so that Python can compute the truth
+_KINDS: Final = 8  # Test matrices repeat this many distinct rows, so that Python can compute the expected result.
 _WEIGHT_VALUES: Final = (-3, -2, -1, 0, 1, 2, 3)
-_TOLERANCE: Final = 0.02  # of the largest value; inputs are rounded to 8 bits
+# The tolerance is relative to the largest expected value, and allows for rounding the inputs to 8 bits.
+_TOLERANCE: Final = 0.02
 _TRIED_HEIGHT: Final = 128
-_TRIED_ROWS: Final = (1, 64)  # an answer and a prompt have different kernels
+_TRIED_ROWS: Final = (1, 64)  # Both batch sizes are tested, because decode and prefill use different kernels.
 _MB: Final = 1 << 20
-_TIMED_BYTES: Final = 408 * _MB  # the caches of large GPUs and desktop processors hold up to 128 MB
+# The benchmark data must exceed the caches of large GPUs and desktop CPUs, which hold up to 128 MB.
+_TIMED_BYTES: Final = 408 * _MB
 _LEAST_TIMED_BYTES: Final = _MB // 2
-_TIMED_SHARE: Final = 0.25  # of the free memory, at most
-_WEIGHTS_SHARE: Final = 0.85  # of a limit; the rest is for results
+_TIMED_SHARE: Final = 0.25  # The benchmark uses at most this fraction of the free memory.
+_WEIGHTS_SHARE: Final = 0.85  # Weights may take this fraction of a memory limit, and the rest is for outputs.
 _TIMED_S: Final = 0.3
-_FEWEST_SAMPLES: Final = 2  # a graph's first may compile a kernel
-_GRAPH_S: Final = 0.01  # beside that, the wait for a GPU to begin and to report its end is small
-_QUIET_SHARE: Final = 0.75  # of the time, the threads have a core unless the machine is busy
+_FEWEST_SAMPLES: Final = 2  # The first run of a graph may include kernel compilation.
+# A graph should run this long, so that the GPU's launch and synchronisation latency is negligible.
+_GRAPH_S: Final = 0.01
+# The machine counts as busy if the benchmark's threads run for less than this fraction of the time.
+_QUIET_SHARE: Final = 0.75
 _MOST_ROUNDS: Final = 16
 
 _POINTER: Final = ctypes.c_void_p
@@ -124,11 +130,10 @@ def _square_bytes(width: int) -> int:
 
 
 class _Products:
-    """A benchmark that multiplies one row through square matrices of at most ``size`` bytes, like a token through a model.
+    """A benchmark that imitates decode by multiplying one row through a chain of square matrices.
 
-    ``held`` frees them.
-
-    Each product waits for the one before, so no two share a read. The row is zeros, which cannot overflow.
+    The matrices take at most ``size`` bytes, and closing ``held`` frees them. Each multiplication depends on the
+    previous one, so no two can share a memory read. The row is all zeros, so it cannot overflow.
     """
 
     def __init__(self, backend: ctypes.c_void_p, size: int, held: ExitStack) -> None:
@@ -162,7 +167,7 @@ class _Products:
         _compute(self._backend, self._graph)
 
     def mb_per_s(self, timed_s: float, clock: Callable[[], float] = time.perf_counter) -> float:
-        """Measure the speed, by the shortest time among many: other programs disturb some, and a GPU must first speed up."""
+        """Return the bandwidth of the fastest of many runs, which excludes GPU warm-up and interference."""
         best_s = math.inf
         spent_s = 0.0
         samples = 0
@@ -170,14 +175,14 @@ class _Products:
             began = clock()
             self.compute()
             took_s = clock() - began
-            best_s = min(best_s, took_s or math.inf)  # a coarse clock may not have moved
+            best_s = min(best_s, took_s or math.inf)  # A coarse clock may measure zero.
             spent_s += took_s
             samples += 1
         return self._rounds * self.round_mb / best_s
 
 
 def _fill(tensor: ctypes.c_void_p, count: int, kinds: list[bytes]) -> None:
-    """Fill a tensor with rows, in pieces, since a small device has no memory for a second copy."""
+    """Fill a tensor in chunks, because a small device lacks the memory for a second full copy."""
     piece = b"".join(kinds[row % _KINDS] for row in range(min(count, _TRIED_HEIGHT)))
     for offset in range(0, count * len(kinds[0]), len(piece)):
         _call("backend_tensor_set", tensor, piece, _SIZE(offset), _SIZE(len(piece)))
@@ -187,7 +192,7 @@ def _fill(tensor: ctypes.c_void_p, count: int, kinds: list[bytes]) -> None:
 def _started(device: ctypes.c_void_p) -> Iterator[ctypes.c_void_p]:
     backend = _call("backend_dev_init", device, None)
     if not backend:
-        raise EngineFailed("")  # the library has written the reason
+        raise EngineFailed("")  # llama.cpp has already logged the reason.
     try:
         yield backend
     finally:
@@ -195,14 +200,14 @@ def _started(device: ctypes.c_void_p) -> Iterator[ctypes.c_void_p]:
 
 
 def check(device: ctypes.c_void_p) -> None:
-    """Check that ``device`` computes rightly. Raises EngineFailed. A broken one may also end the process."""
+    """Raise EngineFailed unless ``device`` computes correct results. A broken device may also crash the process."""
     with _started(device) as backend, ExitStack() as held:
         if not all(_multiplies_rightly(backend, rows, held) for rows in _TRIED_ROWS):
             raise EngineFailed("its results are wrong")
 
 
 def _timed(mb_per_s: Callable[[int], float], most_bytes: float) -> float:
-    """Run the benchmark ``mb_per_s``, halving its size until it fits: a device may have less memory than it says."""
+    """Run the benchmark ``mb_per_s``, halving its size until it fits. A device may overstate its free memory."""
     size = int(min(_TIMED_BYTES, most_bytes))
     while size > _LEAST_TIMED_BYTES:
         with suppress(EngineFailed):
@@ -217,21 +222,22 @@ def _gpu_mb_per_s(gpu: ctypes.c_void_p, size: int) -> float:
         round_s = products.round_mb / products.mb_per_s(_GRAPH_S)
         products.use_rounds(min(math.ceil(_GRAPH_S / round_s), _MOST_ROUNDS))
         measured = products.mb_per_s(_TIMED_S)
-        products.compute()  # Metal reports a failure only with the next graph
+        products.compute()  # Metal reports a failure only when the next graph runs.
         return measured
 
 
 def _processor_mb_per_s(threads: int, size: int) -> float:
-    counts = {threads, max(threads // 2, 1), 1}  # beside a busy program, fewer threads are faster
+    counts = {threads, max(threads // 2, 1), 1}  # Fewer threads are faster if another program is using the CPU.
     best = 0.0
     with _started(processor()) as backend, ExitStack() as held:
         products = _Products(backend, size, held)
         for count in counts:
             _use_threads(backend, count)
-            # One thread's own time leaves other programs out. Windows counts it too coarsely.
+            # Thread CPU time excludes interference from other programs, but is too coarse on Windows.
             has_own_clock = count == 1 and sys.platform != "win32"
             clock = time.thread_time if has_own_clock else time.perf_counter
-            share = min(1.0, quota_cores()) if has_own_clock else 1.0  # it leaves a quota's pauses out too
+            # Thread CPU time also excludes throttling, so the result is scaled by the CPU quota.
+            share = min(1.0, quota_cores()) if has_own_clock else 1.0
             with _reporting_waits(count):
                 best = max(best, share * products.mb_per_s(_TIMED_S / len(counts), clock))
     return best
@@ -239,7 +245,7 @@ def _processor_mb_per_s(threads: int, size: int) -> float:
 
 @contextmanager
 def _reporting_waits(threads: int) -> Iterator[None]:
-    """Print `BUSY` if so many computing threads often had no core."""
+    """Print `BUSY` if the compute threads spent much of the ``with`` block waiting for a core."""
     began = time.perf_counter()
     used_before_s = time.process_time()
     yield
@@ -266,7 +272,7 @@ def _tried(name: str, threads: int, most_mb: float) -> float:
 
 
 def main(name: str, threads: int, most_mb: float = math.inf) -> None:
-    """Try the device ``name``. The timing takes at most ``most_mb`` of a GPU."""
+    """Test the device ``name`` and print its speed. The benchmark uses at most ``most_mb`` of GPU memory."""
     log_only_troubles()
     try:
         measured = _tried(name, threads, most_mb)

@@ -1,4 +1,4 @@
-"""Sizes a slice's tensors for `sizes.offload`, and turns the resulting placement into llama.cpp's options. Pure."""
+"""Pure functions that size a slice's tensors for `sizes.offload` and turn its placement into llama.cpp options."""
 
 from __future__ import annotations
 
@@ -14,20 +14,19 @@ from meshd.models.sizes.offload import PROCESSOR, RAM, LayerBytes, LayerPlace
 
 _BLOCK: Final = re.compile(r"blk\.(\d+)\.([^.]+)")
 _EXPERTS: Final = [f"ffn_{name}_{kind}" for name in ("gate_up", "up", "gate", "down") for kind in ("exps", "chexps")]
-"""In the order of their use."""
+"""The names of the expert tensors, in the order in which a layer uses them."""
 _FLOAT_BYTES: Final = 4
 _MASK_BYTES: Final = 2
-_LIVE_RESULTS: Final = 4  # of the widest kind, at one time
+_LIVE_RESULTS: Final = 4  # The buffer estimate assumes that this many of the widest activations are live at once.
 
 
 @dataclass(frozen=True, slots=True)
 class GpuSplit:
-    """The division of a slice between GPUs and RAM.
+    """The placement of a slice's weights on GPUs and in RAM.
 
-    Each of the ``gpus`` gets so many ``blocks``, which are the model's last; its head counts as one. Without that number,
-    the one GPU gets all.
-
-    ``overrides`` are patterns of tensors that lie elsewhere than their block, each with the name of its device.
+    ``blocks`` gives the number of blocks on each of the ``gpus``. The model's last blocks are offloaded, and the output
+    head counts as one. If ``blocks`` is None, a single GPU gets everything. ``overrides`` pairs a tensor name pattern
+    with a device, for tensors that are not on the same device as their block.
     """
 
     gpus: tuple[str, ...] = ()
@@ -50,9 +49,8 @@ class GpuSplit:
 class SliceSizes:
     """The memory sizes of a slice's weights (``parts``), KV cache and compute buffers.
 
-    A context has a state for each of its ``sequences``, and values of ``kv_type``.
-
-    Stand-in blocks are zeros, which take no memory in RAM. So they stay there, like the tables that tokens are looked up in.
+    The context has one recurrent state for each of its ``sequences``, and a KV cache of ``kv_type``. Placeholder blocks
+    are zeros that use no physical memory in RAM, so they are never offloaded. Embedding tables also stay in RAM.
     """
 
     def __init__(
@@ -61,10 +59,11 @@ class SliceSizes:
         self._layout = layout
         self._shared = dict.fromkeys(layout.real, 0)
         self._experts: dict[int, dict[str, int]] = {block: {} for block in layout.real}
-        self._widening: set[str] = set()  # tensors of experts whose result is wider than gate and up together
+        # These expert tensors have an output wider than the gate and up projections combined.
+        self._widening: set[str] = set()
         self._head_bytes = 0
-        self._row_values = 0  # the most that one row has in a layer at one time
-        self.largest_bytes = 0  # of a tensor in a layer
+        self._row_values = 0  # This is the peak number of activation values per row in any layer.
+        self.largest_bytes = 0  # This is the size of the largest tensor in any layer.
         name = metadata["general.architecture"]
         used = metadata.get(f"{name}.expert_used_count") or 1
         self._used_experts = max(used) if isinstance(used, list) else int(used)
@@ -95,11 +94,13 @@ class SliceSizes:
     def _live_values(self, name: str, shape: Sequence[int]) -> int:
         """Return the peak number of activation values per row in the operation that uses this tensor.
 
-        Each chosen expert has its gate, its up and their product at one time, and later its result, plain and weighted.
+        Each selected expert first holds its gate output, its up output and their product. It later holds its result,
+        both before and after weighting.
         """
         if name not in _EXPERTS:
             return _LIVE_RESULTS * max(shape[-2:])
-        if "_down_" not in name or not shape[2:]:  # that matrix has both widths
+        # Only the down projection is counted, because its shape gives both widths.
+        if "_down_" not in name or not shape[2:]:
             return 0
         width, inner = shape[-2:]
         return self._used_experts * max(3 * inner, 2 * width) + _LIVE_RESULTS * width
@@ -123,14 +124,14 @@ class SliceSizes:
         return [*found, LayerBytes(self._head_bytes, kv=sum(kv[real.stop :]))]
 
     def buffer_bytes(self, cells: int, rows: int, outputs: int) -> int:
-        """An estimate of what a GPU needs to compute a pass: its results, the attention mask, and the logits."""
+        """Estimate the GPU compute buffer of a pass, which holds the activations, the attention mask and the logits."""
         results = max(rows * self._row_values, outputs * self._vocabulary)
         return _FLOAT_BYTES * results + _MASK_BYTES * rows * cells
 
     def split(self, gpus: Sequence[str], places: Sequence[LayerPlace]) -> GpuSplit:
         """Return the split that puts `layers` at these ``places``.
 
-        GPUs that get nothing are left out, unless none gets anything.
+        Unused GPUs are omitted. If all are unused, the first is kept.
         """
         later = range(self._layout.real.stop, len(self._layout.blocks))
         homes = [place.device for place in places] + [places[-1].device] * len(later)
@@ -152,9 +153,9 @@ class SliceSizes:
         return ((rf"{name}\.", device, blocks) for (name, device), blocks in found.items())
 
     def _expert_names(self, block: int) -> list[str]:
-        """Return a block's tensors of experts, in the order in which they get a GPU.
+        """Return the names of a block's expert tensors, in order of priority for offloading.
 
-        A wide result that is made there need not cross to it.
+        Tensors with a wide output come first, because computing it on the GPU avoids a large transfer.
         """
         names = [name for name in _EXPERTS if name in self._experts[block]]
         return sorted(names, key=lambda name: name not in self._widening)

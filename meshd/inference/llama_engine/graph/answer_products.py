@@ -1,6 +1,6 @@
-"""How a stage computes the matrix products of its answers: as the library does, in smaller groups, or with a partner.
+"""Chooses how decode matmuls run: unchanged, in smaller row groups, or split with a tensor-parallel partner.
 
-See `matmul.py` for the mechanism. Prompts are always computed as the library does.
+`matmul.py` has the mechanism. Prefill matmuls are never changed here.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ Groups = Sequence[Sequence[Matrix]]
 
 
 class AnswerProducts:
-    """Plans the matrix products of a stage's answers, and shares them with a partner.
+    """Plans a stage's decode matmuls, and splits them with a tensor-parallel partner if there is one.
 
-    ``groups`` returns the stage's matrices, in groups that multiply the same rows. The stage holds ``lock`` while it
-    computes or changes its slices, and calls `reload` after a change.
+    ``groups`` returns the stage's weight matrices, grouped by shared input. The stage holds ``lock`` while it computes
+    or changes its slices, and calls `reload` after a change.
     """
 
     def __init__(self, groups: Callable[[], Groups], backend: CpuBackend, *, exact: bool) -> None:
@@ -38,14 +38,17 @@ class AnswerProducts:
         self._leader: Leader | None = None
         self._partner: Partner | None = None
         self._borrowed: LayerRange | None = None
-        self._ready: dict[int, Array] = {}  # results of a group's later products, by the address of their weights
-        self._matrices: dict[int, Matrix] | None = None  # by address; found when they are first needed
-        self._divisible: dict[str, Matrix] = {}  # by name; the partner's threads read it
-        self._shared: dict[int, Sequence[Matrix]] = {}  # by the address of the group's first weights
-        self._groups_of: dict[int, dict[int, int]] = {}  # by the number of rows
+        # A group's matmuls are computed together. Results wait here, keyed by weight address, until their node runs.
+        self._ready: dict[int, Array] = {}
+        self._matrices: dict[int, Matrix] | None = None  # The matrices are keyed by address and collected on first use.
+        # The matrices that can be split are keyed by name. The partner's threads read this too.
+        self._divisible: dict[str, Matrix] = {}
+        # The groups split with the partner are keyed by the address of their first matrix.
+        self._shared: dict[int, Sequence[Matrix]] = {}
+        self._groups_of: dict[int, dict[int, int]] = {}  # This caches each matrix's row group size per batch size.
 
     def close(self) -> None:
-        """End the pairing."""
+        """Disconnect from the tensor-parallel partner."""
         with self.lock:
             self._divisible.clear()
             self._unpair()
@@ -67,7 +70,8 @@ class AnswerProducts:
 
     def reload(self) -> dict[int, Matrix]:
         """Find the weight matrices anew, note which a partner can share, and return all by address."""
-        for old in (self._divisible, self._shared, self._groups_of):  # first: their weights may be unmapped
+        # Clear these first, because the weights that they point to may have been unmapped.
+        for old in (self._divisible, self._shared, self._groups_of):
             old.clear()
         groups = self._groups()
         self._matrices = {matrix.address: matrix for group in groups for matrix in group}
@@ -94,10 +98,10 @@ class AnswerProducts:
                 self._ready[address] = self._multiplier.product(matrix, rows, 0, matrix.rows)
         node.rows()[:] = self._ready.pop(address)
 
-    # --- pairing ------------------------------------------------------------------------------------------------------
+    # --- Tensor-parallel pairing ---
 
     def pair(self, message: Message) -> Message | None:
-        """Answer a call of `inference.engine.Pairing`."""
+        """Handle a request from `inference.engine.Pairing`."""
         with self.lock:
             match message.kind:
                 case BePartner.KIND:

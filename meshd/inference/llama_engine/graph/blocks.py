@@ -1,4 +1,4 @@
-"""Translates a segment's layers into the blocks of its slice, and into parts of the library's graph. Pure."""
+"""Maps a segment's layer numbers to the blocks of its slice and to parts of llama.cpp's graph, without side effects."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from meshd.vocabulary import LayerRange
 
 
 class SegmentBlocks:
-    """The blocks of the slice that has ``layers``. The library numbers them from 0, and counts stand-ins too.
+    """The blocks of the slice that holds ``layers``.
 
-    ``table_width`` is that of the token table.
+    llama.cpp numbers them from 0, including placeholder blocks. ``table_width`` is the width of the token embedding
+    table.
     """
 
     def __init__(self, metadata: Metadata, layers: LayerRange, table_width: int) -> None:
         self.layers = layers
         self.layout = layout_of(metadata, layers)
         self.ends_model = layers.end == layer_count(metadata)
-        self.reads_ids = False  # from the last column of its rows
+        self.reads_ids = False  # If true, the segment reads token ids from the last column of its input rows.
         self._rules = architecture_of(metadata)
         self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
         self._passages: Passages | None = None
@@ -35,16 +36,17 @@ class SegmentBlocks:
         return {block: layer - layers.start for layer, block in numbers if layer in layers}
 
     def like(self, layers: Iterable[int]) -> list[int]:
-        """Return the blocks that hold one of ``layers`` or stand in for it."""
+        """Return the blocks that hold one of ``layers`` or are a placeholder for one."""
         wanted = set(layers)
         return [block for block, layer in enumerate(self.layout.blocks) if layer in wanted]
 
     def part(
         self, start: int, end: int, *, skips: bool, stops: bool, logits: bool = False, hidden: bool = False
     ) -> GraphPart:
-        """Return the part of the graph with the layers ``[start, end)``, and with the head if ``logits`` are wanted.
+        """Return the part of the graph for the layers ``[start, end)``, plus the output head if ``logits`` is set.
 
-        ``skips``: the KV lets a pass leave the other layers out. ``stops``: the weights let it end before the graph does.
+        ``skips`` is true if the KV cache allows a pass to skip the other layers. ``stops`` is true if the weights allow
+        a pass to stop before the end of the graph.
         """
         passage = self._passages.between(start, end) if self._passages else None
         entry = "" if passage else self._result_of(start)
@@ -55,7 +57,7 @@ class SegmentBlocks:
         return GraphPart(
             entry=entry,
             leave=leave,
-            earlier=not skips or entry == self._first,  # before the first layer there is nothing to save
+            earlier=not skips or entry == self._first,  # There is no work to skip before the first layer.
             later=needs_later_layers or not stops,
             hidden=hidden and logits,
             passage=passage,

@@ -1,8 +1,8 @@
-"""Gives flash attention a list of the cells to read, where llama.cpp gives it none, as for latent attention (MLA).
+"""Adds a list of KV cells to flash attention nodes that lack one, as in latent attention (MLA).
 
-Without a list the kernel cuts the whole pool into tiles, and for a single row into a part for each thread. The last bits of a
-result would then depend on where other sessions have their cells. With a list, the tiles of a prompt's block are counted over
-its own session's cells, and fewer rows are summed cell by cell.
+Without a list, the kernel tiles the whole KV pool, or splits it across threads for a single row. Rounding would then
+depend on where other sessions' cells are. With a list, a prefill block is tiled over its own session's cells only, and
+smaller batches are summed cell by cell.
 """
 
 from __future__ import annotations
@@ -16,24 +16,27 @@ import numpy as np
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, operator
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
-MASK, LIST = 3, 5  # operands
+MASK, LIST = 3, 5  # These are operand indices of a flash attention node.
 I32: Final = 26
-_TILE_ROWS: Final = 64  # the kernel takes tiles from so many rows on
-HIDDEN: Final = 0xFC00  # minus infinity in half precision
+_TILE_ROWS: Final = 64  # The kernel uses tiling for batches of at least this many rows.
+HIDDEN: Final = 0xFC00  # This is minus infinity in float16, which marks a masked cell.
 
 
 def lacks_cell_list(node: GgmlTensor) -> bool:
-    """True for flash attention over a cache that has no list."""
+    """Whether ``node`` is flash attention over a KV cache and has no cell list."""
     return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(1).name.startswith(b"cache_")
 
 
 def can_take_list(node: GgmlTensor) -> bool:
-    """True for flash attention that has no list, and whose rows all read the same keys. These need not be a cache's own."""
+    """Whether ``node`` is flash attention without a cell list, with the same keys for all rows.
+
+    The keys need not come directly from a KV cache.
+    """
     return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(0).ne[3] == 1
 
 
 class CellLists(NodeRule):
-    """The rule that gives a list of cells to each node of attention that ``needs_list``."""
+    """A rule that adds a KV cell list to each attention node for which ``needs_list`` is true."""
 
     def __init__(self, needs_list: Callable[[GgmlTensor], bool]) -> None:
         self._needs_list = needs_list
@@ -46,10 +49,10 @@ class CellLists(NodeRule):
 
 
 class ListedAttention:
-    """A node of flash attention with a list of cells added.
+    """A flash attention node with a KV cell list added.
 
-    ``node`` computes what ``original`` does, with a list. If it is ``tiled``, call `gather` before each pass, when the mask
-    is there.
+    ``node`` is the replacement for ``original``. If ``tiled`` is true, call `gather` before each pass, after the mask
+    has been filled in.
     """
 
     def __init__(self, original: GgmlTensor) -> None:
@@ -69,14 +72,14 @@ class ListedAttention:
 
 
 def mask_of(attention: GgmlTensor) -> Array:
-    """A view of a node's mask."""
+    """Return a numpy view of an attention node's mask."""
     given = attention.source(MASK)
     memory = (ctypes.c_char * (given.nb[3] * given.ne[3])).from_address(given.data)
     return np.ndarray(given.ne[::-1], np.uint16, memory, strides=given.nb[::-1])
 
 
 def point_at(tensor: GgmlTensor, values: Array) -> None:
-    """Let a tensor describe contiguous ``values`` of four dimensions, and keep them alive."""
+    """Point a tensor at the contiguous four-dimensional array ``values``, and keep a reference to the array."""
     tensor.values = values
     tensor.ne[:], tensor.data = values.shape[::-1], values.ctypes.data
     tensor.nb[:] = np.cumprod([values.itemsize, *values.shape[:0:-1]]).tolist()

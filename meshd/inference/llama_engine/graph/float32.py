@@ -1,7 +1,8 @@
-"""Matrix products in float32 with weights of any type, as a qspec needs them.
+"""Float32 matrix multiplication with weights of any type, for recording a qspec (reference outputs).
 
-The library's kernels round the rows to 8 or 16 bits first. Here the weights are dequantised instead, a stripe at a time, and only
-for the experts that some row has chosen. So a layer of any size takes a few megabytes beside its mapped file.
+llama.cpp's kernels first round the activations to 8 or 16 bits. This module dequantises the weights instead, one stripe
+of rows at a time and only for the selected experts. A layer of any size therefore needs only a few megabytes in
+addition to its memory-mapped file.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ import numpy as np
 from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
-_STRIPE_VALUES: Final = 1 << 19  # dequantised, they still fit the processor's cache
-_TILE_ROWS: Final = 32  # the library's fast product takes only whole tiles
-_I32: Final = 26  # the library's id of this type
+_STRIPE_VALUES: Final = 1 << 19  # A stripe of this many weights still fits in the CPU cache once dequantised.
+_TILE_ROWS: Final = 32  # llama.cpp's fast matmul accepts only whole tiles of this many rows.
+_I32: Final = 26  # This is a value of ``ggml_type``.
 
 
 class Float32Products(NodeRule):
-    """The rule that computes in float32 every product whose rows the library would round."""
+    """A rule that runs a matmul in float32 wherever llama.cpp would round its activations."""
 
     def __init__(self, backend: CpuBackend) -> None:
         self._backend = backend
@@ -31,25 +32,25 @@ class Float32Products(NodeRule):
 
 
 def rounds_rows(node: GgmlTensor) -> bool:
-    """Whether the library would round the float32 rows of this node to suit its weights."""
+    """Whether llama.cpp would round this node's float32 activations to match the weight type."""
     if node.op not in (operator("MUL_MAT"), operator("MUL_MAT_ID")):
         return False
     return bool(node.source(0).type != F32 and node.source(1).type == F32 and all(node.ne))
 
 
 def multiply(backend: CpuBackend, node: GgmlTensor) -> None:
-    """Compute a node that `rounds_rows`, without rounding them. Its weights must not be repacked."""
+    """Compute a matmul node without rounding its activations. Its weights must not be repacked."""
     weights = node.source(0)
     rows = _values(node.source(1), np.float32)
     result = _values(node, np.float32)
     if node.op == operator("MUL_MAT_ID"):
-        chosen = _values(node.source(2), np.int32)[0, 0]  # by token, then by choice
+        chosen = _values(node.source(2), np.int32)[0, 0]  # The expert ids have the shape [tokens, selected experts].
         inputs = np.broadcast_to(rows[0], (*chosen.shape, weights.ne[0]))
         for expert in np.unique(chosen).tolist():
             uses = chosen == expert
             result[0][uses] = _product(backend, _matrix(weights, expert, 0), inputs[uses])
         return
-    for outer, inner in np.ndindex(rows.shape[:2]):  # neighbouring planes of rows may share a matrix
+    for outer, inner in np.ndindex(rows.shape[:2]):  # One matrix may be broadcast over adjacent input planes.
         matrix = _matrix(weights, inner * weights.ne[2] // node.ne[2], outer * weights.ne[3] // node.ne[3])
         result[outer, inner] = _product(backend, matrix, np.ascontiguousarray(rows[outer, inner]))
 
@@ -91,7 +92,7 @@ def _tensor(values: Array) -> GgmlTensor:
 
 
 def _values(tensor: GgmlTensor, dtype: type) -> Array:
-    """A view of the tensor's memory, with its four dimensions from the outermost on."""
+    """Return a four-dimensional numpy view of the tensor, outermost dimension first."""
     size = sum((count - 1) * stride for count, stride in zip(tensor.ne, tensor.nb, strict=True)) + 4
     memory = (ctypes.c_char * size).from_address(tensor.data)
     return np.ndarray(tensor.ne[::-1], dtype, memory, strides=tensor.nb[::-1])

@@ -1,11 +1,11 @@
-"""Matrix products with the library's kernels and weights, but in a shape of our choice. That serves two ends:
+"""Splits matrix multiplications on the CPU, while still using llama.cpp's kernels and weights.
 
-* Batch invariance. For some types the library takes another kernel from a certain number of rows on, which rounds differently.
-  Computed `in_groups`, each row gets the kernel for a single row.
-* Tensor parallelism. Each output of a product depends on one row of the weights, so two devices can compute a part each, and
-  no bit changes. Such products are computed outside the graph.
+Splitting has two uses:
 
-For processors only.
+* Batch invariance. For some weight types, llama.cpp switches above a certain batch size to a kernel that rounds
+  differently. `in_groups` keeps every row on the single-row kernel.
+* Tensor parallelism. Each output value depends on one row of the weights, so two devices can each compute a part with
+  bit-identical results. These multiplications run outside the graph.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 
-STRIPE: Final = 32  # weights are cut at multiples of this many rows: repacked types interleave up to as many
-MOST_ROWS: Final = 16  # of an answer's pass
+# Weights are split at multiples of this many rows, because repacked types interleave up to that many.
+STRIPE: Final = 32
+MOST_ROWS: Final = 16  # A decode batch has at most this many rows.
 
 
 @dataclass(frozen=True, slots=True)
 class MatmulPlan(NodeRule):
-    """The rule that splits some matrix products of a pass into ``groups`` of rows, and computes some ``outside`` the graph.
+    """A rule that splits some matmuls into ``groups`` of rows, and runs others ``outside`` the graph.
 
-    ``multiply`` computes the latter. Each product is named by the address of its weights.
+    ``multiply`` computes the latter. A matmul is identified by the address of its weights.
     """
 
     groups: Mapping[int, int]
@@ -47,9 +48,9 @@ class MatmulPlan(NodeRule):
 
 
 def in_groups(node: GgmlTensor, most: int) -> list[GgmlTensor]:
-    """Split a matrix product into products of at most ``most`` rows each.
+    """Split a matmul node into nodes of at most ``most`` rows each.
 
-    Single rows become one batched product, in which the library reads plain weights once for all of them.
+    Groups of one row become a single batched matmul, so that llama.cpp reads non-repacked weights only once.
     """
 
     def batched(tensor: GgmlTensor) -> GgmlTensor:
@@ -70,15 +71,17 @@ def in_groups(node: GgmlTensor, most: int) -> list[GgmlTensor]:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Matrix:
-    """Weights of ``rows`` x ``width``, valid while their slice is loaded. ``node`` has the operator that uses them.
-    ``own`` has them packed, if meshd's kernels multiply them."""
+    """A weight matrix of ``rows`` x ``width``, valid while its slice is loaded.
 
-    name: str  # the same on every device
+    ``node`` holds the operator that uses it. If meshd's kernels multiply it, ``own`` holds the packed weights.
+    """
+
+    name: str  # The name is the same on every device.
     layer: int
     rows: int
     width: int
     repacked: bool
-    kind: tuple[int, ...]  # all that selects its kernels
+    kind: tuple[int, ...]  # These are all the properties that determine which kernel is used.
     address: int
     weights: GgmlTensor
     node: GgmlTensor
@@ -100,25 +103,31 @@ def matrix_of(node: GgmlTensor, name: str, layer: int, own: SliceKernels | None 
 
 
 class Multiplier:
-    """Computes single products on ``backend``. If ``exact``, every row gets the bits that it would get alone."""
+    """Computes individual matmuls on ``backend``. If ``exact`` is set, the results are batch-invariant."""
 
     def __init__(self, backend: CpuBackend, *, exact: bool) -> None:
         self._backend, self._exact = backend, exact
         self._batches: dict[object, int] = {}
 
     def product(self, matrix: Matrix, rows: Array, start: int, end: int) -> Array:
-        """``rows`` times the weights' rows ``[start, end)``: float32 ``[len(rows), end - start]``. Raises EngineFailed."""
+        """Multiply ``rows`` by the weight rows ``[start, end)``.
+
+        Returns float32 ``[len(rows), end - start]``, or raises EngineFailed.
+        """
         return self._product(matrix, rows, start, end, most=self.group_rows(matrix, len(rows)))
 
     def group_rows(self, matrix: Matrix, n: int) -> int:
-        """How many of ``n`` rows to compute at once. Repacked weights are read for each group, so theirs are large."""
+        """Return how many of ``n`` rows to compute at once.
+
+        Repacked weights get the largest possible groups, because each group reads them again.
+        """
         most = self._invariant_rows(matrix)
         return n if n <= most else most if matrix.repacked else 1
 
     def _invariant_rows(self, matrix: Matrix) -> int:
-        """Return the largest batch for this matrix: in exact mode, one that gives each row the same bits as alone.
+        """Return the largest batch size for this matrix, which in exact mode must be batch-invariant.
 
-        Tried once for each kind of matrix.
+        The size is found by experiment, once per kind of matrix.
         """
         if matrix.own or not self._exact:
             return MOST_ROWS
@@ -133,9 +142,9 @@ class Multiplier:
         return self._batches[kind]
 
     def divisible(self, matrix: Matrix) -> bool:
-        """Whether stripes of the matrix's rows can be multiplied separately, with the same results.
+        """Whether the matrix can be split into stripes of rows without changing the results.
 
-        Some processors' packed layouts cannot.
+        The packed layouts of some CPUs do not allow this.
         """
         if matrix.rows % STRIPE or matrix.rows < 2 * STRIPE:
             return False

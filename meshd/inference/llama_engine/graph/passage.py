@@ -1,6 +1,6 @@
-"""Finds where the hidden states of a divided model (`models/gguf/division.py`) enter and leave a slice's graph. Pure.
+"""Finds the graph nodes where a sharded model's hidden states enter and leave a slice.
 
-Pure.
+`models/gguf/division.py` describes those hidden states. This module has no side effects.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from meshd.vocabulary import LayerRange
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """A place where rows enter or leave a graph.
+    """A graph node at which hidden states enter or leave.
 
-    ``width`` columns of the rows, from ``column`` on, are the result of the last node of this name.
+    The columns ``[column, column + width)`` of each row correspond to the output of the last node named ``node``.
     """
 
     node: str
@@ -32,10 +32,10 @@ class Port:
 
 @dataclass(frozen=True, slots=True)
 class Passage:
-    """The input and output nodes of one pass through ``blocks`` of a divided model.
+    """The input and output nodes of one pass through ``blocks`` of a sharded model.
 
-    The rows that come back are those that entered, with the columns of the ``exits`` replaced. ``factors`` are what the
-    slice's blocks must multiply inputs of these names by, in their order.
+    The pass returns its input rows with the columns of the ``exits`` replaced. ``factors`` lists, in block order, the
+    names of graph inputs and the scale factors to apply to them.
     """
 
     entries: tuple[Port, ...]
@@ -45,9 +45,9 @@ class Passage:
 
 
 class Passages:
-    """Finds the input and output nodes (`Passage`) for any range in a slice that has ``layers`` in this ``layout``.
+    """Finds the input and output nodes (`Passage`) for any layer range of a slice.
 
-    ``table_width`` is that of the token table.
+    The slice holds ``layers`` in the given ``layout``. ``table_width`` is the width of the token embedding table.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Passages:
         )
 
     def between(self, start: int, end: int) -> Passage:
-        """Return the input and output nodes for the layers ``[start, end)``. An empty range leads to the head alone."""
+        """Return the input and output nodes for the layers ``[start, end)``. An empty range runs only the output head."""
         blocks = range(self._block(start), self._block(end))
         return Passage(tuple(self._entries(start, end)), tuple(self._exits(start, end)), blocks, self._factors)
 
@@ -85,7 +85,8 @@ class Passages:
         ports = [self._stream_at(end, stream, column) for stream, column in self._streams]
         ports += [self._kept_at(boundary) for boundary in self._kept if start <= boundary < end]
         if not start:
-            # The first slice ends with a stand-in for each of the later layers that it looks rows up for.
+            # The first slice looks up embeddings for later layers, and ends with one placeholder block for each of
+            # them.
             readers = [self._block(each.layer) for each in self._looked_up if each.layer in self._layers]
             count = len(self._layout.blocks)
             readers += range(count - len(self._looked_up) + len(readers), count)

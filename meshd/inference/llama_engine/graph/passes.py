@@ -1,7 +1,8 @@
-"""A pass through a part of llama.cpp's graph: rows enter as the result of one node, and leave as that of another.
+"""Describes a forward pass through part of llama.cpp's graph.
 
-There are two evaluators: `runner.py` for the processor, and `tap.py` for GPUs. Both use the library's public evaluation
-callback, and neither needs a compiler.
+The input rows overwrite the result of one node, and the output rows are read from another. There are two evaluators:
+`runner.py` for the CPU and `tap.py` for GPUs. Both use llama.cpp's public evaluation callback, and neither needs a
+compiler.
 """
 
 from __future__ import annotations
@@ -17,53 +18,57 @@ from meshd.inference.llama_engine.graph.rules import NodeRule
 LOGITS: Final = "result_output"
 """The library's name for the last node."""
 HIDDEN_STATE: Final = b"result_norm"
-"""The library's name for the rows of which the logits are made."""
+"""This is llama.cpp's name for the final hidden state, from which the logits are computed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pass:
-    """Rows that are computed together: the sequence and the position of each. It is the same for all segments.
+    """The batch of one forward pass, with each row's sequence and position. All segments share it.
 
-    ``rotary`` replaces the positions by which M-RoPE rotates the rows (int32, ``[4, n]``). The library would also file a
-    picture under these, all at one position. Here every row keeps a position of its own, so states are cut and copied as
-    for text.
+    ``rotary`` overrides the M-RoPE positions (int32, ``[4, n]``). llama.cpp would also index the KV cache by these,
+    which puts a whole image at one position. Here every row keeps its own cache position, so images are truncated and
+    replicated like text.
 
-    ``undoable`` has the sequences with guesses whose recurrent updates are deferred, each with the earliest position to which it
-    may go back.
+    ``undoable`` maps each sequence that has draft tokens, and whose recurrent updates are therefore deferred, to the
+    earliest position it may roll back to.
     """
 
     sequences: list[int]
     positions: list[int]
-    tokens: Sequence[int] = ()  # only for layers that read the ids
+    tokens: Sequence[int] = ()  # Token ids are supplied only for layers that read them.
     rotary: bytes = b""
-    joined: bool = False  # the rows all see each other
-    matmul: NodeRule | None = None  # an answer's `MatmulPlan`
-    dry: bool = False  # it only takes cells, and its values do not matter
+    joined: bool = False  # If true, the rows attend to each other bidirectionally.
+    matmul: NodeRule | None = None  # A decode pass may have a `MatmulPlan` here.
+    dry: bool = False  # A dry pass only allocates KV cells, and its results are ignored.
     undoable: Mapping[int, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GraphPart:
-    """The nodes that a pass computes. Rows replace the result of ``entry``, and the result of ``leave`` comes back.
+    """The part of the graph that a pass computes.
 
-    A divided model has a ``passage``, and its ``entry`` is empty. So is its ``leave``, unless that is `LOGITS`.
+    The input rows overwrite the result of the node ``entry``, and the result of the node ``leave`` is returned. If
+    ``passage`` is set, it names these nodes instead: ``entry`` is then empty, and ``leave`` is empty or `LOGITS`.
     """
 
     entry: str
     leave: str
-    earlier: bool  # the nodes before the entry must be computed too
-    later: bool  # and so must those after the rows have left
-    hidden: bool  # each row of logits is followed by its hidden state, which a draft head needs
+    earlier: bool  # If true, the nodes before ``entry`` must be computed too.
+    later: bool  # If true, the nodes after ``leave`` must be computed too.
+    hidden: bool  # If true, each row's hidden state is appended to its logits, for the draft head.
     passage: Passage | None
 
 
 class Evaluator(Protocol):
-    """Drives the passes of one context."""
+    """Runs the forward passes of one llama.cpp context."""
 
     def see(self, node: int, ask: bool, _data: int) -> bool:
-        """Answer the library's evaluation callback."""
+        """Handle llama.cpp's evaluation callback."""
         ...
 
     def run(self, what: Pass, part: GraphPart, rows: Array, process: Callable[[], bool]) -> Array | None:
-        """Compute float32 ``rows``. ``process`` calls the library; if it returns False, so that nothing is done, this is None."""
+        """Run the float32 ``rows`` through ``part`` and return the output.
+
+        ``process`` submits the batch to llama.cpp. If it returns False, nothing is computed and the result is None.
+        """
         ...

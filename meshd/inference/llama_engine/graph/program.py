@@ -1,4 +1,4 @@
-"""Compiles the nodes of a pass into a few graphs for the backend, with the steps that Python takes between them."""
+"""Compiles the nodes of a pass into a sequence of ggml graphs, with Python steps between them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 
 class Program:
-    """The steps that compute the ``nodes`` of ``part`` by these ``rules``. It is built once, and run for many passes."""
+    """The steps that compute the ``nodes`` of ``part`` under the given ``rules``. It is built once and reused."""
 
     def __init__(
         self, part: GraphPart, nodes: Sequence[GgmlTensor], rules: Sequence[NodeRule], backend: CpuBackend
@@ -24,7 +24,7 @@ class Program:
         self._backend = backend
         self._rows = _Rows()
         self._steps: list[Callable[[], None]] = [rule.prepare for rule in rules]
-        self._waiting: list[GgmlTensor] = []  # for the next graph
+        self._waiting: list[GgmlTensor] = []  # These nodes will form the next graph.
         entry = part.entry.encode()
         leaving = {part.leave.encode(), HIDDEN_STATE} if part.hidden else {part.leave.encode()}
         no_work = set(map(operator, ("NONE", *VIEW_OPERATORS)))
@@ -59,7 +59,7 @@ class Program:
         return [node] if node.flags & COMPUTE else []
 
     def _then(self, step: Callable[[], None]) -> None:
-        """Compute the nodes so far, and then take a step in Python."""
+        """Append a graph of the pending nodes to the program, followed by the Python function ``step``."""
         if self._waiting:
             self._steps.append(partial(self._backend.compute, Graph(self._waiting)))
             self._waiting = []
@@ -75,15 +75,18 @@ class Program:
 
 
 class _Rows:
-    """The rows that enter and leave a program in one pass. Many programs are kept and logits are large, so none stay here."""
+    """The input and output rows of a program during one pass.
+
+    They are released afterwards, because many programs are cached and logits are large.
+    """
 
     def __init__(self) -> None:
         self.given: Array = None
-        self._found: dict[bytes, Array] = {}  # by the name of their node, which several may have
+        self._found: dict[bytes, Array] = {}  # Outputs are keyed by node name, which several nodes may share.
 
     def begin(self, given: Array) -> None:
         self.given = given
-        self._found.clear()  # of a pass that was aborted
+        self._found.clear()  # An aborted pass may have left outputs behind.
 
     def enter(self, memory: Array) -> None:
         if memory.shape != self.given.shape:
@@ -104,7 +107,7 @@ class _Rows:
         self._found[b""][:, port.columns] = memory.reshape(len(self.given), port.width)
 
     def take(self) -> Array:
-        """Return the output rows of the pass, and forget them. Logits come before the hidden state that they were made of."""
+        """Return and release the output rows. Within a row, the logits precede the hidden state."""
         found = list(self._found.values())
         self._found.clear()
         self.given = None

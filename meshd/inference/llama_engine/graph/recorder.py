@@ -1,8 +1,9 @@
-"""Records the graphs that llama.cpp builds, through its evaluation callback, and keeps the library from computing them.
+"""Records llama.cpp's graphs through its evaluation callback, and stops llama.cpp from computing them.
 
-The library builds its graph anew whenever the shape of a pass changes, such as its number of rows. Reading a graph takes Python
-as long as a small model needs for a token. But a graph of the same shape lies at the same addresses and has the same bytes, so
-one that was seen before is known by comparing memory. Only its views of recurrent states differ, as these move from cell to cell.
+llama.cpp rebuilds its graph whenever the batch shape changes. Reading a graph in Python takes as long as decoding a
+token of a small model. However, graphs of the same shape have the same addresses and bytes, so a memory comparison
+recognises one that was recorded before. Only the views of recurrent states differ, because those states move between
+cells.
 """
 
 from __future__ import annotations
@@ -16,17 +17,21 @@ from meshd.inference.llama_engine.graph.state_cells import recurrent_caches
 
 Derived = TypeVar("Derived")
 
-_RECORDED: Final = 1 << 30  # a flag of ours, on the first node of the present graph
-_INPUT: Final = 1  # the library's flag
-_KEPT_NODES: Final = 12_000  # in all recordings; each takes about 2 kB with what is derived from it
+_RECORDED: Final = 1 << 30  # meshd sets this custom tensor flag on the first node of the current graph.
+_INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
+# This limits the nodes in all cached recordings. Each takes about 2 kB, including derived data.
+_KEPT_NODES: Final = 12_000
 _FEWEST_KEPT: Final = 4
 _MOVING: Final = ("VIEW", "FILL", "CPY")
 _NODE_BYTES: Final = ctypes.sizeof(GgmlTensor)
 
 
 class RecordedGraph(Generic[Derived]):
-    """Copies of a graph's ``nodes``, by their addresses in the library. Their operands are the library's own tensors, so they are
-    valid only while this is its present graph. ``derived`` is for whatever else holds just as long."""
+    """A copy of a graph's ``nodes``, keyed by their addresses in llama.cpp.
+
+    Their operands point to llama.cpp's own tensors, so the copy is valid only while this is llama.cpp's current graph.
+    ``derived`` caches other data that is valid under the same condition.
+    """
 
     def __init__(self, nodes: dict[int, GgmlTensor]) -> None:
         self.nodes = nodes
@@ -37,16 +42,16 @@ class RecordedGraph(Generic[Derived]):
         self._start = min([*nodes, *inputs])
         size = max([*nodes, *inputs]) + _NODE_BYTES - self._start
         self._memory = bytearray(ctypes.string_at(self._start, size))
-        for address, node in nodes.items():  # as they were before the recorder changed their flags
+        for address, node in nodes.items():  # Store the nodes as they were before the recorder changed their flags.
             self._memory[address - self._start : address - self._start + _NODE_BYTES] = bytes(node)
         caches = recurrent_caches(nodes.values())
         moving = set(map(operator, _MOVING))
         self._of_cells = [address for address, node in nodes.items() if node.view_src in caches and node.op in moving]
 
     def recall(self, first: int) -> bool:
-        """Return whether the library has just built this graph again, and if so, point its nodes at the present cells.
+        """Return whether llama.cpp has just rebuilt this graph, and if so, refresh its recurrent state views.
 
-        ``first`` is the address of the new one's first node.
+        ``first`` is the address of the new graph's first node.
         """
         if first not in self.nodes or ctypes.string_at(first, _NODE_BYTES) != self.first:
             return False
@@ -61,19 +66,23 @@ class RecordedGraph(Generic[Derived]):
 
 
 class GraphRecorder(Generic[Derived]):
-    """The recordings of one context, of which the latest are kept."""
+    """Records the graphs of one context, and caches the most recently used ones."""
 
     def __init__(self) -> None:
-        self.recordings: list[RecordedGraph[Derived]] = []  # the present one is last
+        self.recordings: list[RecordedGraph[Derived]] = []  # The current graph is last.
         self._fresh: dict[int, GgmlTensor] = {}
-        self._is_known = False  # the graph that is being processed; the library may go through it in several parts
+        # This is true if the current graph was recorded before. llama.cpp may process a graph in several splits.
+        self._is_known = False
 
     @property
     def present(self) -> RecordedGraph[Derived]:
         return self.recordings[-1]
 
     def see(self, address: int, ask: bool) -> bool:
-        """The evaluation callback. If it wants a node, the library computes up to there and asks whether to go on."""
+        """Handle the evaluation callback.
+
+        If this returns True for a node, llama.cpp computes up to that node and calls again to ask whether to continue.
+        """
         if not ask:
             return False
         node = GgmlTensor.from_address(address)
@@ -82,7 +91,7 @@ class GraphRecorder(Generic[Derived]):
             self._is_known = node.flags == _RECORDED or self._recall(address)
         if not self._is_known:
             self._fresh[address] = GgmlTensor.from_buffer_copy(node)
-        node.flags = _RECORDED  # without its flag COMPUTE it is skipped
+        node.flags = _RECORDED  # This clears the COMPUTE flag, so llama.cpp skips the node.
         return self._is_known
 
     def record(self, process: Callable[[], bool]) -> bool:

@@ -1,12 +1,12 @@
-"""The operators that take a recurrent state from one row to the next, and how to run them apart from their graph.
+"""Runs the operators that advance a recurrent state, separately from their graph.
 
-What such an operator needs of a row (its *update*) comes from the layer's matrix products, and is a fortieth of the state in
-Qwen3.8-27B. There are two kinds:
+An operator's inputs for one token (an *update*) come from the layer's matmuls. In Qwen3.8-27B, an update is a fortieth
+of the size of the state. There are two kinds of operator:
 
-* a convolution's state is its last few inputs (Qwen 3.5 and later, Mamba, LFM2);
-* a scan's state is a matrix for each head (the gated delta rule of Qwen 3.5 and later, and Mamba's scan).
+* A convolution's state is its last few inputs (Qwen 3.5 and later, Mamba, LFM2).
+* A scan's state is one matrix per head (the gated delta rule of Qwen 3.5 and later, and Mamba's scan).
 
-Both go row by row, so their bits do not depend on how the rows are grouped. Single-threaded.
+Both process one token at a time, so their results are batch-invariant. The module is single-threaded.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 from meshd.inference.llama_engine.kernels.operators import kernel_for, name_of
 
 Inputs: TypeAlias = tuple[Array, ...]
-"""The updates of some rows for one operator: each of its operands as ``[rows, ...]``."""
+"""The per-token inputs of one recurrent operator, with one ``[rows, ...]`` array per operand."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Operands:
-    """The places of a scan's operands. ``by_row`` have the dimension that counts the rows."""
+    """The operand indices of a scan. ``by_row`` maps each per-token operand to its token dimension."""
 
     state: int
     by_row: Mapping[int, int]
     like_output: int
     weights: tuple[int, ...] = ()
-    cell: tuple[int, ...] = ()  # it says where in the cache the state is
+    cell: tuple[int, ...] = ()  # This operand selects the cache cell that holds the state.
 
 
 _SCANS: Final = {
@@ -58,7 +58,10 @@ _SCANS: Final = {
 
 
 class Recurrence(ABC):
-    """One operator of one ``block``. Its state is the ``part`` of a cell in ``cache``, which the node ``write`` stores."""
+    """One recurrent operator of a ``block``.
+
+    Its state occupies the range ``part`` of a cell in ``cache``, and the node ``write`` stores it there.
+    """
 
     def __init__(self, write: GgmlTensor, size: int) -> None:
         cache = write.whole()
@@ -70,11 +73,11 @@ class Recurrence(ABC):
 
     @abstractmethod
     def inputs_of(self, node: GgmlTensor) -> Inputs:
-        """Return views of the updates in a pass's node, as ``[sessions, rows, ...]``."""
+        """Return views of the node's per-token inputs, shaped ``[sessions, rows, ...]``."""
 
     @abstractmethod
     def target_of(self, node: GgmlTensor) -> Array:
-        """Return a view of what `resume` writes for a pass's node, by session."""
+        """Return a view, indexed by session, of the memory that `resume` writes for ``node``."""
 
     @abstractmethod
     def advance(self, state: Array, inputs: Inputs) -> None:
@@ -82,21 +85,24 @@ class Recurrence(ABC):
 
     @abstractmethod
     def resume(self, state: Array, inputs: Inputs, rows: int, target: Array) -> None:
-        """Serve a pass of the last ``rows`` of ``inputs``, as if the others had been applied. ``state`` does not change."""
+        """Fill ``target`` for the last ``rows`` of ``inputs``, as if the earlier inputs had already been applied.
+
+        ``state`` is not modified.
+        """
 
 
 class Convolution(Recurrence):
-    """The node that puts a convolution's earlier inputs before those of the pass. It must still be computed after `resume`."""
+    """The node that prepends a convolution's earlier inputs to the new ones. It must still run after `resume`."""
 
     def __init__(self, node: GgmlTensor, write: GgmlTensor) -> None:
-        self._shape = node.source(0).ne[1::-1]  # channels, inputs
+        self._shape = node.source(0).ne[1::-1]  # The shape is [channels, inputs].
         super().__init__(write, math.prod(self._shape))
 
     def inputs_of(self, node: GgmlTensor) -> Inputs:
         return (node.source(1).floats()[0].swapaxes(1, 2),)
 
     def target_of(self, node: GgmlTensor) -> Array:
-        return node.source(0).floats()[0]  # the pass's copy of the state
+        return node.source(0).floats()[0]  # This is the pass's own copy of the state.
 
     def advance(self, state: Array, inputs: Inputs) -> None:
         columns = state.reshape(self._shape).T
@@ -109,7 +115,10 @@ class Convolution(Recurrence):
 
 
 class Scan(Recurrence):
-    """A scan, by the kernel that its graph would use. Its result is all rows' outputs, and then the new state."""
+    """A scan operator, run with the same kernel as in its graph.
+
+    Its result holds the outputs of all rows, followed by the new state.
+    """
 
     def __init__(
         self, node: GgmlTensor, write: GgmlTensor, backend: CpuBackend, kernels: Kernels | None, scratch: Scratch
@@ -158,7 +167,7 @@ class Scan(Recurrence):
         target[:] = outputs[-rows * self._output_size :]
 
     def _point_at(self, state: Array, inputs: Inputs) -> Array:
-        """Give the node these operands, which are contiguous. Returns the memory of its outputs."""
+        """Point the node at these contiguous operands, and return its output buffer."""
         rows = len(inputs[0])
         self._state.data = state.ctypes.data
         for (index, tensor), values in zip(self._inputs.items(), inputs, strict=True):
@@ -187,9 +196,9 @@ def _offset_in_cell(write: GgmlTensor) -> int:
 
 
 def state_writes(graph: Mapping[int, GgmlTensor]) -> dict[int, GgmlTensor] | None:
-    """Return the nodes that store new recurrent states, by the address of the convolution or the scan that makes each.
+    """Map the address of each convolution or scan to the node that stores its new recurrent state.
 
-    None if the graph reads or writes such a state in any other way.
+    Returns None if the graph reads or writes a recurrent state in any other way.
     """
     caches = recurrent_caches(graph.values())
     views = set(map(operator, VIEW_OPERATORS))

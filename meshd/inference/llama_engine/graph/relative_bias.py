@@ -1,9 +1,10 @@
-"""MPNet's attention bias, which llama.cpp lacks. The library computes the model as BERT, and this adds the bias on the way.
+"""Adds MPNet's relative attention bias, which llama.cpp lacks, while llama.cpp runs the model as BERT.
 
-Each head has a learned value for each distance between two tokens. Distances share 32 buckets, as in T5 (Raffel et al., 2020):
-half for each direction, exact up to 8, and logarithmic up to 128.
+Each head has a learned bias for each distance between two tokens. Distances share 32 buckets, as in T5 (Raffel et al.,
+2020): half for each direction, exact up to 8, and logarithmic up to 128.
 
-The same callback gives the model its exact GELU. The library's approximation is close enough for BERT, but not for this model.
+The same callback switches the model to exact GELU. llama.cpp's approximation is accurate enough for BERT, but not for
+MPNet.
 """
 
 from __future__ import annotations
@@ -19,19 +20,21 @@ from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tenso
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _EXACT, _HALF = 8, 16
-_SCORES: Final = b"kq-"  # the library's name for a layer's products of queries and keys
+_SCORES: Final = b"kq-"  # llama.cpp names a layer's attention scores with this prefix.
 _ACTIVATION: Final = b"ffn_gelu-"
-_UNARY_OPERATORS: Final = 20  # the library has at least so many
+_UNARY_OPERATORS: Final = 20  # ggml has at least this many unary operators.
 
 
 class RelativeBias:
-    """Adds a bias by distance to the scores of attention.
+    """Adds a relative position bias to attention scores.
 
-    ``table`` is ``[32, heads]``. Pass `see` as a context's callback; it must compute without flash attention.
+    ``table`` has the shape ``[32, heads]``. Install `see` as the evaluation callback of a context that has flash
+    attention disabled.
     """
 
     def __init__(self, table: Array, head_size: int, layers: int) -> None:
-        self._table = np.ascontiguousarray(table.T) * np.float32(math.sqrt(head_size))  # the softmax divides by it
+        # The bias is pre-scaled, because the softmax divides the scores by the square root of the head size.
+        self._table = np.ascontiguousarray(table.T) * np.float32(math.sqrt(head_size))
         self._layers, self._added = layers, 0
         self._bias: Array = np.empty(0, np.float32)
         self._name, self._size = function("get_name", ctypes.c_char_p, _ADDRESS), function("nbytes", _SIZE, _ADDRESS)
@@ -41,18 +44,18 @@ class RelativeBias:
         self._exact_gelu = next(number for number in range(_UNARY_OPERATORS) if name_of(number) == b"GELU_ERF")
 
     def begin(self, tokens: int) -> None:
-        """Get ready for a text of this length."""
-        offset = np.arange(tokens)[None, :] - np.arange(tokens)[:, None]  # of the key from the query
+        """Compute the bias for a text of ``tokens`` tokens."""
+        offset = np.arange(tokens)[None, :] - np.arange(tokens)[:, None]  # This is key position minus query position.
         distance = np.abs(offset)
-        # The thresholds are powers of the root of 2, so squares decide them without rounding.
+        # The bucket thresholds are powers of sqrt(2), so comparing squares avoids rounding errors.
         far = _EXACT + np.searchsorted(_EXACT**2 << np.arange(1, _HALF - _EXACT), distance**2, side="right")
         buckets = np.where(distance < _EXACT, distance, far) + _HALF * (offset > 0)
         self._bias, self._added = self._table.take(buckets, axis=1), 0
 
     def see(self, node: int, ask: bool, _data: int) -> bool:
-        """Add the bias to a layer's scores, as the evaluation callback.
+        """Handle the evaluation callback by adding the bias to a layer's attention scores.
 
-        The library asks whether a node is wanted, and shows it once it is computed.
+        llama.cpp first calls with ``ask`` set to select nodes, and calls again after computing each selected node.
         """
         if ask:
             name = self._name(node)
@@ -60,7 +63,7 @@ class RelativeBias:
                 GgmlTensor.from_address(node).op_params[0] = self._exact_gelu
             return bool(name.startswith(_SCORES))
         heads, tokens, _ = self._bias.shape
-        keys, rest = divmod(self._size(node), 4 * heads * tokens)  # the library pads them
+        keys, rest = divmod(self._size(node), 4 * heads * tokens)  # llama.cpp pads the number of keys.
         if keys >= tokens and not rest:
             scores = np.empty((heads, tokens, keys), np.float32)
             self._get(node, scores.ctypes.data, 0, scores.nbytes)

@@ -1,7 +1,7 @@
-"""The interface by which meshd computes some nodes of llama.cpp's graph in a way of its own.
+"""The interface for overriding how individual nodes of llama.cpp's graph are computed.
 
-A pass, a segment's weights and its KV each bring their rules. The first rule that takes a node computes it, and the
-library computes the nodes that none takes. Rules are asked when a `Program` is built, and not for every token.
+The pass, the segment's weights and its KV cache each supply rules. The first matching rule computes a node, and
+llama.cpp computes the nodes that match none. Rules are evaluated when a `Program` is built, not for every token.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ Step: TypeAlias = GgmlTensor | Callable[[], None]
 
 
 class NodeRule(Protocol):
-    """One way to compute some nodes of one graph. It sees them in their order."""
+    """A rule that overrides how some nodes of one graph are computed. It receives the nodes in graph order."""
 
     @abstractmethod
     def steps(self, node: GgmlTensor) -> Sequence[Step] | None:
         """Return the steps that take the place of ``node``, or None to leave it to the next rule."""
 
     def interrupt(self) -> None:
-        """Note that Python runs before the next node, and may change a tensor."""
+        """Notify the rule that a Python step, which may modify tensors, runs before the next node."""
         return
 
     def prepare(self) -> None:

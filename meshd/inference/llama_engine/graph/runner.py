@@ -1,8 +1,8 @@
-"""Computes a part of the graph on the processor.
+"""Computes part of llama.cpp's graph on the CPU.
 
-The library builds the graph and fills its inputs, but computes nothing. The runner takes the nodes once for each shape of
-a pass (`recorder.py`), points some at other caches (`kv/head_major.py`, `kv/window_cache.py`), and compiles those that are
-needed (`program.py`). So Python does nothing for each node of a pass, and layers before the entry cost nothing.
+llama.cpp builds the graph and fills its inputs, but does not run it. The runner records the nodes once per batch shape
+(`recorder.py`), redirects some to other caches (`kv/head_major.py`, `kv/window_cache.py`), and compiles the ones it
+needs (`program.py`). A pass therefore has no per-node Python overhead, and skipped layers cost nothing.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kv.head_major import HeadMajorCache, buffers_are_known
 from meshd.inference.llama_engine.kv.window_cache import Masks, WindowCache
 
-_PROGRAMS: Final = 2  # that are kept of one graph, for different parts of its layers
+_PROGRAMS: Final = 2  # This many programs, for different layer ranges, are cached per graph.
 
 Rules: TypeAlias = Callable[[Pass, Mapping[int, GgmlTensor]], list[NodeRule]]
-"""Makes new rules for a pass and all nodes of its graph."""
+"""A function that creates the rules for a pass, given all nodes of its graph."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Compiled:
-    """A program with the masks of its sliding windows. ``key`` is all that it depends on beside its graph."""
+    """A cached program with its sliding-window masks. ``key`` holds everything it depends on other than the graph."""
 
     key: tuple[object, ...]
     program: Program
@@ -36,7 +36,7 @@ class _Compiled:
 
 
 class GraphRunner:
-    """`Evaluator` on the processor. Call `prepare` before the context holds anything."""
+    """The `Evaluator` for the CPU. Call `prepare` while the context is still empty."""
 
     def __init__(self, backend: CpuBackend, rules: Rules, windows: WindowCache | None) -> None:
         self._rules = rules
@@ -49,7 +49,7 @@ class GraphRunner:
         return self._recorder.see(node, ask)
 
     def prepare(self, process: Callable[[], bool]) -> dict[int, GgmlTensor]:
-        """Record a graph without computing it, and lay the caches out. Returns its nodes, by their addresses in the library."""
+        """Record a graph without computing it, set up the KV cache layout, and return the nodes by address."""
         self._recorder.record(process)
         nodes = self._recorder.present.nodes
         if self._cache is None and buffers_are_known():

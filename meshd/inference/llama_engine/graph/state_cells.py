@@ -1,8 +1,8 @@
-"""The cells in which llama.cpp keeps recurrent states: one row of each cache for each sequence.
+"""Arranges the cells in which llama.cpp stores recurrent states, one cache row per sequence.
 
-The sessions of a pass must lie in consecutive cells. So the library's graph moves states about, layer by layer, and clears those
-of new sessions. A pass that left layers out, or ended early, would then mix the sessions up. `StateCells` does all that before
-the pass instead, and only for the cells that change.
+The sessions of a pass must occupy consecutive cells, so llama.cpp's graph moves states layer by layer and clears those
+of new sessions. A pass that skipped layers or stopped early would then mix up the sessions. `StateCells` does this work
+before the pass instead, and only for the cells that change.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ from typing import Final
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, operator
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
-_SOURCES: Final = b"rs_s_copy"  # the library's input that says where each state of a pass lies now
+_SOURCES: Final = b"rs_s_copy"  # This graph input gives the cell that currently holds each recurrent state of a pass.
 
 
 def recurrent_caches(nodes: Iterable[GgmlTensor]) -> set[int]:
-    """Return the addresses of a graph's caches of recurrent state. Their names do not tell: some graphs change them."""
+    """Return the addresses of a graph's recurrent state caches. They cannot be found by name, as some graphs rename them."""
     gathers = operator("GET_ROWS")
     found = (node for node in nodes if node.op == gathers and node.source(1).whole().name == _SOURCES)
-    return {node.source(0).view_src for node in found if node.ne[0]}  # a layer may have no convolution
+    # The node is empty if the layer has no convolution.
+    return {node.source(0).view_src for node in found if node.ne[0]}
 
 
 def is_gathered_from(tensor: GgmlTensor, cache: int) -> bool:
@@ -38,11 +39,12 @@ def is_move(node: GgmlTensor) -> bool:
 
 
 class StateCells(NodeRule):
-    """The rule that arranges the recurrent states for a pass of ``graph``, in place of its nodes that would."""
+    """A rule that moves recurrent states into place before a pass, replacing the graph nodes that normally do so."""
 
     def __init__(self, graph: Mapping[int, GgmlTensor]) -> None:
         self._caches = recurrent_caches(graph.values())
-        moves = {node.op: node for node in graph.values() if self._moves(node)}  # those of any layer will do
+        # All layers make the same moves, so one node per operator is enough.
+        moves = {node.op: node for node in graph.values() if self._moves(node)}
         self._clear = moves[operator("FILL")]
         self._put_back = moves[operator("CPY")]
         cells = self._put_back.source(0).source(0).source(1).whole()
@@ -51,7 +53,7 @@ class StateCells(NodeRule):
         self._first = 0
 
     def state(self, cache: bytes, session: int) -> Array:
-        """Return the cell that the pass's session of this index has in the cache of this name."""
+        """Return a session's state in the named cache. ``session`` is its index within the pass."""
         return self._states[cache][self._first + session]
 
     def steps(self, node: GgmlTensor) -> Sequence[Step] | None:

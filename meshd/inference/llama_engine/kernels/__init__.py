@@ -1,1 +1,4 @@
-"""meshd's own kernels for processors: the same bits for any batch, on every processor and system. The C source is in ``c/``."""
+"""meshd's CPU kernels, whose results are bit-identical across batch sizes, CPUs and operating systems.
+
+Start at `translate`, which substitutes them into a graph, and `native`, which loads them. The C source is in ``c/``.
+"""

@@ -1,6 +1,7 @@
-"""Turns the mask of a pass into the plan by which attention.c works: which cells each row sees, and which rows go together.
+"""Converts an attention mask into the work plan for attention.c.
 
-All layers with one mask share the plan, so it is made once for each pass.
+The plan lists the KV cells that each row attends to, and groups the rows into tasks. Layers with the same mask share a
+plan, so it is built once per pass.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ from meshd.inference.llama_engine.ggml import Array, GgmlTensor
 from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, LIST, mask_of
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
-_MOST_QUERIES: Final = 96  # of a task
-_FEWEST_QUERIES: Final = 24  # fewer would spend more time on reading the cache than on computing
-_MOST_SCORES: Final = 1 << 19  # of a task, unless it has the fewest queries
-_QUERIES_AT_ONCE: Final = 6  # ``QUERIES`` in attention.c
+_MOST_QUERIES: Final = 96
+_FEWEST_QUERIES: Final = 24  # A task with fewer queries would spend more time reading the KV cache than computing.
+# This limits the attention scores per task, unless the task is already down to `_FEWEST_QUERIES`.
+_MOST_SCORES: Final = 1 << 19
+_QUERIES_AT_ONCE: Final = 6  # This must match ``QUERIES`` in attention.c.
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +35,10 @@ class RowGroup:
 
 
 def row_groups(visible: Array, cells: Array) -> Iterator[RowGroup]:
-    """Group the rows of a boolean mask ``[rows, columns]``, whose columns stand for ``cells``.
+    """Group the rows of a boolean mask ``[rows, columns]``, whose columns correspond to ``cells``.
 
-    A row joins the one before if it sees that one's last cell. No other session does, so no session reads another's cells.
+    A row joins the previous row's group if it attends to that row's last cell. Only rows of the same session do, so a
+    group never spans sessions.
     """
     if len(visible) == 1:
         own = cells[visible[0]]
@@ -73,7 +76,7 @@ class _Plan(ctypes.Structure):
 class AttentionPlan:
     """The attention kernel's work plan for ``node``, shared by all nodes with the same `key_of`.
 
-    Call `update` before each pass, when the mask is there.
+    Call `update` before each pass, after the mask has been filled in.
     """
 
     def __init__(self, node: GgmlTensor, kernels: Kernels, scratch: Scratch, threads: int) -> None:
@@ -88,7 +91,7 @@ class AttentionPlan:
         self._width = max(keys.ne[0], values.ne[0])
         self._cells = min(keys.ne[1], values.ne[1])
         self._plan = _Plan()
-        self._arrays: tuple[Array, ...] = ()  # that the plan points into
+        self._arrays: tuple[Array, ...] = ()  # This keeps alive the arrays that the C struct points into.
         self.address = ctypes.addressof(self._plan)
 
     @staticmethod
@@ -135,9 +138,9 @@ class AttentionPlan:
             yield from row_groups((own != HIDDEN) & (cells >= 0), cells)
 
     def _cell_lists(self, columns: int) -> Array:
-        """Return the cell of each column of the mask: ``[lists, columns]``.
+        """Return the KV cell index of each mask column, shaped ``[lists, columns]``.
 
-        Without a list, a column is the cell of that number.
+        If the node has no cell list, column ``i`` is cell ``i``.
         """
         if not self._node.src[LIST]:
             return np.broadcast_to(np.arange(columns, dtype=np.int32), (self._lists, columns))
@@ -146,7 +149,7 @@ class AttentionPlan:
         return np.ndarray(listed.ne[1::-1], np.int32, memory, strides=listed.nb[1::-1])
 
     def _task_queries(self, queries: int, cells: int) -> int:
-        """How many of a group's queries make one task. The tasks are about equal, and there is one for every thread."""
+        """Return the number of queries per task, chosen so that tasks are about equal and every thread gets one."""
         most = min(max(_MOST_SCORES // max(cells, 1), _FEWEST_QUERIES), _MOST_QUERIES)
         tasks = max(-(-queries // most), -(-self._threads // (self._cache_heads * self._lists)))
         step = -(-queries // tasks)

@@ -1,7 +1,8 @@
-"""The libraries of meshd's kernels: which there are, where they lie, and how one is compiled.
+"""Lists, locates and compiles the shared libraries of meshd's kernels.
 
-One compiler makes them for every device, and the same source gives the same bytes. So any device can compile for any other, and
-installations share libraries in the user's cache. `meshd.install.kernels` decides when. This needs only the standard library.
+One cross-compiler builds all targets reproducibly, so any device can compile for any other, and installations share
+libraries through the user's cache. `meshd.install.kernels` decides when to compile. This module needs only the standard
+library.
 """
 
 from __future__ import annotations
@@ -26,22 +27,23 @@ from meshd.staging import staging_folder
 SOURCES: Final = Path(__file__).absolute().with_name("c")
 BUILT: Final = SOURCES.with_name("built")
 IN_WHEEL: Final = f"meshd-{__version__}.dist-info/kernels"
-"""Where a wheel that a node has packed holds them. There they are no part of the build's hash, for older nodes too."""
+"""The folder of the kernel libraries in a wheel that a node builds. It is excluded from the build hash, even on older nodes."""
 SHIPPED: Final = SOURCES.parents[4] / IN_WHEEL
 
-COMPILER_VERSION: Final = "0.15.2"  # of the package ziglang, which has clang for every target
+COMPILER_VERSION: Final = "0.15.2"  # This is the version of the ziglang package, which bundles clang for every target.
 COMPILER_PROGRAM: Final = "zig.exe" if os.name == "nt" else "zig"
 COMPILE_S: Final = 1800.0
 
 PROCESSORS: Final = {
     "avx512-vnni": ("x86_64", "x86_64_v4+avx512vnni-prefer_256_bit"),
     "avx2-vnni": ("x86_64", "x86_64_v3+avxvnni"),
-    "avx2-wide": ("x86_64", "x86_64_v4-prefer_256_bit"),  # AVX2's products in the registers of AVX-512
+    # This variant uses AVX2's multiply instructions with AVX-512 registers.
+    "avx2-wide": ("x86_64", "x86_64_v4-prefer_256_bit"),
     "avx2": ("x86_64", "x86_64_v3"),
     "neon-dot": ("aarch64", "generic+dotprod"),
     "neon": ("aarch64", "generic"),
 }
-"""Each set of kernels, the best first, with the compiler's names for its architecture and processor."""
+"""Maps each kernel set, best first, to the compiler's names for its architecture and CPU."""
 
 _CPUINFO: Final = Path("/proc/cpuinfo")
 _CPU_FLAGS: Final = {
@@ -58,7 +60,7 @@ TUNED: Final = ("products.c", "attention.c", "node_filter.c", *_COMMON)
 SCALAR: Final = ("scalar_products.c", "scalar_attention.c", *_COMMON)
 EXACT: Final = ("-std=gnu11", "-ffp-contract=off", "-fno-math-errno", "-fno-strict-aliasing")
 WARNINGS: Final = ("-Wall", "-Wextra", "-Wshadow", "-Wvla", "-Wdouble-promotion", "-Werror", "-Wno-pass-failed")
-# Windows wants a function of the C library for a frame of 4 kB or more.
+# On Windows, a stack frame of 4 kB or more needs a C library function, so such frames are rejected.
 _FREESTANDING: Final = ("-ffreestanding", "-fvisibility=hidden", "-fno-stack-protector", "-Wframe-larger-than=4000")
 
 
@@ -71,7 +73,7 @@ class Target:
 
     @property
     def name(self) -> str:
-        """What ``/status`` calls these kernels: the instructions that multiply, whatever their width."""
+        """The name shown in ``/status``, which gives the multiply instructions but not the register width."""
         return self.kernels.removesuffix("-wide")
 
     @property
@@ -86,7 +88,8 @@ class Target:
     def flags(self) -> list[str]:
         architecture, processor = PROCESSORS[self.kernels]
         processor = "apple_m1" if (architecture, self.system) == ("aarch64", "darwin") else processor
-        own_name = ["-install_name", self.file] if self.system == "darwin" else []  # or it is a temporary path
+        # Without an explicit install name, a macOS library would embed its temporary path.
+        own_name = ["-install_name", self.file] if self.system == "darwin" else []
         return ["-target", f"{architecture}-{_SYSTEMS[self.system][0]}", "-mcpu", processor, *own_name]
 
 
@@ -100,20 +103,20 @@ BY_FILE: Final = {target.file: target for target in TARGETS}
 
 @functools.cache
 def source_mark() -> str:
-    """Return the version string that is compiled into each library: a hash of the C files, whatever their line ends."""
+    """Return the version string compiled into each library: a hash of the C files that ignores line endings."""
     texts = (path.read_text(encoding="utf-8") for path in sorted(SOURCES.rglob("*.[ch]")))
     return "meshd-kernels-" + hashlib.sha256("".join(texts).encode()).hexdigest()[:16]
 
 
 def _options(target: Target) -> list[str]:
-    """Return what the compiler is told about a target and the source, without any path."""
+    """Return the compiler options for ``target``, excluding all paths."""
     options = [*target.flags, "-OReleaseFast", "-fstrip", "-fomit-frame-pointer", "-fno-compiler-rt"]
     return [*options, "-cflags", *EXACT, *WARNINGS, *_FREESTANDING, f'-DSOURCE_MARK="{source_mark()}"', "--"]
 
 
 @contextmanager
 def _draft_of(path: Path) -> Iterator[Path]:
-    """Yield a path in a scratch folder, whose file then replaces ``path``. A running node may have that one mapped."""
+    """Yield a temporary path whose file then atomically replaces ``path``, which a running node may have mapped."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with staging_folder(path.parent) as scratch:
         draft = scratch / path.name
@@ -122,12 +125,12 @@ def _draft_of(path: Path) -> Iterator[Path]:
 
 
 def compiler_folder() -> Path:
-    """Return the place in the user's cache for the compiler."""
+    """Return the compiler's folder in the user's cache."""
     return cache_folder() / f"ziglang-{COMPILER_VERSION}"
 
 
 def compiler() -> Path | None:
-    """Return the compiler's program, if the cache has a copy or this Python has the package."""
+    """Return the path of the compiler in the user's cache or in the installed ziglang package, or None."""
     folders = [compiler_folder()]
     if (package := importlib.util.find_spec("ziglang")) and package.origin:
         installed = Path(package.origin).parent
@@ -141,7 +144,7 @@ def compile_c(target: Target, sources: Iterable[Path], output: Path, *, program:
     if (zig := compiler()) is None:
         raise FileNotFoundError(f"the compiler is missing: ziglang {COMPILER_VERSION}")
     kind = ["build-exe"] if program else ["build-lib", "-dynamic"]
-    with _draft_of(output) as made:  # the compiler leaves other files beside its own
+    with _draft_of(output) as made:  # The compiler writes extra files next to its output.
         scratch = made.parent
         places = ["--cache-dir", scratch, "--global-cache-dir", scratch, f"-femit-bin={made}", "--name", "kernels"]
         command = [zig, *kind, *places, *_options(target), *sources, SOURCES / "freestanding.c"]
@@ -149,21 +152,21 @@ def compile_c(target: Target, sources: Iterable[Path], output: Path, *, program:
 
 
 def is_current(path: Path) -> bool:
-    """Whether there is a library at ``path`` that was built of this source. A checkout may have one of an earlier commit."""
+    """Whether ``path`` is a library built from the current source. A checkout may contain a stale one."""
     try:
         library = path.read_bytes()
-    except OSError:  # It is missing, or only another user may read it.
+    except OSError:  # The file is missing, or is readable only by another user.
         return False
     return source_mark().encode() in library
 
 
 def installed(target: Target) -> Path | None:
-    """Return a target's library, if it has come with this meshd."""
+    """Return the path of the target's library if it was installed with meshd, or None."""
     return next(filter(is_current, (target.path, SHIPPED / target.file)), None)
 
 
 def find(target: Target) -> Path | None:
-    """Return a target's library, if it has come with this meshd or was compiled later."""
+    """Return the path of the target's library in the installation or in the user's cache, or None."""
     return installed(target) or next(filter(is_current, [cached_path(target)]), None)
 
 
@@ -175,17 +178,17 @@ def targets_of(system: str, architecture: str) -> list[Target]:
 def _of_this_python() -> list[Target]:
     if sys.maxsize < 1 << 32:
         return []
-    # Windows on ARM names the processor also to a Python for x86.
+    # On Windows on ARM, platform.machine() reports ARM even to an emulated x86 Python.
     machine = sysconfig.get_platform().removeprefix("win-") if os.name == "nt" else platform.machine()
     system = "linux" if sys.platform == "android" else sys.platform
     return targets_of(system, {"amd64": "x86_64", "arm64": "aarch64"}.get(machine, machine))
 
 
 def _cpu_flags() -> list[str]:
-    """Return the words among which the system names this processor's instructions; none if it does not."""
+    """Return the words of /proc/cpuinfo, which include the CPU flags, or an empty list if the flags are unavailable."""
     words = _CPUINFO.read_text(encoding="utf-8", errors="replace").split() if os.access(_CPUINFO, os.R_OK) else []
     is_arm = platform.machine() in ("aarch64", "arm64")
-    return words if ("asimd" if is_arm else "sse2") in words else []  # an emulator may show its host's
+    return words if ("asimd" if is_arm else "sse2") in words else []  # An emulator may report the host's flags.
 
 
 def own_targets() -> list[Target]:
@@ -195,7 +198,7 @@ def own_targets() -> list[Target]:
 
 
 def best_targets() -> list[Target]:
-    """Return the target that this device will run, or all candidates if the system does not tell."""
+    """Return the best target for this device, or all candidates if the CPU flags are unavailable."""
     return own_targets()[:1] if _cpu_flags() else own_targets()
 
 
@@ -206,7 +209,7 @@ def cache_folder() -> Path:
 
 
 def cached_path(target: Target) -> Path:
-    """Return the place of a target's library in the cache, which is named by all that its bytes depend on."""
+    """Return the cache path of a target's library, which contains a hash of all build inputs."""
     recipe = COMPILER_VERSION, TUNED, _options(target)
     return cache_folder() / hashlib.sha256(repr(recipe).encode()).hexdigest()[:16] / target.file
 
@@ -220,14 +223,14 @@ def cached(target: Target) -> Path:
 
 
 def store(path: Path, library: bytes) -> Path:
-    """Write a library to ``path`` in one step, and return that. Raises OSError."""
+    """Write a library to ``path`` atomically and return the path. Raises OSError."""
     with _draft_of(path) as draft:
         draft.write_bytes(library)
     return path
 
 
 def build(targets: Iterable[Target]) -> None:
-    """Give the package the libraries of the ``targets`` that it lacks. Raises as `compile_c` does."""
+    """Add any missing libraries for ``targets`` to the package. Raises the same errors as `compile_c`."""
     for target in targets:
         if installed(target) is None:
             store(target.path, cached(target).read_bytes())

@@ -1,4 +1,4 @@
-"""The tables of the types IQ1 to IQ3, from the ``gguf`` package, in the form that formats/grids.h describes."""
+"""Converts the ``gguf`` package's IQ1 to IQ3 lookup tables to the layout that formats/grids.h describes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kernels.native import untouched
 from meshd.models.gguf.tensor_types import TYPES
 
-_GRID_WORDS: Final = 2048  # as in formats/format.h
-_SHORT_ENTRIES: Final = 256  # so many entries of 4 take the low nibbles
+_GRID_WORDS: Final = 2048  # This must match formats/format.h.
+_SHORT_ENTRIES: Final = 256  # In a grid with four values per entry, this many entries are stored in the low nibbles.
 
 
 def grid_address(kind: int) -> int:

@@ -1,7 +1,7 @@
-"""Chooses the nodes of a graph that Python gets to see.
+"""Filters which graph nodes reach the Python evaluation callback.
 
-The library asks its evaluation callback about every node before a GPU begins. Python takes a millisecond or more for those of one
-token, so ``c/node_filter.c`` answers for all but a few.
+llama.cpp invokes the callback for every node before the GPU starts. In Python that costs a millisecond or more per
+token, so ``c/node_filter.c`` handles all but a few nodes.
 """
 
 from __future__ import annotations
@@ -38,8 +38,11 @@ class NodeFilter(ctypes.Structure):
         options.cb_eval_user_data = ctypes.addressof(self)
 
     def select(self, names: Iterable[bytes], *, rotations: bool = False, scalings: bool = False) -> None:
-        """Let the nodes with these names through. Of ``rotations`` that share their positions, the first comes through.
-        ``scalings`` come through in the first pass of each graph."""
+        """Forward the nodes with these ``names`` to Python.
+
+        ``rotations`` also forwards the first of the RoPE nodes that share a position tensor. ``scalings`` also forwards
+        ``SCALE`` nodes during the first pass of each graph.
+        """
         self.names = b"".join(name + b"\0" for name in names)
         self.rotation = operator("ROPE") if rotations else _NO_OPERATOR
         self.scaling = operator("SCALE") if scalings else _NO_OPERATOR

@@ -1,7 +1,7 @@
-"""Which kernel computes a node of ggml's graph, if any does.
+"""Selects the meshd kernel, if any, for a node of a ggml graph.
 
-The kernels trust their tensors, and a model's file may come from anybody. So every type, shape and stride that a kernel relies on
-is checked here. A node that fails a check is left to the library.
+The kernels do not validate their tensors, and model files are untrusted. Every type, shape and stride that a kernel
+relies on is therefore checked here. A node that fails a check is left to llama.cpp.
 """
 
 from __future__ import annotations
@@ -17,38 +17,41 @@ from meshd.inference.llama_engine.kernels.rope import FACTORS, RopeParameters
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 
 PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
-"""The kernels that need more than their node."""
+"""The names of the kernels that need extra data in addition to their graph node."""
 
-_MOST_EXPERTS: Final = 1024  # as in kernels.h
-_MOST_ROWS: Final = 65_535  # of a product: they are counted in 16 bits
-_MOST_RANKED: Final = 4096  # ranking takes the square of that
-_HEAD_UNIT: Final = 16  # the widest vector
+_MOST_EXPERTS: Final = 1024  # This must match kernels.h.
+_MOST_ROWS: Final = 65_535  # The matmul kernel stores row numbers in 16 bits.
+_MOST_RANKED: Final = 4096  # The length of a sorted row is limited, because the sort takes quadratic time.
+_HEAD_UNIT: Final = 16  # Head sizes must be a multiple of the widest SIMD vector.
 _SINKS: Final = 4
-_HADAMARD: Final = 1  # the hint in a product's second parameter
+_HADAMARD: Final = 1  # This value in a matmul's second parameter marks it as a Hadamard transform.
 _BLOCK_BYTES: Final = {int(kind): size for kind, (_, size) in BLOCKS.items()}
 _UNARY: Final = ("SIGMOID", "SILU", "GELU", "SOFTPLUS", "TANH", "EXP", "SQR", "SQRT")
 _GATED: Final = ("REGLU", "SWIGLU", "GEGLU", "SWIGLU_OAI")
 _MOVES: Final = ("NONE", "DUP", "CPY", "CONT", "CONCAT", "REPEAT", "PAD", "FILL", "GET_ROWS", "SET_ROWS", "SET")
 _SELECTIONS: Final = ("CLAMP", "RELU", "NEG", "ABS")
 _EXACT_IN_LIBRARY: Final = frozenset((*VIEW_OPERATORS, *_MOVES, *_SELECTIONS))
-"""Operators that only move, convert or select values. Even a plain quotient is not among them: a Mac's library leaves it to
-Accelerate, which need not round as IEEE 754 says."""
+"""The operators that only move, convert or select values, and so are exact in llama.cpp.
+
+Even division is excluded, because on macOS llama.cpp delegates it to Accelerate, which need not follow IEEE 754
+rounding.
+"""
 
 
 def kernel_for(node: GgmlTensor) -> str | None:
-    """The name of the kernel that can compute ``node``. A product also needs its weights packed."""
+    """Return the name of the kernel that can compute ``node``, or None. A matmul also needs packed weights."""
     found = _choices().get(node.op)
     return found(node) if found else None
 
 
 def is_exact_in_library(node: GgmlTensor) -> bool:
-    """Whether the library's result has the same bits on every device and in every batch."""
+    """Whether llama.cpp's result for ``node`` is bit-identical on every device and for every batch size."""
     rounds_to_bytes = node.type == Q8_0 and node.src[0] and node.source(0).type != Q8_0
     return name_of(node) in _EXACT_IN_LIBRARY and not rounds_to_bytes
 
 
 def name_of(node: GgmlTensor) -> str:
-    """ggml's name for what a node does, such as ``ADD`` or ``SILU``."""
+    """Return ggml's name for a node's operation, such as ``ADD`` or ``SILU``."""
     return str(function("op_desc", ctypes.c_char_p, ctypes.c_void_p)(ctypes.addressof(node)).decode())
 
 
@@ -84,7 +87,7 @@ def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
 
 
 def _has_rows(tensor: GgmlTensor, kind: int = F32) -> bool:
-    """Whether the values of each row lie side by side."""
+    """Whether the tensor has the type ``kind`` and each row is contiguous."""
     return bool(tensor.type == kind and tensor.nb[0] == _BLOCK_BYTES[kind])
 
 
@@ -108,7 +111,7 @@ def _can_rank(node: GgmlTensor) -> bool:
 
 
 def _broadcasts(node: GgmlTensor) -> bool:
-    """Whether repeating its second operand gives the shape of its first."""
+    """Whether the node's second operand can be broadcast to the shape of its first."""
     right = node.source(1)
     sizes = zip(node.ne[:], right.ne[:], strict=True)
     repeats = all(whole % part == 0 if part else whole == 0 for whole, part in sizes)
@@ -163,7 +166,7 @@ def _product_with_experts(node: GgmlTensor) -> str | None:
 
 
 def _hadamard(node: GgmlTensor) -> str | None:
-    """Return the kernel for the product by which llama.cpp rotates the rows that enter or leave a cache in Q8_0."""
+    """Return the kernel for the Hadamard rotation that llama.cpp applies around a Q8_0 KV cache, or None."""
     if node.op_params[1] != _HADAMARD or not node.source(0).name.startswith(b"cache_"):
         return None
     given = node.source(1)
@@ -184,7 +187,7 @@ def _storing(node: GgmlTensor) -> str | None:
 
 
 def _is_cache(tensor: GgmlTensor) -> bool:
-    """Whether its rows are keys or values that the kernels can read."""
+    """Whether the tensor has a KV cache type and layout that the kernels support."""
     if tensor.type not in (F16, Q8_0):
         return False
     block_values, _ = BLOCKS[TYPES(tensor.type)]
@@ -193,7 +196,7 @@ def _is_cache(tensor: GgmlTensor) -> bool:
 
 
 def _attention(node: GgmlTensor) -> str | None:
-    """Return the kernel for a node of attention, if it suits one.
+    """Return the attention kernel if it supports ``node``, or None.
 
     `AttentionPlan` checks the mask's shape and the cells, which change from pass to pass.
     """

@@ -1,7 +1,8 @@
-"""The weights of a slice's products, in the order in which the kernels read them (products.c).
+"""Repacks a slice's weight matrices into the layout that the kernels read (products.c).
 
-They are read from the store's files a piece at a time. The library's own tensors still point into those files, but it reads them
-only to look a token up, so the weights are in memory once. Errors: MemoryError, ModelRefused, WeightsDamaged, OSError.
+The weights are read from the model store in chunks. llama.cpp's tensors still map those files, but it reads them only
+for embedding lookups, so only one copy of the weights is resident. The module raises MemoryError, ModelRefused,
+WeightsDamaged or OSError.
 """
 
 from __future__ import annotations
@@ -27,16 +28,16 @@ COMMON_TYPES: Final = (
     *("Q4_K", "Q5_K", "Q6_K", "IQ4_XS", "Q8_0", "Q5_0", "Q4_0", "IQ4_NL", "MXFP4"),
     *("F32", "F16", "BF16"),
 )
-"""The types that `Suite.COMMON` tries. It names the arithmetic of most models, so no type may be added here."""
+"""The weight types that `Suite.COMMON` tests. Do not add any, because that would change most models' ``arith``."""
 PACKED_TYPES: Final = frozenset(TYPES[name] for name in dtypes.GGUF)
-"""The kernels have every type of weights that meshd stores."""
-PACKED_ROWS: Final = 32  # as in kernels.h
+"""The kernels support every weight type that meshd stores."""
+PACKED_ROWS: Final = 32  # This must match kernels.h.
 _ALIGNMENT: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class _Matrices:
-    """``count`` matrices of ``height`` rows: one, or one for each expert. ``origin`` is where the library has them."""
+    """A tensor of ``count`` matrices (one, or one per expert) of ``height`` rows. ``origin`` is its address in llama.cpp."""
 
     part: Part
     origin: int
@@ -74,7 +75,7 @@ class PackedMatrices:
             for tensor in tensors
             if _is_packable(tensor, by_name.get(tensor.name))
         }
-        # A stand-in is all zeros, and so takes no memory.
+        # Placeholder tensors are all zeros, so they use no physical memory.
         stand_ins = [each for each in self._matrices.values() if each.part.pieces is None]
         zeros = untouched(max((each.packed_bytes for each in stand_ins), default=0), small_pages=True)
         self._packed = {each.part.name: zeros for each in stand_ins}
@@ -106,7 +107,7 @@ class PackedMatrices:
 
 
 def pack_matrices(kernels: Kernels, parts: Iterable[Part], threads: int) -> dict[str, Array]:
-    """Pack those ``parts`` that have the shape of a product's weights, before a graph is there to show it."""
+    """Pack the ``parts`` that are shaped like matmul weights, before a graph exists to confirm their use."""
     matrices = [
         _Matrices(part, 0, part.shape[-1], part.shape[-2], math.prod(part.shape[:-2]))
         for part in parts
@@ -116,9 +117,9 @@ def pack_matrices(kernels: Kernels, parts: Iterable[Part], threads: int) -> dict
 
 
 def _pack_together(kernels: Kernels, matrices: Sequence[_Matrices], threads: int) -> dict[str, Array]:
-    """Pack ``matrices`` into one new block of memory, and return each one's part of it by name.
+    """Pack ``matrices`` into one new allocation, and return a view of each by name.
 
-    On Linux it has huge pages. With small ones, both packing and every pass would wait for the page tables.
+    On Linux the allocation uses huge pages, because page-table overhead would slow both packing and every pass.
     """
     memory = untouched(sum(each.packed_bytes for each in matrices))
     if sys.platform == "linux":
@@ -138,7 +139,7 @@ def _pack(kernels: Kernels, matrices: _Matrices, packed: Array) -> None:
     part = matrices.part
     address = packed.ctypes.data
     done_rows = 0
-    rest = b""  # the pieces of a draft head's file may end within a row
+    rest = b""  # A chunk of a draft head's file may end in the middle of a row.
     misshapen = f"{part.name} does not consist of {matrices.height} rows of {matrices.width} weights"
     for piece in part.pieces() if part.pieces else ():
         data = rest + piece if rest else piece

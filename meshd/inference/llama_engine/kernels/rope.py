@@ -17,15 +17,18 @@ import numpy as np
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor
 
 NEIGHBOURS, HALVES, SECTIONS, INTERLEAVED_SECTIONS = 0, 2, 8, 40
-"""The modes of ggml that the kernel knows: which two values are a pair, and whether a token has four positions."""
-FACTORS: Final = 2  # the operand that divides the frequencies
+"""The ggml RoPE modes that the kernel supports.
+
+A mode sets how dimensions are paired, and whether a token has four position coordinates.
+"""
+FACTORS: Final = 2  # This is the index of the RoPE operand that holds the frequency divisors.
 
 _FREQUENCY: Final = np.dtype([("turns", np.float64), ("magnitude", np.float32), ("axis", np.int32)])
 _TURN: Final = Decimal(math.tau)
 
 
 class RopeParameters(NamedTuple):
-    """The parameters of a node, in ggml's order. ``dimensions`` values from ``offset`` on are rotated."""
+    """The parameters of a RoPE node, in ggml's order. It rotates ``dimensions`` values, starting at ``offset``."""
 
     unused: int
     dimensions: int
@@ -72,7 +75,7 @@ def frequencies(node: GgmlTensor) -> Array:
     if node.src[FACTORS]:
         found = found.copy()
         factors = (ctypes.c_float * len(found)).from_address(node.source(FACTORS).data)
-        with np.errstate(all="ignore"):  # a stand-in for another node's layer has zeros
+        with np.errstate(all="ignore"):  # The divisors are zero in a placeholder layer.
             found["turns"] /= np.ctypeslib.as_array(factors)
     return found
 
@@ -94,9 +97,9 @@ def _frequencies(rotation: RopeParameters) -> Array:
 
 
 def _unscaled_shares(rotation: RopeParameters) -> list[Decimal]:
-    """Return the share of each pair's frequency that stays unscaled.
+    """Return the fraction of each pair's frequency that stays unscaled.
 
-    YaRN (Peng et al., 2023) leaves the quick pairs as they are, scales the slow ones, and blends those between.
+    YaRN (Peng et al., 2023) keeps the high frequencies, scales the low ones, and interpolates in between.
     """
     pairs = rotation.dimensions // 2
     if not rotation.extrapolation:
