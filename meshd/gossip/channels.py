@@ -1,6 +1,6 @@
-"""Discovery channels: ways to learn the addresses of other nodes. A channel proves nothing; gossip tries what it finds.
+"""Discovery channels find the addresses of other nodes. Their results are unverified hints, which gossip then probes.
 
-To add one, write a class with the methods of `DiscoveryChannel` in a module of its own, and add a row to `CHANNELS`.
+To add a channel, implement `DiscoveryChannel` in a new module and register it in `CHANNELS`.
 """
 
 from __future__ import annotations
@@ -39,4 +39,4 @@ class DiscoveryChannel(Protocol):
 CHANNELS: Final[Mapping[str, Callable[[Config, NodeId, Endpoint], DiscoveryChannel | None]]] = {
     "mdns": mdns_channel,
 }
-"""By name, a function that makes the channel from the settings, the node id and the bound mesh address; None if it is off."""
+"""The channel factories by name. Each takes the settings, node id and bound address, and returns None if disabled."""

@@ -1,13 +1,15 @@
 """The sans-I/O core of SWIM gossip: tracks membership and decides what to send.
 
-``receive``, ``tick`` and the reports return effects. Call ``tick`` at ``deadline()``. ``now`` is monotonic seconds. The core
-composes `membership`, `failure_detector` or `window_detector`, `dissemination`, `refutation`, `recall`, `reach`, `seeds`, `sites`
-and `sightings` over one `state`.
+``receive``, ``tick`` and the other input methods return effects. Call ``tick`` at ``deadline()``. ``now`` is monotonic
+seconds. The core composes `membership`, `failure_detector` or `window_detector`, `dissemination`, `refutation`,
+`recall`, `reach`, `seeds`, `sites` and `sightings` over one shared `state`.
 
-Rules of evidence:
-* Only a member's own packet, or an answer on its link (`heard`), updates its last-heard time.
-* Only its own signed statement lifts an accusation. A node that hears from the accused sends it the accusation to refute.
-* Addresses are hints; a sealed datagram's sender is a fact.
+Invariants:
+
+* Only a member's own packet, or a reply on its link (`heard`), updates its last-heard time.
+* Only a member's own signed statement clears a suspicion. A node that receives a packet from a suspect sends it the
+  suspicion, so that it can refute.
+* Addresses are only hints. A sender is identified by its authenticated datagram.
 """
 
 from __future__ import annotations
@@ -50,10 +52,7 @@ from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus, under
 
 
 class GossipCore:
-    """The SWIM membership protocol of one node, as a state machine.
-
-    ``sign`` and ``verify`` are handed in, as is the randomness.
-    """
+    """The SWIM membership state machine of one node. The caller injects signing, verification and randomness."""
 
     def __init__(
         self,
@@ -105,7 +104,7 @@ class GossipCore:
 
     @property
     def advert(self) -> Advert:
-        """This node's advert, with its current incarnation."""
+        """This node's advertisement, with its current incarnation."""
         return self._local.advert
 
     @property
@@ -131,16 +130,16 @@ class GossipCore:
         return None if record is None else NodeStatus(record.belief.rank.name.lower())
 
     def addresses_of(self, node_id: NodeId) -> tuple[Endpoint, ...]:
-        """Where a member can be reached, best first."""
+        """Return a member's addresses in order of preference."""
         record = self._room.records.get(node_id)
         return tuple(record.addresses()) if record is not None else ()
 
     def gateways_to(self, node_id: NodeId) -> list[NodeId]:
-        """Return the members through which to try a node, best first."""
+        """Return the members to try as relays to a node, best first."""
         return self._reach.gateways_to(node_id)
 
     def detours_to(self, node_id: NodeId) -> tuple[Endpoint, ...]:
-        """Return the addresses that a member's advert ranks below the address at which it answers."""
+        """Return a member's advertised addresses that rank below the address currently in use."""
         record = self._room.records.get(node_id)
         if record is None or record.advert is None:
             return ()
@@ -155,7 +154,7 @@ class GossipCore:
         return self._done(now)
 
     def greet(self, endpoints: Iterable[Endpoint], now: float) -> list[Effect]:
-        """Ping addresses once, whoever may be there."""
+        """Ping each address once, whether or not it belongs to a known member."""
         self._enter(now)
         for endpoint in endpoints:
             self._dialer.greet(endpoint, now)
@@ -166,7 +165,7 @@ class GossipCore:
         self._dialer.candidates.remove(endpoints, via)
 
     def set_advert(self, advert: Advert, now: float) -> list[Effect]:
-        """Update our advert. A change of ``draining`` goes directly to all members."""
+        """Update this node's advertisement. A change of ``draining`` is sent directly to all members."""
         self._enter(now)
         drained = advert.draining != self._local.advert.draining
         if advert.addresses != self._local.advert.addresses:
@@ -176,7 +175,7 @@ class GossipCore:
         return self._done(now)
 
     def set_health(self, health: Health, now: float) -> list[Effect]:
-        """Take a health sample. A flip of ``jammed`` is a rumour; the rest is piggybacked on pings and acks."""
+        """Record a health sample. A change of ``jammed`` is gossiped at once, and the rest is piggybacked on probes."""
         self._enter(now)
         flipped = health.jammed != self._health.jammed
         self._health = health
@@ -187,14 +186,14 @@ class GossipCore:
         return self._done(now)
 
     def leave(self, now: float) -> list[Effect]:
-        """Send our leave to all members. Call it two or three times, 100 ms apart: datagrams get lost."""
+        """Announce to all members that this node is leaving. Call this 2 or 3 times, 100 ms apart, to cover packet loss."""
         self._enter(now)
         self._local.leave(now)
         self._spreader.everybody(self._room.own_word(advert=False), now)
         return self._done(now)
 
     def heard(self, node_id: NodeId, now: float) -> list[Effect]:
-        """Count an answer on a node's link as a packet from it."""
+        """Treat a reply on a node's link as evidence that the node is alive."""
         self._enter(now)
         record = self._room.records.get(node_id)
         if record is not None:
@@ -202,13 +201,13 @@ class GossipCore:
         return self._done(now)
 
     def linked(self, ways: Mapping[NodeId, Way], now: float) -> list[Effect]:
-        """Take the ways of all open links."""
+        """Record the network path (direct or relayed) of every open link."""
         self._enter(now)
         self._reach.follow(ways, now)
         return self._done(now)
 
     def sighted(self, beacon: Beacon, lifetime_s: float, now: float) -> list[Effect]:
-        """Take another node's verified beacon, which counts for ``lifetime_s``."""
+        """Record another node's verified beacon, which stays valid for ``lifetime_s``."""
         self._enter(now)
         self.sightings.add(beacon, lifetime_s, now)
         return self._done(now)
@@ -226,7 +225,7 @@ class GossipCore:
         return self._done(now)
 
     def refused(self, node_id: NodeId, now: float) -> list[Effect]:
-        """Handle a connection that a node's device has refused: its silence is no hiccup."""
+        """Handle a refused connection, which shows that the node's process is down and not just the network."""
         self._enter(now)
         if (record := self._room.records.get(node_id)) is not None and record.may_be_dialled:
             self._recall.refused(record)
@@ -257,16 +256,16 @@ class GossipCore:
         self._dialer.candidates.ours(source)
 
     def cloned(self, source: Endpoint, now: float) -> list[Effect]:
-        """Handle another device at ``source`` that runs with our key."""
+        """Handle a cloned device at ``source`` that uses this node's identity key."""
         self._enter(now)
         self._refutation.cloned(source, now)
         return self._done(now)
 
     def doubled(self, node_id: NodeId, source: Endpoint, now: float) -> list[Effect]:
-        """Handle a clone of a member that answers elsewhere: send it that member's advert."""
+        """Handle a clone of a member at another address, by sending it the original's advertisement."""
         self._enter(now)
         record = self._room.records.get(node_id)
-        # Rate-limited: two nodes that take each other for clones would answer each other's answers.
+        # Without a rate limit, two nodes that each consider the other a clone would reply to each other forever.
         if record is not None and now >= record.doubled_at + self.settings.period_s / 4:
             record.doubled_at = now
             self._requests.give([node_id], source, now)
@@ -320,7 +319,7 @@ class GossipCore:
         return effects
 
     def _pause(self, gap: float, now: float) -> None:
-        """Recover from a local pause: silence during it is no evidence, so probe again."""
+        """Recover from a pause of this process. Missed replies during the pause prove nothing, so probing restarts."""
         self._detector.abandon(now)
         self._room.awareness.change(1)
         if gap >= self.settings.tombstone_s:
@@ -329,7 +328,7 @@ class GossipCore:
         self._room.effects.append(Event("pause", self.node_id, self._local.advert.name, {"gap_s": round(gap, 3)}))
 
     def _regain(self, gap: float, now: float) -> None:
-        """After isolation or a pause: extend suspicions, stop spreading ours, and push-pull now."""
+        """Recover from isolation or a pause: extend suspicion timeouts, stop gossiping our suspicions, and resync."""
         self._table.give_time(gap)
         self._room.rumours.drop_label(self.node_id)
         self._room.timers.set(("push-pull", None), now)
@@ -337,7 +336,7 @@ class GossipCore:
     # --- datagrams
 
     def receive(self, payload: bytes, sender: NodeId, source: Endpoint, now: float) -> list[Effect]:
-        """Handle one opened datagram. Raises BadDatagram if it cannot be read; nothing has changed then."""
+        """Handle one decrypted datagram. Raises BadDatagram, without changing any state, if it is malformed."""
         datagram = datagram_untrusted(payload)
         self._enter(now)
         if sender == self.node_id:
@@ -404,7 +403,7 @@ class GossipCore:
         try:
             record = self._pushpull.learn(word, now)
         except BadDatagram:
-            return  # counted by the member table; the rest of the datagram is its sender's own
+            return  # The member table counts forged statements. The rest of the datagram is still authentic.
         if record is not None:
             if record.via == "gossip":
                 record.via = self._via(source, *record.endpoints())
@@ -419,9 +418,10 @@ class GossipCore:
         self._refutation.knock(elsewhere, now)
 
     def _jam(self, jam: Jam, now: float) -> None:
-        """Take in a rumour that a node is jammed, or no longer.
+        """Merge a gossip update about a node's ``jammed`` (overloaded) flag.
 
-        Forward only a flip: a rumour's age is fixed when it is packed, so an echo of our own looks newer.
+        It is forwarded only if the flag changed. An update's age is fixed when it is encoded, so an echo would look
+        newer.
         """
         jammed = self._room.jammed(jam.record.who)
         record = self._room.heard_health(jam.record, now)
@@ -436,7 +436,7 @@ class GossipCore:
         return self._dialer.candidates.via(endpoints) or "gossip"
 
     def _accuse(self, record: Record, now: float) -> None:
-        """Suspect a member that the detector found silent, unless the fault may be ours or its gateway's."""
+        """Suspect a member that failed a probe, unless this node or the member's gateway may be at fault."""
         is_excused = self._reach.excuses(record, now)
         if not is_excused and self._room.guard.isolated_until(now, self._room.live_peers) is None:
             self._table.accuse(record, now)
@@ -460,7 +460,7 @@ class GossipCore:
             self._room.effects.append(Exchange(record.node_id, tuple(record.endpoints())))
 
     def exchange_begin(self) -> bytes:
-        """The first message of an `Exchange` we start."""
+        """Return the first message of an `Exchange` that this node initiates."""
         return self._pushpull.begin()
 
     def exchange_reply(self, peer: NodeId, data: bytes, now: float) -> tuple[bytes | None, list[Effect]]:

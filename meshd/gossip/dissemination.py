@@ -1,4 +1,4 @@
-"""Gossip dissemination: push-pull anti-entropy, advert requests and rumour rounds. Formats are in `messages/`."""
+"""Gossip dissemination: push-pull anti-entropy, advertisement requests and broadcast rounds. See `messages/` for formats."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from meshd.vocabulary import WIRE, Advert, Endpoint, NodeId
 
 
 class PushPull:
-    """Both sides of push-pull anti-entropy, without per-exchange state.
+    """Implements both sides of push-pull anti-entropy, without per-exchange state.
 
-    The core consumes ``differed`` (the tables differed, so repeat soon) and ``elsewhere`` (the addresses of a run with our key on
-    another device).
+    The core reads two results. ``differed`` means that the tables differed, so the exchange should be repeated soon.
+    ``elsewhere`` holds the addresses of another device that uses this node's identity key.
     """
 
     def __init__(self, room: GossipState, owner: LocalAdvert, roster: MemberTable, verify: Verify) -> None:
@@ -64,7 +64,7 @@ class PushPull:
         return None
 
     def _elsewhere_untrusted(self, word: SignedAdvert, said: Statement) -> tuple[Endpoint, ...]:
-        """Return the addresses that a possible clone advertises and this node does not; () without its advert."""
+        """Return the addresses that a possible clone advertises and this node does not, or () if they are unknown."""
         if word.advert is None or short_hash(word.advert) != said.advert_hash:
             return ()
         try:
@@ -73,7 +73,7 @@ class PushPull:
             return ()
         return tuple(endpoint for endpoint in advert.addresses if endpoint not in self._local.advert.addresses)
 
-    # --- the side that calls
+    # --- Initiator
 
     def begin(self) -> bytes:
         return encode_exchange(ExchangeMessage(ExchangeStep.SUM, (self._own_word(),), fingerprint=self._fingerprint()))
@@ -95,7 +95,7 @@ class PushPull:
             ExchangeMessage(ExchangeStep.NEWS, self._words(news), accusations=self._suspicions(), wants=tuple(wants))
         )
 
-    # --- the side that answers
+    # --- Responder
 
     def serve_untrusted(self, data: bytes, peer: NodeId, now: float) -> bytes:
         message = exchange_untrusted(data, peer)
@@ -111,11 +111,12 @@ class PushPull:
             ExchangeMessage(ExchangeStep.ENTRIES, (self._own_word(),), entries=entries, accusations=self._suspicions())
         )
 
-    # --- what we have
+    # --- Helpers for both sides
 
     def _take(self, message: ExchangeMessage, now: float) -> None:
         for word in message.words:
-            with contextlib.suppress(BadDatagram):  # the member table counts a bad statement; keep the others
+            # An invalid statement is skipped, and the member table counts forgeries.
+            with contextlib.suppress(BadDatagram):
                 self.learn(word, now)
         for accusation in message.accusations:
             if accusation.subject == self._room.node_id:
@@ -138,7 +139,7 @@ class PushPull:
         return total.to_bytes(HASH_BYTES, "big")
 
     def _versions(self) -> list[tuple[NodeId, tuple[int, int]]]:
-        """Return the statement versions we can offer: ours, and those of live or left members that are not doubted."""
+        """Return the statement versions to offer: ours, and those of live or departed members unless possibly stale."""
         known = [
             (r.node_id, r.belief.statement.version)
             for r in self._room.records.values()
@@ -174,14 +175,13 @@ class PushPull:
         )
 
 
-# --- asking for adverts -----------------------------------------------------------------------------------------------
-# An unknown digest triggers a PULL, answered by a bounded number of NEWS datagrams. A stranger is a sender that is not yet a
-# member; only address and time are kept, for the latest `STRANGERS`. One with an incompatible wire version is listed but not
-# answered.
+# An unknown statement digest triggers a PULL request for the advertisement, which is answered with a bounded number of
+# NEWS datagrams. For senders that are not yet members, only the address and time are kept, up to `STRANGERS` of them. A
+# sender with an incompatible wire version is listed but gets no reply.
 
 STRANGERS: Final = 256
-STRANGER_S: Final = 30.0  # an incompatible node is gone after this much silence
-_AGAIN_PERIODS: Final = 0.25  # a question is not repeated sooner
+STRANGER_S: Final = 30.0  # An incompatible node is considered gone after this long without a packet.
+_AGAIN_PERIODS: Final = 0.25  # A PULL request is repeated only after this fraction of a protocol period.
 _DATAGRAMS: Final = 8
 
 
@@ -190,11 +190,11 @@ class _Stranger:
     source: Endpoint
     heard_at: float
     asked_at: float = -1e9
-    wire: int | None = None  # set only if incompatible
+    wire: int | None = None  # This is set only if the sender's wire version is incompatible.
 
 
 class AdvertRequests:
-    """Sends and answers PULL requests for adverts, and tracks strangers: senders that are not members yet."""
+    """Sends and serves PULL requests for advertisements, and tracks senders that are not yet members."""
 
     def __init__(self, room: GossipState) -> None:
         self._room = room
@@ -202,20 +202,20 @@ class AdvertRequests:
         self._again_s = _AGAIN_PERIODS * room.settings.period_s
 
     def ask(self, record: Record, source: Endpoint, now: float) -> None:
-        """Request a member's newest statement and advert from ``source``."""
+        """Request a member's newest statement and advertisement from ``source``."""
         if now >= record.asked_at + self._again_s:
             record.asked_at = now
             self._room.send(Kind.PULL, source, now, wants=[record.node_id])
 
     def ask_stranger(self, sender: NodeId, source: Endpoint, now: float) -> None:
-        """Request a stranger's advert, and send ours."""
+        """Request an unknown sender's advertisement, and send it ours."""
         stranger = self._stranger(sender, source, now)
         if now >= stranger.asked_at + self._again_s:
             stranger.asked_at = now
             self._room.send(Kind.PULL, source, now, wants=[sender], first=[self._room.own_word(advert=True)])
 
     def give(self, wants: Iterable[NodeId], source: Endpoint, now: float) -> None:
-        """Send the requested statements and adverts, packed into few datagrams."""
+        """Send the requested statements and advertisements, batched into a bounded number of datagrams."""
         page: list[bytes] = []
         pages = 0
         for packed in [p for p in (self._packed_word(node) for node in wants) if p is not None]:
@@ -238,11 +238,11 @@ class AdvertRequests:
             self._stranger(sender, source, now).wire = version
 
     def met(self, node_id: NodeId) -> None:
-        """Forget a stranger that became a member."""
+        """Stop tracking an unknown sender once it has become a member."""
         self._strangers.pop(node_id, None)
 
     def silent_foreigners(self, now: float) -> list[Record]:
-        """Return long-silent incompatible members; these are not probed."""
+        """Return the incompatible members that have timed out. The failure detector does not probe them."""
         return [
             r
             for r in self._room.records.values()
@@ -280,22 +280,21 @@ class AdvertRequests:
         return pack_word(SignedAdvert(record.belief.statement.encoded, None if record.wants_advert else record.blob))
 
 
-# --- spreading rumours ------------------------------------------------------------------------------------------------
-# While rumours are queued, a few random members get some every tenth of a period. Without peers, the spreader waits a full
-# period. It owns the timer key ``("spread", None)``.
+# While gossip updates are queued, they are sent to a few random members every tenth of a period. Without peers, the
+# next round waits a full period. The timer key is ``("spread", None)``.
 
-_FIRST_SHARE: Final = 0.2  # of a round: batches simultaneous changes
+_FIRST_SHARE: Final = 0.2  # Sending is delayed by this fraction of a round, to batch simultaneous changes.
 
 
 class Spreader:
-    """Sends the queued rumours to members, in rounds."""
+    """Sends the queued gossip updates to members in rounds."""
 
     def __init__(self, room: GossipState) -> None:
         self._room = room
         self._audience_at = 0.0
 
     def arm(self, now: float) -> None:
-        """Schedule a round if rumours are queued."""
+        """Schedule a round if any gossip updates are queued."""
         if len(self._room.rumours) and now >= self._audience_at:
             self._room.timers.set_earlier(("spread", None), now + self._room.settings.spread_s * _FIRST_SHARE)
 

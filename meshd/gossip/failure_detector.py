@@ -1,18 +1,20 @@
-"""The SWIM failure detector: each period a direct probe, then indirect probes and TCP in parallel, then a verdict.
+"""The SWIM failure detector. Each period it probes one member directly, then indirectly and over TCP in parallel.
 
-Targets follow a ring (`state.Ring`): in round k a node probes the live member k places after it by id. Pings carry k to keep
-rounds in step. So every member is probed exactly once a period, each time by another node. With SWIM's random order, one death in
-a hundred goes unprobed for 4 s (simulated, 40 nodes). Accused members sometimes jump the queue, to settle the suspicion early.
-``accuse`` is called at most once a period.
+Targets follow a ring (`state.Ring`): in round k, a node probes the live member k places after it by id. Pings carry k
+to synchronise the rounds, so every member is probed exactly once per period, each time by a different node. With SWIM's
+random order, 1 % of node failures go unprobed for 4 s (simulated with 40 nodes). Suspects are sometimes probed out of
+turn, to resolve the suspicion early. ``accuse`` is called at most once per period.
 
-Poor local health delays the verdict but not the next probe. Delaying both takes a minute to notice that half a room lost power
-(simulated).
+Poor local health extends the probe timeout but does not delay the next probe. If both were delayed, it would take a
+minute to detect that half the room had lost power (simulated).
 
-A member's own packets prevent a verdict, since it may receive badly. This applies only once it has answered a request of our
-current run. The replay window starts empty on each run, so recorded packets could otherwise keep a dead device alive.
+Any packet from a member prevents its probe from failing, since it may only have poor reception. This applies only after
+it has replied to a request since this node started. The replay window is empty after a restart, so replayed packets
+could otherwise keep a failed node alive.
 
-A ping is repeated until answered. Each repeat has its own sequence number, so a late ack still gives the right round trip. Each
-goes to the member's next address, so a dead interface costs 125 ms. Every wait for a far member is longer by its `allowance_s`.
+A ping is retransmitted until it is acknowledged. Each retransmission has its own sequence number, so a late ack still
+gives the correct round-trip time. Each goes to the member's next address, so a dead interface costs 125 ms. Timeouts
+for a remote member are extended by `allowance_s`.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from meshd.gossip.state import Check, GossipState
 from meshd.vocabulary import Endpoint, NodeId
 
 _MAX_RELAYS: Final = 256
-_VERIFIERS: Final = 3.0  # mean number of members that verify a suspicion at once
+_VERIFIERS: Final = 3.0  # On average, this many members probe a new suspect immediately.
 
 
 @dataclass(slots=True)
@@ -41,7 +43,8 @@ class _Probe:
     started: float
     repeat: int = 0
     helpers: int = 0
-    nacks: set[NodeId] = field(default_factory=set)  # by helper: each sends one for every address that it tried
+    # NACKs are counted per helper, because a helper sends one for every address that it tried.
+    nacks: set[NodeId] = field(default_factory=set)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,16 +63,17 @@ class SwimDetector:
         self._accused_at = -1e9
         self._urgent: deque[NodeId] = deque(maxlen=8)
         self._probes: dict[int, _Probe] = {}
-        self._pings: dict[int, tuple[_Probe, float]] = {}  # sequence number -> whose ping, when sent
+        # This maps a ping's sequence number to its probe and send time.
+        self._pings: dict[int, tuple[_Probe, float]] = {}
         self._relays: dict[int, _Relay] = {}
-        self._seq = room.rng.randrange(1 << 32)  # random, so that old acks cannot be replayed
+        self._seq = room.rng.randrange(1 << 32)  # A random start prevents the replay of old acks.
 
     def start(self, now: float) -> None:
         """Begin at a random phase, so that a room powered up together does not probe in step."""
         self._room.timers.set(("probe", None), now + self._room.rng.random() * self._room.settings.period_s)
 
     def accused(self, record: Record) -> None:
-        """Decide at random whether to probe an accused member next, so that only a few nodes verify each suspicion."""
+        """Decide at random whether to probe a suspect next, so that only a few nodes verify each suspicion."""
         others = max(1, self._room.live_peers - 1)
         if (
             self._room.settings.verify_suspicions
@@ -149,7 +153,7 @@ class SwimDetector:
             self._room.timers.set(("repeat", probe.number), probe.started + settings.ping_repeats_s[probe.repeat])
 
     def _accusation(self, record: Record) -> list[bytes]:
-        """Return the accusation to attach to a suspect's ping, so that it can refute."""
+        """Return the suspicion message to attach to a suspect's ping, so that the suspect can refute it."""
         b = record.belief
         if b.rank is not Rank.SUSPECT:
             return []
@@ -178,10 +182,10 @@ class SwimDetector:
         if record is None or not record.live:
             return
         if record.answered and record.last_heard_at is not None and record.last_heard_at >= probe.started:
-            record.direct_failures += 1  # alive, but our pings or its acks get lost
+            record.direct_failures += 1  # The member is alive, but our pings or its acks are being lost.
             return
         if len(probe.nacks) < probe.helpers or not probe.helpers:
-            self._room.awareness.change(1)  # helpers were silent too: the fault may be local
+            self._room.awareness.change(1)  # The helpers did not reply either, so the fault may be local.
         self._accused_at = now
         self._accuse(record, now)
 

@@ -1,7 +1,7 @@
-"""Homing: which outside addresses (`Advert.outside`) to try, because the member behind one is not heard. Pure.
+"""Decides which public addresses (`Advert.outside`) to dial in order to reconnect to unreachable members.
 
-An outside address outlasts its member's record, so a laptop finds home after any absence. It is never tried while its member is
-heard: at home, that would lead a neighbour's packets through the router.
+A public address is kept after its member is forgotten, so a laptop can reconnect to its home network after any absence.
+It is never dialled while the member is reachable, because that would send LAN traffic through the router.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _FALLBACK_PORTS: Final = 3
 
 
 def fallback_ports(port: int) -> range:
-    """Return the external ports of which a member maps one while its router keeps ``port`` for another address."""
+    """Return the external ports that a member falls back to if its router has mapped ``port`` to another host."""
     return range(port + 1, min(port + 1 + _FALLBACK_PORTS, 1 << 16))
 
 
@@ -27,14 +27,17 @@ def same_subnet(host: str, other: str) -> bool:
 
 
 class Homing:
-    """The room's outside addresses. ``remembered`` ones have no known owner, and count until a peer is heard."""
+    """Tracks the room's public addresses.
+
+    The ``remembered`` addresses come from disk and have no known owner. They are used until any peer responds.
+    """
 
     def __init__(self, remembered: Iterable[Endpoint]) -> None:
         self._remembered = list(remembered)[:_MOST]
         self._known: dict[NodeId, Endpoint] = {}
 
     def sought(self, peers: Sequence[Member]) -> list[Endpoint]:
-        """Learn from the peers' adverts, and return the addresses to try now."""
+        """Update the known public addresses from the peers' advertisements, and return those to dial now."""
         for peer in peers:
             if peer.advert.outside is None:
                 self._known.pop(peer.node_id, None)
@@ -47,7 +50,7 @@ class Homing:
         return list(dict.fromkeys((*unheard, *self._remembered)))
 
     def lost_home(self, peers: Sequence[Member]) -> Endpoint | None:
-        """Return an outside address of the room if all members are gone, unless its owner is known to have stopped."""
+        """If all peers are gone, return a public address whose node is not known to have stopped. Otherwise return None."""
         if any(peer.state not in (NodeStatus.DEAD, NodeStatus.LEFT) for peer in peers):
             return None
         stopped = {peer.node_id for peer in peers if _has_stopped(peer)}
@@ -55,9 +58,10 @@ class Homing:
         return next(iter((*silent, *self._remembered)), None)
 
     def is_urgent(self, peers: Sequence[Member]) -> bool:
-        """Whether the addresses are worth more tries than any seed gets: nobody is heard, or an owner has fallen silent.
+        """Return whether to retry the public addresses more often than ordinary seeds.
 
-        One that has left, or is forgotten, may stay away for ever.
+        This is the case if no peer responds, or if the owner of a public address does not. Owners that have left or
+        been forgotten are ignored, since they may never return.
         """
         owners = (peer for peer in peers if peer.node_id in self._known and peer.state is not NodeStatus.LEFT)
         return not any(map(_is_heard, peers)) or not all(map(_is_heard, owners))

@@ -26,13 +26,14 @@ from meshd.vocabulary import Endpoint, NodeId, is_node_id
 
 SERVICE: Final = "_meshd._udp.local."
 RETRY_S: Final = 60.0
-_MAX_ADDRESSES: Final = 8  # in one answer: it must fit a packet
+_MAX_ADDRESSES: Final = 8  # An mDNS response must fit in one packet.
 _INFO_TIMEOUT_MS: Final = 2000
 _CLOSE_S: Final = 2.0
 _MAX_HEARD: Final = 256
 SURVEY_S: Final = 2.0
 _QUESTIONS: Final = 2
-_PORT, _PTR, _IN, _LONGEST = 5353, 12, 1, 9000  # of mDNS
+# These are the mDNS port, the PTR record type, the IN class and the maximum packet size.
+_PORT, _PTR, _IN, _LONGEST = 5353, 12, 1, 9000
 
 _log = logging.getLogger(__name__)
 
@@ -110,10 +111,11 @@ class MdnsChannel:
 
 
 class _Session:
-    """One zeroconf instance, used from worker threads only.
+    """One zeroconf instance, used only from worker threads.
 
-    Closing comes after whatever uses the instance: zeroconf fails in its threads, and abandons coroutines, when it is closed
-    under a registration, a browser or a request."""
+    It is closed only after all its users have finished. Closing zeroconf during a registration, browse or request
+    raises errors in its threads and abandons coroutines.
+    """
 
     def __init__(
         self,
@@ -207,7 +209,8 @@ async def survey(bound: Endpoint) -> list[str]:
     present = await trio.to_thread.run_sync(interfaces)
     lines: list[str] = []
     async with trio.open_nursery() as nursery:
-        for interface in (each for each in present if each.is_lan):  # a tunnel carries no multicast
+        # Tunnels are skipped because they carry no multicast.
+        for interface in (each for each in present if each.is_lan):
             reachable = {endpoint.host for endpoint in advertised(bound, None, [replace(interface, up=True)])}
             for host in [host for host in interface.addresses if host in reachable][:1]:
                 if interface.up:
@@ -229,7 +232,7 @@ async def _ask_on(name: str, host: str, question: bytes, lines: list[str]) -> No
                 with trio.move_on_after(SURVEY_S / _QUESTIONS):
                     while await sock.recvfrom(_LONGEST):
                         received += 1
-    except OSError as error:  # it went down, or its address is another one now
+    except OSError as error:  # The interface went down or changed its address.
         fault = f" ({error.strerror or error})"
     lines.append(f"{name} {host}: {sent} sent, {received} received{fault}")
 

@@ -22,12 +22,12 @@ from meshd.gossip.settings import GossipSettings
 from meshd.links.interface import Way
 from meshd.vocabulary import WIRE, Advert, Endpoint, Health, NodeId, NodeStatus, understands
 
-# --- merging beliefs --------------------------------------------------------------------------------------------------
-# Beliefs form a lattice, ordered by epoch, then incarnation, then alive < suspect < dead < left. `merge` is the least upper
-# bound: commutative, associative, idempotent and monotone. So the order, repetition and path of evidence do not matter. Only a
-# statement with a higher incarnation, signed by the member itself, lifts an accusation.
+# A belief is this node's view of a member's state. Beliefs form a lattice, ordered by epoch, then incarnation, then
+# alive < suspect < dead < left. `merge` is the least upper bound (commutative, associative, idempotent and monotone),
+# so updates may arrive in any order, repeatedly and by any path. Only the member's own signed statement with a higher
+# incarnation clears a suspicion.
 
-MAX_ACCUSERS: Final = 8  # the lowest ids are kept: a cap that is itself a lattice
+MAX_ACCUSERS: Final = 8  # Keeping the lowest ids makes the truncation independent of merge order.
 
 
 class Rank(IntEnum):
@@ -41,12 +41,13 @@ class Rank(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Belief:
-    """A member's state by the strongest evidence, and its newest statement, which may be older than an accusation."""
+    """A member's merged SWIM state and its newest signed statement, which may predate a suspicion."""
 
     epoch: int
     incarnation: int
     rank: Rank
-    accusers: tuple[NodeId, ...] = ()  # of exactly this epoch and incarnation; sorted
+    # These are the sorted ids of the nodes that suspect this exact epoch and incarnation.
+    accusers: tuple[NodeId, ...] = ()
     statement: Statement | None = None
 
     @property
@@ -61,13 +62,13 @@ class Belief:
 
 
 def from_statement(statement: Statement) -> Belief:
-    """Return the belief that a verified statement supports."""
+    """Convert a verified statement to an alive or left state."""
     rank = Rank.LEFT if statement.left else Rank.ALIVE
     return Belief(statement.epoch, statement.incarnation, rank, statement=statement)
 
 
 def from_accusation(a: Accusation) -> Belief:
-    """Return the belief that an accusation supports."""
+    """Convert a suspicion message to a suspect or dead state."""
     return Belief(a.epoch, a.incarnation, Rank.DEAD if a.dead else Rank.SUSPECT, (a.accuser,))
 
 
@@ -92,12 +93,13 @@ def merge(a: Belief, b: Belief) -> Belief:
 def _newer(a: Statement | None, b: Statement | None) -> Statement | None:
     if a is None or b is None:
         return a or b
-    # Two statements of one version exist only where two devices share a key; the bytes break the tie alike everywhere.
+    # Two statements share a version only if two devices share a key. Comparing the bytes breaks the tie
+    # deterministically.
     return a if (a.version, a.encoded) >= (b.version, b.encoded) else b
 
 
-# --- suspicion --------------------------------------------------------------------------------------------------------
-# Lifeguard's suspicion timeout: long with one accuser, shorter with confirmations. Each incarnation gets its own.
+# Lifeguard's suspicion timeout starts long and shrinks as other members confirm the suspicion. Each incarnation has its
+# own timeout.
 
 _FLAPS_FREE = 1.0
 _FLAP_STEP = 0.5
@@ -106,9 +108,10 @@ _FLAP_MOST = 3.0
 
 @dataclass(slots=True)
 class Suspicion:
-    """The timeout of a suspect.
+    """The suspicion timeout of one member.
 
-    It runs from ``started``, for between ``longest_s`` with no and ``shortest_s`` with ``wanted`` confirmations.
+    It runs from ``started``, and shrinks from ``longest_s`` with no confirmations to ``shortest_s`` with ``wanted``
+    confirmations.
     """
 
     incarnation: int
@@ -118,7 +121,7 @@ class Suspicion:
     wanted: int
 
     def deadline(self, accusers: int, able: int) -> float:
-        """Return when a silent suspect is declared dead. ``able`` more members could still confirm."""
+        """Return when the suspect will be declared dead. ``able`` is the number of members that could still confirm."""
         confirmations = max(0, accusers - 1)
         wanted = min(self.wanted, confirmations + able)
         if confirmations >= wanted:
@@ -130,10 +133,10 @@ class Suspicion:
 def begin(
     settings: GossipSettings, *, incarnation: int, now: float, members: int, flaps: float, far_ms: float = 0.0
 ) -> Suspicion:
-    """Start the suspicion of one member in a room of ``members`` (ourselves included).
+    """Start a suspicion timeout in a room of ``members`` nodes, including this one.
 
-    Where fewer than ``confirmations`` others could confirm, the shortest time holds at once. A member that was wrongly
-    accused again and again lately gets up to three times as long: it sits behind a bad radio.
+    If the room is too small to supply ``confirmations``, the minimum timeout applies. A member that has recently
+    refuted several suspicions probably has poor reception, and gets up to three times as long.
     """
     patience = min(_FLAP_MOST, 1 + _FLAP_STEP * max(0.0, flaps - _FLAPS_FREE)) if settings.flap_damping else 1.0
     shortest = settings.suspicion_min_s(members) * patience + allowance_s(far_ms)
@@ -149,61 +152,65 @@ _STATUS = {
     Rank.DEAD: NodeStatus.DEAD,
     Rank.LEFT: NodeStatus.LEFT,
 }
-_RTT_WEIGHT = 0.2  # of the newest sample
-_NEAR_MS: Final = 10.0  # a far member is near again below this, so that one at the limit does not flap
+_RTT_WEIGHT = 0.2  # This is the weight of the newest sample in the moving average.
+# A remote member counts as local again below this round-trip time. The hysteresis prevents flapping.
+_NEAR_MS: Final = 10.0
 _TRIPS_KEPT: Final = 8
-_TRIPS_TO_BE_FAR: Final = 3  # a busy device or radio makes single ones long; nothing makes them short
+# Several samples are needed, because a busy device or radio can inflate a single round trip.
+_TRIPS_TO_BE_FAR: Final = 3
 _FLAP_HALF_LIFE_S = 60.0
-_ONE_WAY_AFTER = 2  # probes in a row that only others, TCP or its own packets answered
+# Connectivity counts as one-way after this many consecutive probes of a live member got no direct UDP ack.
+_ONE_WAY_AFTER = 2
 
 
 @dataclass(frozen=True, slots=True)
 class LinkAddress(Endpoint):
-    """The address of datagrams that travel on a member's link (`reach`). Its host is the member's id."""
+    """A pseudo-address for datagrams that are tunnelled over a member's link (`reach`). Its host is the member's id."""
 
     port: int = 0
 
 
 @dataclass(slots=True)
 class Record:
-    """All that this node knows of one member. Mutable; owned by one core."""
+    """This node's mutable state for one member, owned by one gossip core."""
 
     node_id: NodeId
     belief: Belief
-    since: float  # of the present rank
+    since: float  # The member entered its current state at this time.
     advert: Advert | None = None
     blob: bytes | None = None
     last_heard_at: float | None = None
     source: Endpoint | None = None
     rtt_ms: float | None = None
-    trips_ms: tuple[float, ...] = ()  # the latest round trips to ``source``
-    far_ms: float = 0.0  # see `Member`
-    surveyed: int = 0  # pings of the survey
-    tried_at: float = -1e9  # when we last pinged the addresses that are better than ``source``
-    answered: bool = False  # it answered our current run, so its datagrams are not replays
+    trips_ms: tuple[float, ...] = ()  # These are the latest round-trip times to ``source``.
+    far_ms: float = 0.0  # See `Member.far_ms`.
+    surveyed: int = 0  # This counts the pings that `sites` has sent to measure latency.
+    tried_at: float = -1e9  # The addresses that rank above ``source`` were last pinged at this time.
+    answered: bool = False  # The member has replied since this node started, so its datagrams are not replays.
     via: str = "gossip"
     direct_failures: int = 0
-    way: Way | None = None  # of its latest link
-    is_linked: bool = False  # that link is open
-    dialled: Endpoint | None = None  # where this node last reached it
-    carried: bool = False  # its datagrams travel on the link
-    udp_tried_at: float = -math.inf  # while they do
-    missed_at: float = math.inf  # when it first failed to answer through its gateway, since it was last heard
-    sighted: bool = False  # its beacon is heard
-    awaited_until: float = -math.inf  # see `awaited`
-    refuses: bool = False  # since it was last heard, its device has answered that nothing listens
-    doubted: bool = False  # from before a pause so long that the room may have forgotten it: not passed on
-    wire_seen: int | None = None  # the version of an incompatible run
+    way: Way | None = None  # This is the network path of the member's latest link.
+    is_linked: bool = False  # The member's latest link is still open.
+    dialled: Endpoint | None = None  # This node last connected to the member at this address.
+    carried: bool = False  # The member's datagrams are tunnelled over its link instead of UDP.
+    udp_tried_at: float = -math.inf  # UDP was last retried at this time while tunnelling.
+    missed_at: float = math.inf  # The member stopped responding through its gateway at this time.
+    sighted: bool = False  # The member's beacons are being received.
+    awaited_until: float = -math.inf  # The member is expected back until this time (see `awaited`).
+    refuses: bool = False  # The device has refused a connection since the member's last packet.
+    # The record predates a long local pause. The room may have forgotten the member, so the record is not gossiped.
+    doubted: bool = False
+    wire_seen: int | None = None  # This is the member's wire version, if it is incompatible.
     suspicion: Suspicion | None = None
     health: Health = field(default_factory=Health)
     health_at: float | None = None
     health_body: bytes = b""
-    accusation_sent_at: float = -1e9  # when we last sent it its accusation
-    checked_at: float = -1e9  # when `Recall` last had it dialled
-    asked_at: float = -1e9  # when we last pulled its statement
-    doubled_at: float = -1e9  # when we last answered a clone of it
-    conflict_due: float = -1e9  # when to log that two devices run with its key, if both still do
-    shown: tuple[int, Rank] | None = None  # epoch and rank of the last event about it
+    accusation_sent_at: float = -1e9  # The member was last notified of its suspicion at this time.
+    checked_at: float = -1e9  # `Recall` last requested a TCP check at this time.
+    asked_at: float = -1e9  # The member's statement was last requested at this time.
+    doubled_at: float = -1e9  # This node last replied to a clone of the member at this time.
+    conflict_due: float = -1e9  # A warning is logged at this time if two devices still use the member's key.
+    shown: tuple[int, Rank] | None = None  # These are the epoch and state of the last logged event.
     _flaps: float = 0.0
     _flapped_at: float = 0.0
 
@@ -217,7 +224,7 @@ class Record:
         return self.sighted and self.belief.rank is Rank.DEAD
 
     def awaited(self, now: float) -> bool:
-        """Whether the member is accused of nothing but a silence that may be a hiccup of the network."""
+        """Return whether the member is suspect or recently dead, and the cause may be a brief network outage."""
         is_recent = self.belief.rank is Rank.DEAD and now < self.awaited_until
         return not self.refuses and (self.belief.rank is Rank.SUSPECT or is_recent)
 
@@ -227,20 +234,20 @@ class Record:
 
     @property
     def one_way(self) -> bool:
-        """Whether pings do not get there and back, other than on a link that leaves the LAN and makes up for that."""
+        """Whether direct pings go unacknowledged, and no open link beyond the LAN compensates for that."""
         is_public = self.way is not None and Endpoint(self.way.host, 0).is_public
         return self.lacks_acks and not (self.is_linked and (self.is_indirect or is_public))
 
     @property
     def gateway(self) -> NodeId | None:
-        """The member through which its latest link has run."""
+        """The member that relayed this member's latest link, if any."""
         return self.way.gateway if self.way else None
 
     @property
     def behind_nat(self) -> bool:
-        """Whether its latest link has run directly, to an address that is none of its own.
+        """Whether the member's latest link was direct, but to an address that the member does not advertise.
 
-        On a LAN, that cannot be told of a member that advertises a name, or only its router's address.
+        On a LAN, this cannot be determined for a member that advertises a host name or only its router's address.
         """
         if self.way is None or self.way.gateway is not None or self.advert is None:
             return False
@@ -257,7 +264,7 @@ class Record:
 
     @property
     def may_be_dialled(self) -> bool:
-        """Whether a dial is known or presumed to arrive at its own device. If not, a refusal is another device's."""
+        """Whether dialling the member is expected to reach its own device. Otherwise a refusal says nothing about it."""
         return not self.is_indirect or (self.way is not None and self.way.dialled is not None)
 
     @property
@@ -267,7 +274,7 @@ class Record:
         return None if understands(seen) else f"speaks wire version {seen}, this node {WIRE}"
 
     def addresses(self) -> list[Endpoint]:
-        """Return the member's addresses: its packet source, one that has answered unadvertised, then the advertised ones."""
+        """Return the member's addresses: its packet source, any unadvertised one that worked, then the advertised ones."""
         advertised = self.advert.all_addresses if self.advert else ()
         is_own = self.advert is not None and self.dialled in self.advert.addresses
         return list(dict.fromkeys(filter(None, (self.source, None if is_own else self.dialled, *advertised))))
@@ -277,9 +284,10 @@ class Record:
         return [LinkAddress(self.node_id), *self.addresses()] if self.carried else self.addresses()
 
     def better_than(self, endpoint: Endpoint) -> tuple[Endpoint, ...]:
-        """Return the addresses that the member's advert ranks above ``endpoint``.
+        """Return the member's advertised addresses that rank above ``endpoint``.
 
-        An address that it does not list may be what its outside name resolves to.
+        An unlisted ``endpoint`` ranks last if the member has a public address, because its public name may resolve to
+        it.
         """
         advertised = self.advert.addresses if self.advert else ()
         if endpoint in advertised:
@@ -287,29 +295,30 @@ class Record:
         return advertised if self.advert and self.advert.outside else ()
 
     def carry(self, on_link: bool) -> None:
-        """Send its datagrams on the link from now on, if its version takes them there, or else by UDP."""
+        """Enable or disable tunnelling datagrams over the link. A member that does not support it stays on UDP."""
         on_link = on_link and self.way is not None and self.way.takes_circuits
         if on_link != self.carried:
             self.carried = on_link
             self.measure_anew()
 
     def measure_anew(self) -> None:
-        """Forget the round trips of a former way. Its distance stays until the new one is measured."""
+        """Discard the round-trip samples after a path change. ``far_ms`` is kept until the new path is measured."""
         self.trips_ms = ()
         self.surveyed = 0
 
     def moved(self, source: Endpoint) -> None:
-        """Reach the member at ``source`` from now on. Its distance stays until it is measured there."""
+        """Switch the member's address to ``source``. ``far_ms`` is kept until the new address is measured."""
         if source != self.source:
             self.source, self.trips_ms = source, ()
 
     @property
     def seems_far(self) -> bool:
-        """Whether all recent round trips to the member were long enough to suggest another site.
+        """Whether all recent round trips were long enough to suggest that the member is at another site.
 
-        On one machine that means only that it is busy.
+        Loopback is excluded, because there a long round trip only means that the machine is busy.
         """
-        confirmed = self.far_ms and len(self.trips_ms) == _TRIPS_KEPT  # the first three may lie in one burst
+        # Hysteresis needs a full window, since one burst of congestion could cover the first three samples.
+        confirmed = self.far_ms and len(self.trips_ms) == _TRIPS_KEPT
         long = min(self.trips_ms, default=0.0) >= (_NEAR_MS if confirmed else FAR_MS)
         return long and not (self.source and self.source.is_loopback)
 
@@ -318,7 +327,7 @@ class Record:
         return len(self.trips_ms) >= (_TRIPS_TO_BE_FAR if self.seems_far else 1)
 
     def take_blob(self, blob: bytes) -> bool:
-        """Keep an advert if the newest statement names it and it can be read; else nothing changes."""
+        """Store an encoded advertisement if it is valid and matches the newest statement. Return whether it was stored."""
         statement = self.belief.statement
         if statement is None or short_hash(blob) != statement.advert_hash:
             return False
@@ -331,12 +340,12 @@ class Record:
 
     @property
     def wants_advert(self) -> bool:
-        """Whether the newest statement names an advert that we do not have."""
+        """Whether this node lacks the advertisement that the member's newest statement refers to."""
         statement = self.belief.statement
         return statement is None or self.blob is None or short_hash(self.blob) != statement.advert_hash
 
     def forget_run(self) -> None:
-        """Reset local observations when a new run replaces the old one."""
+        """Reset the local observations after the member has restarted."""
         self.source = self.rtt_ms = self.last_heard_at = self.wire_seen = None
         self.way = self.dialled = None
         self.answered = self.refuses = self.is_linked = self.carried = False
@@ -355,7 +364,7 @@ class Record:
             self.far_ms = min(self.trips_ms) if self.seems_far else 0.0
 
     def flapped(self, now: float) -> None:
-        """Count a refuted accusation."""
+        """Count a refuted suspicion, for flap damping."""
         self._flaps = self.flaps(now) + 1
         self._flapped_at = now
 
@@ -364,7 +373,7 @@ class Record:
         return self._flaps * math.exp2((self._flapped_at - now) / _FLAP_HALF_LIFE_S)
 
     def snapshot(self, now: float) -> Member | None:
-        """Return the member as the directory shows it; None while no advert is known."""
+        """Return the member's directory entry, or None if its advertisement is not yet known."""
         if self.advert is None:
             return None
         state = _STATUS[self.belief.rank]

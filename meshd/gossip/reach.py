@@ -1,10 +1,11 @@
-"""Reach: follows how each member's link runs, so that gossip takes the same way, and names the members to try as gateways.
+"""Tracks the network path of each member's link, so that gossip can use the same path, and selects gateways (relays).
 
-Where UDP does not pass, a member's datagrams travel on its link, which may be a circuit. They are then *carried*. UDP is tried
-again now and then, and one ack ends the carrying.
+Where UDP is blocked, a member's datagrams are tunnelled over its link (`Record.carried`), which may be a relayed
+circuit. UDP is retried periodically, and a single ack ends the tunnelling.
 
-A member behind a gateway may be silent only because that gateway has died. So this node is not the first to accuse it, until
-there has been time to find another. Those who reach it directly, as its gateway does, accuse it as fast as ever.
+A member behind a gateway may be unresponsive only because the gateway has failed. This node therefore does not start a
+suspicion until there has been time to find another gateway. Nodes with a direct path, such as the gateway, suspect it
+without delay.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ from meshd.gossip.state import Changed, GossipState
 from meshd.links.interface import Way
 from meshd.vocabulary import Endpoint, NodeId
 
-_TRIED: Final = 2  # gateways of each kind in one dial: the likely ones, and others
-_ADDRESSES: Final = 4  # at which UDP is tried again
+_TRIED: Final = 2  # Each dial tries this many likely gateways, and as many others.
+_ADDRESSES: Final = 4  # UDP is retried on at most this many of a member's addresses.
 
 
 class Reach:
-    """Keeps the ways in the records of members up to date."""
+    """Keeps the network path in each member's record up to date."""
 
     def __init__(self, room: GossipState, refutation: Refutation) -> None:
         self._room = room
         self._refutation = refutation
 
     def follow(self, ways: Mapping[NodeId, Way], now: float) -> None:
-        """Take the ways of all links that are open now."""
+        """Update the member records from the network paths of all open links."""
         linked = set()
         for record in self._room.records.values():
             way = ways.get(record.node_id)
@@ -40,7 +41,8 @@ class Reach:
                 self._relink(record, way)
                 linked |= {record.node_id} if way else set()
         for record in self._room.records.values() if linked else ():
-            if record.gateway in linked:  # it may have been given up together with that gateway
+            # The member may have been suspected only because its gateway was down, so let it refute now.
+            if record.gateway in linked:
                 self._refutation.tell(record, now)
 
     def _relink(self, record: Record, way: Way | None) -> None:
@@ -58,7 +60,7 @@ class Reach:
             self._room.effects.append(Changed())
 
     def checked(self, record: Record) -> None:
-        """Handle a member that has answered on its link, and not by UDP. At home, once is only a hiccup."""
+        """Handle a member that replied on its link but not over UDP. On a LAN, one miss does not start tunnelling."""
         if record.is_indirect or record.lacks_acks:
             record.carry(True)
 
@@ -69,7 +71,8 @@ class Reach:
                 record.carry(False)
                 record.direct_failures = 0
             return
-        if record.source is None or record.belief.rank is not Rank.ALIVE:  # an accusation must reach it
+        # A suspect must receive its suspicion, so use the link, which is known to work.
+        if record.source is None or record.belief.rank is not Rank.ALIVE:
             record.carry(True)
         if record.carried and now >= record.udp_tried_at + self._room.settings.reconnect_s:
             record.udp_tried_at = now
@@ -77,14 +80,14 @@ class Reach:
                 self._room.send(Kind.PING, endpoint, now, receiver=record.node_id, riders=False)
 
     def excuses(self, record: Record, now: float) -> bool:
-        """Record that a member is missed, and return whether that may still be its gateway's fault."""
+        """Record that a member failed to respond, and return whether its gateway may still be the cause."""
         if record.gateway is None or record.belief.rank is not Rank.ALIVE:
             return False
         record.missed_at = min(record.missed_at, now)
         return now < record.missed_at + self._room.settings.hiccup_s
 
     def gateways_to(self, node_id: NodeId) -> list[NodeId]:
-        """Return a few members through which to try a node, best first. Further calls name others, until all were tried."""
+        """Return a few members to try as relays to a node, best first. Ties are shuffled, so retries cover all of them."""
         target = self._room.records.get(node_id)
         if target is None or target.belief.rank is Rank.LEFT:
             return []

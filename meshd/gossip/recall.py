@@ -1,8 +1,9 @@
-"""Recall: calls the members that may only have a hiccup, so that each is back as soon as its network is.
+"""Re-probes unresponsive members, so that they rejoin as soon as a brief network outage ends.
 
-On Wi-Fi, seconds of silence are far more common than a death. So a member is *awaited* for ``hiccup_s`` after it was first
-suspected, also once SWIM calls it dead, and keeps its place in the room's plans. A device that refuses a connection is there
-without its node, which is therefore not awaited. Owns the timer key ``("recall", None)``.
+On Wi-Fi, outages of a few seconds are far more common than node failures. A member is therefore *awaited* for
+``hiccup_s`` after it is first suspected, even if SWIM declares it dead, and keeps its layer assignments. A refused
+connection shows that the device is up but its node is not, so that member is not awaited. The timer key is ``("recall",
+None)``.
 """
 
 from __future__ import annotations
@@ -14,19 +15,19 @@ from meshd.gossip.refutation import Refutation
 from meshd.gossip.state import Changed, Check, GossipState
 from meshd.vocabulary import NodeId
 
-_CALLS: Final = 4  # members that are called at once
+_CALLS: Final = 4
 
 
 class Recall:
-    """Sends awaited members their accusation again and again. Their refutation ends it."""
+    """Re-probes suspected peers until they refute or time out."""
 
     def __init__(self, room: GossipState, refutation: Refutation) -> None:
         self._room = room
         self._refutation = refutation
-        self._awaited: dict[NodeId, Record] = {}  # the next to be called first
+        self._awaited: dict[NodeId, Record] = {}  # Members are probed round-robin, in this order.
 
     def fell_silent(self, record: Record, now: float) -> None:
-        """Await a member that has just been accused, unless this node knows it only by hearsay."""
+        """Start re-probing a newly suspected member, unless this node has never had direct contact with it."""
         settings = self._room.settings
         if record.last_heard_at is not None:
             record.awaited_until = now + settings.hiccup_s
@@ -40,7 +41,7 @@ class Recall:
             self._room.effects.append(Changed())
 
     def timer(self, now: float) -> None:
-        """Call some of the awaited members. A call over TCP tells a dead process from a silent device."""
+        """Probe the next few suspects. A TCP check distinguishes an exited process from an unreachable device."""
         awaited = [record for record in self._awaited.values() if record.awaited(now)]
         if len(awaited) < len(self._awaited):
             self._room.effects.append(Changed())

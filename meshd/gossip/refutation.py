@@ -1,7 +1,7 @@
-"""SWIM refutation: this node's advert and incarnation, delivering and refuting accusations, and clone detection.
+"""SWIM refutation: manages this node's advertisement and incarnation, refutes suspicions, and detects clones.
 
-A node cannot refute an accusation that it never receives. So a peer sends it whenever it hears from the accused, at most four
-times a period. The accused replies to that peer at once.
+A node cannot refute a suspicion that it never receives. A peer therefore sends the suspicion whenever it gets a packet
+from the suspect, at most four times per period, and the suspect replies immediately.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from meshd.gossip.messages.statements import Sign, short_hash, sign_statement
 from meshd.gossip.state import Changed, Event, Exchange, GossipState
 from meshd.vocabulary import Advert, Endpoint
 
-# --- this node's advert -----------------------------------------------------------------------------------------------
-# Only `LocalAdvert` raises our incarnation. Every change makes a new one, with a new signed statement. Loading progress renews a
-# claim; it is published at most every ``progress_s``, or it would cost a rumour a second.
+# Only `LocalAdvert` increments this node's incarnation. Every change creates a new incarnation and signed statement.
+# Loading progress, which renews a claim on layers, is published at most every ``progress_s`` to avoid a gossip update
+# every second.
 
 
 class LocalAdvert:
-    """Signs and publishes this node's advert, as ``room.statement`` and ``room.blob``.
+    """Signs and publishes this node's advertisement, as ``room.statement`` and ``room.blob``.
 
-    Owns the timer key ``("advert", None)``.
+    Its timer key is ``("advert", None)``.
     """
 
     def __init__(self, room: GossipState, advert: Advert, sign: Sign, now: float) -> None:
@@ -38,7 +38,7 @@ class LocalAdvert:
         self._state(now)
 
     def change(self, advert: Advert, now: float) -> bool:
-        """Replace the advert, ignoring its epoch and incarnation. True if it was published now."""
+        """Replace the advertisement, ignoring its epoch and incarnation. Return whether it was published immediately."""
         advert = replace(advert, epoch=self.advert.epoch, incarnation=self.advert.incarnation)
         if advert == self.advert:
             self._pending = None
@@ -62,7 +62,7 @@ class LocalAdvert:
             self._take(self._pending, now)
 
     def refute(self, incarnation: int, accuser: str, now: float) -> None:
-        """Refute an accusation of ``incarnation``, unless it is implausible."""
+        """Refute a suspicion of ``incarnation``, unless that number is implausible."""
         if not can_have_said(incarnation, self.advert.incarnation):
             return
         self._raise(max(incarnation, self.advert.incarnation) + 1, now)
@@ -70,18 +70,18 @@ class LocalAdvert:
         self._room.effects.append(Event("refute", self.advert.node_id, self.advert.name, {"accuser": accuser}))
 
     def outrank(self, epoch: int, incarnation: int, now: float) -> None:
-        """Supersede the statement of another run with our id: a cloned disk, or this one before a restore."""
+        """Supersede another statement with this node's id, made by a cloned device or before a restore from backup."""
         self.advert = replace(self.advert, epoch=epoch)
         self._raise(incarnation + 1, now)
 
     def leave(self, now: float) -> None:
-        """Publish this run's final statement."""
+        """Publish the statement that this node has left."""
         if not self.left:
             self.left = True
             self._raise(self.advert.incarnation + 1, now)
 
     def _take(self, advert: Advert, now: float) -> None:
-        newest = self.advert.incarnation  # a refutation may have raised it while ``advert`` waited
+        newest = self.advert.incarnation  # A refutation may have raised the incarnation while ``advert`` was pending.
         self.advert, self._pending = advert, None
         self._raise(newest + 1, now)
         self._room.effects.append(Changed())
@@ -114,7 +114,7 @@ _CONFLICT_AGAIN_S: Final = 60.0
 
 
 class Refutation:
-    """Delivers accusations, and refutes those against us."""
+    """Notifies suspected members, and refutes suspicions of this node."""
 
     def __init__(self, room: GossipState, owner: LocalAdvert) -> None:
         self._room = room
@@ -122,7 +122,7 @@ class Refutation:
         self._conflict_at = self._knocked_at = -1e9
 
     def tell(self, record: Record, now: float) -> None:
-        """Send a member the accusation against it, if any."""
+        """Notify a member that it is considered suspect or dead, so that it can refute. This is rate-limited."""
         b, settings = record.belief, self._room.settings
         if (
             not settings.tell_accused
@@ -137,12 +137,12 @@ class Refutation:
             self._room.send(Kind.NEWS, endpoint, now, first=[pack_accusation(accusation)], riders=False)
 
     def answer(self, accusation: Accusation, source: Endpoint, now: float) -> None:
-        """Answer an accusation against us with our newest statement."""
+        """Reply to a suspicion of this node with its newest signed statement."""
         if self._local.left:
             return
         mine = self._local.advert
         if accusation.epoch > mine.epoch:
-            # The sender knows another run with our key. Fetch its statement, to locate and supersede it.
+            # The sender knows another instance with this node's key. Fetch its statement, to locate and supersede it.
             self._room.send(Kind.PULL, source, now, wants=[mine.node_id])
             return
         if accusation.epoch == mine.epoch and accusation.incarnation >= mine.incarnation:
@@ -150,7 +150,10 @@ class Refutation:
         self._room.send(Kind.NEWS, source, now, first=[self._room.own_word(advert=False)], riders=False)
 
     def cloned(self, source: Endpoint, now: float) -> None:
-        """Handle a clone at ``source``, logging once a minute. Our own address means a late packet of our previous run."""
+        """Handle a clone of this node at ``source``, and log it at most once a minute.
+
+        A packet from this node's own address is ignored, because it is a late packet from before the restart.
+        """
         mine = self._local.advert
         if source in mine.addresses:
             return
@@ -166,7 +169,7 @@ class Refutation:
             self._room.effects.append(Exchange(None, (endpoints[0],)))
 
     def doubled(self, record: Record, source: Endpoint, now: float) -> None:
-        """Log once a minute that another device runs with a member's key, if the two do not settle it within a period."""
+        """Warn once a minute that two devices use a member's key, unless they resolve the conflict within one period."""
         if record.advert is None or source in record.endpoints():
             return
         if now > record.conflict_due + _CONFLICT_AGAIN_S:

@@ -22,20 +22,20 @@ from meshd.gossip.state import Exchange, GossipState
 from meshd.system.state_folder import write_whole
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 
-# --- addresses to try -------------------------------------------------------------------------------------------------
-# Seeds are a bounded set of hints from ``--join``, remembered peers and discovery. Our own addresses and those of live members,
-# advertised or not, are skipped. Ours are relearned after an address change: an old one may now be a peer's.
+# Seeds are a bounded set of address hints from ``--join``, remembered peers and discovery. The addresses of this node
+# and of live members are skipped, whether advertised or not. This node's own addresses are relearned after a network
+# change, because an old one may now belong to a peer.
 
 MAX_CANDIDATES: Final = 256
 
 
 class Seeds:
-    """The seed addresses, each with its source, such as mDNS. The first source wins, ``join`` over all."""
+    """The seed addresses, each with the source that first supplied it, such as mDNS. ``join`` seeds are never evicted."""
 
     def __init__(self) -> None:
         self._via: dict[Endpoint, str] = {}
         self._own: set[Endpoint] = set()
-        self._owner: dict[Endpoint, NodeId] = {}  # the node that answered at each seed
+        self._owner: dict[Endpoint, NodeId] = {}  # This maps each seed to the node that responded there.
 
     def add(self, endpoints: Iterable[Endpoint], via: str) -> list[Endpoint]:
         """Add seeds; return the new ones worth trying."""
@@ -90,9 +90,9 @@ class Seeds:
 
 # --- the dialer -------------------------------------------------------------------------------------------------------
 
-_DIALS: Final = 2  # links dialled for candidates at once; datagrams go to all of them
-_GREETINGS: Final = 8  # candidates tried a turn
-_DIAL_SHARE: Final = 0.25  # how often a turn also dials one, where datagrams may not pass
+_DIALS: Final = 2  # All new seeds are pinged, but only this many are dialled at once.
+_GREETINGS: Final = 8
+_DIAL_SHARE: Final = 0.25  # A round also dials one seed with this probability, in case UDP is blocked.
 
 
 class SeedDialer:
@@ -127,7 +127,8 @@ class SeedDialer:
         for endpoint in self._room.rng.sample(unmet, min(_GREETINGS, len(unmet))):
             self.greet(endpoint, now)
         recalled = {e for r in self._room.records.values() if r.awaited(now) for e in r.endpoints()}
-        undialled = [e for e in unmet if e not in recalled]  # those dials would all get through at the hiccup's end
+        # Members in a brief outage are skipped, because the pending dials would all connect at once when it ends.
+        undialled = [e for e in unmet if e not in recalled]
         if undialled and (alone or self._room.rng.random() < _DIAL_SHARE):
             self._room.effects.append(Exchange(None, (self._room.rng.choice(undialled),)))
 
@@ -150,12 +151,12 @@ class SeedDialer:
             self._room.effects.append(Exchange(record.node_id, tuple(record.endpoints())))
 
     def greet(self, endpoint: Endpoint, now: float) -> None:
-        """Ping an address with our statement and advert."""
+        """Ping an address, attaching this node's statement and advertisement."""
         self._room.send(Kind.PING, endpoint, now, first=[self._room.own_word(advert=True)], riders=False)
 
 
-# --- remembered peers -------------------------------------------------------------------------------------------------
-# Lets a room re-form after a restart without mDNS or ``--join``. A short JSON list, written atomically and ignored if damaged.
+# Remembered peers let a room re-form after a restart without mDNS or ``--join``. They are stored as a short JSON list,
+# which is written atomically and ignored if corrupt.
 
 MAX_PEERS: Final = 64
 _MAX_BYTES: Final = 64 << 10
@@ -178,9 +179,10 @@ def read_peers(path: Path) -> list[Endpoint]:
 
 
 def addresses_to_remember(members: Iterable[Member]) -> list[Endpoint]:
-    """Return what to dial after a restart: the best known address of each live peer; none without one.
+    """Return the addresses to dial after a restart: the best one of each live peer, or none if no peer is live.
 
-    The members that take others from outside come first, at that address and at home, since the restart may be in either place.
+    Members that accept remote connections come first, with both their public and LAN addresses, because this device may
+    restart on either network.
     """
     live = (NodeStatus.ALIVE, NodeStatus.DRAINING, NodeStatus.SUSPECT)
     peers = [m for m in members if m.via != "self"]
@@ -191,7 +193,7 @@ def addresses_to_remember(members: Iterable[Member]) -> list[Endpoint]:
 
 
 def outside_addresses(remembered: Sequence[Endpoint]) -> list[Endpoint]:
-    """Return the outside addresses in a list from `addresses_to_remember`: its names, and a public address at its head."""
+    """Extract the public addresses from an `addresses_to_remember` list: all host names, and a leading public IP."""
     return [
         each for index, each in enumerate(remembered) if not is_literal(each.host) or (index == 0 and each.is_public)
     ]

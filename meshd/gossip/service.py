@@ -1,10 +1,10 @@
-"""The gossip service: runs the core on trio with sockets, a clock and links.
+"""The gossip service runs the core on trio, with sockets, a clock and links.
 
-It only performs the core's effects. One nursery holds a reader per socket, the timer, a bounded number of exchanges and checks,
-carried datagrams, the address watch, and optionally discovery channels, beacons and the peers file.
+It only performs the core's effects. One nursery holds a reader per socket, the timer, a bounded number of exchanges and
+checks, tunnelled datagrams, the address watcher, and optionally discovery channels, beacons and the peers file.
 
-The timer drains the sockets before each tick. After a process stall, acks may be waiting; checking deadlines first would accuse
-healthy members.
+The timer drains the sockets before each tick. After a process stall, acks may be waiting, and checking deadlines first
+would mark healthy members as suspect.
 """
 
 from __future__ import annotations
@@ -55,19 +55,20 @@ PUSH_PULL: Final = "gossip.pushpull"
 CHECK: Final = "gossip.check"
 DATAGRAM: Final = "gossip.datagram"
 
-_REFRESH_S: Final = 1.0  # longest time between roster updates: ages and health change without an event
-_WATCH_S: Final = 5.0  # own addresses, suspends
+_REFRESH_S: Final = 1.0  # The roster is refreshed at least this often, because ages and health change without an event.
+_WATCH_S: Final = 5.0  # The service checks this often for address changes and system suspends.
 _RESOLVE_S: Final = 30.0
 _HOMING_S: Final = 1.0
-_LOOK_UP_S: Final = 5.0  # between look-ups of an outside name whose member is not heard
-_FALLBACK_S: Final = 4.0  # An outside address must be silent this long before its fallback ports are tried too.
+_LOOK_UP_S: Final = 5.0  # This is the interval between DNS lookups of an unreachable member's public name.
+# A public address must be unresponsive for this long before its fallback ports are also tried.
+_FALLBACK_S: Final = 4.0
 _REMEMBER_S: Final = 10.0
 _EXCHANGE_S: Final = 10.0
 _CHECK_S: Final = 3.0
-_TASKS: Final = 32  # exchanges and checks at once; more are dropped, the core asks again
-_CARRIED: Final = 256  # datagrams that are under way on links; more are dropped, as UDP would
+_TASKS: Final = 32  # Exchanges and checks beyond this limit are dropped. The core retries them later.
+_CARRIED: Final = 256  # Tunnelled datagrams in flight beyond this limit are dropped, as with UDP.
 _CARRIED_TO_ONE: Final = 16
-_NAMED: Final = 8  # unreachable senders of beacons that the status line lists
+_NAMED: Final = 8  # The status line lists at most this many unreachable beacon senders.
 _GOODBYES: Final = (0.0, 0.1, 0.1)
 
 _log = logging.getLogger(__name__)
@@ -75,7 +76,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class GossipOptions:
-    """The gossip service's options beside the core, such as names to join and discovery channels."""
+    """The options of the gossip service, such as addresses to join and discovery channels."""
 
     join: tuple[Endpoint, ...] = ()
     advertise: Endpoint | None = None
@@ -106,7 +107,7 @@ class GossipService:
         options: GossipOptions,
         rng: random.Random | None = None,
     ) -> None:
-        self.rejected: Counter[str] = Counter()  # datagrams that could not be opened or read, by reason
+        self.rejected: Counter[str] = Counter()  # This counts the rejected datagrams by reason.
         self.moved: Signal[[]] = Signal()
         self._roster, self._log, self._links = roster, log, links
         self._options = options
@@ -147,7 +148,7 @@ class GossipService:
 
     @property
     def send_errors(self) -> Mapping[str, int]:
-        """Refused sends by errno name."""
+        """The number of failed sends, by errno name."""
         return self._transport.errors
 
     @property
@@ -163,10 +164,7 @@ class GossipService:
 
     @property
     def beacon_state(self) -> str:
-        """The state of the beacons in one line, for ``/status``.
-
-        It names the senders that the network does not reach, members or not.
-        """
+        """A one-line beacon summary for ``/status``, listing the senders that are unreachable over the network."""
         if self.beacons is None:
             return "off"
         if self.beacons.fault:
@@ -188,11 +186,11 @@ class GossipService:
         return self._core.members(trio.current_time())
 
     def addresses_of(self, node_id: NodeId) -> tuple[Endpoint, ...]:
-        """Where to dial a member, best first."""
+        """Return a member's addresses in order of preference."""
         return self._core.addresses_of(node_id)
 
     def gateways_to(self, node_id: NodeId) -> list[NodeId]:
-        """Return the members through which to try a node, best first."""
+        """Return the members to try as relays to a node, best first."""
         return self._core.gateways_to(node_id)
 
     # --- inputs from the daemon ---------------------------------------------------------------------------------------
@@ -202,7 +200,7 @@ class GossipService:
         self._perform(self._core.join(endpoints, trio.current_time(), via=via))
 
     def set_advert(self, advert: Advert) -> None:
-        """Publish a new advert."""
+        """Publish a new advertisement."""
         before = self._core.advert.addresses
         self._perform(self._core.set_advert(advert, trio.current_time()))
         if advert.addresses != before:
@@ -211,7 +209,7 @@ class GossipService:
         self._publish()
 
     def rekey(self, ring: KeyRing) -> None:
-        """Seal and open datagrams and beacons with another key ring."""
+        """Switch the key ring that encrypts and decrypts datagrams and beacons."""
         self._sealer.rekey(ring)
         self._opener.rekey(ring)
         if self.beacons is not None:
@@ -221,11 +219,11 @@ class GossipService:
         self._perform(self._core.set_health(health, trio.current_time()))
 
     def heard(self, node_id: NodeId) -> None:
-        """Record that a hop or link of that node answered."""
+        """Record that the node responded on a link, which shows that it is alive."""
         self._perform(self._core.heard(node_id, trio.current_time()))
 
     def lost(self, node_id: NodeId) -> None:
-        """Suspect and ask a node at once, because a hop to it failed."""
+        """Suspect and notify a node immediately, because a hop to it failed."""
         self._perform(self._core.lost(node_id, trio.current_time()))
 
     def refused(self, node_id: NodeId) -> None:
@@ -241,13 +239,13 @@ class GossipService:
         self._muted = True
 
     async def leave(self) -> None:
-        """Send our leave to all members three times; takes 0.2 s."""
+        """Announce to all members that this node is leaving. The message is sent three times over 0.2 s."""
         for pause in _GOODBYES:
             await trio.sleep(pause)
             self._perform(self._core.leave(trio.current_time()))
 
     async def serve(self, peer: NodeId, first: Message, stream: Stream) -> None:
-        """Serve a ``gossip.*`` stream that a peer opened. Never raises for what the peer does."""
+        """Serve a ``gossip.*`` stream that a peer opened. Peer errors fail the stream and are not raised."""
         try:
             with trio.fail_after(_EXCHANGE_S):
                 if first.kind == CHECK:
@@ -301,7 +299,7 @@ class GossipService:
 
     def _sighted(self, beacon: Beacon, lifetime_s: float) -> None:
         if self._bound.is_loopback and beacon.address and not beacon.address.is_loopback:
-            beacon = replace(beacon, address=None)  # a node on loopback dials no other host on a beacon's word
+            beacon = replace(beacon, address=None)  # A beacon must not make a loopback-only node dial another host.
         self._perform(self._core.sighted(beacon, lifetime_s, trio.current_time()))
 
     async def _read(self, sock: UdpSocket) -> None:
@@ -338,13 +336,13 @@ class GossipService:
 
     async def _refresh(self) -> None:
         while True:
-            self._follow_links()  # a member may become known later than its link
+            self._follow_links()  # This is repeated because a link may open before its member is known.
             self._follow_black_holes()
             self._publish()
             await trio.sleep(_REFRESH_S)
 
     def _follow_black_holes(self) -> None:
-        """Have the advert name the present members that this node's large packets do not reach."""
+        """Update the advertised list of members that this node's large packets do not reach (MTU black holes)."""
         members = filter(None, map(self._roster.directory.get, self._links.find_black_holes()))
         found = tuple(member.node_id for member in members if member.is_here and not member.one_way)[:MAX_BLACK_HOLES]
         if found != self.black_holes:
@@ -360,7 +358,8 @@ class GossipService:
         while True:
             try:
                 present = await trio.to_thread.run_sync(own_addresses.interfaces)
-            except OSError as error:  # e.g. out of descriptors: keep the advertised addresses
+            except OSError as error:
+                # Keep the current addresses if listing fails, for example when file descriptors run out.
                 _log.info("the addresses of this device cannot be read: %s", error)
             else:
                 self._moved(own_addresses.advertised(self._bound, self._options.advertise, present))
@@ -381,7 +380,7 @@ class GossipService:
             await trio.sleep(_RESOLVE_S)
 
     async def _find_home(self, homing: Homing, remembered: Sequence[Endpoint]) -> None:
-        """Try the outside addresses of members that are not heard. Names are looked up anew, as they may have moved."""
+        """Keep trying the public addresses of unreachable members. Names are resolved each time, as DNS may change."""
         tried: list[Endpoint] = []
         heard_at = trio.current_time()
         dialled_at = heard_at
@@ -471,13 +470,17 @@ class GossipService:
             self._nursery.start_soon(self._carry, node, payload)
 
     async def _carry(self, node: NodeId, payload: bytes) -> None:
-        """Send a datagram on a member's link, which proves its sender. It is lost if that takes long."""
+        """Tunnel a datagram over a member's authenticated link. The datagram is dropped on timeout."""
         with trio.move_on_after(_CHECK_S), contextlib.suppress(MeshdError):
             await ask_peer(self._links, node, Message(DATAGRAM, body=payload))
         self._carrying -= Counter([node])
 
     async def _check(self, check: Check) -> None:
-        """Ask a member on its link. A link that carries its datagrams is watched meanwhile: nothing else shows it stuck."""
+        """Check over its link that a member is alive.
+
+        A link that tunnels datagrams is also monitored during the check, because nothing else would detect that it has
+        stalled.
+        """
         link = await self._links.get(check.node, deadline_s=_CHECK_S)
         stream = await link.open(Message(CHECK))
         with _ending(stream):
@@ -525,7 +528,7 @@ class GossipService:
 
 @contextlib.contextmanager
 def _ending(stream: Stream) -> Iterator[None]:
-    """Leave no half-open stream behind, whatever happens."""
+    """Cancel the stream on any exception, so that it is not left half-open."""
     try:
         yield
     except BaseException:
@@ -544,7 +547,7 @@ def _suspended_s() -> float:
     suspended = 0.0
     if sys.platform != "win32" and (boottime := getattr(time, "CLOCK_BOOTTIME", None)) is not None:
         suspended = time.clock_gettime(boottime) - time.clock_gettime(time.CLOCK_MONOTONIC)
-    if sys.platform == "darwin":  # only the first of these clocks runs during sleep
+    if sys.platform == "darwin":  # On macOS, CLOCK_MONOTONIC_RAW advances during sleep and CLOCK_UPTIME_RAW does not.
         suspended = time.clock_gettime(time.CLOCK_MONOTONIC_RAW) - time.clock_gettime(time.CLOCK_UPTIME_RAW)
     return suspended
 

@@ -1,13 +1,14 @@
 """Gossip settings and their three presets. Times are seconds, proportional to the protocol period ``period_s``.
 
-The defaults are SWIM with Lifeguard's suspicion and local health, as memberlist tunes them for a LAN. Four additions serve flaky
-radios:
-* A ping is repeated until answered.
-* The TCP check starts as soon as the ack is late.
-* Rumours spread in short, fast rounds.
-* A few members verify a new suspicion at once.
+The defaults are SWIM with Lifeguard's suspicion and local health, as memberlist tunes them for a LAN. Four additions
+help on unreliable wireless networks:
 
-Each addition can be switched off, so that the simulator can show that the others hold without it.
+* A ping is retransmitted until it is acknowledged.
+* The TCP check starts as soon as the ack is late.
+* Gossip updates spread in short, fast rounds.
+* A few members verify a new suspicion immediately.
+
+Each addition can be disabled, so that the simulator can show that the others work without it.
 """
 
 from __future__ import annotations
@@ -27,37 +28,39 @@ class GossipSettings:
 
     # --- probing
     period_s: float = 1.0
-    ping_timeout_s: float = 0.5  # then indirect probes and the TCP check start
+    ping_timeout_s: float = 0.5  # Indirect probes and the TCP check start after this timeout.
     ping_repeats_s: tuple[float, ...] = (0.0, 0.125, 0.25, 0.375)
     helpers: int = 3
-    verdict_s: float = 0.9  # after the first ping, plus a period per point of local health score
-    nack_after_s: float = 0.3  # a helper sends NACK after this long
+    # A probe fails this long after its first ping, plus one period per point of the local health score.
+    verdict_s: float = 0.9
+    nack_after_s: float = 0.3  # A helper sends a NACK after this timeout.
     tcp_check: bool = True
 
     # --- suspicion (Lifeguard)
-    suspicion_mult: float = 4.0  # shortest: mult * max(1, log10 N) periods
-    suspicion_max_mult: float = 6.0  # longest, as a multiple of the shortest
-    confirmations: int = 2  # others' suspicions that bring it down to the shortest
+    suspicion_mult: float = 4.0  # The minimum suspicion timeout is this value times max(1, log10 N) periods.
+    suspicion_max_mult: float = 6.0  # The maximum suspicion timeout is this multiple of the minimum.
+    confirmations: int = 2  # This many confirmations from other members reduce the timeout to the minimum.
     awareness_max: int = 7
 
-    # --- hiccups
-    hiccup_s: float = 10.0  # a silent member is awaited so long after the first suspicion, even if called dead
-    recall_s: float = 0.5  # between two calls to such members
+    # --- brief network outages
+    # A member is expected back for this long after it is first suspected, even if declared dead.
+    hiccup_s: float = 10.0
+    recall_s: float = 0.5  # Members that are expected back are re-probed at this interval.
 
-    # --- rumours and anti-entropy
+    # --- dissemination and anti-entropy
     retransmit_mult: int = 6
     fanout: int = 3
-    spread_s: float = 0.1  # a round of rumours, only while there are any
+    spread_s: float = 0.1  # This is the interval between gossip rounds while updates are queued.
     push_pull_s: float = 30.0
-    catch_up_s: float = 0.5  # the next push-pull after one that found a difference
+    catch_up_s: float = 0.5  # A push-pull that found a difference is repeated after about this delay.
     reconnect_s: float = 5.0
     tombstone_s: float = 900.0
-    progress_s: float = 2.0  # shortest interval between adverts that differ only in loading progress
+    progress_s: float = 2.0  # Advertisements that differ only in loading progress are published at most this often.
 
-    # --- guards
+    # --- isolation and pause detection
     isolation_s: float = 3.0
-    isolation_max_s: float = 5.0  # then the peers are presumed gone
-    pause_s: float = 1.5  # a loop this late means a local pause
+    isolation_max_s: float = 5.0  # After this much further isolation, the peers are presumed to have failed.
+    pause_s: float = 1.5  # If the event loop is this late, the process is considered to have been paused.
 
     # --- health
     health_others: int = 16
@@ -68,15 +71,16 @@ class GossipSettings:
     window_suspect_s: float = 3.0
 
     # --- switches
-    lifeguard: bool = True  # local health and shrinking suspicion; off: the shortest timer at once
-    fresh_timer: bool = True  # a suspicion of a higher incarnation starts a new timer
-    tell_accused: bool = True  # send a suspect or dead sender its accusation at once
+    # This enables local health and shrinking suspicion timeouts. Otherwise the minimum timeout always applies.
+    lifeguard: bool = True
+    fresh_timer: bool = True  # A suspicion of a higher incarnation starts a new timer.
+    tell_accused: bool = True  # A sender that is considered suspect or dead is notified immediately.
     isolation_guard: bool = True
     flap_damping: bool = True
     verify_suspicions: bool = True
 
     def transmissions(self, members: int) -> int:
-        """Return how many times a node sends each rumour in a room of ``members`` nodes."""
+        """Return how many times a node sends each gossip update in a room of ``members`` nodes."""
         return self.retransmit_mult * max(1, ceil(log10(members + 1)))
 
     def suspicion_min_s(self, members: int) -> float:
@@ -84,7 +88,7 @@ class GossipSettings:
         return self.suspicion_mult * max(1.0, log10(max(members, 1))) * self.period_s
 
     def scaled(self, factor: float) -> GossipSettings:
-        """Return these settings with every duration times ``factor``; counts, tombstones and switches as they are."""
+        """Return these settings with every duration except ``tombstone_s`` multiplied by ``factor``."""
         times = {
             f.name: getattr(self, f.name) * factor
             for f in fields(self)
@@ -95,8 +99,9 @@ class GossipSettings:
 
 PRESETS: dict[str, GossipSettings] = {
     "room": GossipSettings(),
-    # A wired network does not blink: no repeated pings, longer tolerance of a silent wire, less traffic when things change.
+    # A wired network rarely drops packets, so this preset retransmits fewer pings and sends less traffic after a
+    # change.
     "lan": GossipSettings(ping_repeats_s=(0.0, 0.25), spread_s=0.2, verify_suspicions=False),
-    # The room five times faster, for tests on loopback.
+    # This is the "room" preset at five times the speed, for tests on loopback.
     "test": GossipSettings().scaled(0.2),
 }

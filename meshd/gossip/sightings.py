@@ -1,9 +1,11 @@
-"""Sightings: the nodes whose beacons are heard, and what follows for membership.
+"""Tracks the nodes whose beacons are received, and applies that to membership.
 
-A beacon proves nothing about the network, so it changes no belief and no rumour. SWIM gives an unreachable member up as fast as
-ever, and its layers are replaced. While a node is heard:
+A beacon does not prove network connectivity, so it changes no SWIM state and is not gossiped. An unreachable member is
+declared dead on the usual schedule, and its layers are reassigned. While a node's beacons arrive:
+
 1. It is reported as suspect instead of dead (`Record.beacon_only`), and its tombstone does not expire.
-2. Unless it is a live member, its address is pinged twice a period. This finds newcomers and ends a partition quickly.
+2. Unless it is a live member, its address is pinged twice per period. This finds new nodes and heals a partition
+   quickly.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from meshd.gossip.state import GossipState
 from meshd.vocabulary import Endpoint
 
 _VIA: Final = "beacon"
-_GREETINGS: Final = 8  # a turn; gossip brings the other members once one answers
+_GREETINGS: Final = 8  # A few pings suffice, because gossip supplies the other members once one responds.
 
 
 class Sightings:

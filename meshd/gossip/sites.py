@@ -1,11 +1,11 @@
-"""Sites: which members are far away, which address of a member is best, and the name of this node's site.
+"""Detects remote members, selects each member's best address, and names this node's site.
 
-A *site* is the nodes that are near each other, such as one home. Each node names its site in its advert, by the lowest id among
-the nodes near it, so that all compute the same plan. In a room without a far member the name is "", and nothing here sends
-anything.
+A *site* is a group of nodes with low latency between them, such as one home. Each node advertises its site as the
+lowest node id in the group, so that all nodes compute the same plan. If no member is remote, the name is empty and this
+module sends nothing.
 
-The ring of probes takes N periods to measure everybody, and a newcomer claims layers after two. So once there is a sign of a
-second site, the members whose distance is still open are pinged at once (the *survey*). Owns the timer key ``("survey", None)``.
+The probe ring needs N periods to measure every member, but a new node claims layers after two. At the first sign of a
+second site, all unmeasured members are therefore pinged promptly (the *survey*). The timer key is ``("survey", None)``.
 """
 
 from __future__ import annotations
@@ -19,28 +19,30 @@ from meshd.gossip.state import GossipState
 from meshd.vocabulary import Endpoint, NodeId
 
 _ROUND_PERIODS: Final = 0.125
-_SURVEYED: Final = 8  # members in one round
-_TRIES: Final = 8  # for one run of a member; the ring measures those that have not answered by then
+_SURVEYED: Final = 8
+# This limit resets when the member restarts. Regular probes measure the members that have not replied by then.
+_TRIES: Final = 8
 _MAX_PINGS: Final = 256
 
 
 class Sites:
-    """Measures the distances to members, and names this node's site. ``own`` is the name of this node's site."""
+    """Measures the latency to members, and derives the name of this node's site (``own``)."""
 
     def __init__(self, room: GossipState) -> None:
         self._room = room
-        self._pings: dict[int, tuple[NodeId, float]] = {}  # sequence number -> whom, when
+        # This maps a ping's sequence number to its target and send time.
+        self._pings: dict[int, tuple[NodeId, float]] = {}
         self.own = ""
 
     def notice(self, record: Record, now: float) -> None:
-        """Start measuring round trips to the members if this member's round trip or advert shows a second site."""
+        """Schedule latency measurements if this member's round-trip time or advertisement suggests a second site."""
         if record.seems_far or (record.advert is not None and record.advert.site) or self.own:
             self._room.timers.set_earlier(("survey", None), now + _ROUND_PERIODS * self._room.settings.period_s)
 
     def timer(self, now: float) -> None:
-        """Ping some members whose distance is unknown, and recompute the name of this node's site.
+        """Ping some members whose latency is unknown, and recompute the name of this node's site.
 
-        The lowest ids go first, so the first name stays.
+        The lowest ids are measured first, so that the name does not change as more results arrive.
         """
         room = self._room
         unknown = (r for r in room.talkable() if not r.distance_known and r.surveyed < _TRIES)
@@ -57,7 +59,7 @@ class Sites:
         self.own = self._name()
 
     def answered(self, record: Record, seq: int, now: float) -> None:
-        """Take an ack, which may answer a ping of the survey or a probe."""
+        """Handle an ack for either a latency measurement or a regular probe."""
         target, sent_at = self._pings.get(seq, (None, 0.0))
         if target == record.node_id:
             del self._pings[seq]
@@ -78,11 +80,13 @@ class Sites:
     # --- addresses
 
     def heard_at(self, record: Record, source: Endpoint, now: float, *, current: bool, ack: bool) -> None:
-        """Choose a member's address after its packet from ``source``. ``current``: the packet names its newest statement.
+        """Update a member's address after a packet from ``source``.
 
-        Adverts list the LAN before a VPN, which may lead a neighbour's packets through a distant server. So the better
-        addresses are tried now and then, and a worse one is taken only when it answers a ping, which it gets after the better
-        one was silent.
+        ``current`` means that the packet carries the digest of the member's newest statement.
+
+        LAN addresses rank above VPN addresses, because a VPN may route local traffic through a distant server.
+        Higher-ranked addresses are retried periodically. A lower-ranked one is adopted only when it acknowledges a
+        ping, which it gets only after the higher-ranked one has not responded.
         """
         better = record.better_than(source)
         if record.source in better:

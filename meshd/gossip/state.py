@@ -1,7 +1,7 @@
-"""Shared gossip state: effects, timers, local health, rumour queue, isolation guard, probe ring and members.
+"""Shared gossip state: effects, timers, local health, the broadcast queue, isolation guard, probe ring and members.
 
-`GossipState.send` builds every payload and piggybacks rumours and health on it. No payload exceeds `PAYLOAD_BYTES`; what does not
-fit waits for the next.
+`GossipState.send` builds every payload and piggybacks gossip updates and health on it. Updates that would exceed
+`PAYLOAD_BYTES` wait for the next payload.
 """
 
 from __future__ import annotations
@@ -23,13 +23,12 @@ from meshd.gossip.messages.statements import Statement
 from meshd.gossip.settings import GossipSettings
 from meshd.vocabulary import Endpoint, Health, NodeId
 
-# --- effects ----------------------------------------------------------------------------------------------------------
-# What a core asks its shell to do. Plain data; the core never waits for any of it.
+# Effects are plain data that describe the I/O for the service to perform. The core never waits for them.
 
 
 @dataclass(frozen=True, slots=True)
 class SendDatagram:
-    """Seal ``payload`` and send it to ``to``; a failure to send is the network's loss, not an error."""
+    """An effect that encrypts ``payload`` and sends it to ``to``. A failed send is treated as packet loss."""
 
     to: Endpoint
     payload: bytes
@@ -37,7 +36,7 @@ class SendDatagram:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """Ask ``node`` over TCP whether it lives; report with ``core.checked``."""
+    """An effect that checks over TCP whether ``node`` is alive. Report the result with ``core.checked``."""
 
     node: NodeId
     endpoints: tuple[Endpoint, ...]
@@ -45,7 +44,7 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """Push-pull with ``node``, or with any node at ``endpoints``; drive it with ``core.exchange_*``."""
+    """An effect that starts a push-pull with ``node``, or any node at ``endpoints``. Drive it with ``core.exchange_*``."""
 
     node: NodeId | None
     endpoints: tuple[Endpoint, ...]
@@ -53,7 +52,7 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """The effect that reports that the set of members, a state or an advert changed."""
+    """An effect that reports a change in the set of members, a member's state or an advertisement."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +81,10 @@ class Timers(Generic[K]):
     def __init__(self) -> None:
         self._when: dict[K, float] = {}
         self._heap: list[tuple[float, int, K]] = []
-        self._order = 0  # ties fire in the order they were set
+        self._order = 0  # Timers with equal deadlines fire in the order in which they were set.
 
     def set(self, key: K, when: float) -> None:
-        """Fire ``key`` at ``when`` instead of any earlier choice."""
+        """Schedule ``key`` for ``when``, replacing its previous deadline."""
         self._when[key] = when
         self._order += 1
         heapq.heappush(self._heap, (when, self._order, key))
@@ -102,22 +101,21 @@ class Timers(Generic[K]):
         return self._when.get(key)
 
     def deadline(self) -> float:
-        """The earliest deadline, ``inf`` without one."""
+        """Return the earliest deadline, or ``inf`` if no timer is set."""
         heap = self._heap
         while heap and self._when.get(heap[0][2]) != heap[0][0]:
             heapq.heappop(heap)
         return heap[0][0] if heap else math.inf
 
     def due(self, now: float) -> Iterator[K]:
-        """Take keys whose time has come, earliest first, including those set meanwhile to a time already past."""
+        """Pop and yield the due keys, earliest first, including any that become due during iteration."""
         while self.deadline() <= now:
             key = heapq.heappop(self._heap)[2]
             del self._when[key]
             yield key
 
 
-# --- local health -----------------------------------------------------------------------------------------------------
-# Lifeguard's local health: how much we distrust our own probes, 0 (healthy) upwards.
+# Lifeguard's local health score is 0 for a healthy node, and rises as its own probes become less reliable.
 
 
 class LocalHealth:
@@ -131,17 +129,17 @@ class LocalHealth:
         self.score = max(0, min(self._most, self.score + by))
 
 
-# --- the rumour queue -------------------------------------------------------------------------------------------------
-# Each rumour is opaque bytes, sent a bounded number of times, least sent first. Its key is a subject and a label.
+# Each gossip update is opaque bytes, keyed by subject and label. It is sent a bounded number of times, and the
+# least-sent updates go first.
 
 Key = tuple[NodeId, str]
 
-# Bounds the search for a rumour that fits. When half a room is suspect, thousands of nearly equal size are queued.
+# This bounds the search for an update that fits. When half the room is suspect, thousands of similar size are queued.
 _MISFITS: Final = 32
 
 
 class Rumours:
-    """A queue in tiers by how often a rumour was sent; newest first within a tier."""
+    """The queue of gossip updates, ordered by fewest transmissions and then newest first."""
 
     def __init__(self) -> None:
         self._tiers: list[dict[Key, bytes]] = []
@@ -152,22 +150,22 @@ class Rumours:
         return len(self._tier_of)
 
     def add(self, subject: NodeId, label: str, packed: bytes) -> None:
-        """Queue a rumour, replacing any with the same subject and label."""
+        """Queue a gossip update, replacing any with the same subject and label."""
         self._remove((subject, label))
         self._place((subject, label), packed, 0)
 
     def drop(self, subject: NodeId, label: str | None = None) -> None:
-        """Drop a subject's outdated rumours."""
+        """Drop the queued updates about ``subject``, or only the one with ``label``."""
         for each in [label] if label is not None else sorted(self._labels.get(subject, ())):
             self._remove((subject, each))
 
     def drop_label(self, label: str) -> None:
-        """Drop all rumours with this label."""
+        """Drop all queued updates with this label."""
         for key in [key for key in self._tier_of if key[1] == label]:
             self._remove(key)
 
     def take(self, free_bytes: int, limit: int, most: int = 32) -> list[bytes]:
-        """Up to ``most`` rumours that fit, each counted as sent once and retired after ``limit`` sends."""
+        """Return up to ``most`` updates that fit in ``free_bytes``. An update leaves the queue after ``limit`` sends."""
         chosen: list[tuple[Key, bytes, int]] = []
         misfits = 0
         for key, packed, tier in self._least_transmitted():
@@ -207,15 +205,14 @@ class Rumours:
             del self._labels[key[0]]
 
 
-# --- isolation guard --------------------------------------------------------------------------------------------------
-# Holds back verdicts while the fault may be local:
-# 1. Isolation: all peers are silent (our radio is down). This needs two live peers; with one it looks like that peer's death.
-#    After ``isolation_max_s`` the peers are presumed gone.
-# 2. Pause: our own loop did not run (suspended, frozen, starved).
+# The isolation guard delays declaring peers failed while the fault may be local:
+# 1. Isolation: no peer responds, as when this device's Wi-Fi is down. Detection needs two live peers, because with one
+#    it looks like that peer's failure. After ``isolation_max_s``, the peers are presumed to have failed.
+# 2. Pause: this node's event loop did not run (it was suspended, frozen or starved of CPU).
 
 
 class Guard:
-    """Tracks when any peer was last heard and when our loop ran."""
+    """Detects network isolation and process pauses, from the times of the last packet and the last loop iteration."""
 
     def __init__(self, settings: GossipSettings, now: float) -> None:
         self._settings = settings
@@ -223,20 +220,20 @@ class Guard:
         self._expected = now
 
     def heard(self, now: float, live_peers: int) -> float:
-        """Record a packet. Returns the length of the isolation that it ends, else 0."""
+        """Record a received packet. If it ends a period of isolation, return that period's length, and otherwise 0."""
         silent_s = now - self._heard_at
         self._heard_at = now
         return silent_s if self._suspicious(silent_s, live_peers) else 0.0
 
     def isolated_until(self, now: float, live_peers: int) -> float | None:
-        """Return the latest end of the current isolation, or None."""
+        """Return when the grace period for the current isolation expires, or None if none is in effect."""
         if not self._suspicious(now - self._heard_at, live_peers):
             return None
         until = self._heard_at + self._settings.isolation_s + self._settings.isolation_max_s
         return until if now < until else None
 
     def entered(self, now: float) -> float:
-        """Record that the loop runs. Returns the length of the pause before, else 0."""
+        """Record that the event loop is running. Return the length of the preceding pause, or 0 if there was none."""
         late_s = now - self._expected
         if not self._settings.isolation_guard or late_s < self._settings.pause_s:
             return 0.0
@@ -289,7 +286,7 @@ class Ring:
             del self._places[place]
 
     def shuffled(self, rng: Random, count: int) -> list[NodeId]:
-        """Up to ``count`` of the others, at random."""
+        """Return up to ``count`` random peers."""
         drawn = rng.sample(self._places, min(count + 1, len(self._places)))
         return [node_id for node_id in drawn if node_id != self._own][:count]
 
@@ -319,35 +316,38 @@ def _later(a: int, b: int) -> bool:
 
 TimerKey = tuple[str, object]
 
-_HEAD_BYTES: Final = 48  # map head, version, kind, sequence, digest, subject, two array heads
+# The header holds the map header, version, kind, sequence number, digest, subject and two array headers.
+_HEAD_BYTES: Final = 48
 
 
 class GossipState:
-    """Shared state of one core; every part holds a reference and none holds a copy."""
+    """The mutable state that all components of one gossip core share by reference."""
 
     def __init__(self, node_id: NodeId, settings: GossipSettings, rng: Random, now: float) -> None:
         self.node_id = node_id
         self.settings = settings
         self.rng = rng
-        self.records: dict[NodeId, Record] = {}  # all other members
+        self.records: dict[NodeId, Record] = {}  # This holds every member except this node.
         self.timers: Timers[TimerKey] = Timers()
         self.rumours = Rumours()
         self.ring = Ring(node_id)
         self.guard = Guard(settings, now)
         self.awareness = LocalHealth(settings.awareness_max, enabled=settings.lifeguard)
         self.effects: list[Effect] = []
-        self.statement: Statement | None = None  # our own newest
-        self.blob = b""  # our own advert
-        self.unaccused = 0  # members believed alive, ourselves not counted
+        self.statement: Statement | None = None  # This is the local node's newest signed statement.
+        self.blob = b""  # This is the local node's encoded advertisement.
+        self.unaccused = 0  # This counts the peers that are alive and not suspect.
         self._health: tuple[bytes, float] | None = None
-        self._fresh: OrderedDict[NodeId, None] = OrderedDict()  # whose health we know, freshest last
-        self._whose: dict[bytes, NodeId | None] = {}  # health prefixes; None where two members share one
+        # These members have a known health sample, with the most recently updated last.
+        self._fresh: OrderedDict[NodeId, None] = OrderedDict()
+        # This maps the id prefix in a health record to its member, or to None if the prefix is ambiguous.
+        self._whose: dict[bytes, NodeId | None] = {}
 
     # --- members
 
     @property
     def live_peers(self) -> int:
-        """The number of alive or suspect members, ourselves not counted."""
+        """The number of alive or suspect members, excluding this node."""
         return self.ring.others
 
     @property
@@ -397,7 +397,7 @@ class GossipState:
         return health_head(self.node_id, now - self._health[1]) + self._health[0]
 
     def jammed(self, who: bytes) -> bool:
-        """Whether that member is jammed, as far as we know."""
+        """Return whether the member with the id prefix ``who`` last reported itself as jammed (overloaded)."""
         node_id = self._whose.get(who)
         return node_id is not None and self.records[node_id].health.jammed
 
@@ -450,7 +450,11 @@ class GossipState:
         riders: bool = True,
         round_: int | None = None,
     ) -> None:
-        """Queue a datagram: ``first``, then as space allows rumours, our health, and that of up to ``others`` peers."""
+        """Queue a datagram that starts with the updates in ``first``.
+
+        As space allows, it also carries queued gossip updates, this node's health and the health of up to ``others``
+        peers.
+        """
         if self.statement is None:
             return
         free_bytes = PAYLOAD_BYTES - _HEAD_BYTES - sum(map(len, first)) - 18 * len(wants)

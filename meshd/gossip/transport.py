@@ -24,8 +24,8 @@ from meshd.gossip.addresses import is_literal
 from meshd.vocabulary import Endpoint
 
 RECEIVE_BUFFER_BYTES: Final = 1 << 20
-_DRAIN_AT_ONCE: Final = 1024  # datagrams read before yielding to other tasks
-_LONGEST: Final = 2048  # anything longer than a datagram may be is refused by its length
+_DRAIN_AT_ONCE: Final = 1024  # At most this many datagrams are read before yielding to other tasks.
+_LONGEST: Final = 2048  # This exceeds the datagram size limit, so an oversized datagram is detected by its length.
 _ERRORS_IN_A_ROW: Final = 16
 
 _log = logging.getLogger(__name__)
@@ -47,9 +47,9 @@ class UdpSocket(Protocol):
 
 
 def bind(endpoint: Endpoint) -> list[UdpSocket]:
-    """Bind every address the host stands for (one, normally). Raises LocalError.
+    """Bind every address that the host resolves to (normally one). Raises LocalError.
 
-    Neither SO_REUSEADDR nor SO_REUSEPORT: two daemons on one port would each get half of the datagrams.
+    SO_REUSEADDR and SO_REUSEPORT are not set, because two daemons on one port would each get half of the datagrams.
     """
     bound: list[socket.socket] = []
     try:
@@ -85,9 +85,9 @@ class UdpTransport:
         self.received_bytes = 0
 
     def send(self, to: Endpoint, data: bytes) -> bool:
-        """Try once to send a datagram.
+        """Try once to send a datagram, and return whether it was sent.
 
-        False when the system refused (the next one may pass), or for a name: looking it up would block.
+        A failure may be transient. Host names always fail, because resolving them would block.
         """
         family = socket.AF_INET6 if ":" in to.host else socket.AF_INET
         sock = next((s for s in self._sockets if s.family == family), None)
@@ -101,7 +101,7 @@ class UdpTransport:
         except OSError as error:
             self._failed(errno.errorcode.get(error.errno or 0, "OSError"), to)
             return False
-        except (TypeError, ValueError) as error:  # a peer's malformed address must not end the daemon
+        except (TypeError, ValueError) as error:  # A peer's malformed address must not crash the daemon.
             self._failed(type(error).__name__, to)
             return False
         self._last_error = ""
@@ -118,7 +118,7 @@ class UdpTransport:
                     data, address = sock.recvfrom(_LONGEST)
                 except BlockingIOError:
                     break
-                except OSError as error:  # an ICMP error of an earlier send, on some systems
+                except OSError as error:  # Some systems report an ICMP error from an earlier send here.
                     self.errors[errno.errorcode.get(error.errno or 0, "OSError")] += 1
                     failures += 1
                     if failures >= _ERRORS_IN_A_ROW:

@@ -1,7 +1,8 @@
-"""The certificate with which a node serves an invite on its mesh port.
+"""The TLS certificate with which a node serves an invite on its mesh port.
 
-It follows from the invite key, byte for byte, so whoever has the link knows it. A line carries its hash, the *pin*, since a bare
-Python cannot derive it. Its key is P-256, which the TLS of a Mac's own Python knows too. Ed25519 signs it, as that repeats.
+It is derived deterministically from the invite key, so any holder of the link can compute it. The install command
+includes its hash (the pin), because Python's standard library cannot derive it. The key is P-256, which the macOS
+system Python also supports. The signature is Ed25519 because that is deterministic.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ class InviteCertificate:
 
 def certificate_of(invite_key: bytes) -> InviteCertificate:
     """Return the certificate of an invite."""
-    scalar = int.from_bytes(hmac.digest(invite_key, b"tls key", "sha256")[:31]) + 1  # below the curve's order
+    # Using 31 bytes keeps the scalar below the order of the curve.
+    scalar = int.from_bytes(hmac.digest(invite_key, b"tls key", "sha256")[:31]) + 1
     private = ec.derive_private_key(scalar, ec.SECP256R1())
     signer = Ed25519PrivateKey.from_private_bytes(hmac.digest(invite_key, b"tls signer", "sha256"))
     issuer, subject = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]) for name in ("meshd", "invite"))

@@ -1,11 +1,14 @@
-"""The key exchange that redeems an invite over plain HTTP. Pure: each side passes in 32 random bytes.
+"""The key exchange that redeems an invite over plain HTTP. Each side supplies 32 random bytes.
 
-Both sides derive the *invite key* from the link's secret. Neither is ever sent.
+Both sides derive the invite key from the link's secret. Neither the key nor the secret is ever sent.
 
-1. The newcomer sends an ephemeral X25519 key with its HMAC under the invite key. Only a holder of the link can spend the invite.
-2. The node answers with an ephemeral key of its own and the mesh key, sealed under both the shared secret and the invite key.
+1. The new device sends an ephemeral X25519 key and its HMAC under the invite key, so only a link holder can redeem the
+   invite.
+2. The node replies with its own ephemeral key and the mesh key, encrypted under both the shared secret and the invite
+   key.
 
-A spent link stays in chats and shell histories. Because of the ephemeral keys it does not open a recording of the exchange.
+Used links remain in chats and shell histories. The ephemeral keys give forward secrecy: a link cannot decrypt a
+recorded exchange.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from meshd.errors import BadFrame
 from meshd.gossip.invites.messages import JoinReply, JoinRequest, Welcome
 from meshd.links.codec import pack, unpack_untrusted
 
-_NONCE: Final = bytes(12)  # each key seals one message
+_NONCE: Final = bytes(12)  # A fixed nonce is safe because each key encrypts only one message.
 
 
 def invite_key(secret: bytes) -> bytes:
@@ -68,7 +71,7 @@ def open_untrusted(key: bytes, ephemeral: bytes, reply: JoinReply) -> Welcome:
 
 
 def kernels_tag(key: bytes, file: str, library: bytes) -> bytes:
-    """Return the HMAC with which the inviting node vouches for kernels that it has compiled after it made the invite."""
+    """Return the HMAC that authenticates a kernel library which was compiled after the invite was created."""
     return hmac.digest(key, b"kernels" + file.encode() + b"\0" + library, "sha256")
 
 

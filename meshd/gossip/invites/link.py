@@ -1,7 +1,8 @@
-"""An invite as text: its link, and the line that installs meshd and joins. Pure.
+"""Formats and parses invite links, and builds the shell command that installs meshd and joins.
 
-The secret is in the link's fragment, which browsers and HTTP clients do not send. An invite that works from outside ends with
-``@OUTSIDE``, and with ``@HOME`` after it if the mesh port at home is not the usual one. Released versions ignore that.
+The secret is in the URL fragment, which browsers and HTTP clients do not send. An invite for remote use ends with
+``@OUTSIDE`` (the public address), followed by ``@HOME`` if the LAN mesh port is not the default. Older releases ignore
+this suffix.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from meshd.errors import UsageError
 from meshd.vocabulary import HTTP_PORT, MESH_PORT, Endpoint
 
 SECRET_BYTES: Final = 18
-_TOKEN_CHARS: Final = 40  # base32 of the secret, 4 bytes of key id and 3 of checksum
+_TOKEN_CHARS: Final = 40  # The token is the base32 encoding of the secret, a 4-byte key id and a 3-byte checksum.
 _MESH: Final = r"((?:@[\w.:\[\]-]{1,300}){0,2})"
 _LINK: Final = re.compile(r"([\w.:\[\]-]{1,300})/join/?(?:\\?#|%23)(\w*)" + _MESH, re.ASCII | re.IGNORECASE)
 _SHORT: Final = re.compile(r"(?:http://)?([\w.:\[\]-]{1,300})/((?:[a-z0-9]-?){1,40})" + _MESH, re.ASCII | re.IGNORECASE)
-_CODE_CHARS: Final = 18  # 90 bits; two more characters catch typos
+_CODE_CHARS: Final = 18  # The code has 90 bits. Two checksum characters are appended to catch typos.
 
-# A loader downloads the wheel past any proxy, checks its hash and runs the installer in it. The code has no character that sh,
-# zsh, fish, cmd or PowerShell expands between double quotes.
+# A loader is a Python one-liner that downloads the wheel (bypassing any proxy), checks its hash and runs the installer
+# inside it. It avoids every character that sh, zsh, fish, cmd or PowerShell expands within double quotes.
 _RUN_INSTALLER: Final = (
     "hashlib.sha256(w).hexdigest()==u[-64:] or sys.exit('meshd: wrong hash; get a new invite')",
     "exec(zipfile.ZipFile(io.BytesIO(w)).read('meshd/install/bootstrap.py'))",
@@ -37,7 +38,8 @@ _LOADER: Final = ";".join(
         *_RUN_INSTALLER,
     )
 )
-# This one calls all mesh addresses at once, and takes the first that shows the pinned certificate (`bootstrap.pinned_context`).
+# This loader connects to all mesh addresses in parallel, and uses the first that presents the pinned certificate
+# (`bootstrap.pinned_context`).
 _PINNED_LOADER: Final = ";".join(
     (
         "import sys,io,ssl,socket,hashlib,zipfile,http.client as h,concurrent.futures as f",
@@ -65,8 +67,9 @@ _PINNED_LOADER: Final = ";".join(
 class JoinLink:
     """An invite link, with the secret that lets a new device join.
 
-    ``http`` is the inviting node. ``key_id`` names the mesh key in public, so that a member recognises its own room.
-    With ``mesh`` addresses, the outside one first, the invite is redeemed there instead.
+    ``http`` is the inviting node's address. ``key_id`` is the mesh key's public id, by which a member recognises its
+    own room. If ``mesh`` addresses are given (the public one first), the invite is redeemed there instead of at
+    ``http``.
     """
 
     http: Endpoint
@@ -76,7 +79,7 @@ class JoinLink:
 
     @property
     def address(self) -> Endpoint:
-        """Where a joining device calls the inviting node."""
+        """The address at which a joining device contacts the inviting node."""
         return self.mesh[0] if self.mesh else self.http
 
     @property
@@ -108,7 +111,7 @@ class JoinLink:
 
 @dataclass(frozen=True, slots=True)
 class ShortLink:
-    """An invite to be typed: ``10.0.0.11/abcd-efgh-ijkl-mnop-qrst``. The secret of its `JoinLink` follows from its ``code``."""
+    """A short invite for typing by hand: ``10.0.0.11/abcd-efgh-ijkl-mnop-qrst``. The secret is derived from ``code``."""
 
     http: Endpoint
     code: str = field(repr=False)
@@ -120,9 +123,9 @@ class ShortLink:
 
     @classmethod
     def parse(cls, address: str, groups: str) -> ShortLink:
-        """Parse a typed invite, and check its code for typos.
+        """Parse a typed invite and verify its checksum. Raises UsageError.
 
-        Raises UsageError. The digits that base32 lacks stand for the letters that they look like.
+        The digits 0, 1, 8 and 9 are not in base32, and are read as the letters that they resemble.
         """
         typed = groups.lower().translate(str.maketrans("0189", "olbg", "-"))
         link = cls(_address(address, HTTP_PORT), typed[:_CODE_CHARS])
@@ -165,7 +168,7 @@ def _address(text: str, port: int) -> Endpoint:
 
 
 def is_bare_address(text: str) -> bool:
-    """Return whether pasted text is a HOST[:PORT]. A key or a piece of an invite is not, and so is never looked up in DNS."""
+    """Return whether pasted text is a HOST[:PORT]. Text that may be a secret is excluded, so it never reaches DNS."""
     may_be_secret = "mesh-key" in text.lower() or re.fullmatch(r"[\w-]{20,}", text.strip())
     return not may_be_secret and re.fullmatch(r"[\w.:\[\]-]+", text.strip(), re.ASCII) is not None
 

@@ -16,10 +16,11 @@ Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class InviteRecord(Struct, frozen=True):
-    """An invite without its secret.
+    """The replicated form of an invite, which omits the secret.
 
-    ``digest`` is the hash of the secret. ``tag`` proves under which mesh key the invite was made. ``left_s`` is zero or less once
-    it has ended. ``estimated``: the sender was restarted and took its downtime from its wall clock.
+    ``digest`` is the hash of the secret. ``tag`` is an HMAC that binds the invite to a mesh key. ``left_s`` is the
+    remaining lifetime, and is zero or less after expiry. ``estimated`` means that the sender restarted and estimated
+    its downtime from the wall clock.
     """
 
     digest: Bytes32

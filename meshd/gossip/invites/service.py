@@ -1,4 +1,4 @@
-"""The invite service: keeps this node's table of invites on the disk and in step with its peers."""
+"""The invite service persists this node's invite table and synchronises it with peers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ from meshd.vocabulary import NodeId
 
 FILE: Final = "invites"
 POLL_S: Final = 0.5
-SAVE_S: Final = 600.0  # a device without a battery-backed clock adds at most this and its downtime to an invite
+# Without a battery-backed clock, a restart extends an invite by at most this interval plus the downtime.
+SAVE_S: Final = 600.0
 
 
 def elapsed_s() -> float:
@@ -40,9 +41,9 @@ def elapsed_s() -> float:
 
 
 class InviteService:
-    """Keeps the ``table`` of invites on the disk and in step with the peers.
+    """Persists the invite ``table`` and synchronises it with peers.
 
-    `save` and `spread` make a change take effect at once; `run` catches up on the rest.
+    `save` and `spread` apply a change immediately, and `run` handles all other changes in the background.
     """
 
     def __init__(
@@ -65,14 +66,14 @@ class InviteService:
         self._saved_version, self._saved_at = self.table.version, now()
 
     async def run(self) -> None:
-        """Keep the invites saved and in step with the peers, until cancelled."""
+        """Periodically save the invites and synchronise them with peers, until cancelled."""
         while True:
             await trio.sleep(POLL_S)
             await self._save_if_due()
             await self._peers.catch_up()
 
     async def save(self) -> None:
-        """Write the table. Raises StateError, and then goes on trying."""
+        """Write the table to disk. On failure, raise StateError and keep retrying in the background."""
         self._saved_version = self.table.version
         self._saved_at = self.now()
         data = msgspec.json.encode(self.table.saved(self.now(), time.time()))
@@ -101,14 +102,15 @@ class InviteService:
     async def _save_if_due(self) -> None:
         aged = self.now() - self._saved_at >= SAVE_S and self.table.open(self._saved_at)
         if aged or self.table.version != self._saved_version:
-            with suppress(StateError):  # the saver tells of it
+            with suppress(StateError):  # The saver reports the error.
                 await self.save()
 
 
 def _write(path: Path, data: bytes, *, all_ended: bool) -> None:
-    """Write the file of invites, or delete it if that fails and all have ended.
+    """Write the invites file. Raises StateError.
 
-    Raises StateError. A full disk still lets a file go, and then no start brings a revoked invite back.
+    If the write fails and no invite is open, the file is deleted. That works even on a full disk, and prevents a
+    restart from restoring a revoked invite.
     """
     with naming_the_folder(path.parent):
         try:

@@ -1,8 +1,8 @@
-"""The room's invites as one node knows them. Pure: ``now`` is this node's own monotonic clock.
+"""One node's replica of the room's invites. ``now`` is this node's monotonic clock.
 
-Nodes exchange seconds left, never dates. Of two records of one invite, a measured end wins over an estimated one, and then the
-earlier end. So tables converge in any order of merging. Spending or revoking an invite moves its end to now. Ended invites stay
-as tombstones, so a node that was away cannot bring them back.
+Nodes exchange remaining lifetimes, never dates. When two records of an invite are merged, a measured expiry wins over
+an estimated one, and otherwise the earlier expiry wins, so tables converge in any merge order. Redeeming or revoking an
+invite expires it immediately. Expired invites remain as tombstones, so a node that was offline cannot resurrect them.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ from meshd.links.codec import Finite
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 
 MAX_OPEN: Final = 128
-SLACK_S: Final = 1.0  # an end that is earlier by less is the delay of a message, and is not passed on
+SLACK_S: Final = 1.0  # Smaller differences in expiry time are due to message latency and are ignored.
 
 
 @dataclass(frozen=True, slots=True)
 class Invite:
-    """One invite as this node knows it.
+    """The local state of one invite.
 
-    ``key`` is the invite key. Only the node that made an invite for a device has it, so only one node can spend it.
+    ``key`` is the invite key. Only the node that created a device invite stores it, so the invite can be redeemed only
+    there.
     """
 
     mesh_key: MeshKey
@@ -47,7 +48,7 @@ class SavedInvites(Struct, frozen=True):
 
 
 class InviteTable:
-    """Invites by digest. ``version`` grows with each change that peers and the disk should get."""
+    """The invites by digest. ``version`` increases with each change that must be saved and replicated."""
 
     def __init__(self, ring: KeyRing | None) -> None:
         self.ring = ring
@@ -61,22 +62,22 @@ class InviteTable:
         return digest in self._invites
 
     def open(self, now: float) -> dict[bytes, Invite]:
-        """Return the invites that have not ended."""
+        """Return the invites that are still valid."""
         return {digest: invite for digest, invite in self._invites.items() if invite.ends > now}
 
     def add(self, key: bytes, mesh_key: MeshKey, *, ask_only: bool, ttl_s: float, now: float) -> None:
-        """Add an invite. Of an ask-only key only the hash is kept. Raises Conflict if too many are open."""
+        """Add an invite. For an ask-only key, only the hash is stored. Raises Conflict if too many invites are open."""
         if len(self.open(now)) >= MAX_OPEN:
             raise Conflict(f"{MAX_OPEN} invites are open; end them with `meshd invite --revoke`")
         self._put(digest_of(key), Invite(mesh_key, ask_only, now + ttl_s, key=None if ask_only else key))
 
     def end(self, digest: bytes, now: float) -> None:
-        """Spend or revoke one invite."""
+        """Expire an invite that was redeemed or revoked."""
         invite = self._invites[digest]
         self._put(digest, replace(invite, ends=min(invite.ends, now), estimated=False, key=None))
 
     def revoke(self, now: float) -> int:
-        """End all invites, also those that have only ended by an estimate. Return how many were open."""
+        """Revoke all invites, including those whose expiry was only estimated. Return how many were open."""
         count = len(self.open(now))
         for digest in list(self._invites):
             self.end(digest, now)
@@ -104,7 +105,7 @@ class InviteTable:
         )
 
     def merge(self, records: Iterable[InviteRecord], now: float) -> None:
-        """Take in a peer's records. Those of unknown mesh keys are ignored."""
+        """Merge a peer's records, ignoring those created under unknown mesh keys."""
         for record in records:
             theirs, ours = self._verified(record, now), self._invites.get(record.digest)
             if theirs is None:
@@ -119,7 +120,7 @@ class InviteTable:
         return SavedInvites(wall, self.records(now), tuple(each.key for each in self.open(now).values() if each.key))
 
     def restore(self, saved: SavedInvites, now: float, wall: float) -> None:
-        """Take in the table of an earlier run. The downtime is an estimate, since the wall clock may have been set."""
+        """Restore a saved table. The downtime is only an estimate, because the wall clock may have been changed."""
         keys = {digest_of(key): key for key in saved.keys}
         for record in saved.records:
             if invite := self._verified(record, now - max(0.0, wall - saved.wall)):
@@ -146,5 +147,5 @@ def _supersedes(theirs: Invite, ours: Invite, now: float) -> bool:
 
 
 def _tag(mesh_key: MeshKey, digest: bytes, *, ask_only: bool) -> bytes:
-    """Bind an invite to a mesh key. During a rotation, a holder of the old key cannot make one that outlives it."""
+    """Return the HMAC that binds an invite to a mesh key, so that invites cannot outlive a key that is rotated out."""
     return hmac.digest(mesh_key.invite_tag_key(), bytes([ask_only]) + digest, "sha256")

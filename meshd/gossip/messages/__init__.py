@@ -1,1 +1,1 @@
-"""Gossip's wire formats, one kind of message in each file. Pure."""
+"""The gossip wire formats, one message type per module. Start with `datagrams`."""

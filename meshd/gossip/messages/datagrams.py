@@ -53,16 +53,16 @@ class Kind(IntEnum):
     NONE = 0
     PING = 1
     ACK = 2
-    PING_REQ = 3  # requests an indirect probe
-    RELAYED = 4  # the target answered the helper
-    NACK = 5  # the target did not answer the helper
-    NEWS = 6  # rumours only
+    PING_REQ = 3  # This requests an indirect probe.
+    RELAYED = 4  # The target acknowledged an indirect probe.
+    NACK = 5  # The target did not acknowledge an indirect probe.
+    NEWS = 6  # This carries only gossip updates.
     PULL = 7
-    BEAT = 8  # a heartbeat that wants no answer (window detector)
+    BEAT = 8  # This is the window detector's heartbeat, which needs no reply.
 
 
 class Tag(IntEnum):
-    """The kind of a rumour, which is its first entry."""
+    """The type of a gossip update, encoded as its first element."""
 
     STATEMENT = 0
     SUSPECT = 2
@@ -71,7 +71,7 @@ class Tag(IntEnum):
 
 
 class SignedAdvert(Struct, frozen=True, array_like=True):
-    """A node's signed statement, not yet verified, with its advert if the sender considered that new."""
+    """A node's signed but not yet verified statement, plus its advertisement if the sender considered that new."""
 
     statement: Annotated[bytes, Meta(max_length=STATEMENT_BYTES)]
     advert: Annotated[bytes, Meta(max_length=ADVERT_BYTES)] | None = None
@@ -79,7 +79,7 @@ class SignedAdvert(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class Accusation:
-    """A rumour in which ``accuser`` declares ``subject`` suspect or dead, for one epoch and incarnation."""
+    """A gossip update in which ``accuser`` reports ``subject`` as suspect or dead, for one epoch and incarnation."""
 
     subject: NodeId
     epoch: int
@@ -114,19 +114,19 @@ class Datagram:
 
 
 def pack_word(word: SignedAdvert) -> bytes:
-    """Encode a statement, with its advert if there is one, as a rumour."""
+    """Encode a signed statement and its optional advertisement as a gossip update."""
     body = [Tag.STATEMENT, word.statement] if word.advert is None else [Tag.STATEMENT, word.statement, word.advert]
     return pack(body)
 
 
 def pack_accusation(a: Accusation) -> bytes:
-    """Encode an accusation as a rumour."""
+    """Encode a suspect or dead report as a gossip update."""
     tag = Tag.DEAD if a.dead else Tag.SUSPECT
     return pack([tag, bytes.fromhex(a.subject), a.epoch, a.incarnation, bytes.fromhex(a.accuser)])
 
 
 def pack_jam(record: bytes) -> bytes:
-    """Wrap an encoded health record as a rumour that a node's jammed flag has changed."""
+    """Wrap an encoded health record as a gossip update, to announce a change of the ``jammed`` flag."""
     return bytes((0x92, Tag.JAM)) + record
 
 

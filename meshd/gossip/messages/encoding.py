@@ -1,6 +1,6 @@
-"""What all gossip messages share: limits, bounded field types, and decoding.
+"""The size limits, bounded field types and decoding helpers shared by all gossip messages.
 
-No input causes an allocation beyond these caps. Decoders raise only BadDatagram.
+No input can cause an allocation beyond these limits. Decoders raise only BadDatagram.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ from msgspec import Meta, Struct
 from meshd.errors import BadDatagram, BadFrame
 from meshd.links import codec
 
-DATAGRAM_BYTES: Final = 1200  # below every path MTU in use, IPv6 tunnels included: no fragment ever
-SEAL_BYTES: Final = 80  # space for magic, key id, sender, boot, counter and tag of the sealed datagram
+# This is below every path MTU in use, including IPv6 tunnels, so datagrams are never fragmented.
+DATAGRAM_BYTES: Final = 1200
+SEAL_BYTES: Final = 80  # The encryption envelope holds the magic, key id, sender, boot id, counter and tag.
 PAYLOAD_BYTES: Final = DATAGRAM_BYTES - SEAL_BYTES
-EXCHANGE_BYTES: Final = 4 << 20  # one message of a push-pull, over a link
-MAX_COUNT: Final = 1 << 48  # epochs and incarnations
-MAX_JUMP: Final = MAX_COUNT // 2  # an incarnation gets this high only in steps of one
+EXCHANGE_BYTES: Final = 4 << 20  # This limits the size of one push-pull message on a link.
+MAX_COUNT: Final = 1 << 48  # This is the upper bound for epochs and incarnations.
+MAX_JUMP: Final = MAX_COUNT // 2  # Incarnations increase by one, so a jump to this value or above is treated as forged.
 
 
 Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]

@@ -1,13 +1,11 @@
-"""The wire format of a node's health.
+"""The wire format of a node's health: a msgpack array of about 35 bytes.
 
-Health as a short msgpack array, about 35 bytes: ``[who, age, ram_free, ram_total, load, …]``.
+In ``[who, age, ram_free, ram_total, load, …]``, ``who`` is the first 6 bytes of a node id, and unknown prefixes are
+ignored. ``age`` is the sample's age when sent, rounded up to tenths of a second. A relayed sample can therefore only
+look older than it is, and clocks need not agree.
 
-``who`` is the first 6 bytes of a node id (a reader ignores prefixes it cannot place); ``age`` is how old the sample was
-when sent, in tenths of a second and rounded up, so that a copy relayed twice can only look older than it is and clocks
-never have to agree. Health is not signed: a key holder could forge another's, which steers routing and never an election or
-a verdict.
-
-A newer version may append entries; missing ones take Health's defaults.
+Health is not signed. A holder of the mesh key could forge it, but that affects only routing, never elections or failure
+detection. Newer releases may append entries, and missing entries take the defaults of `Health`.
 """
 
 from __future__ import annotations
@@ -47,9 +45,10 @@ class _Health(Struct, array_like=True):
 
 _FIXED: Final = len(_Health.__struct_fields__)
 _NAMES: Final = [each.name for each in dataclasses.fields(Health)]
-_APPENDED: Final = _NAMES[_NAMES.index("jammed") + 1 :]  # later fields of `Health` travel as they are, in order
+# The `Health` fields after ``jammed`` are sent unconverted, in declaration order.
+_APPENDED: Final = _NAMES[_NAMES.index("jammed") + 1 :]
 _Appended = list[Annotated[int, Meta(gt=-(10**12), lt=10**12)] | Number | bool | None]
-HEALTH_BYTES: Final = 53 + 10 * len(_APPENDED)  # the longest record
+HEALTH_BYTES: Final = 53 + 10 * len(_APPENDED)  # This is the maximum size of an encoded record.
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,13 +66,13 @@ def id_prefix(node_id: NodeId) -> bytes:
 
 
 def health_head(node_id: NodeId, age_s: float) -> bytes:
-    """Encode the part of a health record that changes with every sending: array header, owner and age."""
+    """Encode the part of a health record that is rebuilt for each send: the array header, node id prefix and age."""
     age = min(0xFFFF, math.ceil(max(0.0, age_s) * 10 - 1e-6))
     return array_head(_FIXED + len(_APPENDED)) + pack(id_prefix(node_id)) + pack(age)
 
 
 def health_body(health: Health) -> bytes:
-    """Encode the entries of a health record after owner and age, which are packed once a sample."""
+    """Encode the measurements of a health record. This is done once per sample."""
     flags = (_AC_KNOWN if health.on_ac is not None else 0) | (_ON_AC if health.on_ac else 0)
     entries = (
         _count(health.ram_free_mb),

@@ -1,15 +1,17 @@
 """The messages of a push-pull exchange, as memberlist calls it.
 
-Anti-entropy over a link, in one or two round trips. The responder keeps no state.
-1. The caller sends SUM: a fingerprint of its live table, and its own statement.
+This is anti-entropy over a link, in one or two round trips. The responder keeps no state.
+
+1. The initiator sends SUM: a fingerprint of its live members, and its own statement.
 2. Equal fingerprints end the exchange, at a cost independent of room size. Otherwise the responder sends ENTRIES.
-3. The caller sends NEWS (what the responder lacks, what it wants itself) and gets NEWS back.
+3. The initiator sends NEWS (the entries that the responder lacks, and requests for those it lacks itself) and gets NEWS
+   back.
 
-Only statements and running suspicions travel, never deaths: after a partition heals, the far side's table lists half the
-room as dead. Each such node gets the accusation after its first packet and refutes it.
+Only statements and active suspicions are exchanged. Dead states are not, because after a partition heals, each side
+lists the other as dead. Instead, such a node is notified after its first packet and refutes the report.
 
-Messages are msgpack maps ``{0: step, 1: words, 2: fingerprint, 3: accusations, 4: wants, 5: entries}``; unknown keys are
-ignored.
+Messages are msgpack maps ``{0: step, 1: words, 2: fingerprint, 3: accusations, 4: wants, 5: entries}``. Unknown keys
+are ignored.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class DigestEntry:
     """A member's id, and the version of its statement that the sender of a push-pull has."""
 
     node_id: NodeId
-    version: tuple[int, int]  # epoch, incarnation
+    version: tuple[int, int]  # The version is (epoch, incarnation).
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,7 @@ class _Exchange(Struct):
 
 
 def exchange_untrusted(data: bytes, sender: NodeId) -> ExchangeMessage:
-    """Decode a push-pull message; its accusations count as those of ``sender``. Raises BadDatagram."""
+    """Decode a push-pull message, attributing its suspicions to ``sender``. Raises BadDatagram."""
     # Values stay encoded until their bounds are known: megabytes of empty arrays would take sixty times their size.
     numbered = unpack_capped(data, _RawFields, EXCHANGE_BYTES)
     read = unpack_capped(pack(by_field_name(numbered, _Exchange)), _Exchange, 2 * EXCHANGE_BYTES)

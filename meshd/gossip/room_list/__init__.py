@@ -1,1 +1,4 @@
-"""The room's list of models: one replicated table that says what the room serves and what each name means."""
+"""The model list: a replicated table of the models that the room serves, and the digest that each name refers to.
+
+Start with `table` for the merge rules, and then `service` for persistence and synchronisation.
+"""

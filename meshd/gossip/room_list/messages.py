@@ -1,4 +1,4 @@
-"""The messages that replicate the room's list of models between nodes. Pure."""
+"""The messages that replicate the model list between nodes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from meshd.status.translator import code_of
 from meshd.vocabulary import F16, MAX_LAYERS, Q8, is_model_name, stored_name
 
 MAX_LISTED: Final = 256
-MAX_RECORDS: Final = 512  # with those of models that have left the list
-MAX_PULLS: Final = 8  # of one node, running or failed
-MAX_MEMBERS: Final = 512  # that a list remembers; a deletion leaves out the others
-MAX_AUTHORS: Final = 64  # of the changes to one name that a record remembers
+MAX_RECORDS: Final = 512  # This includes the tombstones of removed models.
+MAX_PULLS: Final = 8  # A node reports at most this many running or failed downloads.
+MAX_MEMBERS: Final = 512  # The list tracks this many members. Deletions do not apply to any others.
+MAX_AUTHORS: Final = 64  # This limits the entries in one record's version vector.
 MAX_RIVALS: Final = 7
-MAX_KEY_IDS: Final = 32  # the mesh keys whose ids a node remembers
+MAX_KEY_IDS: Final = 32  # A node remembers the ids of this many mesh keys.
 MAX_STAMP: Final = 1 << 62
-KEYLESS: Final = "keyless"  # in place of a key's id
+KEYLESS: Final = "keyless"  # A node without a mesh key uses this as its key id.
 REASON_CHARS: Final = 400
 
 Stamp = Annotated[int, Meta(ge=0, le=MAX_STAMP)]
@@ -37,15 +37,15 @@ _KeyIds = Annotated[tuple[_Word, ...], Meta(max_length=MAX_KEY_IDS)]
 
 
 def member_id(author: str) -> str:
-    """The short form in which version vectors name an author."""
+    """Return the shortened author id that version vectors use."""
     return author[:12]
 
 
 class ListEntry(Struct, frozen=True):
-    """A model's metadata, with which a node can describe it to apps without having its files.
+    """A model's metadata, with which a node can describe the model to clients without having its files.
 
-    ``given`` is what ``--model`` takes for it. ``files`` is the digest of its stored files, which all dtypes share; the rehearsal
-    model has none.
+    ``given`` is its ``--model`` argument. ``files`` is the digest of its stored files, which all dtypes share. It is
+    empty for the synthetic test model.
     """
 
     name: _Name
@@ -57,8 +57,8 @@ class ListEntry(Struct, frozen=True):
     size_bytes: Size
     context: Size
     quantisation: _Word | None = None
-    task: _Word = ""  # see `Offer.task`
-    sees: bool = False  # it has a projector for pictures
+    task: _Word = ""  # See `Offer.task`.
+    sees: bool = False  # The model has a vision projector.
 
     def __post_init__(self) -> None:
         try:
@@ -79,37 +79,38 @@ class ListEntry(Struct, frozen=True):
 
 
 class Listing(IntEnum):
-    """A model's state in the room's list: unlisted, listed or deleted."""
+    """A model's state in the model list."""
 
-    UNLISTED = 0  # only which digest the name means
+    UNLISTED = 0  # The record only maps the name to a digest.
     LISTED = 1
-    DELETED = 2  # the devices also delete its files
+    DELETED = 2  # The devices also delete the model's files.
 
 
 class ListRecord(Struct, frozen=True):
-    """The list's record for one model name, with the latest change to it.
+    """The model list's record for one name, holding the latest change to it.
 
-    ``asked``, ``used``, ``ran`` and ``from_disk`` only ever grow.
-
-    Older nodes know no field after ``used``.
+    The timestamps ``asked``, ``used``, ``ran`` and ``from_disk`` only increase. Older releases ignore the fields after
+    ``used``.
     """
 
     model: ListEntry
     listing: Listing
     stamp: Stamp
     author: HexNodeId
-    since: Stamp = 0  # when it came onto the list, which is in this order
-    replaces: _Digest = ""  # the files that the name meant before
-    asked: Stamp = 0  # when the room was last told to serve it; 0: it was only pulled
-    used: Stamp = 0  # roughly when it last had a request
-    ran: Stamp = 0  # when somebody last chose it, as by `meshd run`
-    room: _Word = ""  # the id of the mesh key that its author used; "" if that is not known
+    since: Stamp = 0  # The model was added at this time, which determines the list order.
+    replaces: _Digest = ""  # This is the digest of the files that the name previously referred to.
+    asked: Stamp = 0  # The room was last asked to serve the model at this time. 0 means that it was only pulled.
+    used: Stamp = 0  # This is the approximate time of the last request.
+    ran: Stamp = 0  # A user last selected the model at this time, for example with `meshd run`.
+    room: _Word = ""  # This is the id of the author's mesh key, or empty if unknown.
     knew: Annotated[
         dict[_Word, Stamp], Meta(max_length=MAX_AUTHORS)
-    ] = {}  # the stamp of each author's last change to it
-    members: Members = {}  # who is to give up the deleted or replaced files: `ListTable.members` at that time
-    rivals: Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RIVALS)] = ()  # made apart from it, and lost to it
-    from_disk: Stamp = 0  # when somebody last agreed that what no memory holds of it runs from disks
+    ] = {}  # ``knew`` is the version vector: the timestamp of each author's last change to this name.
+    # These members must remove the deleted or replaced files. This is a snapshot of `ListTable.members`.
+    members: Members = {}
+    # These concurrent changes lost the conflict resolution to this one.
+    rivals: Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RIVALS)] = ()
+    from_disk: Stamp = 0  # A user last agreed at this time that layers which do not fit in memory may run from disk.
 
     def __post_init__(self) -> None:
         if any(rival.rivals or rival.model.name != self.model.name for rival in self.rivals):
@@ -140,16 +141,16 @@ class ListRecord(Struct, frozen=True):
 
 
 class Setting(Struct, frozen=True, order=True):
-    """Somebody's choice of a value. The later one holds."""
+    """A timestamped setting value. The last write wins."""
 
     stamp: Stamp
     value: _Word
 
 
 class ModelSettings(Struct, frozen=True):
-    """What the whole room has chosen for a model. A new setting is a field with a default.
+    """A model's room-wide settings. To add a setting, add a field with a default.
 
-    Each has its own stamp, so a node that does not know of one cannot undo it by choosing another.
+    Each setting has its own timestamp, so a node that does not know one setting cannot revert it by changing another.
     """
 
     kv_type: Setting = Setting(0, F16)
@@ -158,16 +159,16 @@ class ModelSettings(Struct, frozen=True):
         return structs.astuple(self)
 
     def joined(self, other: ModelSettings) -> ModelSettings:
-        """Return the later choice of each setting."""
+        """Merge with ``other``, keeping the newer value of each setting."""
         return ModelSettings(*map(max, self.each(), other.each()))
 
     def yielding(self) -> ModelSettings:
-        """Return the same values, as if they had been chosen before all others."""
+        """Return the same values with zero timestamps, so that any other write overrides them."""
         return ModelSettings(*(Setting(0, setting.value) for setting in self.each()))
 
 
 class KvChoice(Struct, frozen=True):
-    """`ModelSettings.kv_type` as released nodes send and save it. They know no other form, so both are written and read."""
+    """The legacy encoding of `ModelSettings.kv_type`. Older releases know only this one, so both are written and read."""
 
     stamp: Stamp
     q8: bool
@@ -186,12 +187,12 @@ KvChoices = Annotated[dict[_Digest, KvChoice], Meta(max_length=MAX_RECORDS)]
 
 
 def kv_choices_of(settings: SettingsByDigest) -> KvChoices:
-    """Return the KV types among ``settings`` in their released form."""
+    """Return the KV cache types of ``settings`` in the legacy encoding."""
     return {digest: KvChoice.of(record.kv_type) for digest, record in settings.items()}
 
 
 def with_kv_choices(settings: SettingsByDigest, kv_types: KvChoices) -> SettingsByDigest:
-    """Return the ``settings`` of a message or a file, joined with the KV types that it has in their released form."""
+    """Return ``settings`` merged with the KV cache types from the legacy encoding."""
     return settings | {
         digest: settings.get(digest, ModelSettings()).joined(ModelSettings(kv_type=choice.setting))
         for digest, choice in kv_types.items()
@@ -199,7 +200,7 @@ def with_kv_choices(settings: SettingsByDigest, kv_types: KvChoices) -> Settings
 
 
 class PullState(Struct, frozen=True):
-    """The progress of a model's download for the room's list. ``error`` is set if it has failed."""
+    """The download progress of a model for the model list. ``error`` is set if the download failed."""
 
     name: _Name
     stage: _Word = "waiting"
@@ -211,12 +212,15 @@ class PullState(Struct, frozen=True):
 class NodeReport(Struct, frozen=True):
     """A node's report on its downloads, its stored models and the listed models that it cannot serve.
 
-    Nobody passes it on. ``serial`` orders the reports of one run.
+    Reports are sent directly to peers and never relayed.
 
-    ``troubles``: why it takes no part in a listed model, by name. ``pulled``: the models that its store has whole.
-    ``contexts``: the context that the room would give those of them that it does not serve, by digest.
-    ``typed``: the short names under which its user asked for models, by their stored names.
-    ``presets``: those that its store has, wherever they were made. ``codes``: those of the ``troubles``; older nodes send none.
+    - ``serial`` orders the reports since the node started.
+    - ``troubles`` maps a listed model's name to the reason why the node does not serve it.
+    - ``codes`` holds the reason codes for ``troubles``. Older releases omit it.
+    - ``pulled`` lists the models that are complete in the node's store.
+    - ``contexts`` gives, by digest, the context length that the room would allow each pulled model that is not served.
+    - ``typed`` maps stored names to the short names that the user typed.
+    - ``presets`` lists the presets in the node's store, wherever they were created.
     """
 
     serial: Count = 0
@@ -235,7 +239,7 @@ class NodeReport(Struct, frozen=True):
         return structs.replace(self, troubles=texts, codes={name: reason.code.value for name, reason in given.items()})
 
     def trouble(self, name: str) -> Reason:
-        """Why the node takes no part in a listed model; no reason if it does."""
+        """Return why the node does not serve a listed model, or `NO_REASON` if there is no problem."""
         text = self.troubles.get(name)
         if not text:
             return NO_REASON
@@ -248,11 +252,9 @@ ListRecords = Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RECORDS)]
 
 
 class ListSync(Packed, frozen=True):
-    """The message that carries a node's records of the model list, and its report.
+    """The push-pull message with a node's model list and report. The receiver replies with its own.
 
-    The receiver answers with its own (push-pull).
-
-    Older nodes read and write only ``records``, and send no ``members``. The others send their records as ``table``.
+    Older releases use only ``records`` and send no ``members``. Newer ones send their records in ``table``.
     """
 
     KIND: ClassVar[str] = "list.sync"
@@ -262,8 +264,9 @@ class ListSync(Packed, frozen=True):
     report: NodeReport
     table: ListRecords = ()
     members: Members = field(default_factory=dict)
-    rekeyed: bool = False  # see `OwnPart`
-    keys: _KeyIds = ()  # those that the sender holds
-    proven_keys: _KeyIds = ()  # see `KeyHistory`
-    kv_types: KvChoices = field(default_factory=dict)  # older nodes neither read them nor pass them on
-    settings: SettingsByDigest = field(default_factory=dict)  # nor these
+    rekeyed: bool = False  # The sender's mesh keys have changed since its last sync.
+    keys: _KeyIds = ()  # These are the ids of the sender's mesh keys.
+    proven_keys: _KeyIds = ()  # These keys are verified to belong to the sender's room (`KeyHistory`).
+    # Older releases neither read nor forward the next two fields, ``kv_types`` and ``settings``.
+    kv_types: KvChoices = field(default_factory=dict)
+    settings: SettingsByDigest = field(default_factory=dict)

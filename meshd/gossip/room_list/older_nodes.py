@@ -1,6 +1,7 @@
-"""Translates records from and for older nodes, which know only stamps and obey every deletion that they hear of. Pure.
+"""Converts model list records to and from the format of older releases.
 
-Their records do not say what they knew, or whom they mean. A node knows that all the same: it is what this node had told them.
+Those releases order changes by timestamp alone and apply every deletion that they receive. Their records have no
+version vector and no target members, so this node reconstructs both from the state that it last sent to them.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from meshd.vocabulary import NodeId
 
 
 class Told(Struct, frozen=True):
-    """The members, and each model name's version vector, that this node has sent to a node of an older version."""
+    """The members and per-model version vectors that this node last sent to a node of an older release."""
 
     members: dict[str, int] = {}
     knew: dict[str, dict[str, int]] = {}
@@ -29,11 +30,10 @@ class Told(Struct, frozen=True):
 def from_older(
     table: ListTable, records: Iterable[ListRecord], sender: NodeId, told: Mapping[NodeId, Told]
 ) -> list[ListRecord]:
-    """Convert the list records of a node of an older version for merging.
+    """Convert an older node's records so that they can be merged.
 
-    Records that it brings along when it joins belong to no room and delete no files.
-
-    ``told`` is by node. The entry of the table's own author is what all had heard when this node was upgraded.
+    Records that the node had before it joined belong to no room and delete no files. ``told`` maps each node to the
+    state last sent to it. Its entry for the table's own author is the shared state at the time this node was upgraded.
     """
     completed = []
     for theirs in records:
@@ -47,7 +47,8 @@ def _from_older(theirs: ListRecord, ours: ListRecord | None, heard: Told, room: 
         return replace(ours, asked=theirs.asked, used=theirs.used)
     of_this_room = member_id(theirs.author) in heard.members
     is_news = ours is None or rank(theirs) > rank(ours)
-    # A change to a listed name keeps its ``since``. So a member that left, and returns with a list of its own, shows.
+    # Changing a listed name preserves ``since``, so a different value reveals a member that left and returned with its
+    # own list.
     continues = theirs.since == ours.since if ours is not None and ours.listed else of_this_room
     if is_news and continues:
         return _completed(theirs, room, heard.knew.get(theirs.model.name, {}), heard.members)
@@ -55,7 +56,7 @@ def _from_older(theirs: ListRecord, ours: ListRecord | None, heard: Told, room: 
 
 
 def migrate(table: ListTable, records: Collection[ListRecord]) -> None:
-    """Take in the list that an older version has stored. A deletion is taken to have known the earlier changes of its authors."""
+    """Import a list that an older release saved. A deletion is assumed to supersede all authors' earlier changes."""
     table.meet({member_id(record.author): 0 for record in records})
     for record in records:
         knew = dict.fromkeys(table.members, record.stamp) if record.deleted else {}
@@ -63,11 +64,10 @@ def migrate(table: ListTable, records: Collection[ListRecord]) -> None:
 
 
 def for_older(table: ListTable, peer: NodeId, report: NodeReport) -> tuple[ListRecord, ...]:
-    """Return the list's records for a node of an older version, whose own records were just merged.
+    """Return the records to send to an older node, after its own records have been merged.
 
-    It hears only of those deletions that are meant for it.
-
-    A record that holds against a later rival is first restated, since that node goes by stamps.
+    The node receives only the deletions that apply to it. Because it compares only timestamps, a record that won
+    against a later concurrent change is first reissued with a new timestamp.
     """
     for record in table.records():
         if any(rank(rival) > rank(record) for rival in record.rivals):
@@ -80,7 +80,8 @@ def for_older(table: ListTable, peer: NodeId, report: NodeReport) -> tuple[ListR
             shown.append(plain)
         elif not record.deleted:
             shown.append(replace(plain, replaces=""))
-        elif record.model.files in pulled:  # with a higher stamp, it takes the deletion from no older node either
+        elif record.model.files in pulled:
+            # The higher timestamp also stops the peer from accepting the deletion from another older node.
             shown.append(replace(plain, listing=Listing.UNLISTED, replaces="", stamp=min(record.stamp + 1, MAX_STAMP)))
         else:
             shown.append(replace(plain, listing=Listing.UNLISTED, replaces=""))

@@ -1,7 +1,8 @@
-"""Distinguishes a key rotation from a move to another room, so that deletions never cross rooms. Pure.
+"""Distinguishes a key rotation from a move to another room, so that deletions never cross rooms.
 
-On the device both look alike: it gets a new key, and drops the old one. So a new key is the room's only if two members have
-met who each held it beside a key of the room. Those two then vouch for it to all who were away.
+Both look the same on the device, which gets a new key and drops the old one. A new key is therefore verified as the
+room's only when two members sync while both hold it alongside a verified key. They then vouch for it to members that
+were offline.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from meshd.gossip.room_list.messages import MAX_KEY_IDS
 
 
 class KeyHistory(Struct):
-    """The ids of the mesh keys that this device has used in its room, split by whether they are ``proven`` to be the room's."""
+    """The ids of the mesh keys that this device has used, split by whether they are verified to belong to its room."""
 
     proven: list[str] = []
     unproven: list[str] = []
@@ -29,9 +30,9 @@ class KeyHistory(Struct):
             self.unproven = [*self.unproven, key][-MAX_KEY_IDS:]
 
     def compare(self, ours: Sequence[str], theirs: Collection[str], proven_there: Collection[str]) -> None:
-        """Mark mesh keys as proven on the evidence of a peer that knows members of this room.
+        """Mark mesh keys as verified, using evidence from a peer that knows members of this room.
 
-        ``ours`` and ``theirs`` are the keys that the two hold now.
+        ``ours`` and ``theirs`` are the keys that the two nodes currently hold.
         """
         shared = {key for key in ours if key in theirs}
         witnessed = set() if shared.isdisjoint(self.proven) else shared
