@@ -122,14 +122,14 @@ def _leftovers(state: Path) -> Iterator[str]:
 
     for what, folder in (("models and keys", state), ("the cached compiler and kernels", cache_folder())):
         if folder.exists():
-            yield (f"{what} stay ({_size_text(folder)}); to delete them too: rm -r {shlex.quote(str(folder))}")
+            yield f"{what} stay ({_size_text(folder)}); to delete them too: rm -r {shlex.quote(str(folder))}"
     with suppress(MeshdError):  # `_delete_downloads` has already reported unreadable settings.
         store = background.store(state).root.resolve()
         if store.exists() and not store.is_relative_to(state.resolve()):
-            yield (f"the models in {store} stay ({_size_text(store)})")
+            yield f"the models in {store} stay ({_size_text(store)})"
     python = Path(sys.base_prefix)
     if python.parent.match("uv/python"):
-        yield (f"the Python in {python} stays ({_size_text(python)}), because other programs may use it")
+        yield f"the Python in {python} stays ({_size_text(python)}), because other programs may use it"
 
 
 def _size_text(folder: Path) -> str:

@@ -10,9 +10,9 @@ from rich.text import Text
 from meshd.cli import run
 from meshd.cli.chat.wrapping import WordWrapper
 from meshd.cli.shared.common import console
-from tests.api.rig import Rig, served
-from tests.cli.room.test_tables import two_models
-from tests.fakes.chain import FakeChain
+from meshd.directory import Directory
+from tests.api.rig import Rig, member, served
+from tests.fakes.chain import N1, N2, FakeChain
 from tests.fakes.text import EOS
 from tests.status.commands import URL, node_with
 from tests.status.golden_files import golden
@@ -42,7 +42,8 @@ def shown(monkeypatch, capsys, tmp_path):
     ("name", "label"), [("HuggingFaceTB/SmolLM2-360M-Instruct", "smollm2-360m"), (LONG_NAME, LONG_NAME)]
 )
 def test_a_model_name_is_never_broken(shown, command, name, label):
-    with served(two_models(name)) as url:
+    directory = Directory(N1).replace([member(N1, "n1", (0, 30)), member(N2, "n2", (0, 30), model=name, digest="d2")])
+    with served(Rig(directory=directory)) as url:
         assert any(line.split()[:1] == [label] for line in shown(command, "--url", url).splitlines())
 
 
