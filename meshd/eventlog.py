@@ -135,7 +135,7 @@ class EventLog:
         if not self._lost_lines:
             return ""
         lost = {"ev": "lost", "node": self._node_id, "name": self.label(), "t": event["t"], "level": "warning"}
-        return self._line({**lost, "text": f"{self._lost_lines} lines: the output did not take them"})
+        return self._line({**lost, "text": f"{self._lost_lines} lines: the log output was blocked"})
 
     def _line(self, event: Event) -> str:
         level = event.get("level", "info")

@@ -54,7 +54,9 @@ class FairQueue:
         of_guests = self._held.total() - self._held[self._owner]
         most = self._limit if tenant == self._owner else self._limit - of_guests
         if self._held[tenant] >= most:
-            raise Busy(f"{self._held.total()} {self._what} wait for this node already, and this caller has its share")
+            raise Busy(
+                f"{self._held.total()} {self._what} are already queued on this node, and this client has used its share"
+            )
 
     @asynccontextmanager
     async def _owners_turn(self) -> AsyncIterator[None]:

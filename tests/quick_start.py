@@ -49,7 +49,7 @@ class Newcomer:
         (line,) = self.gets_an_answer(model)
         status = self.get("/status")
         assert (status["device"], status["deterministic"]) == ("cpu", True)
-        assert " runs on the processor, because " in line
+        assert " runs on the CPU, because " in line
         assert line in status["warnings"]
         assert line in (self.state / LOG_FILE).read_text()
         assert any(line in finding["text"] for finding in json.loads(self.types("doctor", "--json").stdout)["findings"])

@@ -153,7 +153,7 @@ def _from_file(row, file: Path) -> None:
         trial_s = time.monotonic() - answered_at
         ratio = server_s and first["seconds"] / (copy_s + server_s)
         row(what="run FILE", **first, cp_s=copy_s, server_s=server_s, ratio=ratio, trial_after_s=trial_s)
-        until(lambda: "are proven" in device.log, "the device is proven", PATIENCE_S)
+        until(lambda: "are verified" in device.log, "the device is proven", PATIENCE_S)
         device.stop()
         if is_compared:
             _uncache(*device.model.path.iterdir())

@@ -283,7 +283,7 @@ class App:
         """Answer a forwarded request. The forwarding node has checked its key and applied its rights. Raises MeshdError."""
         route = self._find(request)
         if route.needs is not Right.INFER:
-            raise NotFound(f"{request.path[:200]} is not passed on")
+            raise NotFound(f"{request.path[:200]} cannot be forwarded to another node")
         return await self._run(route, replace(request, passed_on=True, right=Right.ADMIN), writer)
 
     # --- requests that an entry owns ----------------------------------------------------------------------------------

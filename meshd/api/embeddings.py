@@ -311,7 +311,9 @@ async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
             continue  # the tokenizer does not read its own spelling of this text
         tried, lost = tried + len(spelled), lost + changed
     if tried >= _FEWEST_IDS and lost >= max(_FEWEST_LOST, _LOST_SHARE * tried):
-        raise CallerError(f"input has ids that {own.spec.name} makes of no text. {_OTHER_TOKENIZER}", param="input")
+        raise CallerError(
+            f"input has ids that {own.spec.name} never produces from text. {_OTHER_TOKENIZER}", param="input"
+        )
 
 
 async def _spelled(ids: Sequence[int], own: EntryModel) -> list[int]:

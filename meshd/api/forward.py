@@ -129,7 +129,7 @@ class RequestForwarder:
         wait_s = math.inf if deadline_s is None else deadline_s + LATE_S
         with trio.move_on_after(wait_s), self._journals.share(request.tenant) as memory:
             return await self._ask_each(request, _ToClient(writer, JournalKeeper(memory)), digest)
-        raise DeadlineExceeded(f"no node of this room answered within the {deadline_s:g} s that the request gives")
+        raise DeadlineExceeded(f"no node of this room responded within the request's deadline of {deadline_s:g} s")
 
     async def _ask_each(self, request: Request, way_out: _ToClient, digest: str) -> Response | None:
         began = trio.current_time()
@@ -155,9 +155,9 @@ class RequestForwarder:
             except (PeerError, NotReady, Busy) as error:
                 if way_out.kept.parts > had:
                     name = self._directory().label(entry)
-                    gone = f"{name}, which answered in this node's place, is gone: {error.message}"
+                    gone = f"{name}, to which the request was forwarded, is gone: {error.message}"
                     if why := "its stream was malformed" if isinstance(error, BadFrame) else way_out.kept.gap:
-                        raise NotReady(f"{gone}; the answer cannot be continued: {why}") from error
+                        raise NotReady(f"{gone}; the response cannot be continued: {why}") from error
                     same_model = entries(self._directory(), member.advert.offer.digest)
                     left, again = deque(each for each in same_model if each.node_id != entry), set()
                     hope = Hope(far=self._directory().far_ms(entry) > 0)
@@ -168,7 +168,7 @@ class RequestForwarder:
                     again.add(entry)
                     left.append(member)
         if gone:
-            raise EntriesLost(f"{gone}; no other node could continue the answer", way_out.kept.journal())
+            raise EntriesLost(f"{gone}; no other node could continue the response", way_out.kept.journal())
         if busy is not None:  # carries Retry-After
             raise busy
         if unsupported is not None:
@@ -176,7 +176,9 @@ class RequestForwarder:
         if isinstance(last, PeerError):
             directory = self._directory()
             cause = black_hole_among({directory.self_id, *again}, directory.get) or last.message
-            raise EntriesLost(f"this node lets another node answer, and that one did not: {cause}", Journal())
+            raise EntriesLost(
+                f"this node forwarded the request to another node, which did not respond: {cause}", Journal()
+            )
         if last is not None:
             raise NotReady(last.message)
         raise NoOtherEntry("no node of this room can take requests for this model now")
@@ -254,7 +256,7 @@ class _ToClient:
         try:
             event = refusal_event(response)
         except ValueError as error:
-            raise BadFrame("a passed-on stream that was answered with another document") from error
+            raise BadFrame("a forwarded streaming request got a response that is not a stream") from error
         await self.send(event)
         return None
 
@@ -336,7 +338,7 @@ async def _hand_over(link: Link, request: Request, way_out: _ToClient, prompts: 
                 elif message.kind == PromptNews.KIND:
                     progress.take_untrusted(message)
                 elif resume and not recorded:
-                    raise NotReady(f"{link.peer[:8]} runs a version that would begin the answer anew")
+                    raise NotReady(f"{link.peer[:8]} runs a version that would restart the response from the beginning")
                 else:
                     part = _Part.read_untrusted(message)
                     await way_out.send(part.body[part.notes :], part.body[: part.notes] if recorded else None)
@@ -349,7 +351,7 @@ async def _hand_over(link: Link, request: Request, way_out: _ToClient, prompts: 
 async def _send_journal(stream: Stream, journal: Journal) -> None:
     with trio.move_on_after(JOURNAL_S):
         return await stream.send(journal.message())
-    raise LinkLost(f"the answer's journal was not taken within {JOURNAL_S:g} s")
+    raise LinkLost(f"the response's failover journal was not accepted within {JOURNAL_S:g} s")
 
 
 async def _next(link: Link, stream: Stream) -> Message | None:
@@ -443,7 +445,7 @@ async def _receive_journal(stream: Stream) -> Journal:
     with trio.move_on_after(JOURNAL_S):
         if (message := await stream.receive()) is not None:
             return Journal.read_untrusted(message)
-    raise NotReady("the journal of the answer to continue did not arrive")
+    raise NotReady("the failover journal of the response did not arrive")
 
 
 async def _report_error(error: MeshdError, writer: Writer) -> Response | None:

@@ -169,7 +169,7 @@ class Recorder:
     def check_replayed(self) -> None:
         """Raise NotReady unless the replay gave exactly what the client has."""
         if self._parts_left or self._checksum != self._wanted:
-            raise NotReady("the next node words the answer differently, so it cannot continue it")
+            raise NotReady("the next node formats the response differently, so it cannot continue it")
 
     def take_notes(self) -> bytes:
         """Return what was recorded since the last call."""

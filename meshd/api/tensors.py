@@ -177,7 +177,7 @@ async def forward(engine: Engine | None, request: Request) -> Response:
         call = _embedding(held).forward_embedded if layers.start == 0 else held.forward
     else:
         if layers.start:
-            raise BadTensor(f"layers {layers} want a tensor named hidden", param="hidden")
+            raise BadTensor(f"layers {layers} need a tensor named hidden", param="hidden")
         rows = _ids(_named(tensors, "tokens"), held)
         call = held.forward
     return _hidden(held, rows, await call(layers, rows.data, rows.n))
@@ -234,7 +234,7 @@ def _named(tensors: dict[str, Tensor], name: str) -> Tensor:
     tensor = tensors.get(name)
     if tensor is None:
         found = ", ".join(sorted(key[:40] for key in tensors)) or "none"
-        raise BadTensor(f"a tensor named {name} is wanted; found {found}", param=name)
+        raise BadTensor(f"a tensor named {name} is required; found {found}", param=name)
     return tensor
 
 

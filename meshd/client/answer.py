@@ -172,7 +172,7 @@ class Answer:
     def lost(self, why: str, now: float) -> None:
         """Handle an entry that is unreachable, silent or disconnected mid-stream."""
         if (left_ms := self._left_ms(now)) is not None and left_ms <= 0:
-            why += f" when the {self._request['deadline_ms']} ms that the request gives were over"
+            why += f" when the request's deadline of {self._request['deadline_ms']} ms expired"
         self._problem(unreachable(self._url, why), now)
 
     def awake(self, url: str | None) -> None:

@@ -113,7 +113,7 @@ class ElectionService:
             need_mb = smallest_layer_mb(self._spec, self._settings)
             name = self._spec.name
             what = (
-                f"{name}, which runs only whole"
+                f"{name}, which cannot be sharded"
                 if uncut_note(self._spec, self._settings.stride)
                 else f"one layer of {name}"
             )

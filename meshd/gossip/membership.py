@@ -62,7 +62,7 @@ class MemberTable:
             return record
         if not self._verify(said.node_id, body, signature):
             self.forged += 1
-            raise BadDatagram(f"a statement in the name of {said.node_id} is not signed by it")
+            raise BadDatagram(f"a gossip update in the name of {said.node_id} is not signed by it")
         if record is None:
             return self._newcomer(said, word, now, via)
         before = record.belief

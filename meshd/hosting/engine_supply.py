@@ -183,7 +183,7 @@ class EngineSupply:
                 with trio.fail_after(FILE_S):
                     await self._receive_untrusted(peer, sha256)
             except (InstallFailed, OSError) as error:
-                self._log.emit("install", level="warning", text=f"the archive of {name} is not taken: {error}")
+                self._log.emit("install", level="warning", text=f"the archive of {name} is rejected: {error}")
             except (MeshdError, trio.TooSlowError):  # it has none, is away, or is of a release that passes none on
                 continue
             else:

@@ -150,9 +150,7 @@ async def place_pictures(
             if tile.columns or tile.joined:
                 spans += [structs.replace(tile, start=start + tile.start) for start in starts]
     if len(spans) > MAX_SPANS:
-        raise CallerError(
-            f"the pictures have {len(spans)} tiles, and at most {MAX_SPANS} are allowed", param="messages"
-        )
+        raise CallerError(f"the images have {len(spans)} tiles, and at most {MAX_SPANS} are allowed", param="messages")
     return PromptPictures(tuple(sorted(tiles, key=_start)), tuple(sorted(spans, key=_start)))
 
 

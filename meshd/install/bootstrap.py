@@ -772,8 +772,9 @@ def install(source: str) -> Path:
     """Install meshd without an engine from a folder, a wheel or a wheel's URL. Return its program."""
     if sys.maxsize < 1 << 32:
         note(
-            f"this is a 32-bit system ({architecture()}): it has no torch, no ready llama.cpp and no JSON schemas, and pip may"
-            " have to compile; a 64-bit system is the better choice where the device can run one"
+            f"this is a 32-bit system ({architecture()}): it has no torch, no prebuilt llama.cpp and no JSON "
+            "schemas, and pip may have to compile; a 64-bit system is the better choice where the device can run "
+            "one"
         )
     remote = "://" in source
     source = source if remote else str(Path(source).absolute())  # pip would look up a bare name on PyPI
@@ -789,7 +790,7 @@ def install(source: str) -> Path:
             if _machine_of(_program("python")) == _machine_of(python):  # a Mac may have left Rosetta
                 share_packages(link, place)
         elif link.exists():
-            note(f"{link} is incomplete; making it anew")
+            note(f"{link} is incomplete; recreating it")
         ensure_pip(program_in(place, "python"))
         _compile_kernels(program_in(place, "python"), source)
         pip_install(program_in(place, "python"), f"meshd in {link}", [source], **direct)
@@ -990,7 +991,7 @@ def _run(
         if status == 0 and not link:
             output_of(_program("python"), "-Ic", "from meshd.cli.install import make_state_dir; make_state_dir()")
             note(
-                "meshd is installed; a node that runs takes it up with `meshd upgrade`"
+                "meshd is installed; a running node switches to it with `meshd upgrade`"
                 if again
                 else "meshd is installed; next: meshd run"
             )

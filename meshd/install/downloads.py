@@ -190,7 +190,7 @@ class _Transfer:
                 failures = 1 if self._incoming.size > furthest else failures + 1
                 furthest = max(furthest, self._incoming.size)
                 if failures >= (ATTEMPTS if furthest > first else FEW_ATTEMPTS):
-                    later = "; the next try goes on from there" if self._incoming.size else ""
+                    later = "; the next attempt resumes the download" if self._incoming.size else ""
                     raise (Unreachable if error.silent else InstallFailed)(f"{error}{later}") from None
                 if failures == 1:
                     note(f"  {error}; trying again")

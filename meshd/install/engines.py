@@ -150,7 +150,7 @@ class _Way:
 
 
 def _ways(choice: str | None, sources: LlamaSources) -> list[_Way]:
-    ready = _Way("llama", "no ready llama.cpp", partial(_ready_llama, sources))
+    ready = _Way("llama", "no prebuilt llama.cpp", partial(_ready_llama, sources))
     source = _Way("llama", "llama.cpp cannot be compiled", _compiled_llama)
     torch = _Way("torch", "no torch", partial(_torch, pypi=choice == "torch-pypi"))
     if choice in ("torch", "torch-pypi"):
@@ -247,7 +247,7 @@ def _ready_llama(sources: LlamaSources) -> Added:
     if gpus is not None and not (sources.archive and reasons):
         return _passing_over(reasons, Added("gguf", ""))
     machine = archives.this_platform()
-    raise InstallFailed("; ".join(reasons) or f"its makers publish none for {machine.system} on {machine.arch}")
+    raise InstallFailed("; ".join(reasons) or f"its developers publish none for {machine.system} on {machine.arch}")
 
 
 def _passing_over(reasons: list[str], added: Added) -> Added:

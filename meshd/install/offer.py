@@ -56,7 +56,7 @@ class LlamaOffer(msgspec.Struct, frozen=True):
         if obstacle := next((each.obstacle(machine) for each in pinned), ""):
             return obstacle
         lacking = sorted(set(self.features) - features)
-        return f"it was compiled for a processor with {', '.join(lacking[:3])}" if lacking else ""
+        return f"it was compiled for a CPU with {', '.join(lacking[:3])}" if lacking else ""
 
 
 def read_untrusted(data: bytes) -> LlamaOffer:

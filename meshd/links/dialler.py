@@ -103,7 +103,7 @@ class Dialler:
         """Return a direct link that can carry a circuit. Raises LinkLost, WrongPeer."""
         link = await self.get(node_id, DIRECT, self._settings.connect_s)
         if not link.way.takes_circuits:
-            raise LinkLost(f"the version of {node_id[:8]} has no circuits")
+            raise LinkLost(f"the version of {node_id[:8]} does not support relayed connections")
         return link
 
     async def dial(self, node_id: NodeId, role: str, deadline_s: float) -> None:

@@ -201,9 +201,9 @@ def _pack(value: object) -> bytes:
         _check_caps(value)
         packed = pack(value)
     except (ValueError, TypeError, OverflowError, BadFrame) as error:
-        raise ValueError(f"a head that may not travel: {error}") from error
+        raise ValueError(f"invalid message header: {error}") from error
     if len(packed) > MAX_HEAD_BYTES:
-        raise ValueError(f"a head that may not travel: {len(packed)} bytes are above {MAX_HEAD_BYTES}")
+        raise ValueError(f"invalid message header: {len(packed)} bytes are above {MAX_HEAD_BYTES}")
     return packed
 
 

@@ -31,7 +31,7 @@ class Gateway:
         """Carry a circuit until it ends. Raises Busy, LinkLost, WrongPeer."""
         is_full = self._carried.total() >= self._settings.max_circuits
         if is_full or self._carried[asker] >= self._settings.max_circuits_of_one:
-            raise Busy("it carries as many circuits as it may")
+            raise Busy("it has reached its limit of relayed connections")
         self._carried[asker] += 1
         try:
             far = await (await self._reach(request.target)).open(Message(INCOMING), bulk=request.bulk)

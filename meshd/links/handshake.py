@@ -163,7 +163,9 @@ class Greeting:
                 raise LinkLost("closed before its hello; it is stopping or full, or has another mesh key") from error
             raise ClosedWithoutKey(f"closed before its hello; {_NO_KEY}") from error
         except BadFrame as error:
-            raise NoPlainLink(f"what answers speaks no plain link ({error.message}); {_NO_KEY}") from error
+            raise NoPlainLink(
+                f"the other end does not speak the unencrypted mesh protocol ({error.message}); {_NO_KEY}"
+            ) from error
 
     async def listen(self) -> Mapping[str, Any]:
         """Wait for the dialler's hello, and return it. Raises LinkLost, BadFrame."""

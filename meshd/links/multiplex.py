@@ -328,7 +328,7 @@ class Multiplexer:
             if event is not None:
                 events.append(event)
         if self._outbox.control_waiting > MAX_UNFETCHED:
-            raise BadFrame("the peer asks and does not read the answers")
+            raise BadFrame("the peer sends requests but does not read the responses")
         return events
 
     def consumed(self, stream: int, inbound: Inbound) -> None:

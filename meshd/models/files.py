@@ -34,7 +34,7 @@ def disk_errors(root: Path) -> Iterator[None]:
         yield
     except OSError as error:
         if is_full(error):
-            raise StoreFull(f"the disk of {root} is full: 'meshd rm NAME' frees room") from error
+            raise StoreFull(f"the disk of {root} is full: 'meshd rm NAME' frees space") from error
         if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
             raise StateError(f"the model store {root} cannot be written: {error}") from error
         where = error.filename if isinstance(error.filename, str | Path) else root

@@ -28,5 +28,5 @@ class HashDraft:
 def parse_hash_draft(text: str) -> HashDraft:
     """Read ``hash:right=P[,step_ms=T]``. Raises UsageError."""
     if (match := _NAME.fullmatch(text)) is None:
-        raise UsageError(f"--draft {text!r}: hash:right=P[,step_ms=T] with P from 0 to 100 is wanted")
+        raise UsageError(f"--draft {text!r}: hash:right=P[,step_ms=T] with P from 0 to 100 is expected")
     return HashDraft(int(match[1]), float(match[2] or 0.0))

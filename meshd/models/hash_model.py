@@ -81,7 +81,7 @@ def parse_hash_model(text: str) -> HashModel:
     head, *options = text.split(",")
     match = re.fullmatch(r"hash:([1-9][0-9]{0,4})", head.strip())
     if match is None or int(match[1]) > LAYERS_CAP:
-        raise UsageError(f"--model {text!r}: hash:L with L from 1 to {LAYERS_CAP} is wanted")
+        raise UsageError(f"--model {text!r}: hash:L with L from 1 to {LAYERS_CAP} is expected")
     seed, recurrent, sizes = 0, False, {"layer_mb": 100.0, "step_ms": 0.0}
     seen: set[str] = set()
     for option in options:

@@ -75,7 +75,7 @@ class DeviceControl:
             await self._order(member, DeviceOrder(action, member.node_id))
             return None
         if action != "leave":
-            raise NotReady(f"{self._roster.directory.label(member.node_id)} is away, so it cannot {action}")
+            raise NotReady(f"{self._roster.directory.label(member.node_id)} is offline, so it cannot {action}")
         return await self._block_everywhere(member.node_id)
 
     async def _block_everywhere(self, node: NodeId) -> list[str]:
@@ -156,8 +156,8 @@ class DeviceControl:
 
 def _too_old(name: str, member: Member) -> Conflict:
     return Conflict(
-        f"{name} runs an older meshd ({member.advert.version}), which takes no orders from other devices:"
-        " upgrade it, or do this on that device"
+        f"{name} runs an older meshd ({member.advert.version}), which accepts no commands from "
+        "other devices: upgrade it, or do this on that device"
     )
 
 

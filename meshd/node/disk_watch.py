@@ -41,7 +41,7 @@ class DiskWatch:
 
     def _find_faults(self) -> list[str]:
         full = [folder for folder in (self._store.root, self._state) if has_no_space(folder)]
-        found = [f"the disk of {full[0]} is full: `meshd rm NAME` frees room"] if full else []
+        found = [f"the disk of {full[0]} is full: `meshd rm NAME` frees space"] if full else []
         try:
             found += [describe(each.document()) for each in self._store.downloads.all() if not each.running]
             free_mb = store_free_mb(self._store.root)

@@ -263,7 +263,7 @@ class KeeperService:
             if len(self._turns) >= _MOST_TURNS:
                 self._turns = {version: each for version, each in self._turns.items() if not each.ended.is_set()}
             if len(self._turns) >= _MOST_TURNS:
-                raise Busy(f"it is trying {_MOST_TURNS} other models out")
+                raise Busy(f"it is already doing trial runs of {_MOST_TURNS} other models")
             turn = self._turns[request.version] = _Turn(request.layers)
             self._nursery.start_soon(self._take_turn, share, turn)
         if turn.error is not None:

@@ -117,12 +117,12 @@ class LogService:
         if member.node_id == self._roster.self_id:
             found = await self._read(asked)
         elif member.state in (NodeStatus.DEAD, NodeStatus.LEFT):
-            raise NotReady(f"{name} is away; run `meshd logs` on that device")
+            raise NotReady(f"{name} is offline; run `meshd logs` on that device")
         else:
             try:
                 found = await self._ask_untrusted(member.node_id, asked)
             except (PeerError, trio.TooSlowError):
-                raise NotReady(f"{name} does not send its log: it is away, or its meshd is too old") from None
+                raise NotReady(f"{name} does not send its log: it is offline, or its meshd is too old") from None
         return found.lines, found.cursor
 
     async def _ask_untrusted(self, node: NodeId, asked: AskLog) -> LogLines:

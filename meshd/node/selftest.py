@@ -159,7 +159,7 @@ class SelfTest:
             placed = await placement.place(self._config, local, placement.on_processor(self._config), faults)
         except UsageError as error:
             return error.message
-        return placed.warning or f"{local.spec.name} runs on {placed.gpu or 'the processor'}"
+        return placed.warning or f"{local.spec.name} runs on {placed.gpu or 'the CPU'}"
 
     async def _try(self, report: DeviceReport) -> None:
         if trial := self._kind.gpu_trial:
@@ -236,7 +236,7 @@ class _Exercise:
         report.prompt_tokens_per_s, report.tokens_per_s = await self._speeds(_PROMPT)
         report.exact = await self._is_exact()
         if info.deterministic and not report.exact:
-            report.failure = "it promises exact answers, but a row's bits depend on how it is computed"
+            report.failure = "it should be deterministic, but its results depend on how a token is computed"
 
     async def fill_beside_memory(self, report: DeviceReport) -> None:
         is_quick = (report.prompt_tokens_per_s or 0.0) * _LONG_PROMPT_S >= _LONG_PROMPT

@@ -249,7 +249,7 @@ class ThisNode:
                 *(warning for each in hosts for warning in each.serving.warnings),
                 *(warning for each in hosts for warning in _context_warnings(each)),
                 *(
-                    f"{node} takes no part in {each.name}: {why.text}"
+                    f"{node} does not serve {each.name}: {why.text}"
                     for each in hosts
                     for node, why in self._left_out.without_kv_type(each.digest).items()
                 ),

@@ -118,10 +118,12 @@ class Sizes:
 def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: ElectionSettings) -> None:
     """Check that a device may hold a pinned range. Raises DoesNotFit with the cause, and the MB that are short."""
     if layers.end > spec.num_layers:
-        raise DoesNotFit(f"layers {layers} cannot be: {spec.name} has {spec.num_layers} layers (--layers)")
+        raise DoesNotFit(f"layers {layers} are not a valid range: {spec.name} has {spec.num_layers} layers (--layers)")
     if not Sizes(spec, settings.stride).allows(layers):
         legal = ", ".join(map(str, spec.boundaries(settings.stride)))
-        refusal = f"layers {layers} cannot be: ranges of {spec.name} begin and end at {legal} only (--layers)"
+        refusal = (
+            f"layers {layers} are not a valid range: ranges of {spec.name} begin and end at {legal} only (--layers)"
+        )
         raise DoesNotFit("; ".join(filter(None, (refusal, _tied_note(spec, settings.stride)))))
     needed_mb = capacity_for(spec.weight_bytes(layers), settings)
     if needed_mb > sane_mb(capacity_mb):
@@ -136,7 +138,7 @@ def uncut_note(spec: ModelSpec, stride: Stride) -> str:
     """Return a note for users if the model cannot be split across devices, else ""."""
     if spec.num_layers <= 1 or spec.boundaries(stride)[1:-1]:
         return ""
-    return f"{spec.name} runs only whole: one device must hold all its layers, and further devices are replicas"
+    return f"{spec.name} cannot be sharded: one device must hold all its layers, and further devices are replicas"
 
 
 def cut_note(spec: ModelSpec, stride: Stride) -> str:

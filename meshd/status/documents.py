@@ -98,7 +98,7 @@ class TrialObstacle(Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        return f"{self.name} cannot prove the model: {self.reason}"
+        return f"{self.name} cannot verify the model: {self.reason}"
 
 
 class NodeRemark(Struct, frozen=True):

@@ -125,7 +125,7 @@ NO_Q8: Final = Reason(
     ReasonCode.EXCLUDED, "its meshd is too old for a KV cache in q8: upgrade it, or run the model with --kv-type f16"
 )
 ENTRY_ONLY: Final = Reason(ReasonCode.ENTRY_ONLY, "it is set to hold no layers (--capacity-mb 0)")
-AWAY: Final = Reason(ReasonCode.AWAY, "it is away from the room, and passes requests home")
+AWAY: Final = Reason(ReasonCode.AWAY, "it is remote, and forwards requests to the room's home network")
 INSTALLING: Final = Reason(ReasonCode.INSTALLING, "it is installing the model's engine")
 
 

@@ -22,10 +22,10 @@ class MissReason(StrEnum):
 
 MISS_WORDS: Final[dict[str, str]] = {
     MissReason.CHANGED: "it differs from an earlier prompt",
-    MissReason.EVICTED: "reuse ended, as the cache had not kept the rest",
+    MissReason.EVICTED: "reuse ended, as the rest was no longer cached",
     MissReason.NO_CHECKPOINT: "reuse ended, as the model had no later checkpoint",
     MissReason.HOLDER_GONE: "reuse ended, as the device with the rest has left or reloaded",
-    MissReason.OTHER_ROUTE: "reuse ended, as the rest was read on another route",
+    MissReason.OTHER_ROUTE: "reuse ended, as the rest is cached on another route",
 }
 
 

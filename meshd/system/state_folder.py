@@ -35,7 +35,7 @@ def naming_the_folder(folder: Path) -> Iterator[None]:
         reason = error.strerror or str(error)
         cure = "choose another with --state-dir"
         if is_full(error):
-            cure = f"`meshd rm NAME` frees room, or {cure}"
+            cure = f"`meshd rm NAME` frees space, or {cure}"
         raise StateError(f"state folder {folder} cannot be used ({reason}); {cure}", param="--state-dir") from error
 
 

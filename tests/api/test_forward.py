@@ -89,7 +89,7 @@ def test_what_a_peer_did_is_not_the_clients_affair(problem: PeerError) -> None:
     passer = RequestForwarder(links, lambda: room)  # type: ignore[arg-type]  # only `get` is used
 
     async def main() -> None:
-        with pytest.raises(NotReady, match=f"another node answer, and that one did not: {problem.message}"):
+        with pytest.raises(NotReady, match=f"to another node, which did not respond: {problem.message}"):
             await passer(Request("POST", "/chain", body=b"{}"), Client(), digest="", deadline_s=None)
 
     trio.run(main)

@@ -169,7 +169,7 @@ def test_a_stream_that_cannot_be_continued_fails_and_repeats_nothing(why, monkey
     older = {"first is older": N2, "next is older": N3}.get(why)
     got, failure = answer("/v1/completions", {"prompt": "hi"}, saying("a quiet night"), second, [3], older=older)
     assert re.findall(rb'"text":"(.*?)"', got) == [b"a", b" ", b"q"]
-    assert "n2, which answered in this node's place, is gone" in failure.message
+    assert "n2, to which the request was forwarded, is gone" in failure.message
 
 
 def test_the_next_entrys_own_failure_reaches_the_client():

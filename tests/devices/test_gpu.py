@@ -54,7 +54,7 @@ def store(model):
     [
         (StandIn(fault="refuses"), "does not compute: Shared memory size too small"),
         (StandIn(fault="aborts"), "does not compute: GPU error: the kernel was compiled for another driver"),
-        (StandIn(built_in=True, delay_ms=50), "is built in, and has only 0."),
+        (StandIn(built_in=True, delay_ms=50), "is integrated, and has only 0."),
         (StandIn(fault="crashes"), "GPUs cannot be listed: it crashes"),
         (StandIn(fault="miscomputes"), "does not compute: its results are wrong"),
         (StandIn(fault="miscomputes", only_models=True), "computes layers 0..6 wrongly"),
@@ -247,9 +247,7 @@ def test_gpu_mb_holds_for_a_long_prompt_and_for_a_second_model(tmp_path, backend
         user.gets_an_answer("qwen3moe")
         assert user.types("ask", "word " * 780, "--max-tokens", "4").returncode == 0
         assert GPU_MB / 2 < counts.peak / MB <= GPU_MB
-        assert user.gets_an_answer("qwen35moe") == [
-            "qwen35moe runs on the processor, because other models fill --gpu-mb"
-        ]
+        assert user.gets_an_answer("qwen35moe") == ["qwen35moe runs on the CPU, because other models fill --gpu-mb"]
 
 
 @pytest.mark.parametrize("model", ["qwen3moe", "qwen35moe"])

@@ -76,7 +76,9 @@ def test_a_server_without_ranges_begins_again(server, tmp_path):
 def test_a_break_is_named_as_one_and_the_next_run_goes_on(server, tmp_path, monkeypatch):
     monkeypatch.setattr(downloads, "ATTEMPTS", 1)
     with running(server, "cut") as url:
-        with pytest.raises(InstallFailed, match=r"broke after 0 MB .the connection was closed.; the next try goes on"):
+        with pytest.raises(
+            InstallFailed, match=r"broke after 0 MB .the connection was closed.; the next attempt resumes"
+        ):
             Downloads(tmp_path).fetch(url, SHA256)
         assert Downloads(tmp_path).fetch(url, SHA256).read_bytes() == DATA
     assert server.asked == [None, "bytes=1000-"]

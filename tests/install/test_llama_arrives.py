@@ -108,7 +108,7 @@ def test_a_running_node_takes_the_pinned_archive_from_its_neighbour_unless_that_
             stack.callback(background.stop, device.state)
             device.must("join", invite(first)["link"])
         epoch = second.get("/mesh/peers")["self"]["epoch"]
-        until(lambda: second.get("/mesh/peers")["self"]["admitted"], "its layers are proven")
+        until(lambda: second.get("/mesh/peers")["self"]["admitted"], "its layers are verified")
         assert second.get("/mesh/peers")["self"]["epoch"] == epoch
         until(lambda: "settings forbid" in str(forbidden.get("/status")["warnings"]), "it says why it has no engine")
         assert not any(forbidden.folder.glob("lib/*/site-packages/meshd_engines"))

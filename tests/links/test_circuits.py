@@ -169,7 +169,7 @@ def test_a_member_has_a_bounded_number_of_circuits():
             link = await reach(laptop, desk)
             held = [await link.open(Connect(mini.node_id).message()) for _ in range(2)]
             await until(lambda: desk.pool._gateway._carried.total() == 2)
-            with pytest.raises(LinkLost, match="as many circuits as it may"):
+            with pytest.raises(LinkLost, match="its limit of relayed connections"):
                 await reach(laptop, mini)
             held[0].cancel()
             await until(lambda: desk.pool._gateway._carried.total() == 1)
@@ -188,7 +188,9 @@ def test_a_released_node_is_named_and_asked_for_no_circuit(released):
         async with room(laptop, desk, mini):
             knows(laptop, desk)
             knows(desk, mini)
-            with pytest.raises(LinkLost, match=f"the version of {old.node_id[:8]} has no circuits"):
+            with pytest.raises(
+                LinkLost, match=f"the version of {old.node_id[:8]} does not support relayed connections"
+            ):
                 await reach(laptop, mini)
             await ask(await reach(laptop, desk))
 

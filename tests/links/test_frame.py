@@ -204,9 +204,9 @@ def test_a_declared_body_is_not_allocated() -> None:
     ],
 )
 def test_the_sender_refuses_what_the_receiver_would(head: dict[Any, object]) -> None:
-    with pytest.raises(ValueError, match="may not travel"):
+    with pytest.raises(ValueError, match="invalid message header"):
         message_frames(1, Message("kind", head))
-    with pytest.raises(ValueError, match="may not travel"):
+    with pytest.raises(ValueError, match="invalid message header"):
         encode(Pong(1, head))
 
 

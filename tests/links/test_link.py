@@ -405,9 +405,9 @@ def test_a_message_that_may_not_travel_fails_its_sender_only() -> None:
     async def test() -> None:
         async with ends(echo) as pair:
             stream = await pair.dialler.open(Message("ask"))
-            with pytest.raises(ValueError, match="may not travel"):
+            with pytest.raises(ValueError, match="invalid message header"):
                 await stream.send(Message("bad", {"text": "x" * 1000}))
-            with pytest.raises(ValueError, match="may not travel"):
+            with pytest.raises(ValueError, match="invalid message header"):
                 await pair.dialler.open(Message("bad", {"text": "x" * 1000}))
             await stream.send(Message("good"))
             assert await stream.receive() == Message("ask")

@@ -312,7 +312,7 @@ def test_mutated_traffic_raises_only_bad_frame(noise: bytes, data: st.DataObject
 
 
 def test_a_pong_that_may_not_travel_fails_its_maker() -> None:
-    with pytest.raises(ValueError, match="may not travel"):
+    with pytest.raises(ValueError, match="invalid message header"):
         Multiplexer(dialler=True).pong(1, {"a": "x" * 999})
     assert encode(Pong(1, {}))
     assert encode(Goaway("bye"))

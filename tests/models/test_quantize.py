@@ -228,7 +228,7 @@ def test_a_file_of_which_a_tensor_is_not_wanted_is_checked_too(tmp_path, store):
     folder = checkpoint(tmp_path / "repository", unwanted=[plan("model.layers.1.self_attn.rotary_emb.inv_freq", (4,))])
     with Hub(folder).running() as hub:
         hub.rot = "model.safetensors"
-        with pytest.raises(LocalError, match="came damaged"):
+        with pytest.raises(LocalError, match="arrived corrupted"):
             pull("org/name", store, PullOptions(quantize="Q8_0"), endpoint=hub.endpoint)
 
 
@@ -247,7 +247,7 @@ def test_what_came_wrong_before_an_interruption_is_found_after_it(hub, store, mo
     hub.flips = [(file.name, min(tensor.start for tensor in read_header(file)))]
     with pytest.raises(KeyboardInterrupt):
         pull("org/name", store, PullOptions(quantize="Q8_0"), hooks=PullHooks(progress=interrupt))
-    with pytest.raises(LocalError, match="came damaged"):
+    with pytest.raises(LocalError, match="arrived corrupted"):
         pull("org/name", store, PullOptions(quantize="Q8_0"))
     assert pull("org/name", store, PullOptions(quantize="Q8_0")).spec.digest == digest_of(hub.folder, "Q8_0")
 
@@ -257,7 +257,7 @@ def test_a_damaged_download_is_thrown_away(hub, store, monkeypatch):
     monkeypatch.setattr("meshd.models.quantize.writer._NOTE_EVERY_BYTES", 1)
     file = hub.folder / "model-00002-of-00002.safetensors"
     hub.rot = file.name
-    with pytest.raises(LocalError, match="came damaged"):
+    with pytest.raises(LocalError, match="arrived corrupted"):
         pull("org/name", store, PullOptions(quantize="Q4_K_M"))
     hub.rot = ""
     assert pull("org/name", store, PullOptions(quantize="Q4_K_M")).spec.digest == digest_of(hub.folder)
@@ -288,7 +288,7 @@ def test_layers_that_no_neighbour_has_are_made_alone(hub, store, tmp_path):
     assert verify_shard(held.path, LayerRange(1, 3))
 
 
-@pytest.mark.parametrize(("published", "said"), [(False, "has no GGUF"), (True, "org/name-GGUF:Q4_K_M cannot be had")])
+@pytest.mark.parametrize(("published", "said"), [(False, "has no GGUF"), (True, "org/name-GGUF:Q4_K_M is unavailable")])
 def test_a_short_name_without_a_gguf_is_quantised_and_says_so(hub, store, monkeypatch, published, said):
     monkeypatch.setattr(catalog, "CATALOG", (replace(CATALOG[0], repository="org/name", published=published),))
     warnings, sizes = [], []

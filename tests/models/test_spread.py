@@ -176,7 +176,7 @@ def test_a_part_whose_note_is_damaged_is_read_back(hub: Hub, keepers: Keepers) -
 def test_a_header_that_comes_otherwise_than_it_was_proven_is_noticed(hub: Hub, keepers: Keepers) -> None:
     interrupt_after_the_download(hub, keepers)
     hub.flips = [(max(file.name for file in hub.folder.rglob("*.gguf")), (1 << 14) - 1)]
-    with pytest.raises(LocalError, match="came damaged"):
+    with pytest.raises(LocalError, match="arrived corrupted"):
         keepers.pull(hub)
 
 

@@ -81,8 +81,10 @@ def test_every_node_of_a_room_with_both_forms_answers_and_none_is_accused(forms,
         serving(room, "old", (0, 6, 1))
         for node in room.nodes:
             assert answer_at(room, node, whole) == wanted
-            assert [word for word in ("Traceback", "quarantine", "wrong bytes") if word in noise(room, node)] == []
+            assert [
+                word for word in ("Traceback", "quarantine", "wrong bytes", "corrupt data") if word in noise(room, node)
+            ] == []
         with room.client("old") as client:
             assert {peer["name"] for peer in client.get("/mesh/peers")["peers"] if peer["layers"]} <= {"old"}
         with room.client("front") as client:
-            assert any("divided here and whole on" in each for each in client.get("/status")["warnings"])
+            assert any("sharded here and whole on" in each for each in client.get("/status")["warnings"])

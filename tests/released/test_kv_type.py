@@ -21,7 +21,7 @@ def test_one_without_q8_takes_no_part_but_its_requests_are_answered_and_it_follo
         serving(room, "new", (0, 30, 1))
         with room.client("new") as new, room.client("front") as old:
             assert [hop["name"] for hop in new.post("/chain", question)["route"]] == ["new"]
-            assert "front takes no part in hash:30: its meshd is too old" in " ".join(new.get("/status")["warnings"])
+            assert "front does not serve hash:30: its meshd is too old" in " ".join(new.get("/status")["warnings"])
 
             answer = old.post("/chain", {**question, "route": ["front", "new"]})
             assert answer["tokens"] == expected(PROMPT, 8)

@@ -36,7 +36,7 @@ def test_a_laptop_joins_through_the_routers_port_and_its_answer_outlives_a_chang
             assert mapped(home) == [f"{desk.host.address}:8091"] * 2
             assert "in the room with desk" in laptop.printed(desk.json("meshd invite")["line"])
             with laptop.client() as client:
-                until(lambda: "is away" in (client.get("/status")["reason"] or ""), "the laptop holds no layers")
+                until(lambda: "is remote" in (client.get("/status")["reason"] or ""), "the laptop holds no layers")
                 tokens = []
                 has_moved = False
                 for piece in client.stream(PROMPT, max_tokens=TOKENS, temperature=0):

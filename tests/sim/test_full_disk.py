@@ -37,7 +37,7 @@ async def test_the_list_a_kept_model_and_a_block_are_saved_once_there_is_room(sc
         await trio.sleep(3.0)
         assert n2.node_id in n1.daemon.network.barred
         status, room = await call(n1, "/status"), await call(n1, "/mesh/room")
-        for what in ("the room's list", "which models it serves", "the block list"):
+        for what in ("the model list", "which models it serves", "the block list"):
             assert f"cannot save {what}" in str(status["warnings"])
             assert f"cannot save {what}" in " ".join(finding["text"] for finding in room["findings"])
     await trio.sleep(2.0)

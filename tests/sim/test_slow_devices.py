@@ -114,7 +114,7 @@ async def test_a_request_does_not_wait_for_ever_for_a_load_that_hangs(script):
     n1 = script.add(300, models=(A,))
     loads_in(n1, 4.0, stops_at=2)
     await trio.sleep(1.0)
-    with trio.fail_after(160), pytest.raises(StageUnavailable, match="has not advanced for 150 s"):
+    with trio.fail_after(160), pytest.raises(StageUnavailable, match="has made no progress for 150 s"):
         await complete(n1, A)
 
 

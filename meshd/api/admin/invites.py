@@ -50,7 +50,9 @@ _DEVICE_MAY: Final = (
     "One device may join, once. It gets the mesh key, the room's shared secret: it can then read prompts that pass through it,"
     " control every node and invite others."
 )
-_GUEST_MAY: Final = "Anyone with this link may ask the room and see its devices. They cannot join it or change it."
+_GUEST_MAY: Final = (
+    "Anyone with this link may send requests to the room and see its devices. They cannot join it or change it."
+)
 _OPENED: Final = "The room had no key. This node made one, and restarts to open itself to the network."
 _KEYED: Final = "The room had no key. This node made one, and restarts to use it."
 _NO_VPN: Final = "this device has no address of WireGuard or Tailscale; bring the VPN up, or invite without --vpn"

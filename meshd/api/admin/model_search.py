@@ -134,5 +134,5 @@ class ModelSearch:
         except (OSError, trio.TooSlowError) as error:
             raise LocalError(str(error) or f"it takes more than {HUB_S:g} s") from None
         if done.status:
-            raise LocalError(done.last_words or "its client has died")
+            raise LocalError(done.last_words or "the search process has crashed")
         return msgspec.json.decode(done.output, type=list[search.SearchHit])

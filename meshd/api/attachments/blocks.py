@@ -72,7 +72,7 @@ def read_images(message: Fields) -> list[Part]:
     images = message.get("images") or []
     param = message.param("images")
     if not isinstance(images, list) or not all(isinstance(image, str | dict) for image in images):
-        raise CallerError(f"{param} must be a list of pictures in base64, not {shown(images)}", param=param)
+        raise CallerError(f"{param} must be a list of images in base64, not {shown(images)}", param=param)
     files = (image if isinstance(image, str) else _first(_flat(image), _FILES) for image in images)
     return [Attachment("image", f"{param}[{at}]", data, is_picture=True) for at, data in enumerate(files)]
 

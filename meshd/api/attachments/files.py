@@ -57,7 +57,7 @@ def _plain_text(data: bytes) -> str:
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", "replace")
     if b"\0" in data:
-        raise UnsupportedParameter("only text, PDFs and pictures can be read")
+        raise UnsupportedParameter("only text, PDFs and images can be read")
     try:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError:

@@ -24,7 +24,7 @@ MAX_CHARS: Final = 2_000_000
 _MEMORY_BYTES: Final = 512 << 20
 _NICE: Final = 5  # running answers come first
 _MOST_UNKNOWN: Final = 0.3  # of all glyphs; formulas and bullets stay far below
-_CURE: Final = "run text recognition (OCR) on it, or send pictures"
+_CURE: Final = "run text recognition (OCR) on it, or send images"
 
 
 class PdfText(msgspec.Struct):
@@ -53,7 +53,7 @@ def read_untrusted(body: bytes) -> dict[str, Any]:
     except (ValueError, RecursionError) as error:
         raise CallerError(f'the body must be {{"data": the PDF in base64}}: {error}') from None
     if not is_pdf(asked.data):
-        raise CallerError("the file is no PDF")
+        raise CallerError("the file is not a PDF")
     try:
         pages, total = _pages(asked)
     except MemoryError:
@@ -63,9 +63,7 @@ def read_untrusted(body: bytes) -> dict[str, Any]:
     if not any(page.text for page in pages):
         raise CallerError(f"the PDF has no text, as with a scan: {_CURE}")
     if sum(page.unknown for page in pages) > _MOST_UNKNOWN * sum(page.glyphs for page in pages):
-        raise CallerError(
-            f"the PDF's fonts do not say which letters they draw, so it has no text, as with a scan: {_CURE}"
-        )
+        raise CallerError(f"the PDF's fonts have no character mapping, so it has no text, as with a scan: {_CURE}")
     return {"pages": [page.text[:MAX_CHARS] for page in pages], "total_pages": total}
 
 

@@ -22,9 +22,9 @@ from meshd.inference.text.text import Text, encode_piece
 
 PICTURE_BODY_BYTES: Final = MAX_FILE_BYTES * 3 // 2  # base64 takes a third more
 MAX_PICTURES: Final = 128
-_BLIND: Final = "this model reads only text. Pictures need a GGUF model with a projector (mmproj), such as SmolVLM"
-_OWN: Final = "an assistant's message cannot hold a picture"
-_TOO_MANY: Final = f"a request may have at most {MAX_PICTURES} pictures"
+_BLIND: Final = "this model reads only text. Images need a GGUF model with a projector (mmproj), such as SmolVLM"
+_OWN: Final = "an assistant's message cannot hold an image"
+_TOO_MANY: Final = f"a request may have at most {MAX_PICTURES} images"
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class RequestPictures:
             if word not in self._ids and self._vision is not None:
                 sent = given.picture
                 try:
-                    data = await trio.to_thread.run_sync(file_bytes, sent.data, "picture")
+                    data = await trio.to_thread.run_sync(file_bytes, sent.data, "image")
                     picture = await self._vision.describe(self._tenant, data)
                 except CallerError as error:
                     if given.fallback is None:

@@ -96,11 +96,11 @@ class Completion(Struct, frozen=True):
 def json_untrusted(data: bytes, shape: type[_Shape]) -> _Shape:
     """Decode an entry's document. Raises BadFrame."""
     if len(data) > MAX_REPLY_BYTES:
-        raise BadFrame(f"an entry's answer exceeds {MAX_REPLY_BYTES} bytes")
+        raise BadFrame(f"the entry node's response exceeds {MAX_REPLY_BYTES} bytes")
     try:
         return msgspec.json.decode(data, type=shape)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise BadFrame(f"an entry's answer is malformed: {error}") from None
+        raise BadFrame(f"the entry node's response is malformed: {error}") from None
 
 
 class EventSplitter:
@@ -114,7 +114,7 @@ class EventSplitter:
         """Return the events that ``data`` completes, without ``data: ``. Raises BadFrame."""
         self._size += len(data)
         if self._size > MAX_REPLY_BYTES:
-            raise BadFrame(f"an entry's answer exceeds {MAX_REPLY_BYTES} bytes")
+            raise BadFrame(f"the entry node's response exceeds {MAX_REPLY_BYTES} bytes")
         *events, self._rest = (self._rest + data).split(b"\n\n")
         return [event.removeprefix(b"data: ") for event in events]
 
@@ -196,7 +196,7 @@ class ReplyEncoder(ABC):
             return
         if not self.blocks or self.blocks[-1].kind != kind:
             if kind == "call":
-                raise BadFrame("an entry sent arguments outside a tool call")
+                raise BadFrame("the entry node sent arguments outside a tool call")
             yield from self._open(ReplyBlock(kind, len(self.blocks)))
         self.blocks[-1].pieces.append(piece)
         yield from self.extended(self.blocks[-1], piece)

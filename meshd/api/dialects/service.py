@@ -93,7 +93,7 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
         await stream.end(response)
         return None
     if response is None:
-        raise BadFrame("an entry answered with a stream that was not asked for")
+        raise BadFrame("the entry node sent a stream that was not requested")
     if response.status != 200:
         return _refusal(response, request.path, translation.names)
     encoder.generation = generation_time_untrusted(dict(response.headers).get("Server-Timing", ""))
@@ -117,7 +117,7 @@ async def _tokenize(core: Handler, body: Json, request: Request, writer: Writer)
     """Return a prompt's ids, or the refusal in the client's dialect."""
     response = await _ask(core, "/tokenize", body, request, writer)
     if response is None:
-        raise BadFrame("an entry answered /tokenize with a stream")
+        raise BadFrame("the entry node answered /tokenize with a stream")
     if response.status != 200:
         return _refusal(response, request.path, {})
     return json_untrusted(response.body, _Tokenized).tokens
@@ -153,7 +153,7 @@ def _refusal(response: Response, path: str, names: Mapping[str, str]) -> Respons
 def _error_untrusted(response: Response) -> Json:
     error = json_untrusted(response.body, Completion).error
     if error is None:
-        raise BadFrame("an entry refused a request without a reason")
+        raise BadFrame("the entry node refused a request without a reason")
     return error
 
 
@@ -198,7 +198,7 @@ class _TranslatingWriter:
         if self._ended:
             return
         if refusal is None:
-            raise BadFrame("an entry's stream ended before its answer")
+            raise BadFrame("the entry node's stream ended before the response was complete")
         await self._send(self._fail(_error_untrusted(refusal), refusal.status))
 
     def _translate(self, event: bytes) -> list[Json]:

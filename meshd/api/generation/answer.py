@@ -123,7 +123,7 @@ class AnswerStream:
                 if self._stopped():
                     self.finish_reason = "stop"
                 return TextDelta((), rest) if rest else None
-        raise PeerError("the chain ended without finishing the answer")
+        raise PeerError("the pipeline ended without finishing the response")
 
     async def _take(self, choices: tuple[Choice, ...]) -> TextDelta:
         if self._first_at is None:

@@ -53,7 +53,9 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
     use, structure, template = read_tools(fields), read_structure(fields), owner.text.template
     if (use.forced or structure) and is_continued(fields):  # a grammar describes an answer from its beginning
         if notes is None:
-            raise CallerError("prefill_assistant cannot go with a schema or a forced call", param="prefill_assistant")
+            raise CallerError(
+                "prefill_assistant cannot be combined with a schema or a forced tool call", param="prefill_assistant"
+            )
         fields = fields.replaced({"prefill_assistant": None})
         notes.name("prefill_assistant")
     prompt = await chat_prompt(fields, owner, notes)

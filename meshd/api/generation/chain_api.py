@@ -91,7 +91,7 @@ async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Requ
     with trio.move_on_at(math.inf if whole_s is None else began + whole_s) as waiting:
         pictures = await owner.pictures.of(prompt)
     if waiting.cancelled_caught:
-        raise DeadlineExceeded("the request's deadline came while its pictures were encoded")
+        raise DeadlineExceeded("the request's deadline expired while its images were encoded")
     request = GenerationRequest(
         prompt=tuple(prompt),
         max_tokens=capped(max_tokens, free_tokens),
@@ -138,12 +138,13 @@ def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int,
     for given in (fields.text("digest"), resume.text("digest")):
         if given and given != owner.spec.digest:
             raise ModelChanged(
-                f"the answer began with model {given[:100]}, this room serves {owner.spec.digest}: start it anew",
+                f"the response began with model {given[:100]}, this room serves "
+                f"{owner.spec.digest}: send the request again",
                 param="digest",
             )
     forced = resume.ids("tokens", owner.spec.vocab_size) or ()
     if forced and temperature > 0 and not fields.given("seed"):
-        raise CallerError("a sampled answer is resumed with the seed that its first event told", param="seed")
+        raise CallerError("resuming a sampled response needs the seed from its first event", param="seed")
     return forced
 
 

@@ -47,9 +47,9 @@ class Budget:
         """Reserve ``amount``, or raise Busy."""
         free = self._limit - self.used - amount
         if free < 0:
-            raise Busy(f"this node has no room for more {self._what} now")
+            raise Busy(f"this node has run out of {self._what}; try again later")
         if amount and tenant != OWNER and self._held[tenant] + amount > free - self._limit // _RESERVE:
-            raise Busy(f"this caller has its share of the node's {self._what}; the rest is kept for others")
+            raise Busy(f"this client has used its share of the node's {self._what}; the rest is reserved for others")
         self.used += amount
         self._held[tenant] += amount
 

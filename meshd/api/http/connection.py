@@ -471,7 +471,7 @@ class Connection:
                         self._waiting.deadline = trio.current_time() + head_s
                     self._h11.receive_data(data)
             if begun:
-                raise RequestTimeout(f"the request's head was not complete after {head_s:g} s")
+                raise RequestTimeout(f"the request's headers were not complete after {head_s:g} s")
             return None
         finally:
             self.idle_since = None
@@ -521,7 +521,7 @@ class Connection:
             if error.error_status_hint == 431:
                 if b"\n" not in self._h11.trailing_data[0]:
                     raise _target_too_long(self._limits) from None
-                raise HeadTooLarge(f"the request's head is larger than {self._limits.head_bytes} bytes") from None
+                raise HeadTooLarge(f"the request's headers are larger than {self._limits.head_bytes} bytes") from None
             raise CallerError(f"not an HTTP/1.1 request: {error}") from None
 
     async def _send_continue(self) -> None:
@@ -565,7 +565,7 @@ class Connection:
         if not (left or done) and (ended or not plan.live):
             with trio.move_on_after(ERROR_WRITE_S):
                 usable = await _send_error(
-                    out, ended or NotReady("this node stops; another one can go on with the answer")
+                    out, ended or NotReady("this node is shutting down; another node can continue the response")
                 )
         if left or not usable or out.unfinished:
             raise _Gone
@@ -625,7 +625,7 @@ async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
             _log.exception("request %s to %s failed", request.request_id, request.path)
             if not out.can_respond:
                 return False  # abort; a client that can resume does so on another node
-            ours = _InternalError(f"an error of meshd itself; its log has it under request {request.request_id}")
+            ours = _InternalError(f"internal error in meshd; see its log under request {request.request_id}")
         return await _send_error(out, ours)
 
 

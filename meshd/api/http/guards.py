@@ -190,7 +190,7 @@ class Access:
         if keyless.right >= needs:
             return keyless
         if key is not None:
-            raise Forbidden(f"this key may not do that: it needs the right {needs.name.lower()!r}")
+            raise Forbidden(f"this key may not do that: it needs the permission {needs.name.lower()!r}")
         if link_ended:  # a guest cannot run `meshd key show`
             raise KeyRefused(
                 "this ask-only link has ended or is incomplete: ask the room's owner for a new one,"

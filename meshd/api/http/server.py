@@ -183,7 +183,7 @@ class HttpServer:
         try:
             await connection.run()
         except Exception:  # noqa: BLE001 - one connection must not end the server
-            _log.exception("a connection ended in an error of our own")
+            _log.exception("a connection ended in an internal error")
         finally:
             self._connections.discard(connection)
 

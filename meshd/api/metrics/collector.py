@@ -91,27 +91,31 @@ class RoomCollector(Collector):
         yield state
         health = facts.health
         yield _gauge(
-            "meshd_copies_behind", "Positions of running sessions that their standbys lack.", health.copies_behind
+            "meshd_copies_behind",
+            "Tokens of running sessions that are not yet replicated to a standby.",
+            health.copies_behind,
         )
-        yield _gauge("meshd_uptime_seconds", "Since this daemon started.", facts.uptime_s)
-        yield _gauge("meshd_requests_in_flight", "Requests owned or passed on now.", self._app.in_flight)
+        yield _gauge("meshd_uptime_seconds", "Time since this daemon started.", facts.uptime_s)
+        yield _gauge(
+            "meshd_requests_in_flight", "Requests that this node is handling or forwarding.", self._app.in_flight
+        )
         yield _gauge(
             "meshd_tasks", "Tasks of the daemon's event loop.", trio.lowlevel.current_statistics().tasks_living
         )
         yield _gauge("meshd_memory_available_bytes", "Memory this device has free.", health.ram_free_mb * MB)
         yield _gauge(
             "meshd_node_jammed",
-            "1 while this device is too busy, hot, full or empty to be given work.",
+            "1 while this device is overloaded, hot, or low on memory or battery.",
             health.jammed and not health.yielding,
         )
-        yield _gauge("meshd_node_yielding", "1 while this node steps back for other programs.", health.yielding)
+        yield _gauge("meshd_node_yielding", "1 while this node yields to other programs.", health.yielding)
         yield _gauge("meshd_warnings", "Warnings on /status.", len(facts.warnings))
         if health.battery_pct is not None:
             yield _gauge("meshd_battery_ratio", "Charge of the battery, 0 to 1.", health.battery_pct / 100)
         if health.on_ac is not None:
             yield _gauge("meshd_on_ac_power", "1 on mains, 0 on battery.", health.on_ac)
         if health.temp_c is not None:
-            yield _gauge("meshd_temperature_celsius", "The hottest sensor of the processor.", health.temp_c)
+            yield _gauge("meshd_temperature_celsius", "The hottest sensor of the CPU.", health.temp_c)
 
     def _engine(self) -> Iterable[Metric]:
         engines = [engine for model in self._this.models() if (engine := model.engine())]
@@ -135,7 +139,10 @@ class RoomCollector(Collector):
         definitions: dict[str, tuple[str, Callable[[Hive], float]]] = {
             "meshd_model_layers_held": ("Layers of a model that this node serves.", lambda h: held.get(h.digest, 0)),
             "meshd_model_layers_missing": ("Layers without a replica, unless the model is idle.", _lost_layers),
-            "meshd_model_replicas_min": ("Replicas of a model's thinnest layer.", lambda hive: hive.min_replicas),
+            "meshd_model_replicas_min": (
+                "Replicas of a model's least replicated layer.",
+                lambda hive: hive.min_replicas,
+            ),
             "meshd_model_idle": ("1 while a model is unloaded and a request would load it.", lambda hive: hive.idle),
         }
         hives = known_models(models)
@@ -153,7 +160,7 @@ class RoomCollector(Collector):
         yield _gauge(
             "meshd_layers_missing", "Layers in no node's memory, as seen from here. Spares do not count.", gone
         )
-        yield _gauge("meshd_layer_replicas_min", "Replicas of the thinnest layer.", hive.min_replicas)
+        yield _gauge("meshd_layer_replicas_min", "Replicas of the least replicated layer.", hive.min_replicas)
         counts = Counter(member.reported_state for member in directory.members.values())
         members = GaugeMetricFamily("meshd_members", "Nodes known here, this one included.", labels=["state"])
         for status in NodeStatus:
@@ -161,8 +168,12 @@ class RoomCollector(Collector):
         yield members
         here = [m for m in directory.peers if m.state not in (NodeStatus.DEAD, NodeStatus.LEFT)]
         unadmitted = sum(m.admitted is not True for m in here if m.advert.offer.layers is not None)
-        yield _gauge("meshd_peers_not_admitted", "Peers with layers that are not proven to this node.", unadmitted)
-        yield _gauge("meshd_peers_one_way", "Peers that are heard but do not hear.", sum(m.one_way for m in here))
+        yield _gauge("meshd_peers_not_admitted", "Peers with layers that this node has not verified.", unadmitted)
+        yield _gauge(
+            "meshd_peers_one_way",
+            "Peers whose packets arrive here, but that receive none from this node.",
+            sum(m.one_way for m in here),
+        )
         rtt = GaugeMetricFamily("meshd_peer_round_trip_seconds", "Round trip to a peer.", labels=["peer"])
         for member in here:
             if member.rtt_ms is not None:
@@ -179,11 +190,12 @@ class RoomCollector(Collector):
         traffic = self._udp.traffic
         for key, (name, text) in definitions.items():
             yield CounterMetricFamily(name, text, value=traffic[key])
+        yield _counters("meshd_gossip_packets_rejected", "Datagrams that were rejected.", "reason", self._udp.rejected)
         yield _counters(
-            "meshd_gossip_packets_rejected", "Datagrams that were not ours to read.", "reason", self._udp.rejected
-        )
-        yield _counters(
-            "meshd_gossip_send_errors", "Datagrams the system did not take.", "error", self._udp.send_errors
+            "meshd_gossip_send_errors",
+            "Datagrams that the operating system failed to send.",
+            "error",
+            self._udp.send_errors,
         )
 
     def _beacons(self) -> Iterable[Metric]:
@@ -197,16 +209,16 @@ class RoomCollector(Collector):
 
     def _chain(self) -> Iterable[Metric]:
         definitions = {
-            "failovers": ("meshd_failovers", "Routes changed in mid-answer."),
-            "hedges": ("meshd_hedges", "Of these, because a hop was slow and not gone."),
-            "recoveries": ("meshd_recoveries", "Stages replaced in answers that went on."),
+            "failovers": ("meshd_failovers", "Routes changed during a response."),
+            "hedges": ("meshd_hedges", "Route changes caused by a slow hop rather than a failed one."),
+            "recoveries": ("meshd_recoveries", "Stages replaced by failover during a response."),
             "replayed_tokens": ("meshd_replayed_tokens", "Positions computed again by replacements."),
-            "copied_tokens": ("meshd_copied_tokens", "Positions that replacements took from copies."),
+            "copied_tokens": ("meshd_copied_tokens", "Tokens restored from a replicated KV cache during failover."),
             "fetched_tokens": ("meshd_fetched_tokens", "Positions of prompts fetched from peers instead of computed."),
             "copy_sent_bytes": ("meshd_copy_sent_bytes", "Session state sent to peers."),
             "copy_received_bytes": ("meshd_copy_received_bytes", "Session state received from peers."),
-            "copy_pieces_rejected": ("meshd_copy_pieces_rejected", "Pieces of copies that failed their checks."),
-            "shared_products": ("meshd_shared_products", "Matrix products of which a partner computed a part."),
+            "copy_pieces_rejected": ("meshd_copy_pieces_rejected", "KV replication chunks that failed their checks."),
+            "shared_products": ("meshd_shared_products", "Matrix multiplications of which a partner computed a part."),
         }
         counters = self._this.models()[0].facts().counters
         for key, (name, text) in definitions.items():

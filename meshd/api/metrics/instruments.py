@@ -43,7 +43,7 @@ class Instruments:
         self.requests = CounterSeries("meshd_requests", "Requests owned here that ended, by outcome.", "outcome")
         self.model_requests = CounterSeries("meshd_model_requests", "Requests owned here, by model.", "model")
         self.prompt_tokens = CounterSeries("meshd_prompt_tokens", "Prompt tokens of requests owned here.")
-        self.answer_tokens = CounterSeries("meshd_answer_tokens", "Tokens answered to requests owned here.")
+        self.answer_tokens = CounterSeries("meshd_answer_tokens", "Tokens generated for requests owned here.")
         self.embedded_inputs = CounterSeries(
             "meshd_embedded_inputs", "Texts embedded or ranked for requests owned here.", "model"
         )
@@ -52,18 +52,20 @@ class Instruments:
         )
         self.inter_token_s = HistogramSeries(
             "meshd_inter_token_seconds",
-            "Between one token of an answer and the next, failovers included.",
+            "Inter-token latency, including failovers.",
             bounds=_TOKEN_S,
         )
         self.request_s = HistogramSeries(
-            "meshd_request_duration_seconds", "Whole answers, finished or not.", bounds=_ANSWER_S
+            "meshd_request_duration_seconds", "Duration of responses, finished or not.", bounds=_ANSWER_S
         )
         self.hop_wire_s = HistogramSeries(
-            "meshd_hop_wire_seconds", "Per token and hop of a finished answer: what was not compute.", bounds=_SHORT_S
+            "meshd_hop_wire_seconds",
+            "Time per token and hop of a finished response, excluding compute.",
+            bounds=_SHORT_S,
         )
         self.stall_s = HistogramSeries(
             "meshd_failover_stall_seconds",
-            "How long an answer stood still while a stage was replaced.",
+            "How long a response stalled during a failover.",
             "reason",
             bounds=_STALL_S,
         )
@@ -94,7 +96,9 @@ class Instruments:
             "unload": CounterSeries("meshd_model_unloads", "Unloads of a model.", "model", "reason"),
         }
         self.suspicions = CounterSeries("meshd_gossip_suspicions", "Peers that became suspect to this node.")
-        self.admissions = CounterSeries("meshd_admissions", "Verdicts of this node over peers' shards.", "verdict")
+        self.admissions = CounterSeries(
+            "meshd_admissions", "Results of this node's verification of peers' shards.", "verdict"
+        )
 
     def event(self, event: Mapping[str, Any]) -> None:
         """Count an event of the event log."""

@@ -191,7 +191,7 @@ class RouteChooser:
         if request.pictures:
             too_old = blind_nodes(directory)
             needed = planned.hops
-            lacks = "pictures"
+            lacks = "image input"
         elif request.guided:
             too_old = unguided_exits(directory, spec.whole)
             needed = planned.hops[-1:]
@@ -234,5 +234,5 @@ class RouteChooser:
         if left_s == 0.0:
             layers = ", ".join(map(str, gap.missing))
             raise DeadlineExceeded(
-                f"the request's deadline came while nodes load layers {layers}, {progress * 100:.0f} %"
+                f"the request's deadline expired while nodes load layers {layers}, {progress * 100:.0f} %"
             )

@@ -284,7 +284,7 @@ class HopSession:
             self._last = key
             self._adopt(item)
         if len(self._queue) >= MAX_QUEUE:
-            return [self._lost(step.attempt, LossReason.FULL, "too many steps wait at this hop")]
+            return [self._lost(step.attempt, LossReason.FULL, "too many steps are queued at this hop")]
         self._queue.append(item)
         return self._go(now)
 
@@ -443,7 +443,7 @@ class HopSession:
         """Tell the entry that this hop's state goes to an earlier session."""
         if self.attempt < 0:  # it was only being prepared
             return []
-        return [self._lost(self.attempt, LossReason.FULL, "an earlier request needs its place", passing=True)]
+        return [self._lost(self.attempt, LossReason.FULL, "preempted by an earlier request", passing=True)]
 
     def log_read(self, ticket: int, rows: bytes, now: float) -> list[Effect]:
         """Send rows of the boundary log as fills, or as the result of a repeated step."""

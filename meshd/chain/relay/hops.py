@@ -491,7 +491,7 @@ class HopTable:
     def _crowded(self) -> str:
         """Return why this node is too busy for another session, or "" if it is not."""
         if len(self._sessions) >= self._max_sessions:
-            return f"{self._max_sessions} sessions run here"
+            return f"{self._max_sessions} sessions are already running here"
         if self.computing >= self._max_computing:
             return f"{self.computing} steps wait for this engine"
         return ""

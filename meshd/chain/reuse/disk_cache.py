@@ -269,8 +269,8 @@ class DiskCache:
             size_bytes = have * token_bytes + _snapshots_bytes(unsaved)
             size_mb = -(-4 * size_bytes // MB)
             self._warnings["proposal"] = (
-                f"reading a prompt of {unsaved.transcript.prompt_len} tokens takes this device {took_s:.0f} s, also after"
-                f" every restart; `--cache-disk-mb {size_mb}` keeps four of them on the disk"
+                f"processing a prompt of {unsaved.transcript.prompt_len} tokens takes this device {took_s:.0f} s, "
+                f"also after every restart; `--cache-disk-mb {size_mb}` keeps four of them on the disk"
             )
 
     def _queue(self, unsaved: Unsaved) -> None:
@@ -284,8 +284,8 @@ class DiskCache:
         else:
             self._unsaved_count += 1
             self._warnings["queue"] = (
-                f"conversations that were not written to the disk: {self._unsaved_count}. It is written only between answers,"
-                f" and {_MOST_WAITING} were waiting for that. Their next turns bring them again"
+                f"conversations that were not written to the disk: {self._unsaved_count}. It is written only "
+                f"between requests, and {_MOST_WAITING} were waiting for that. Their next turns queue them again"
             )
 
     def give_way(self, engine: Engine) -> None:

@@ -102,7 +102,7 @@ class SpanFetch:
             return set()
         slowest = min(self._under_way, key=lambda part: self.have[part])
         node = self._under_way[slowest]
-        self.failure = self.failure or FetchFailure(node, "the state came more slowly than it is computed")
+        self.failure = self.failure or FetchFailure(node, "fetching the KV cache was slower than recomputing it")
         return {node} - {self._here} if self.have[slowest] < self.end else set()
 
     def explain(self, offered: int, taken: int) -> FetchFailure | None:

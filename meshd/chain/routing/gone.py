@@ -66,7 +66,10 @@ def gone_words(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:
 def remedy(gone: Sequence[GoneHolder]) -> str:
     """Return advice on how to bring the dead or departed devices back."""
     if any(each.is_remote for each in gone):
-        return "home does not answer at its public address, which may have changed; `meshd doctor` looks for the cause"
+        return (
+            "the home network does not answer at its public address, which may have "
+            "changed; `meshd doctor` looks for the cause"
+        )
     return f"switch {'it' if len(gone) == 1 else 'them'} on, or run `meshd restart` there"
 
 

@@ -73,9 +73,9 @@ def decode(data: bytes, memory_bytes: int = MOST_MEMORY_BYTES) -> messages.Pixel
     except UnidentifiedImageError:
         raise CallerError(_unidentified(data)) from None
     except MemoryError:
-        raise CallerError("the picture takes too much memory to unpack") from None
+        raise CallerError("the image takes too much memory to unpack") from None
     except (OSError, ValueError, SyntaxError, EOFError, RuntimeError) as error:
-        raise CallerError(f"the picture is cut off or damaged: {error}") from None
+        raise CallerError(f"the image is cut off or damaged: {error}") from None
 
 
 def _opened(data: bytes) -> PillowImage:
@@ -136,8 +136,8 @@ def _check_memory(image: PillowImage, full_size: tuple[int, int], file_bytes: in
         needed += 2 * len(image.getbands()) * math.prod(full_size)
     if needed > memory_bytes:
         raise CallerError(
-            f"the picture has {full_size[0]} x {full_size[1]} pixels and takes {needed >> 20} MB to unpack, of which"
-            f" this device can spare {memory_bytes >> 20}: scale it down, or send it as a plain JPEG",
+            f"the image has {full_size[0]} x {full_size[1]} pixels and takes {needed >> 20} MB to unpack, of which "
+            f"this device can spare {memory_bytes >> 20}: scale it down, or send it as a plain JPEG",
             param=NEEDS_MEMORY,
         )
 
@@ -146,10 +146,10 @@ def _check_size(image: PillowImage) -> None:
     width, height = image.size
     most = MAX_JPEG_PIXELS if image.format in ("JPEG", "MPO") else MAX_PIXELS
     if width * height > most:
-        raise CallerError(f"the picture has {width} x {height} pixels, and at most {most:,} are allowed")
+        raise CallerError(f"the image has {width} x {height} pixels, and at most {most:,} are allowed")
     if max(width, height) > MAX_ASPECT * min(width, height):
         raise CallerError(
-            f"the picture has {width} x {height} pixels: a side may be at most {MAX_ASPECT} times the other"
+            f"the image has {width} x {height} pixels: a side may be at most {MAX_ASPECT} times the other"
         )
 
 
@@ -161,15 +161,15 @@ def _kept(width: int, height: int) -> tuple[int, int]:
 def _unidentified(data: bytes) -> str:
     known = "PNG, JPEG, WebP, AVIF, GIF or BMP"
     if other := next((name for name, beginning in _OTHER_FORMATS.items() if re.match(beginning, data)), None):
-        return f"the picture is {other}: convert it to {known}"
-    return f"the picture is no {known}, or its beginning is cut off or damaged"
+        return f"the image is {other}: convert it to {known}"
+    return f"the image is not {known}, or its beginning is cut off or damaged"
 
 
 def _load() -> Answerer:
     try:
         import PIL.Image  # noqa: F401, PLC0415  # some platforms have no wheel
     except ImportError:
-        raise ModelRefused("this device cannot read pictures without Pillow: pip install pillow") from None
+        raise ModelRefused("this device cannot read images without Pillow: pip install pillow") from None
     return _answer
 
 

@@ -62,7 +62,7 @@ class _Job:
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
         self.done = trio.Event()
-        self.result: KnownPicture | MeshdError = NotReady("the model was unloaded from this node; ask again")
+        self.result: KnownPicture | MeshdError = NotReady("the model was unloaded from this node; try again")
 
 
 class VisionService:
@@ -87,7 +87,7 @@ class VisionService:
         self._cache = PictureCache(keep_s)
         self._nursery: trio.Nursery | None = None
         self._children: dict[str, TextChild] = {}
-        self._queue = FairQueue(MAX_JOBS, "pictures", owner=_sha256(b""))  # tenants are known here by their hash
+        self._queue = FairQueue(MAX_JOBS, "images", owner=_sha256(b""))  # tenants are known here by their hash
 
     async def run(self) -> None:
         """Run the jobs that encode pictures, until cancelled."""
@@ -116,7 +116,7 @@ class VisionService:
     async def rows(self, picture: Picture) -> bytes:
         known = await self._ask_room(Look(picture.projector, picture.tenant, picture.sha256, rows=True), picture.data)
         if known.layout != picture.layout:
-            raise EngineFailed("two nodes cut this picture into other tiles: upgrade the room")
+            raise EngineFailed("two nodes tile this image differently: upgrade all nodes")
         return known.rows
 
     async def _ask_room(self, look: Look, data: bytes) -> KnownPicture:
@@ -152,11 +152,11 @@ class VisionService:
         why = "; ".join(f"{self._roster.directory.label(node)}: {error.message}" for node, error in failures.items())
         codes = {error.code for error in failures.values()}
         if codes == {ModelRefused.code}:
-            return UnsupportedParameter(f"no node can encode pictures ({why})")
+            return UnsupportedParameter(f"no node can encode images ({why})")
         if Busy.code in codes:
             return Busy(why)
         why = why or self._served.no_projector or "none of them has the model's projector"
-        return StageUnavailable([LayerRange(0, 1)], why=f"the nodes with the first layer encode pictures ({why})")
+        return StageUnavailable([LayerRange(0, 1)], why=f"the nodes with the first layer encode images ({why})")
 
     async def _ask(self, node: NodeId, look: Look, data: bytes) -> KnownPicture:
         """Ask another node for a picture's layout or rows.
@@ -172,7 +172,7 @@ class VisionService:
                 with trio.fail_after(DECODE_S + MAX_JOBS * ENCODE_S):
                     outcome = await self._converse(await link.open(look.message(), bulk=True), look, data)
             except trio.TooSlowError:
-                outcome = LinkLost("it did not finish the picture")
+                outcome = LinkLost("it did not finish the image")
             except MeshdError as error:
                 outcome = error
             nursery.cancel_scope.cancel()
@@ -211,7 +211,7 @@ class VisionService:
             await stream.send(Unknown().message())
             data = PictureFile.read_untrusted(await _receive(stream)).data
             if await trio.to_thread.run_sync(_sha256, data) != look.sha256:
-                raise BadFrame("the picture has another hash than was said")
+                raise BadFrame("the image does not match its declared hash")
         try:
             known = await self._encode_here(look, data, known, stream)
         except CallerError as error:
@@ -285,7 +285,7 @@ class VisionService:
         try:
             return await self._call("decoder", [], wire.DecodePicture(data, memory_bytes), wire.Pixels, DECODE_S)
         except Overtaxed as cost:
-            raise CallerError(f"the picture takes {cost} to unpack") from None
+            raise CallerError(f"the image takes {cost} to unpack") from None
 
     async def _project(self, look: Look, pixels: wire.Pixels) -> KnownPicture:
         began, arguments = trio.current_time(), [str(self._local.folder), str(self._threads or device.cores())]
@@ -297,7 +297,7 @@ class VisionService:
             raise EngineFailed(f"the model's projector takes {cost}") from None
         if look.rows:
             seconds, rows = round(trio.current_time() - began, 2), made.layout.rows
-            text = f"encoded a picture as {rows} rows in {seconds} s"
+            text = f"encoded an image as {rows} rows in {seconds} s"
             self._log.emit("picture", text=text, model=self._local.spec.name, rows=rows, seconds=seconds)
         return self._remember(look, KnownPicture(made.layout, made.rows, None if look.rows else pixels))
 
@@ -305,7 +305,7 @@ class VisionService:
         self, module: str, arguments: list[str], request: wire.TextRequest, shape: type[_T], limit_s: float
     ) -> _T:
         if self._nursery is None:
-            raise NotReady("the model was unloaded from this node; ask again")
+            raise NotReady("the model was unloaded from this node; try again")
         if module not in self._children:
             self._children[module] = TextChild(self._nursery, f"meshd.chain.vision.{module}", arguments, self._log_line)
         return await self._children[module].call(wire.pack(request), shape, limit_s)
@@ -350,4 +350,4 @@ async def _receive(stream: Stream) -> Message:
     with trio.move_on_after(_TRANSFER_S):
         if (message := await stream.receive()) is not None:
             return message
-    raise LinkLost("the exchange about a picture broke off")
+    raise LinkLost("the connection broke while an image was being encoded")

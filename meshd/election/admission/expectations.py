@@ -182,16 +182,19 @@ class Expectations:
             return NoTrial.REFUSED, f"{name} has failed its trial run: {self.refusal}; `meshd qspec {name}` repeats it"
         if failure := self._trial.failure:
             code = NoTrial.DISK_FULL if isinstance(failure, StoreFull) else NoTrial.ERROR
-            return code, f"{name} is not proven, and its trial run will be retried: {failure.message}"
+            return code, f"{name} is not verified, and its trial run will be retried: {failure.message}"
         error = self._fetch_error
         is_coming = self._trial.is_possible or self._trial_share() is not None
         was_proven = self._known is not None  # and its files were deleted since
         if error is None or is_coming or was_proven:
             return None
         if isinstance(error, StoreFull):
-            return NoTrial.DISK_FULL, f"{name} is not proven, because its qspec cannot be stored: {error.message}"
+            return (
+                NoTrial.DISK_FULL,
+                f"{name} is not verified, because its reference outputs (qspec) cannot be stored: {error.message}",
+            )
         cause = "a trial run needs a device with the whole model and its engine"
-        return NoTrial.INCOMPLETE, f"{name} is not proven: {error.message}; {cause}"
+        return NoTrial.INCOMPLETE, f"{name} is not verified: {error.message}; {cause}"
 
     def _publish_obstacle(self) -> None:
         obstacle = self._obstacle()
@@ -237,14 +240,15 @@ class Expectations:
         try:
             if (await trio.to_thread.run_sync(self._read, digest)).file.dated:
                 await self._bring_qspec(digest)
-                self._log("a neighbour's qspec replaces the one that an earlier version recorded")
+                self._log("a peer's reference outputs (qspec) replace those that an earlier version recorded")
         except MeshdError:
             await self._trial.refresh(digest)
             if not self._have_recorded() and digest not in self._not_renewed:
                 self._not_renewed.add(digest)
                 self._log(
-                    "the qspec is of an earlier version, and stays in use until a neighbour has a new one: "
-                    "only a device with the whole model can record it (`meshd pull`, then `meshd qspec`)"
+                    "the file of reference outputs (qspec) is from an earlier version, and stays in use "
+                    "until a peer has a new one: only a device with the whole model can record it "
+                    "(`meshd pull`, then `meshd qspec`)"
                 )
 
     def _have_recorded(self) -> bool:

@@ -141,7 +141,7 @@ class Prober:
             if self._book.passed(subject):
                 self.counters["probes_passed"] += 1
                 self._log_verdict(
-                    "admit", subject, f"computes correctly (within {verdict.error:.1%} of what was recorded)"
+                    "admit", subject, f"computes correctly (within {verdict.error:.1%} of the reference outputs)"
                 )
         elif self._book.failed(subject, verdict.reason, trio.current_time()):
             self.counters["probes_failed"] += 1
@@ -163,7 +163,7 @@ class Prober:
             raise MeshdError("the node ended a probe without an answer")
         answer = ProbeAnswer.read_untrusted(message)
         if (answer.digest, answer.generation, answer.layers) != (subject.digest, subject.generation, subject.layers):
-            raise MeshdError("another engine than the probed one answered")
+            raise MeshdError("the response came from a different engine than the one probed")
         return answer
 
     def _missed(self, subject: Subject, reason: str) -> None:
@@ -206,7 +206,7 @@ def judged(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: st
     """Judge an answer to ``cases``. The first case is only a warm-up."""
     asked = cases[1:]
     if len(answer.rows) != len(asked):
-        return Judgement(False, "answers to another number of prompts")
+        return Judgement(False, "the response covers the wrong number of prompts")
     if answer.layers.end == expected.num_layers and len(answer.greedy) != len(asked):
         return Judgement(False, "no greedy ids at the model's end")
     greedy = answer.greedy or ((),) * len(asked)

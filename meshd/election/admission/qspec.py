@@ -121,7 +121,8 @@ def judge(
     if dtype == EXACT:
         equal = all(answer.got == answer.want for answer in answers)
         return Judgement(
-            equal and not wrong_id, "" if equal and not wrong_id else wrong_id or "other rows than the qspec's"
+            equal and not wrong_id,
+            "" if equal and not wrong_id else wrong_id or "its outputs differ from the reference outputs",
         )
     table: list[list[float]] = []  # by prompt, then by row
     for answer in answers:
@@ -333,7 +334,7 @@ class RehearsalModel:
 
     def cases(self, layers: LayerRange, dtype: str, rng: Random, count: int = PROMPTS) -> list[Case]:
         if dtype != EXACT:
-            raise BadTensor(f"the rehearsal model has no dtype {dtype!r}")
+            raise BadTensor(f"the synthetic test model has no dtype {dtype!r}")
         return [self._case(layers, rng) for _ in range(count + 1)]
 
     def _case(self, layers: LayerRange, rng: Random) -> Case:

@@ -146,7 +146,7 @@ class ProvingLoader:
                 return f"{info.spec.name} has failed its trial run: {trial.refusal}"
             answers_alone = trial.records_here and info.layers == info.spec.whole
             if may_defer and answers_alone and self._later is not None:
-                self._log(f"layers {info.layers} answer on this device alone until the trial run has proven them")
+                self._log(f"layers {info.layers} serve only this device until the trial run has verified them")
                 await self._prove_later(engine)
                 return ""
             if not may_wait:
@@ -157,7 +157,7 @@ class ProvingLoader:
         if isinstance(expected, str):
             if not may_defer:
                 raise ModelNotFound(expected)  # so it is tried again
-            self._log(f"layers {info.layers} are not proven: {expected}")
+            self._log(f"layers {info.layers} are not verified: {expected}")
             await self._prove_later(engine)
             return ""
         fault = await self._probe(engine, expected)
@@ -176,7 +176,7 @@ class ProvingLoader:
                 return await self._expectations(digest)
             except MeshdError as error:
                 return error.message
-        return "no neighbour answered in time"
+        return "no peer answered in time"
 
     async def _probe(self, engine: Engine, expected: Expected) -> str:
         info = engine.info

@@ -120,7 +120,7 @@ class AdmissionService:
         if fault:
             self._log.emit("failed", level="error", reason=fault)
         else:
-            self._log.emit("qspec", text=f"layers {layers} are proven")
+            self._log.emit("qspec", text=f"layers {layers} are verified")
 
     def _on_event(self, event: Event) -> None:
         if event["ev"] == "bad_rows":  # rows that no honest stage makes

@@ -111,7 +111,9 @@ class SpotChecker:
             third = await self._through(suspects[2], hop, rows, len(ids))
             odd = self._agree(hop, [first, second, third], len(ids))
             if odd is not None:
-                self._quarantine(suspects[odd], f"other rows for layers {hop.layers} than two other replicas")
+                self._quarantine(
+                    suspects[odd], f"its outputs for layers {hop.layers} differ from those of two other replicas"
+                )
                 return
         for node in suspects[:2]:
             if node != self._self_id:
@@ -164,5 +166,5 @@ class SpotChecker:
             raise BadFrame("a spot check ended without an answer")
         answer = SpotAnswer.read_untrusted(message)
         if (answer.digest, answer.generation, answer.n) != (question.digest, question.generation, n):
-            raise BadFrame("another engine than the asked one answered")
+            raise BadFrame("the response came from a different engine than the one checked")
         return answer.rows

@@ -141,14 +141,14 @@ class TrialRun:
     async def _attempt(self, candidate: _Candidate) -> None:
         """Run the recorder once, and note the outcome in ``candidate``."""
         if not candidate.attempts:
-            self._log(f"nobody has a current qspec of {candidate.model.name}: its trial run begins")
+            self._log(f"no node has current reference outputs (qspec) for {candidate.model.name}: its trial run begins")
         try:
             await self._record(candidate.model)
         except MeshdError as error:
             await self._note_error(candidate, error)
         else:
             candidate.failure = None
-            self._log("the qspec is recorded")
+            self._log("the reference outputs (qspec) are recorded")
         pause_s = PAUSES_S[min(candidate.attempts, len(PAUSES_S) - 1)]
         if isinstance(candidate.failure, StoreFull):
             pause_s = min(pause_s, DISK_FULL_PAUSE_S)

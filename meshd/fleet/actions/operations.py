@@ -62,7 +62,9 @@ def _compare(fleet: Fleet) -> None:
         if outcome.node_id not in room:
             outcome.warnings.append(f"it is not in the room of {witness.name}, which the last line describes")
         if outcome.status and outcome.status.version != witness.version:
-            outcome.warnings.append(f"{witness.name} runs {witness.version}; `mass-equip upgrade` evens that out")
+            outcome.warnings.append(
+                f"{witness.name} runs {witness.version}; `mass-equip upgrade` brings all to one version"
+            )
 
 
 def restart(fleet: Fleet, *, accept_gap: bool, dry_run: bool) -> None:

@@ -63,7 +63,7 @@ class LlamaBuilds:
                 worker.outcome.warnings.extend(f"not taken: {reason}" for reason in reasons)
                 return
         if reasons:
-            worker.outcome.warnings.append(f"no ready llama.cpp, so it gets a compiled one ({'; '.join(reasons)})")
+            worker.outcome.warnings.append(f"no prebuilt llama.cpp, so it gets a compiled one ({'; '.join(reasons)})")
         self._compile(worker)
 
     def archive(self, worker: Worker) -> dict[str, Any] | None:

@@ -153,7 +153,7 @@ def encode_advert(advert: Advert) -> bytes:
     if len(blob) > ADVERT_BYTES:
         blob = _pack_advert(_without_spares(advert), offers_that_fit(advert))
     if len(blob) > ADVERT_BYTES:
-        raise ValueError(f"the advert of {advert.name} has {len(blob)} bytes with one address")
+        raise ValueError(f"the advertisement of {advert.name} has {len(blob)} bytes with one address")
     return blob
 
 

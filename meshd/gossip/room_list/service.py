@@ -136,7 +136,7 @@ def read(state: Path) -> SavedList:
     except (FileNotFoundError, NotADirectoryError):
         return SavedList()
     except (OSError, ValueError, RecursionError) as error:
-        raise StateError(f"the room's list in {state / FILE} cannot be read: {error}") from None
+        raise StateError(f"the model list in {state / FILE} cannot be read: {error}") from None
 
 
 def write(state: Path, saved: SavedList) -> None:
@@ -191,7 +191,7 @@ class ListService:
         self.serve, self.is_older = self._peers.serve, self._peers.is_older
         self.deleted: Signal[[ListEntry]] = Signal()
         self.heard: Signal[[]] = Signal()
-        self.saver = Saver(log, "the room's list")
+        self.saver = Saver(log, "the model list")
         self._report = NodeReport()
         self._reports: dict[NodeId, tuple[int, NodeReport]] = {}  # with the epoch
         try:
@@ -374,7 +374,7 @@ class ListService:
         name, digest = new.model.name, new.model.digest
         if old is not None and old.listing is new.listing and old.model.digest == digest:
             return
-        text = f"{name} ({digest[:8]}) {_WORDS[new.listing]} the room's list"
+        text = f"{name} ({digest[:8]}) {_WORDS[new.listing]} the model list"
         self._log.emit("list", text=text, model=name, digest=digest, listed=new.listed)
 
     def _to_save(self) -> tuple[int, bytes]:

@@ -128,7 +128,7 @@ class ListTable:
         old = self._records.get(model.name)
         stays = old is not None and old.listed
         if listing is Listing.LISTED and not stays and len(self.listed()) >= MAX_LISTED:
-            raise Conflict(f"the room's list has {MAX_LISTED} models; `meshd stop MODEL --room` takes one off")
+            raise Conflict(f"the model list has {MAX_LISTED} models; `meshd stop MODEL --room` takes one off")
         new = ListRecord(model, listing, stamp, self.author, since=stamp)
         if old is not None:
             new = replace(new, since=old.since if stays else stamp)

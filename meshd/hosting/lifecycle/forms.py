@@ -81,8 +81,13 @@ class FormService:
             return ()
         name = self._local.spec.name
         nodes = ", ".join(sorted(member.advert.name for member in self._others))
-        forms = f"divided here and whole on {nodes}" if self._local.divided else f"whole here and divided on {nodes}"
-        return (f"{name} is stored {forms}, so they share no answers: upgrade all, delete it and pull it again",)
+        forms = f"sharded here and whole on {nodes}" if self._local.divided else f"whole here and sharded on {nodes}"
+        return (
+            (
+                f"{name} is stored {forms}, so they cannot serve requests together: "
+                "upgrade all, delete it and pull it again"
+            ),
+        )
 
     def suits(self, peer: NodeId) -> bool:
         """Whether a peer stores the model in this node's form, so that its qspec applies here.
@@ -120,7 +125,7 @@ class FormService:
                 try:
                     return await self._take_from(member.node_id)
                 except (MeshdError, trio.TooSlowError) as error:
-                    log.warning("%s does not tell how to divide the model: %r", member.advert.name, error)
+                    log.warning("%s did not report how to shard the model: %r", member.advert.name, error)
             await self._routes_changed.wait(RETRY_S)
 
     def _note_other_form(self, view: Directory) -> None:
@@ -141,4 +146,4 @@ class FormService:
         if not manifest.divided:
             raise ModelNotFound("its store has it whole")
         await trio.to_thread.run_sync(self._store.change_form, spec.digest, manifest)
-        log.info("%s is divided from now on, since no device holds it whole", spec.name)
+        log.info("%s is sharded from now on, since no device holds it whole", spec.name)

@@ -207,7 +207,7 @@ class ModelHost:
         if self.retirement is before:
             return
         if before is Retirement.NONE:
-            text = f"{self.name} gets its KV cache in {kv_type}, once the running answers have ended"
+            text = f"{self.name} switches its KV cache to {kv_type}, once the running requests have finished"
             self._log.emit("list", text=text, model=self.name)
         self.served.changed.emit()
 
@@ -268,7 +268,7 @@ class ModelHost:
         if handler is None:
             raise BadFrame(f"unknown stream kind {message.kind[:40]!r}")
         if message.kind.startswith("probe") and not self.forms.suits(peer):
-            raise NotReady(f"one of the two nodes has {self.name} divided, and the other is not known to")
+            raise NotReady(f"one of the two nodes has {self.name} sharded, and the other is not known to")
         with self.working():
             await handler(peer, message, stream)
 
@@ -282,7 +282,7 @@ class ModelHost:
             finally:
                 self._requests.remove(scope)
         if scope.cancelled_caught:
-            raise NotReady(f"{self.name} was unloaded from this node; ask again")
+            raise NotReady(f"{self.name} was unloaded from this node; try again")
 
     def _end_requests(self) -> None:
         for scope in self._requests:

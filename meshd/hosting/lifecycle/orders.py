@@ -52,7 +52,7 @@ class NodeOrders:
         if slot is not None and exact and slot.name != name:
             slot = None
         if slot is not None and slot.phase is SlotPhase.STOPPING:
-            raise Conflict(f"{slot.name} is being unloaded; ask again in a few seconds", param="model")
+            raise Conflict(f"{slot.name} is being unloaded; try again in a few seconds", param="model")
         if slot is not None and slot.phase is not SlotPhase.FAILED:
             slot.usage.ended(None, trio.current_time())
             own = OwnEntry(slot.name, slot.config.model or slot.name, slot.config.dtype, origin)

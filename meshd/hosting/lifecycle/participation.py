@@ -173,6 +173,4 @@ class Participation:
 
 
 def _nobody_has(name: str) -> str:
-    return (
-        f"no device that is here has its files: start the one that had them, or fetch it again with `meshd pull {name}`"
-    )
+    return f"no online device has its files: start the one that had them, or fetch it again with `meshd pull {name}`"

@@ -19,8 +19,8 @@ from meshd.hosting.stored.store_snapshot import StoreSnapshot
 from meshd.vocabulary import MAX_MODELS, stored_name
 
 CONFLICT_S: Final = 0.5  # so long another digest must have the right to a name, since adverts arrive one by one
-UNLISTED: Final = "it has left the room's list"
-DISPLACED: Final = "its place goes to another model of the room's list"
+UNLISTED: Final = "it has left the model list"
+DISPLACED: Final = "its place goes to another model of the model list"
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,8 +74,8 @@ class StoreWriter:
         if kept is None:
             return ""
         text = (
-            f"this device's copy of {name} differs from the room's: it takes the room's ({digest[:8]}) from the"
-            f" neighbours, and keeps its own as {kept}"
+            f"this device's copy of {name} differs from the room's: it takes the room's "
+            f"({digest[:8]}) from the peers, and keeps its own as {kept}"
         )
         self._log.emit("adopt", level="warning", text=text, model=name, digest=digest, kept=kept)
         return text
@@ -92,7 +92,7 @@ class StoreWriter:
                     await trio.to_thread.run_sync(self._store.prefer, name, effect.files)
             with suppress(ModelNotFound):
                 await trio.to_thread.run_sync(self._store.remove, effect.name, effect.files)
-                why = "a person has ordered that"
+                why = "a user requested it"
                 self._log.emit("store", text=f"{effect.name} is deleted: {why}", model=effect.model, reason=why)
             await self._reader.refresh()
         return True

@@ -131,8 +131,8 @@ class _WatchedRequest:
             watch.board.last_read.append(read)
         if like and miss and like.breaks >= BREAKS:
             text = (
-                f"an app has changed its prompt {like.breaks} times in a row before text that stayed the same,"
-                f" last at token {like.same} of {read.prompt_tokens}: all behind that is read again"
+                f"an app has changed its prompt {like.breaks} times in a row before text that stayed the same, last "
+                f"at token {like.same} of {read.prompt_tokens}: everything after that misses the prompt cache"
             )
             self._log("broken_prefix", level="warning", text=text, at=like.same, times=like.breaks)
         return read
@@ -162,7 +162,7 @@ class _WatchedRequest:
         seconds = trio.current_time() - self._began
         self._log(
             "cancelled",
-            text=f"after {seconds:.1f} s, with {read} of {prompt} prompt tokens read and {self._tokens} written",
+            text=f"after {seconds:.1f} s, with {read} of {prompt} prompt tokens processed and {self._tokens} generated",
             prompt_tokens=prompt,
             cached_tokens=self._progress.cached,
             read=read,

@@ -83,8 +83,8 @@ class DiskBudget:
         if self.mb is None or self.mb >= self._least_mb or self._local.folder is None:
             return NO_REASON
         text = (
-            f"the disk of {self._local.folder.parent} is {self._least_mb - self.mb} MB short for the smallest part of "
-            f"{self._local.spec.name}: 'meshd rm NAME' frees room"
+            f"the disk of {self._local.folder.parent} is {self._least_mb - self.mb} MB short for the smallest "
+            f"part of {self._local.spec.name}: 'meshd rm NAME' frees space"
         )
         return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
 

@@ -113,8 +113,10 @@ class DraftService:
         trouble = self._trouble if self._name and not self.guessing().nodes else ""
         trouble = self._load_delay() or trouble
         if self._guesses and (known := self._guesses[0]).tried >= _JUDGED and known.right < _USELESS * known.tried:
-            trouble = f"only {known.right} of its {known.tried} guesses were right"
-        of_model = trouble and f"the draft model {self._name or 'of another node'} does not speed answers up: {trouble}"
+            trouble = f"only {known.right} of its {known.tried} draft tokens were accepted"
+        of_model = (
+            trouble and f"the draft model {self._name or 'of another node'} does not speed up generation: {trouble}"
+        )
         of_head = self._served.engine.health().draft_warning if self._served.engine else ""
         return tuple(filter(None, (of_head, of_model, self._off_gpu)))
 
@@ -171,7 +173,7 @@ class DraftService:
         if self._loaded is None or self._served.spec is None:
             raise NotReady("this node has no draft model loaded")
         if not self._lines.available_tokens:
-            raise Busy(f"this node guesses for {MAX_LINES} answers")
+            raise Busy(f"this node is already drafting for {MAX_LINES} requests")
         async with self._lines:
             await serve_line(self._loaded, begin, stream, self._served.spec.context)
 
@@ -181,7 +183,7 @@ class DraftService:
         Raises MeshdError.
         """
         if self._roster.health.yielding:
-            raise NotReady("this node has stepped back for its owner")
+            raise NotReady("this node is yielding to other programs")
         if self._config.draft == "auto" and not (self._name or self._invited_to):
             self._invited_to, self._model_id, self._trouble = invite.model, invite.model, ""
         if not (self._name or self._invited_to) or invite.model not in ("", self._model_id):
@@ -315,14 +317,14 @@ class DraftService:
         if more_bytes > self._memory.left_bytes:
             raise DoesNotFit(f"{takes}, and the layers leave less of this node's --capacity-mb")
         if not self._memory.can_lend(more_bytes):
-            raise DoesNotFit(f"{takes}, which a long conversation of the last hour needs to survive a death")
+            raise DoesNotFit(f"{takes}, which a long conversation of the last hour needs to survive a node failure")
 
     def _granted(self, gpus: tuple[GpuLimit, ...], small: ModelSpec) -> tuple[GpuLimit, ...]:
         """Reserve memory for the draft model on the first GPU, and return the limit; empty if the GPU is full."""
         granted = self._memory.gpus.grant(self, gpus[:1], small, small.whole)
         if gpus and not granted:
             full = self._memory.gpus.divided
-            self._off_gpu = f"the draft model {small.name} runs on the processor, because other models fill {full}"
+            self._off_gpu = f"the draft model {small.name} runs on the CPU, because other models fill {full}"
             log.warning("%s", self._off_gpu)
         return granted
 
@@ -376,7 +378,7 @@ class DraftService:
 def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
     """Return a drafter that runs the rehearsal model itself, and makes some draft tokens wrong on purpose."""
     if large is None:
-        raise ModelRefused("it guesses only for the rehearsal model")
+        raise ModelRefused("it drafts only for the synthetic test model")
     from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - a megabyte that real models do not need
 
     draft, spec = parse_hash_draft(name), large.spec

@@ -117,7 +117,7 @@ class Weights:
         try:
             await self._pull(stored_name(served.spec.name), layers)
         except LocalError as error:
-            raise ModelRefused(f"{lacking.message}; neighbours: {why_not.message}; source: {error.message}") from error
+            raise ModelRefused(f"{lacking.message}; peers: {why_not.message}; source: {error.message}") from error
         still = await trio.to_thread.run_sync(_lacking, served.folder, layers)
         if still is not None:
             raise still
@@ -141,7 +141,7 @@ MOST_CUTS: Final = 3
 AHEAD_BYTES: Final = 1024 * MB  # a smaller range is stored in one piece, and loads in a moment
 PROGRESS_S: Final = 5.0
 DRAFT_HEAD_LEAVES: Final = 32_768  # tokens of context that come before a draft head, unless --context names the number
-_NOT_ON_THE_GPU: Final = "layers that run from the disk are computed by the processor, and not by this node's GPU"
+_NOT_ON_THE_GPU: Final = "layers that run from the disk are computed by the CPU, and not by this node's GPU"
 
 
 class LoadingLog:

@@ -87,7 +87,7 @@ class PairingService:
         if not self._config.tensor_parallel or self._served.engine is None or self.partner is not None:
             return ()
         if self._engine is None:
-            return ("--tensor-parallel has no effect: it needs a GGUF model on the processor",)
+            return ("--tensor-parallel has no effect: it needs a GGUF model on the CPU",)
         why = self._trouble or "no other node has some of these layers with the same arithmetic"
         return (f"--tensor-parallel has no partner: {why}",)
 
@@ -103,7 +103,7 @@ class PairingService:
             raise NotReady("it runs without --tensor-parallel")
         offers = [member.advert.offer for member, _ in partners(directory) if member.node_id == peer]
         if not any((offer.digest, offer.arith) == (ask.digest, ask.arith) for offer in offers):
-            raise NotReady("it does not know this node as a proven replica")
+            raise NotReady("it does not know this node as a verified replica")
         with trio.move_on_after(ASK_S):
             await stream.send((await engine.be_partner(BePartner(self._config.mesh.host, ask.key))).message())
             await stream.end()
@@ -129,7 +129,10 @@ class PairingService:
         try:
             with trio.fail_after(2 * ASK_S):
                 borrowed = await engine.borrow(await self._introduce(member, layers))
-            text = f"{name} shares the products of layers {layers}; a round trip takes {borrowed.round_trip_ms:.2f} ms"
+            text = (
+                f"{name} shares the matrix multiplications of layers {layers}; a round trip "
+                f"takes {borrowed.round_trip_ms:.2f} ms"
+            )
             self._log.emit("paired", text=text, peer=member.node_id, layers=layers.json())
             self.partner = member.node_id
             reason = await self._keep(engine, key)

@@ -210,7 +210,7 @@ async def processor_speed(config: Config, served: LocalModel, *, remembers: bool
     try:
         return await tried(kind.gpu_trial, PROCESSOR, config, served.folder if remembers else None)
     except EngineFailed as error:
-        _LOG.warning("the processor cannot be timed, so layers are divided by memory alone: %s", error.message)
+        _LOG.warning("the CPU cannot be timed, so layers are divided by memory alone: %s", error.message)
         return 0
 
 
@@ -232,7 +232,7 @@ async def _choose(config: Config, served: LocalModel, processor: Placement, faul
             return _explained(found or processor, served.spec.name, objections)
         cure = "it needs a driver, and a build with its backend (docs/gpus.md)"
         cause = "; ".join(objections) or f"{kind.packages[0]} finds no such GPU: {cure}"
-        cause += "; --device cpu or auto takes the processor"
+        cause += "; --device cpu or auto takes the CPU"
     if config.device == "auto":
         return processor
     raise UsageError(f"--device {config.device}: {cause}")
@@ -241,7 +241,7 @@ async def _choose(config: Config, served: LocalModel, processor: Placement, faul
 def _explained(placement: Placement, model: str, objections: Sequence[str]) -> Placement:
     if not objections:
         return placement
-    warning = f"{model} runs on {placement.gpu or 'the processor'}, because {'; '.join(objections)}"
+    warning = f"{model} runs on {placement.gpu or 'the CPU'}, because {'; '.join(objections)}"
     _LOG.warning("%s", warning)
     return replace(placement, warning=warning)
 
@@ -306,7 +306,7 @@ async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu, processo
     must_be_faster = _must_be_faster(config, gpu, processor)
     override = "(--device gpu takes it anyway)"
     if kind.gpu_trial is None:
-        return f"is built in, and not known to be faster {override}" if must_be_faster else ""
+        return f"is integrated, and not known to be faster {override}" if must_be_faster else ""
     try:
         mb_per_s = await tried(kind.gpu_trial, gpu.name, config)
         if not must_be_faster:
@@ -315,7 +315,7 @@ async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu, processo
     except EngineFailed as error:
         return f"does not compute: {error.message}"
     if speedup < CLEARLY_FASTER:
-        return f"is built in, and has only {speedup:.2g} times the processor's speed {override}"
+        return f"is integrated, and has only {speedup:.2g} times the CPU's speed {override}"
     return ""
 
 
@@ -388,7 +388,7 @@ async def _timed(module: str, name: str, threads: int, config: Config, folder: P
         speed = max(round(float(printed.rpartition("mb_per_s=")[2].split()[0])), 1)
         valid_s = VALID_S
         if BUSY in printed.splitlines():
-            _LOG.info("the processor was timed beside busy programs; a later start times it again")
+            _LOG.info("the CPU was benchmarked while other programs were busy; a later start measures it again")
             valid_s = _BUSY_VALID_S
         if checks:
             await trio.to_thread.run_sync(partial(checks.add, check, result=speed, valid_s=valid_s))

@@ -303,7 +303,7 @@ class Replica:
         gpus = ledger.grant(self, placement.gpus, spec, layers)
         self.gpu_mb = ledger.occupied_mb(self)
         if placement.gpus and not gpus:
-            warning = f"{spec.name} runs on the processor, because other models fill {ledger.divided}"
+            warning = f"{spec.name} runs on the CPU, because other models fill {ledger.divided}"
             return replace(placement, gpus=(), warning=warning)
         return replace(placement, gpus=gpus)
 

@@ -154,7 +154,7 @@ class ServingService:
             return NO_REASON
         what = "no layer, which takes"
         if uncut_note(local.spec, local.stride):
-            what = "too little for a model that runs only whole and takes"
+            what = "too little for a model that cannot be sharded and takes"
         text = f"its {capacity_mb} MB hold {what} {needed_mb} MB: free memory there, or raise --capacity-mb"
         return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
 
@@ -362,7 +362,7 @@ class ServingService:
         try:
             await weights.ensure_sidecar(served.local, PROJECTOR, served.local.projector, progress)
         except MeshdError as error:
-            served.miss_projector(f"this node lacks the model's projector, so it encodes no pictures: {error.message}")
+            served.miss_projector(f"this node lacks the model's projector, so it encodes no images: {error.message}")
             self._log.emit("failed", level="warning", reason=served.no_projector)
         else:
             served.take_projector(served.local.projector.sha256)

@@ -10,7 +10,7 @@ from meshd.status.model import NO_Q8, NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import F16
 
 _OLDER: Final = Reason(
-    ReasonCode.EXCLUDED, "its meshd is older than the room's list: upgrade it, or load the model there by `meshd run`"
+    ReasonCode.EXCLUDED, "its meshd is older than the model list: upgrade it, or load the model there by `meshd run`"
 )
 
 

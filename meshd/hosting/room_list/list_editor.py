@@ -168,7 +168,7 @@ class ListEditor:
         self._additions.pop(name, None)
         if len(self._additions) >= MAX_PULLS:
             if (failed := next((key for key, each in self._additions.items() if each.error), None)) is None:
-                raise Conflict(f"this node is fetching {MAX_PULLS} models; ask again when one has arrived")
+                raise Conflict(f"this node is fetching {MAX_PULLS} models; try again when one has arrived")
             del self._additions[failed]
         addition = self._additions[name] = Addition(
             PullState(name, stage=""), ask, update, from_disk, kv_type, with_host(typed) or given
@@ -210,7 +210,7 @@ class ListEditor:
                     fetched = await (self._update(found, addition) if found else self._pull(given, addition))
                     await self._take(fetched, addition)
             if addition.model is None:
-                raise Conflict(f"{addition.state.name} was taken off the room's list meanwhile")
+                raise Conflict(f"{addition.state.name} was taken off the model list meanwhile")
             self.forget(addition)
         except MeshdError as error:
             addition.fail(error)
@@ -355,7 +355,7 @@ class ListEditor:
         elif nearest := find_model(wanted, candidates):
             names = [nearest]
         if not names:
-            raise ModelNotFound(f"{typed[:200]!r} is not on the room's list{hint or self._hint(typed)}", param="model")
+            raise ModelNotFound(f"{typed[:200]!r} is not on the model list{hint or self._hint(typed)}", param="model")
         if names[0] not in candidates:  # it is only an unfinished download
             for effect in deletions_of_downloads(names[:1], (), unfinished={names[0]}):
                 await self._hosting.writer.delete_downloads(effect)

@@ -133,7 +133,7 @@ class ListedJudge:
         may_run = isinstance(verdict, Fits) or (room.weights_mb > 0 and self._may_be_on_disks(known, hive))
         if may_run and not is_too_large:
             return ""
-        others = "".join(f". {name} takes no part: {why.text}" for name, why in left_out.items())
+        others = "".join(f". {name} does not serve it: {why.text}" for name, why in left_out.items())
         if not able:
             return f"no device can serve it{others}"
         short = f"is {verdict.words()}" if isinstance(verdict, TooLarge) else "has too little memory for its layers"

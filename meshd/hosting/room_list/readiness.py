@@ -88,7 +88,7 @@ def _waiting(name: str, deadline_s: float | None) -> Iterator[_Wait]:
     with trio.move_on_after(math.inf if deadline_s is None else max(deadline_s, 0.0)) as limit:
         yield _Wait()
     if limit.cancelled_caught:
-        raise DeadlineExceeded(f"the request's deadline came while it waited for {name} to load")
+        raise DeadlineExceeded(f"the request's deadline expired while it waited for {name} to load")
 
 
 # --- for a node that takes requests -----------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class Readiness:
             if record is not None and record.listed:
                 known = record.model
             elif has_asked and self._hosts.slot_of(known) is None:
-                raise NotReady(f"{known.name} was taken off the room's list meanwhile")
+                raise NotReady(f"{known.name} was taken off the model list meanwhile")
             status = self._judge.status(known)
             if status.taken and not self._hosting.is_changing(known.served_name):
                 self._arrived[known.name] = self._key(known)
@@ -233,7 +233,7 @@ class Readiness:
             _check_hope(known, status, wait)
             if status.state.loads_on_request and not has_asked:
                 if not (may_list or is_listed):
-                    why = f"is not on the room's list, which this key may not change: `meshd run {known.name}` adds it"
+                    why = f"is not on the model list, which this key may not change: `meshd run {known.name}` adds it"
                     raise ModelNotFound(f"{known.name} {why}", param="model")
                 has_asked = True
                 await self._editor.wake(known)
@@ -259,7 +259,7 @@ def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
         raise NotReady(f"{known.name} cannot be loaded: {status.words(addresses=False)}")
     stall_s = _stall_s(known.size_bytes)
     if wait.still_s >= stall_s:
-        raise NotReady(f"{known.name} has not advanced for {stall_s:g} s; `meshd doctor` looks for the cause")
+        raise NotReady(f"{known.name} has made no progress for {stall_s:g} s; `meshd doctor` looks for the cause")
 
 
 class StartWait:
@@ -354,13 +354,13 @@ async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wai
         if spec and trio.current_time() < wait.began + spare_start_s(host.roster.directory, spec, gaps):
             wait.note_progress()
         if wait.still_s >= stall_s:
-            why = f"{host.name} has not advanced for {stall_s:g} s; `meshd ps` shows what holds the memory"
+            why = f"{host.name} has made no progress for {stall_s:g} s; `meshd ps` shows what holds the memory"
             raise StageUnavailable(gaps, why=black_hole_of_model(host.roster.directory, host.digest) or why)
         await host.routes_changed.wait(HURRY_S)
 
 
 def _reloading(host: ModelHost) -> Reloading:
-    return Reloading(f"{host.name} is being loaded with another KV type; ask again")
+    return Reloading(f"{host.name} is being loaded with another KV type; try again")
 
 
 def _unspared(host: ModelHost, gaps: list[LayerRange]) -> list[LayerRange]:

@@ -305,7 +305,7 @@ class SpareService:
         if spare.layers in planned or self._has_hiccup():
             spare.note_needed()
         if spare.engine is not None and not use.has(spare.layers):
-            return "its files have made room"
+            return "its files were deleted to free disk space"
         if spare.engine is not None and spare.engine.health().sessions:
             return ""
         if not self._takes_part():
@@ -439,7 +439,7 @@ class SpareService:
         self._show()
         spare.cancel()
         if spare.engine is not None:
-            self._emit(spare.layers, "dropped", f"are no spare here any more: {why}")
+            self._emit(spare.layers, "dropped", f"are no longer a spare here: {why}")
             await spare.engine.aclose()
 
     def _stand_by(self, _directory: Directory) -> None:

@@ -122,7 +122,11 @@ class SpareStore:
         space_mb = self.space_mb(use)
         if space_mb == self._most_mb or self._local.folder is None:
             return NoSpare.LIMIT, f"--spare-disk-mb allows only {space_mb} MB"
-        cure = "" if self._most_mb else ", or set --spare-disk-mb to a number, and spares leave no fifth of it free"
+        cure = (
+            ""
+            if self._most_mb
+            else ", or set --spare-disk-mb to a number, which lets spares use the last fifth of the disk"
+        )
         return (
             NoSpare.FULL,
             f"the disk of {self._local.folder.parent} has only {space_mb} MB for spares: free some{cure}",

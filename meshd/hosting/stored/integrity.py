@@ -323,7 +323,7 @@ class IntegrityService:
                 if repaired := tried.difference(await in_store_thread(_still_damaged, folder, tried)):
                     self._damaged -= repaired
                     await self._record(folder, "repaired", repaired, origin)
-            why, last = "; ".join(reasons) or "the disk does not keep what is written", self._failure
+            why, last = "; ".join(reasons) or "the disk corrupts what is written to it", self._failure
             if not self._damaged:
                 self._failure = None
             elif last is None or (set(last.names), last.detail) != (self._damaged, why):

@@ -106,9 +106,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
     facts = read_facts(Path(config.folder))
     is_inexact = quirks_of(facts.values).inexact
     if is_inexact:
-        warnings.append(
-            f"the last bits of {facts.architecture} depend on the other sessions: a recovery may change tokens"
-        )
+        warnings.append(f"the rounding of {facts.architecture} depends on the batch: a failover may change tokens")
     return stage, messages.Loaded(
         dtype=stage.dtype,
         arith=stage.arith,
@@ -139,7 +137,7 @@ def _disk_weights(
     from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, WeightStreamer  # noqa: PLC0415  # brings numpy
 
     if not tensors_are_known():
-        raise ModelRefused("this build of llama.cpp cannot run layers from the disk; `meshd install` brings one")
+        raise ModelRefused("this build of llama.cpp cannot run layers from the disk; `meshd install` installs one")
     notes = msgpack.decode(config.notes, type=DiskNotes) if config.notes else DiskNotes()
     most_held_bytes = max(config.private_budget_bytes or 0, _ALWAYS_HELD_BYTES)
     return WeightStreamer(

@@ -30,8 +30,8 @@ _DISK_TIMINGS: Final = 2  # another reader may disturb one
 _DISK_TIMING_S: Final = 1.0
 _BULK_ROWS: Final = 512
 _SLOW_BLOCK_MS: Final = 3000.0  # so many rows could then delay the start by half a minute
-_OTHER_BUILD: Final = "this build of llama.cpp has other insides than meshd knows"
-_CURE: Final = "`meshd install` brings the right one"
+_OTHER_BUILD: Final = "this build of llama.cpp has internals that meshd does not support"
+_CURE: Final = "`meshd install` installs the right one"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +53,7 @@ def calibrate(
     if stage.gpu_model:
         row_ms, block_ms = _measure_speed(stage, rows)  # the first run compiled the kernels
         speed = row_ms, _in_bulk(stage, rows, block_ms)
-        inexact = (
-            f"on a GPU ({stage.gpu_model}) the last bits of a row depend on its batch: a recovery may change tokens"
-        )
+        inexact = f"on a GPU ({stage.gpu_model}) rounding depends on the batch: a failover may change tokens"
         return Calibration(*speed, [inexact, *_fallbacks(stage)])
     if stage.disk:
         speed = min(_row_from_disk(stage, rows, missed_share) for _ in range(_DISK_TIMINGS)), speed[1]
@@ -176,7 +174,7 @@ def _fallbacks(stage: LlamaStage) -> list[str]:
     """Return warnings about the slow paths and missing KV copies that an unusual build or model causes."""
     warnings = []
     if stage.answer_rows == 1:
-        warnings.append("llama.cpp rounds otherwise for several rows: answers are computed one row at a time")
+        warnings.append("llama.cpp rounds differently in batches: responses are decoded one row at a time")
     if not (stage.mode.own_graphs or stage.gpu_model):
         warnings.append(f"{_OTHER_BUILD} (tensors): batches and long conversations are slower; {_CURE}")
     if not (buffers_are_known() or stage.gpu_model):

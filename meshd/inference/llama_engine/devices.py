@@ -28,8 +28,8 @@ _TROUBLES: Final = (3, 4)  # ggml_log_level of warnings and errors
 _BACKENDS: Final = {"mtl": "mps", "metal": "mps"}  # as ``--device`` names them
 _FEATURES: Final = (
     # Linux's names, the library's name, what its absence costs
-    ({"avx2"}, "AVX2", "answers take several times as long"),
-    ({"asimddp"}, "DOTPROD", "answers can take twice as long"),
+    ({"avx2"}, "AVX2", "responses take several times as long"),
+    ({"asimddp"}, "DOTPROD", "responses can take twice as long"),
     ({"i8mm", "sve"}, "MATMUL_INT8", "prompts take longer"),  # the official builds have it only with SVE
     ({"avx512f"}, "AVX512", "prompts take longer"),
 )
@@ -106,7 +106,7 @@ def _best_kernels() -> Path:
             scores[path] = backend.ggml_backend_score() if hasattr(backend, "ggml_backend_score") else 1
     if not any(scores.values()):
         cure = blocked_by_windows(trouble) or "run `meshd install`"
-        raise EngineFailed(f"llama.cpp has no kernels for this processor{trouble}: {cure}")
+        raise EngineFailed(f"llama.cpp has no kernels for this CPU{trouble}: {cure}")
     return max(scores, key=scores.__getitem__)
 
 
@@ -208,7 +208,7 @@ def unused_features(system_info: str, features: Collection[str]) -> list[str]:
     used = re.findall(r"(\w+) = 1", system_info)
     cure = "compile it on this device (docs/install.md, Compiling llama.cpp)"
     return [
-        f"llama.cpp was built without {name}, which this processor has: {cost}; {cure}"
+        f"llama.cpp was built without {name}, which this CPU has: {cost}; {cure}"
         for flags, name, cost in _FEATURES
         if flags.issubset(features) and name not in used
     ][:1]

@@ -123,11 +123,11 @@ class DraftHead:
         if not self._fits:
             size_mb = -(-self.size_bytes // MB)
             return no_draft_head(
-                f"it takes {size_mb} MB, and layers and context leave less of this node's --capacity-mb."
-                f" With it, answers would be {self._gain}"
+                f"it takes {size_mb} MB, and layers and context leave less of this node's "
+                f"--capacity-mb. With it, generation would be {self._gain}"
             )
         if self._tried >= _JUDGED and self._right < _USELESS * self._tried:
-            return no_draft_head(f"only {self._right} of its {self._tried} guesses were right")
+            return no_draft_head(f"only {self._right} of its {self._tried} draft tokens were accepted")
         return ""
 
     def use(self, *, fits: bool) -> bool:

@@ -237,7 +237,7 @@ class _Context:
             options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(bias.see)
         self._handle = lib.llama_init_from_model(model.handle, options)
         if not self._handle:
-            raise MemoryError(f"no room for an input of {tokens} tokens")
+            raise MemoryError(f"no memory for an input of {tokens} tokens")
         self._memory = lib.llama_get_memory(self._handle)  # an encoder has none
         self._batch = lib.llama_batch_ext_init(self._handle)
 

@@ -117,7 +117,7 @@ def used_features() -> list[str]:
 def _filtering_kernels() -> Kernels:
     """The kernels for a `NodeFilter`. Raises EngineFailed, which says why there are none."""
     if not tensors_are_known():
-        raise EngineFailed("they need another build of llama.cpp, which `meshd install` brings")
+        raise EngineFailed("they need another build of llama.cpp, which `meshd install` installs")
     return kernels_for(used_features())
 
 
@@ -193,7 +193,7 @@ class Model:
     def prepare_for_q8(self) -> None:
         """Get ready for contexts whose KV cache is in Q8_0. Raises ModelRefused, MemoryError."""
         if self._allow_rotations is None:
-            raise ModelRefused("a KV cache in q8 needs another build of llama.cpp, which `meshd install` brings")
+            raise ModelRefused("a KV cache in q8 needs another build of llama.cpp, which `meshd install` installs")
         if not flash_attention(Q8_0, self):
             raise ModelRefused(f"a KV cache in q8 needs flash attention, which crashes on {self.gpu_model}")
         self._allow_rotations()
@@ -202,7 +202,7 @@ class Model:
     def why_no_decoder(self) -> str:
         """Why the model cannot be served; empty for one that reads and writes from left to right."""
         if lib.llama_model_is_diffusion(self.handle):
-            return "it is a diffusion model, which does not write token by token"
+            return "it is a diffusion model, which does not generate token by token"
         return "it has an encoder" if lib.llama_model_has_encoder(self.handle) else ""
 
     def close(self) -> None:
@@ -318,7 +318,7 @@ class Context:
                 node_filter.install(options, _filtering_kernels())
         self._handle = lib.llama_init_from_model(model.handle, options)
         if not self._handle:
-            raise MemoryError(f"no room for the keys and values of {cells} tokens")
+            raise MemoryError(f"no memory for the KV cache of {cells} tokens")
         if runner and (logits := ctypes.cast(lib.llama_get_logits(self._handle), _ADDRESS).value):
             # The library has filled a row for each session with zeros, and the runner reads none of them.
             system.discard_pages(logits, 4 * model.vocabulary * sessions)

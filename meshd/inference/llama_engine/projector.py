@@ -74,7 +74,7 @@ class Projector:
             marker = mtmd.mtmd_default_marker()
             text, bitmaps = mtmd.mtmd_input_text(marker, len(marker), False, True), (ctypes.c_void_p * 1)(bitmap)
             if mtmd.mtmd_tokenize(self._handle, chunks, ctypes.byref(text), bitmaps, 1):
-                raise CallerError(f"the model takes no picture of {pixels.width} x {pixels.height}: {last_error()}")
+                raise CallerError(f"the model takes no image of {pixels.width} x {pixels.height}: {last_error()}")
             parts = [mtmd.mtmd_input_chunks_get(chunks, at) for at in range(mtmd.mtmd_input_chunks_size(chunks))]
             layout = self._layout(parts)
             tiles = (part for part in parts if rows and mtmd.mtmd_input_chunk_get_type(part) != _TEXT_CHUNK)
@@ -95,16 +95,14 @@ class Projector:
                 ids += [0] * tiles[-1].rows
         layout = PictureLayout(tuple(ids), tuple(tiles))
         if 4 * self._width * layout.rows > MAX_PICTURE_BYTES:
-            raise CallerError(f"the picture takes {layout.rows} rows of this model, which is too many: make it smaller")
+            raise CallerError(f"the image takes {layout.rows} rows of this model, which is too many: make it smaller")
         return layout
 
     def _span(self, chunk: int, start: int) -> PictureSpan:
         mtmd = self._mtmd
         rows, tokens = mtmd.mtmd_input_chunk_get_n_tokens(chunk), mtmd.mtmd_input_chunk_get_tokens_image(chunk)
         if rows > MAX_TILE_ROWS:
-            raise CallerError(
-                f"the picture takes {rows} rows at once, and at most {MAX_TILE_ROWS} can: make it smaller"
-            )
+            raise CallerError(f"the image takes {rows} rows at once, and at most {MAX_TILE_ROWS} can: make it smaller")
         columns = mtmd.mtmd_image_tokens_get_nx(tokens) if self._grid else 0
         # The library's own places, and where it would go on behind them, must be those that the stages will use.
         places = (mtmd.mtmd_image_tokens_get_decoder_pos(tokens, 0, row) for row in range(rows))
@@ -117,7 +115,7 @@ class Projector:
         """Translate token ids of the stand-in vocabulary, which has only bytes and special tokens, into the model's ids."""
         if min(tokens, default=0) < 0:
             raise ModelRefused(
-                "the model's vocabulary lacks a mark that its projector needs: they do not belong together"
+                "the model's vocabulary lacks a special token that its projector needs: they do not belong together"
             )
         for is_text, run in groupby(tokens, lambda token: token < _BYTES):
             if is_text:
@@ -127,7 +125,7 @@ class Projector:
 
     def _rows(self, chunk: int) -> bytes:
         if self._mtmd.mtmd_encode_chunk(self._handle, chunk):
-            raise EngineFailed(f"llama.cpp did not encode the picture: {last_error()}")
+            raise EngineFailed(f"llama.cpp did not encode the image: {last_error()}")
         size = self._mtmd.mtmd_input_chunk_get_n_tokens(chunk) * self._width
         rows = np.ctypeslib.as_array(self._mtmd.mtmd_get_output_embd(self._handle), (size,)) * self._scale
         if not np.isfinite(rows).all():
@@ -142,7 +140,7 @@ def import_mtmd() -> Any:
         mtmd = import_bound("llama_cpp.mtmd_cpp", "MTMD_CPP_LIB")
     except (OSError, RuntimeError, AttributeError):
         raise ModelRefused(
-            "this llama.cpp was built without libmtmd, which reads pictures: run `meshd install`"
+            "this llama.cpp was built without libmtmd, which reads images: run `meshd install`"
         ) from None
     mtmd.mtmd_log_set(LOG_CALLBACK, None)
     return mtmd

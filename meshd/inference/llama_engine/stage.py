@@ -589,5 +589,5 @@ def _rotary(items: Sequence[Item]) -> bytes:
 
 def _tokens(items: Sequence[Item]) -> list[int]:
     if any(item.rows.dtype == np.float32 for item in items):
-        raise BadTensor("this model runs only whole, and takes token ids instead of hidden states")
+        raise BadTensor("this model cannot be sharded, and takes token ids instead of hidden states")
     return [token for item in items for token in (item.rows["id"] if item.rows.dtype.names else item.rows).tolist()]

@@ -169,7 +169,7 @@ class TextEngine:
         try:
             self._facts = await self._prompts.call(wire.pack(wire.Inspect()), wire.TokenizerFacts, 4 * TEMPLATE_S)
         except Overtaxed as cost:  # the tokenizer still works for raw text
-            fault = f"the model's chat template takes {cost} for one question"
+            fault = f"the model's chat template takes {cost} for one message"
             self._facts.template = replace(self.template, fault=fault)
         self._table.add_markup(token for token, _ in self.template.markup)
 

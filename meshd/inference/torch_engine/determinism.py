@@ -184,7 +184,7 @@ def trial(stage: Steps, skeleton: Skeleton, device: torch.device = HOST) -> str 
     )
     width = getattr(config, "head_dim", None) or config.hidden_size // heads
     if not attention_steady(heads, groups, width, skeleton.torch_dtype, device):
-        return "attention gives a row other bits in another batch"
+        return "attention results depend on the batch"
     layers = sample_range(skeleton)
     total = skeleton.at_most(_PROMPT + _ANSWER)
     prompt = _prompt_of(total)
@@ -308,7 +308,7 @@ _TRIAL_SCALE: Final = (
 def may_pack(config: Any) -> str | None:
     """None if the text config's architecture is on the list, else why it is not packed."""
     if config.model_type not in PACKABLE:
-        return f"{config.model_type} runs one session at a time: packing it is not proven"
+        return f"{config.model_type} runs one session at a time: batching is not verified for it"
     if _rope_types(config) & _LENGTH_BOUND_ROPE:
         return f"{config.model_type} with length-dependent rotary frequencies runs one session at a time"
     return None

@@ -94,7 +94,7 @@ def guarded(device: torch.device) -> Iterator[None]:
         yield
     except RuntimeError as error:
         if is_full(error):
-            raise Busy(f"full: {device} is out of memory; end other programs on it or lower --capacity-mb") from None
+            raise Busy(f"full: {device} is out of memory; close other programs on it or lower --capacity-mb") from None
         try:
             torch.ones(1).to(device).neg().cpu()
         except RuntimeError:

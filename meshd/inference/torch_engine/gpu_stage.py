@@ -46,7 +46,7 @@ class GpuStage(TorchStage):
         except RuntimeError as error:
             if devices.is_full(error):
                 raise DoesNotFit(
-                    f"{gpu} has no memory for layers {layers}; end other programs on it or lower --capacity-mb"
+                    f"{gpu} has no memory for layers {layers}; close other programs on it or lower --capacity-mb"
                 ) from None
             raise ModelRefused(
                 f"layers {layers} do not run on {gpu}: {devices.first_line(error)}; use --device cpu"
@@ -94,7 +94,7 @@ class GpuStage(TorchStage):
             self._passes.device = self.device
         try:
             if not matches():
-                raise RuntimeError("its results differ from the processor's")
+                raise RuntimeError("its results differ from the CPU's")
         except (TypeError, AttributeError) as error:  # a module reads a freed weight, or the GPU lacks a dtype
             if int8:
                 raise ModelRefused(f"{skeleton.config.model_type} does not run with int8 weights; use bf16") from None

@@ -75,11 +75,11 @@ class PieceFormat:
         """Return the rows of a piece. Raises BadTensor, and Busy if it lacks windows that this engine needs."""
         body = memoryview(ask.piece)[_HASH_BYTES:]
         if hashlib.sha256(body).digest() != ask.piece[:_HASH_BYTES]:
-            raise BadTensor("a piece of a copy does not match its hash")
+            raise BadTensor("a KV replication chunk does not match its hash")
         try:
             piece = unpack_untrusted(body, _Piece)
         except BadFrame as error:
-            raise BadTensor(f"not a piece of a copy: {error.message}") from None
+            raise BadTensor(f"not a KV replication chunk: {error.message}") from None
         rows, sizes = piece.rows, self._form.sizes(ask.layers)
         if (piece.model, piece.session, piece.layers, rows.start) != (self._model, ask.session, ask.layers, ask.start):
             raise BadTensor("a piece of another model, layout, session, range or position")

@@ -58,7 +58,7 @@ class HeadDrafting:
         rest_tokens = tokens_in(rest_bytes) if rest_bytes > 0 else 0
         fits = rest_tokens >= self._least_tokens
         context = rest_tokens - rest_tokens % _CONTEXT_STEP
-        self._cure = f"; `--context {context}` on this node makes room for it" if context and not fits else ""
+        self._cure = f"; `--context {context}` on this node frees memory for it" if context and not fits else ""
         loaded = self._drafter.use(fits=fits)
         return rest_bytes if loaded else kv_bytes
 

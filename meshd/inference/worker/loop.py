@@ -380,7 +380,7 @@ class Loop:
         if self._context and run.start + run.n > self._context:
             raise ContextLengthExceeded(f"position {run.start + run.n} is past the model's context of {self._context}")
         if run.sampling is not None and run.layers.end != self._ends:
-            raise BadTensor(f"tokens are drawn at the model's end, not after {run.layers}")
+            raise BadTensor(f"tokens are sampled at the model's end, not after {run.layers}")
         if (whole_from := cut_before(run.spans, run.start)) < run.start:
             raise NeedRows(whole_from)
         rows = self._rows(run.layers, run.rows, run.n)

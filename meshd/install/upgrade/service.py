@@ -92,7 +92,7 @@ class UpgradeService:
     async def _deliver(self, letter: mailbox.Letter) -> mailbox.Letter:
         try:
             if letter.message is None:
-                raise BadFrame("an order is missing")
+                raise BadFrame("the upgrade request is missing")
             if letter.node == self._roster.directory.self_id:
                 answer = await self._follow_untrusted(letter.node, letter.message, refusal="")
             else:
@@ -103,7 +103,7 @@ class UpgradeService:
 
     async def _send(self, node: NodeId, order: Message) -> Message:
         if order.kind == AskWheel.KIND and (reason := consent.distrust(self._settings(), node, keyed=self._keyed)):
-            raise Forbidden(f"this device takes no build from there: {reason}")
+            raise Forbidden(f"this device accepts no upgrade from that node: {reason}")
         with trio.move_on_after(WHEEL_S if order.kind in (AskWheel.KIND, BuildWheel.KIND) else ASK_S):
             if (answer := await ask_peer(self._links, node, order, bulk=order.kind == BuildWheel.KIND)) is not None:
                 return answer
@@ -147,7 +147,7 @@ class UpgradeService:
         if order.kind != AskBuild.KIND:
             by = self._roster.directory.label(sender)
             if refusal:
-                self._log_line(f"refused an order of {by}: {refusal}", "warning")
+                self._log_line(f"refused an upgrade request from {by}: {refusal}", "warning")
                 raise Forbidden(refusal)
             if order.kind == BuildWheel.KIND:
                 self._begin(BuildWheel.read_untrusted(order), sender, by)

@@ -45,7 +45,7 @@ class DraftHeadSource(SidecarSource):
     """Finds a model's draft head in the model's source, and writes it as a sidecar file."""
 
     SIDECAR = DRAFT_HEAD
-    CURE = "a neighbour may have it, or pull the model's own file again"
+    CURE = "a peer may have it, or pull the model's own file again"
 
     def bring(self, model: Path, folder: Path) -> SidecarRecord | None:
         source = self._source
@@ -133,7 +133,7 @@ class _HeadSearch:
     def warn(self, otherwise: str) -> None:
         """Warn that the model has no head, with the first fault as the cause, or ``otherwise``."""
         cause = next(iter(self.faults), otherwise)
-        self._context.warn(f"this model's draft head is left out, so it will not speed answers up ({cause})")
+        self._context.warn(f"this model's draft head is left out, so it will not speed up generation ({cause})")
 
     def _tensors_in(self, file: Gguf) -> dict[str, GgufTensor]:
         """Return the head's tensors in a file, if it has any. Raises ModelRefused for what would make llama.cpp abort."""

@@ -51,7 +51,7 @@ class ProjectorSource(SidecarSource):
                 raise ModelRefused("--mmproj goes with a GGUF model, which llama.cpp computes")
             if "vision_config" in config:
                 cure = "it with --quantize Q8_0" if has_projector(config) else "a GGUF of it that has an mmproj file"
-                self._context.warn(f"a checkpoint reads only text; for pictures, pull {cure}")
+                self._context.warn(f"a checkpoint reads only text; for images, pull {cure}")
             return None
         if given is not None:
             self._context.watch.add(given)
@@ -88,7 +88,7 @@ class ProjectorSource(SidecarSource):
                 return name
             faults.append(f"{name}: {fault}")
         if faults:
-            self._context.warn(f"this model will read only text, no pictures ({faults[0]})")
+            self._context.warn(f"this model will read only text, no images ({faults[0]})")
         elif is_alone(model, files.names()):
             self._context.warn(
                 f"{min(projectors)} is named after another model, so it is left out; --mmproj FILE takes it"
@@ -101,7 +101,7 @@ def _fault(projector: Gguf, config: _Config) -> str:
     about, width = projector.metadata, config["hidden_size"]
     kind = about.get("clip.vision.projector_type") or about.get("clip.projector_type")
     if about.get("general.architecture") != "clip" or not about.get("clip.has_vision_encoder"):
-        return "it is no projector for pictures"
+        return "it is not a vision projector"
     if any(tensor.name.startswith("v.deepstack.") for tensor in projector.tensors):
         return "it feeds several layers of the model (DeepStack, as in Qwen3-VL), which meshd does not support"
     if kind not in _UNSTATED_WIDTH and (own := about.get("clip.vision.projection_dim") or width) != width:

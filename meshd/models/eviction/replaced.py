@@ -64,7 +64,7 @@ def kept_text(name: str, kept: str) -> str:
 
 def deleted_text(name: str, ground: str) -> str:
     """Tell the log that the gate has let a replaced model go."""
-    return f"the former {name} is deleted: a person has given its name to another model, and {ground}"
+    return f"the former {name} is deleted: a user has given its name to another model, and {ground}"
 
 
 def _has_own_parts(former: StoredModel, successor: StoredModel | None) -> bool:

@@ -104,7 +104,7 @@ class Evictor:
         async with self._one_at_a_time:
             short_bytes = await in_store_thread(self._store.short_bytes, needed_bytes)
             spares = await self._spares((await self._models()).values())
-            return await self._evict(spares, short_bytes, "to make room for a download", asks_hub=True)
+            return await self._evict(spares, short_bytes, "to free space for a download", asks_hub=True)
 
     async def for_layers(
         self, folder: Path, layers: LayerRange, short_bytes: int, *, but: Sequence[LayerRange], may_pull: bool
@@ -119,7 +119,7 @@ class Evictor:
                 return
             files = await in_store_thread(layer_files.other_layers, folder, [layers, *but])
             candidates = [_Candidates(model, files), *await self._spares(others.values())]
-            await self._evict(candidates, short_bytes, f"to make room for layers {layers}", asks_hub=may_pull)
+            await self._evict(candidates, short_bytes, f"to free space for layers {layers}", asks_hub=may_pull)
 
     async def former_spares(self, folder: Path, *, but: Sequence[LayerRange]) -> None:
         """Delete the spare files in ``folder`` that a neighbour promises to keep, except those of the layers ``but``."""
@@ -226,7 +226,7 @@ class Evictor:
         most = max(candidates, key=kept_bytes)
         name = most.model.name
         if not most.unproven:
-            why = "the room answers from them, and they may be the last copy"
+            why = "the room is serving from them, and they may be the last copy"
         elif self._neighbours is None:
             why = "they may be the last copy, and no node runs here to ask the other devices"
         else:

@@ -161,7 +161,7 @@ def _layer_list(names: list[str], num_layers: int) -> str:
     if whole:
         return max(whole, key=lambda prefix: (sizes[prefix], prefix))
     if not text:
-        raise ModelRefused("no tensor names a layer (such as model.layers.0.): not a checkpoint that can be cut")
+        raise ModelRefused("no tensor names a layer (such as model.layers.0.): not a checkpoint that can be sharded")
     best = max(text, key=lambda prefix: (sizes[prefix], prefix))
     lacking = min(set(range(num_layers)) - text[best])
     raise ModelRefused(
@@ -277,7 +277,7 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
     values = kv_values(text, hidden) if facts is None else cached_values(facts.values, range(count)) / count
     table = tensors.get(anatomy.table)
     if table is not None and len(table.shape) != 2:
-        raise ModelRefused(f"{table.file}: {table.name!r} has shape {list(table.shape)}, a matrix is wanted")
+        raise ModelRefused(f"{table.file}: {table.name!r} has shape {list(table.shape)}, a matrix is expected")
     vocab = table.shape[0] if table is not None else _number(text, ("vocab_size",))
     embed = _bytes(folder, anatomy.first)
     tail = _bytes(folder, tuple(name for name in anatomy.last if name != anatomy.table or not anatomy.tied))
@@ -336,7 +336,7 @@ def refuse_unsafe(config: Mapping[str, Any]) -> None:
         if _wants_code(part):
             raise ModelRefused("config.json has auto_map: the model wants code from its repository, which is never run")
         if part.get("is_encoder_decoder") is True:
-            raise ModelRefused("config.json describes an encoder-decoder; only causal language models can be cut")
+            raise ModelRefused("config.json describes an encoder-decoder; only causal language models can be sharded")
         quantised = part.get("quantization_config") or part.get("quantization")  # the latter in MLX checkpoints
         if quantised:
             facts = quantised if isinstance(quantised, dict) else {"quant_method": quantised}

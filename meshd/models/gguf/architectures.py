@@ -345,7 +345,7 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     rules, count = architecture_of(metadata), layer_count(metadata)
     own = range(layers.start, layers.end)
     if rules.uncut and len(own) < count:
-        raise ModelRefused(f"this model of architecture {metadata['general.architecture']!r} runs only whole")
+        raise ModelRefused(f"this model of architecture {metadata['general.architecture']!r} cannot be sharded")
     if (division := division_of(metadata)) is not None:
         return _divided_layout(metadata, division, layers)
     kinds = windowed_layers(metadata), recurrent_layers(metadata), attention_layers(metadata)
@@ -366,7 +366,7 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     leading = max(_own(metadata, key) or 0 for key in (_DENSE, "hash_layer_count"))  # such layers must come first
     if not {layers.start, layers.end} <= {0, *division.cuts, count}:
         legal = ", ".join(map(str, division.cuts))
-        raise ModelRefused(f"layers {layers} cannot be: this model is cut only at {legal}")
+        raise ModelRefused(f"layers {layers} are not a valid range: this model can be split only at {legal}")
     recurrent = recurrent_layers(metadata)
     others = [layer for layer in range(count) if layer not in recurrent]
     rotating = _layers_with(metadata, "attention.rope_pattern", 1)

@@ -175,7 +175,7 @@ class _Keys:
         value = self.get(key)
         value = default if value is None else value
         if isinstance(value, bool) or not isinstance(value, int) or value <= 0:
-            raise ModelRefused(f"GGUF key '{self._prefix}.{key}' is {value!r}, a positive integer is wanted")
+            raise ModelRefused(f"GGUF key '{self._prefix}.{key}' is {value!r}, a positive integer is expected")
         return value
 
     def real(self, key: str, default: float) -> float:

@@ -30,7 +30,7 @@ def why_no_pictures(metadata: Metadata, projector_type: str | None) -> str:
     """Return why a model cannot take the rows of such a projector; "" if it can."""
     name = metadata["general.architecture"]
     if listed(metadata) is None and name not in _SURVEYED:
-        return f"meshd cannot give pictures to this model of the architecture {name!r} yet"
+        return f"meshd cannot give images to this model of the architecture {name!r} yet"
     if has_grid(metadata) and projector_type not in _ON_A_GRID:
         return f"meshd cannot place the rows of a projector of type {projector_type!r} yet"
     return ""

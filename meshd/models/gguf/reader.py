@@ -111,7 +111,9 @@ def gguf_parts(path: Path) -> tuple[Path, ...]:
     missing = [part.name for part in parts if not part.is_file()]
     if missing:
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
-        raise ModelRefused(f"{path.name} is one of {count} parts of a GGUF: {missing[0]}{more} must lie beside it")
+        raise ModelRefused(
+            f"{path.name} is one of {count} parts of a GGUF: {missing[0]}{more} must be in the same folder"
+        )
     return parts
 
 
@@ -202,7 +204,7 @@ class _Header:
         for _ in range(keys):
             key = self._text()
             if key in metadata:
-                raise ValueError(f"key {key!r} stands twice")
+                raise ValueError(f"key {key!r} appears twice")
             types[key], metadata[key] = self._value(_KINDS[self._number("I")])
         _drop_unknown_tokens(metadata)
         facts = [self._tensor() for _ in range(count)]

@@ -42,7 +42,7 @@ def _ask_library(model: Gguf, folder: Path, *flags: str) -> Survey:
     command = module_command("meshd.inference.llama_engine.survey", folder, *flags)
     refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
     if importlib.util.find_spec("llama_cpp") is None:
-        raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` brings it")
+        raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` installs it")
     quiet = os.environ | {"GGML_NO_BACKTRACE": "1"}  # else the library starts a debugger as it ends
     try:
         child = subprocess.run(  # noqa: S603  no shell, our own module

@@ -213,7 +213,7 @@ class Fetcher:
     async def _receive_sidecar(
         self, incoming: IncomingSidecar, sidecar: Sidecar, digest: str, progress: Progress
     ) -> None:
-        error: MeshdError = ModelNotFound(f"no neighbour has the model's {sidecar}")
+        error: MeshdError = ModelNotFound(f"no peer has the model's {sidecar}")
         for group in self._to_ask(digest):
             offers = await self._ask(group, digest)
             sources = [
@@ -240,7 +240,7 @@ class Fetcher:
 
     async def _renew_qspec(self, stored: StoredModel, dated_bytes: int) -> None:
         digest = stored.spec.digest
-        last: MeshdError = ModelNotFound("no neighbour has a qspec of this model")
+        last: MeshdError = ModelNotFound("no peer has a qspec of this model")
         for node, offer in await self._offers(digest):
             if offer.qspec_bytes in (0, dated_bytes):  # a current one has a longer header
                 continue
@@ -289,7 +289,7 @@ class Fetcher:
             if found and _cover(found, layers):
                 break
         if not found:
-            raise ModelNotFound(f"no neighbour that can be reached has model {digest}")
+            raise ModelNotFound(f"no peer that can be reached has model {digest}")
         if layers is not None and not _cover(found[:NEIGHBOURS], layers):
             found.sort(key=lambda each: _lacking(each[1], layers))
         return found
@@ -335,7 +335,7 @@ class Fetcher:
             if len(found) == most:
                 break
         if not found:
-            raise ModelNotFound(f"no neighbour offers a sound manifest of model {digest}")
+            raise ModelNotFound(f"no peer offers a valid manifest of model {digest}")
         return found
 
     # --- downloads ----------------------------------------------------------------------------------------------------
@@ -388,7 +388,7 @@ class Fetcher:
 
     async def _begin_with_theirs(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
         """Start the shard from the small files of the first neighbour whose files match the manifest."""
-        last: MeshdError = ModelNotFound(f"no neighbour gave the files of model {digest}")
+        last: MeshdError = ModelNotFound(f"no peer gave the files of model {digest}")
         for each in found:
             try:
                 small = {
@@ -467,7 +467,7 @@ class Fetcher:
 
     def _keep_qspec(self, stored: StoredModel, path: Path) -> None:
         if QspecFile(path, stored.manifest.spec).dated and _own_qspec(stored):
-            raise ModelNotFound("the neighbour's qspec is of an earlier version too")
+            raise ModelNotFound("the peer's qspec is of an earlier version too")
         self._store.add_qspec(stored, path)
 
     @staticmethod
@@ -481,7 +481,7 @@ class Fetcher:
         if member is not None:
             self.barred[node], self._barred_until[node] = member.advert.epoch, trio.current_time() + BARRED_S
         label = directory.label(node)
-        self._log.emit("liar", text=f"{label} gave wrong bytes: {reason}", peer=node, peer_name=label, reason=reason)
+        self._log.emit("liar", text=f"{label} sent corrupt data: {reason}", peer=node, peer_name=label, reason=reason)
 
 
 def holders(directory: Directory, digest: str) -> list[Member]:

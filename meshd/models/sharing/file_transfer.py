@@ -71,7 +71,7 @@ class FileTransfer:
                     raise
                 await trio.sleep(_PAUSE_S * failures)
         if sha256 and total.hexdigest() != sha256:
-            raise ModelRefused(f"{self._name} came damaged: its SHA-256 is not the offered one")
+            raise ModelRefused(f"{self._name} arrived corrupted: its SHA-256 is not the offered one")
 
     async def _receive(self, take: Callable[[bytes], Awaitable[None]]) -> None:
         link = await self._links.get(self._node)

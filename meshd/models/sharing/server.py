@@ -95,7 +95,7 @@ class ShareServer:
         del peer  # any linked peer is a member, and members may fetch everything
         places = self._own_places.get(message.kind, self._places)
         if places.statistics().tasks_waiting >= MAX_WAITING:
-            raise Busy("too many neighbours fetch from this node")
+            raise Busy("too many peers fetch from this node")
         async with places:
             if message.kind == ManifestRequest.KIND:
                 ask = ManifestRequest.read_untrusted(message)
@@ -142,7 +142,7 @@ class ShareServer:
         try:
             model = self._store.by_digest(digest)
         except StoreMissing:  # the neighbour would take it for its own
-            raise ModelNotFound("the neighbour's model store is missing") from None
+            raise ModelNotFound("the peer's model store is missing") from None
         if model is None:
             raise ModelNotFound(f"this node has no model {digest}")
         backup.restore(model.path, qspec=False)  # an offer is due in seconds
@@ -169,7 +169,7 @@ class ShareServer:
         else:
             return
         await trio.to_thread.run_sync(backup.restore, shelf.model.path)
-        raise ModelNotFound(f"{name} of {shelf.model.name} is damaged on the neighbour's disk")
+        raise ModelNotFound(f"{name} of {shelf.model.name} is damaged on the peer's disk")
 
     async def _give_parts(self, shelf: _Shelf, request: PartsRequest, stream: Stream) -> None:
         piece_bytes = LARGE_PIECE_BYTES if request.large else PIECE_BYTES
@@ -184,7 +184,7 @@ class ShareServer:
         key = model.spec.digest, tensor.name
         if key in self._damaged:
             if await trio.to_thread.run_sync(_hash, model, tensor) != sha256:
-                raise ModelNotFound(f"{tensor.name} of {model.name} is damaged on the neighbour's disk")
+                raise ModelNotFound(f"{tensor.name} of {model.name} is damaged on the peer's disk")
             self._damaged.discard(key)
         at = offset
         total = None if offset else shelf.new_hash(tensor)  # a resumed one that is refused is asked for again, whole
@@ -207,7 +207,7 @@ async def _send(stream: Stream, message: Message) -> None:
     with trio.move_on_after(STALLED_S):
         await stream.send(message)
         return
-    raise Busy("a neighbour stopped reading")
+    raise Busy("a peer stopped reading")
 
 
 def _piece_of(path: Path, at: int) -> bytes:

@@ -110,7 +110,7 @@ class Transfer:
         self._paces: dict[NodeId, float] = {}  # of each neighbour's last batch
         self._writing = trio.Lock()
         self._changed = trio.Event()
-        self._why = "no neighbour has what is missing"
+        self._why = "no peer has what is missing"
         self._told_at = -math.inf
         self.received_bytes = 0
 
@@ -134,7 +134,7 @@ class Transfer:
             raise fatal[0]
         missing = [item for item in self._items if not item.here]
         if missing:
-            raise LinkLost(f"{len(missing)} tensors of {self._shard.manifest.spec.name} did not come: {self._why}")
+            raise LinkLost(f"{len(missing)} tensors of {self._shard.manifest.spec.name} did not arrive: {self._why}")
 
     async def wait_for(self, names: Collection[str]) -> None:
         """Wait until none of the tensors ``names`` is wanted any more."""
@@ -229,10 +229,10 @@ class Transfer:
                 with stalled():
                     message = await stream.receive()
                 if message is None:
-                    raise LinkLost("the neighbour ended before everything had come")
+                    raise LinkLost("the peer ended the transfer early")
                 index, at, data = structs.astuple(FilePiece.read_untrusted(message))
                 if index >= len(batch):
-                    raise BadFrame("a piece of nothing that was asked for")
+                    raise BadFrame("received data that was not requested")
                 await self._write(source, batch[index], at, data)
         finally:
             stream.cancel()
@@ -252,7 +252,7 @@ class Transfer:
                 if origins == {source.node}:
                     raise
                 raise LinkLost(
-                    f"tensor {item.name!r} came damaged from several neighbours; it is fetched again"
+                    f"tensor {item.name!r} arrived corrupted from several peers; it is fetched again"
                 ) from None
         item.have_bytes += len(data)
         self._running[source.node].came_bytes += len(data)
@@ -280,4 +280,4 @@ def stalled() -> Iterator[None]:
         with trio.fail_after(STALLED_S):
             yield
     except trio.TooSlowError:
-        raise LinkLost(f"the neighbour sent nothing for {STALLED_S:g} s") from None
+        raise LinkLost(f"the peer sent nothing for {STALLED_S:g} s") from None

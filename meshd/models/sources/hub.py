@@ -124,8 +124,8 @@ class HubSource(Source):
             except (ModelNotFound, ModelRefused) as error:
                 cause = error.message.partition(". ")[0]  # its advice is not needed
                 context.warn(
-                    f"{self.name} cannot be had ({cause}). That does no harm: meshd takes the makers' larger checkpoint instead,"
-                    " and quantises it while it downloads"
+                    f"{self.name} is unavailable ({cause}). meshd uses the larger original checkpoint "
+                    "instead, and quantises it while it downloads"
                 )
             else:
                 return self
@@ -179,7 +179,7 @@ class HubSource(Source):
         models = self._repository.gguf_models()
         tag = self._repository.choose_gguf(self.tag)
         if len(models) > 1 and (not self.tag or (self.tag.upper() != tag.upper() and "." not in self.tag)):
-            context.warn(f"{self.place}:{tag} is taken; there are also {', '.join(sorted(set(models) - {tag}))}")
+            context.warn(f"{self.place}:{tag} is selected; there are also {', '.join(sorted(set(models) - {tag}))}")
         return replace(self, tag=tag, name=f"{self.place}:{tag}")
 
     def _with_mixture(self) -> Source:

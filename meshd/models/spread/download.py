@@ -160,7 +160,7 @@ class SpreadDownload:
         try:
             return work()
         except KeeperFailed as error:
-            raise LocalError(f"{error.message}; pull again to go on from there") from error
+            raise LocalError(f"{error.message}; pull again to resume") from error
 
     def _ask(self, node: NodeId, request: KeeperRequest, answer: type[Answer]) -> Answer:
         give_up: float | None = None
@@ -172,7 +172,7 @@ class SpreadDownload:
                     give_up = time.monotonic() + RETURN_S
                     self._warn(f"{self._names[node]} does not answer; waiting up to {RETURN_S:.0f} s for it")
                 if time.monotonic() >= give_up:
-                    raise KeeperFailed(f"{self._names[node]} stays away ({error.message})") from error
+                    raise KeeperFailed(f"{self._names[node]} is still offline ({error.message})") from error
             except KeeperFailed as error:
                 raise KeeperFailed(f"{self._names[node]}: {error.message}") from error
             time.sleep(PAUSE_S)

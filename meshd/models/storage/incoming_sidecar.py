@@ -52,7 +52,7 @@ class IncomingSidecar:
             os.truncate(self._part, offset + len(data))
             if record_of(self._part) != self._record:
                 self._part.unlink()
-                raise ModelRefused(f"{name} came damaged: its SHA-256 is not the manifest's")
+                raise ModelRefused(f"{name} arrived corrupted: its SHA-256 is not the manifest's")
             system.flush(self._part)
             system.replace(self._part, self._folder / self._part.name)
             downloads.discard(self._part.parent)

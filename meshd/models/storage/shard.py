@@ -187,7 +187,7 @@ class IncomingShard:
             is_note_short = len(self._have) <= _FEW_TENSORS
             self._note(0 if is_note_short or not right else _NOTE_EVERY_BYTES)
         if not right:
-            raise ModelRefused(f"tensor {name!r} came damaged: its SHA-256 is not the manifest's")
+            raise ModelRefused(f"tensor {name!r} arrived corrupted: its SHA-256 is not the manifest's")
         return True
 
     def pause(self) -> None:
@@ -432,7 +432,7 @@ class TensorRepair:
             self.close()
             system.flush(path)
             if hash_tensor(self._folder, tensor) != self.manifest.tensors[name].sha256:
-                raise ModelRefused(f"tensor {name!r} came damaged: its SHA-256 is not the manifest's")
+                raise ModelRefused(f"tensor {name!r} arrived corrupted: its SHA-256 is not the manifest's")
         return True
 
     def close(self) -> None:

@@ -462,7 +462,7 @@ class ModelStore:
         set_aside_as = second_name(name, target.name.removeprefix("m-"))
         sharing = [each for each, its in self._registry.read().items() if its == target.name and each != set_aside_as]
         if keep_form(target, folder) and not read_manifest(folder).divided:
-            warn(f"{name} stays whole, as an earlier version has stored it: to divide it, delete it and pull it again")
+            warn(f"{name} stays whole, as an earlier version has stored it: to shard it, delete it and pull it again")
         for part in carry_over(target, folder, adds_a_name=bool(sharing) and name not in sharing):
             warn(f"{name} has the weights of {sharing[0]}, so it gets its {part} too, and not its own")
         backup.back_up(folder)
@@ -564,7 +564,7 @@ class ModelStore:
             self._evict(needed_bytes)
         if short_bytes := self.short_bytes(needed_bytes):
             sizes = f"{needed_bytes // MB} MB are needed and {self._free_bytes() // MB} MB are free"
-            raise StoreFull(f"{self.root}: {sizes} ({-(-short_bytes // MB)} MB short): `meshd rm NAME` frees room")
+            raise StoreFull(f"{self.root}: {sizes} ({-(-short_bytes // MB)} MB short): `meshd rm NAME` frees space")
 
     def _free_bytes(self) -> int:
         self.folder.check()

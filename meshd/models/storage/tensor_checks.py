@@ -43,7 +43,7 @@ class TensorChecks:
     def warnings(self) -> list[str]:
         """A warning if the tensors so far have holes that the model has had from the start."""
         why = why_unfinished(self._manifest, self._search, self._damaged)
-        return [f"{stored_name(self._manifest.spec.name)} may answer nonsense, as {why}"] if why else []
+        return [f"{stored_name(self._manifest.spec.name)} may produce garbage, as {why}"] if why else []
 
     def damaged_among(self, tensors: Collection[TensorInfo], progress: Progress | None = None) -> list[str]:
         """Read ``tensors`` into the system's cache on several threads, and return the names of the damaged ones."""

@@ -22,10 +22,10 @@ from meshd.node.https.names import covers, own_host
 from meshd.vocabulary import AUTHORITY_PATH, Endpoint
 
 _STEPS: Final = (
-    "First, a phone must trust the room's authority, once. Scan this code, or open the address below, and install the file.\n"
-    "iPhone: Settings > Profile Downloaded, then General > About > Certificate Trust Settings.\n"
-    'Android: search the settings for "CA certificate".\n'
-    "Keep it only if its details show this fingerprint."
+    "First, a phone must trust the room's certificate authority (CA), once. Scan this code, or open the "
+    "address below, and install the file.\niPhone: Settings > Profile Downloaded, then General > About > "
+    'Certificate Trust Settings.\nAndroid: search the settings for "CA certificate".\nKeep it only if its '
+    "details show this fingerprint."
 )
 
 
@@ -83,7 +83,7 @@ class HttpsService:
         self._mesh_id = ring.mesh_id() if (ring := self._ring()) else ""
         if isinstance(self._source, RoomCertificates) and former != self._mesh_id:
             cure = f'on phones, replace "meshd room {former}" by what `meshd key show --ca` prints'
-            self._log.emit("tls", level="warning", text=f"the room has a new authority: {cure}")
+            self._log.emit("tls", level="warning", text=f"the room has a new certificate authority: {cure}")
 
     def with_own_names(self, guards: Guards) -> Guards:
         """Return guards that also answer to the names in the certificate's file."""
@@ -139,10 +139,10 @@ class HttpsService:
 
     def _authority(self, bound: Endpoint) -> bytes:
         if isinstance(self._source, CertificateFiles):
-            raise NotFound("this node's certificate is from --tls-cert, and not from the room's authority")
+            raise NotFound("this node's certificate is from --tls-cert, and not from the room's certificate authority")
         return self._source.authority(bound)
 
     def _mesh_key(self) -> MeshKey:
         if (ring := self._ring()) is None:
-            raise NotFound("this room has no authority until it has a mesh key, which `meshd invite` makes")
+            raise NotFound("this room has no certificate authority until it has a mesh key, which `meshd invite` makes")
         return ring.first

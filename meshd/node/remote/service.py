@@ -292,7 +292,7 @@ class RemoteService:
             self._warn(problem)
         elif has_changed or self._problem:
             self._problem = ""
-            self._log.emit("remote", text=f"takes members at {outside}" if outside else "is off")
+            self._log.emit("remote", text=f"accepts remote members at {outside}" if outside else "is off")
         if has_changed:
             self.changed.emit()
 

@@ -79,10 +79,10 @@ class YieldService:
                 policy.see(await trio.to_thread.run_sync(meter.sample, now), now)
             except OSError as error:  # such as a lack of descriptors
                 _log.info("the use of this device cannot be read: %s", error)
-            self._troubles["see whether other programs need the processor"] = meter.trouble
+            self._troubles["see whether other programs need the CPU"] = meter.trouble
             if policy.needs != self.needs:
                 self.needs = policy.needs
-                text = f"steps back: {self.reason}" if self.needs else "takes work again"
+                text = f"is yielding: {self.reason}" if self.needs else "accepts requests again"
                 self._log.emit("yield", text=text, needs=list(map(str, self.needs)))
                 self.changed.emit()
             if self.sleeping and now >= self._asleep_until:

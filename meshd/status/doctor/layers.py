@@ -59,7 +59,7 @@ def _add_replica(documents: Documents, layers: LayerRange) -> tuple[str, str, tu
     ``meshd start`` fails where a node runs.
     """
     if documents.hive.listed:  # every device that can take part does so by itself
-        return "add a device, which takes its layers by itself", shell("meshd", "invite"), ()
+        return "add a device; it loads layers automatically", shell("meshd", "invite"), ()
     if (name := _unused_node(documents, layers)) is None:
         remedy = "add a device with `meshd invite`, or start a node for them on a device that runs none"
         return remedy, _start(documents, str(layers)), ()
@@ -86,7 +86,7 @@ def _missing(documents: Documents) -> Iterator[Finding]:
     hive = documents.hive
     if not hive.has_model:
         if not documents.listed:
-            remedy = "run a model on any device; the others take part"
+            remedy = "run a model on any device; the others join in automatically"
             yield Finding("no_model", "error", "this room has no model", remedy, shell("meshd", "run", "smollm2-135m"))
         return
     listed_state = {model.digest: model.state for model in documents.listed}.get(hive.digest)
@@ -99,7 +99,7 @@ def _missing(documents: Documents) -> Iterator[Finding]:
     for part in hive.arriving:
         names = tuple(load.name for load in hive.loading if load.layers.overlaps(part.layers))
         text = f"layers {part.layers} are {part.words()}: no request can be answered yet"
-        remedy = f"wait for {', '.join(names) or 'the proof of their nodes'}"
+        remedy = f"wait for {', '.join(names) or 'their nodes to be verified'}"
         if hive.no_trial:
             remedy = f"{hive.no_trial[0].text}: {hive.no_trial[0].remedy}"
         yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"), names)
@@ -114,14 +114,14 @@ def _missing(documents: Documents) -> Iterator[Finding]:
             yield Finding("missing_layers", "error", text, *_resume(drained))
         elif listed_state == ModelState.LOADING:  # the room has the memory
             text = f"layers {gap} are not loaded yet: no request can be answered yet"
-            remedy = "wait until the devices have shared them out"
+            remedy = "wait until the devices have assigned and loaded them"
             yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"))
         else:
             yield Finding("missing_layers", "error", text, *_add_replica(documents, gap))
 
 
 def _from_disk(hive: HiveDocument) -> Finding:
-    text = f"layers {in_words(hive.missing)} run from a disk: answers are slow"
+    text = f"layers {in_words(hive.missing)} run from a disk: responses are slow"
     if not hive.absent:
         return Finding("missing_layers", "warning", text, "wait until they are loaded", shell("meshd", "hive"))
     remedy = "bring back the device that held them, or add one" if hive.gone else "add a device"
@@ -142,7 +142,7 @@ def _resume(drained: Sequence[PeerEntry]) -> tuple[str, str, tuple[str, ...]]:
     names = tuple(peer.name for peer in drained)
     held = ", ".join(f"{name} (drained) holds {peer.layers}" for name, peer in zip(names, drained, strict=True))
     command = " && ".join(shell("meshd", "resume", *at(peer)) for peer in drained)
-    return f"{held}: let it take work again", command, names
+    return f"{held}: resume it", command, names
 
 
 def _single(documents: Documents) -> Iterator[Finding]:
@@ -152,7 +152,7 @@ def _single(documents: Documents) -> Iterator[Finding]:
         if not absent(each.layers, [load.layers for load in documents.hive.loading]):
             continue  # a replica is on its way
         loss = documents.hive.loss_words(each.name) or "cannot answer"
-        text = f"only {each.name} holds layers {in_words(each.layers)}: if it dies, the room {loss}"
+        text = f"only {each.name} holds layers {in_words(each.layers)}: if it fails, the room {loss}"
         drained = _drained(documents, each.layers)
         remedy, command, names = _resume(drained) if drained else _add_replica(documents, each.layers[0])
         yield Finding("single_replica", "warning", text, remedy, command, (each.name, *names))
@@ -162,7 +162,7 @@ def _no_spare(documents: Documents) -> Iterator[Finding]:
     if remarks := documents.hive.no_spare:
         text = ". ".join(documents.hive.no_spare_words())
         names = tuple(each.name for each in remarks)
-        yield Finding("no_spare", "warning", text, "mend that, or add a device", shell("meshd", "invite"), names)
+        yield Finding("no_spare", "warning", text, "fix that, or add a device", shell("meshd", "invite"), names)
 
 
 def _not_admitted(documents: Documents) -> Iterator[Finding]:
@@ -173,7 +173,7 @@ def _not_admitted(documents: Documents) -> Iterator[Finding]:
         model = stored_name(peer.model or documents.hive.model or "")
         text = f"{each.name} computed wrong results for its layers and gets no traffic: {each.reason}"
         remedy = (
-            "its copy of the weights, its memory or its torch is broken: take it out, fetch the model again, start it"
+            "its weights, its RAM or its inference engine is faulty: drain it, download the model again, and restart it"
         )
         command = (
             f"{shell('meshd', 'drain', *at(peer))} && {shell('meshd', 'rm', model)} && {shell('meshd', 'pull', model)}"

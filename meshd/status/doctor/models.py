@@ -38,7 +38,7 @@ def short_context(model: OwnModel) -> Finding | None:
     if not model.context_with_q8:
         return None
     text = f"the room holds only {model.context_length} tokens of context for {model.model}"
-    remedy = f"a KV cache in 8 bits would hold about {model.context_with_q8}, and changes answers slightly"
+    remedy = f"an 8-bit KV cache would hold about {model.context_with_q8}, and changes the output slightly"
     return Finding("short_context", "warning", text, remedy, shell("meshd", "run", model.model, "--kv-type", Q8))
 
 
@@ -75,7 +75,10 @@ def _thrashing(documents: Documents) -> Iterator[Finding]:
     )
     if evictions >= EVICTIONS:
         name = documents.status.name
-        text = f"{name} unloaded a model {evictions} times in {WINDOW_S / 60:g} minutes to make room: requests wait for loads"
+        text = (
+            f"{name} unloaded a model {evictions} times in {WINDOW_S / 60:g} minutes to "
+            "free memory: requests wait for loads"
+        )
         capacities = ",".join(str(peer.capacity_mb) for peer in documents.present)
         names = (model.model for model in documents.status.models)
         command = shell("meshd", "plan", *names, "--nodes", capacities, "--kv-reserve", "0.2")
@@ -87,6 +90,6 @@ def _thrashing(documents: Documents) -> Iterator[Finding]:
 def _namesakes(documents: Documents) -> Iterator[Finding]:
     for name, count in Counter(hive.model for hive in (documents.hive, *documents.others)).items():
         if count > 1:
-            text = f"{count} different models are served as {name}: the answer depends on the node that is asked"
+            text = f"{count} different models are served as {name}: the response depends on which node gets the request"
             remedy = "if this lasts, restart the nodes of one of them without --model. Their digests:"
             yield Finding("model_namesakes", "warning", text, remedy, shell("meshd", "peers", "--json"))

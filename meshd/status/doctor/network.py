@@ -42,21 +42,19 @@ def _clones(documents: Documents) -> Iterator[Finding]:
         where = " and ".join(map(str, event.get("addresses") or ())) or "two addresses"
         if renewed := event.get("renewed"):
             text = f"two devices had the identity of {name}, at {where}: a cloned disk; the second one is {renewed} now"
-            remedy = (
-                "on the copy: give the system an identity of its own too, or DHCP may lease both devices one address"
-            )
+            remedy = "on the clone: reset the machine id too, or DHCP may lease both devices one address"
             command = shell("sudo", "sh", "-c", "rm /etc/machine-id && systemd-machine-id-setup && reboot")
             yield Finding("cloned_identity", "warning", text, remedy, command, (name, str(renewed)))
         else:
             text = f"two devices run with the identity of {name}, at {where}: a cloned disk; the room uses one of them"
-            remedy = "on the copy: stop meshd, give it a new identity, start it again"
+            remedy = "on the clone: stop meshd, give it a new identity, start it again"
             yield Finding("cloned_identity", "error", text, remedy, shell("meshd", "identity", "new"), (name,))
 
 
 def _unreached(peer: PeerEntry) -> Iterator[Finding]:
     text = f"{peer.name} is in the room, but is reached from here neither directly nor through another member"
     remedy = (
-        "one device in its place needs `meshd remote on`. If one has that, upgrade both: older versions lack the way"
+        "run `meshd remote on` on one device in its network. If that is done, upgrade both: older versions cannot relay"
     )
     yield Finding("unreached", "error", text, remedy, shell("meshd", "remote", "on"), (peer.name,))
 
@@ -83,8 +81,8 @@ def _black_holes(documents: Documents) -> Iterator[Finding]:
 
 def _beacons(documents: Documents) -> Iterator[Finding]:
     if names := tuple(peer.name for peer in documents.peers if peer.beacon_only):
-        text = f"heard by beacon, but cut off from this network: {', '.join(names)}"
-        remedy = "check the access point and cables; the room joins up again by itself"
+        text = f"detected by beacon, but unreachable on this network: {', '.join(names)}"
+        remedy = "check the access point and cables; the room reconnects automatically"
         yield Finding("beacon_only", "error", text, remedy, shell("meshd", "peers", "--watch"), names)
     if is_unavailable(documents.status.beacon):
         remedy = "the node keeps trying, so it needs no restart once that is fixed"
@@ -100,14 +98,14 @@ def _no_mdns(documents: Documents) -> Iterator[Finding]:
         return
     join = ("meshd", "start", "--join", f"HOST:{_port(documents.me)}")
     if is_unavailable(state):
-        remedy = "name one node of the room at the start; mDNS is not needed then"
+        remedy = "start this node with the address of another node, so that it needs no mDNS"
         yield Finding("no_mdns", "warning", f"mDNS does not work here: {state}", remedy, shell(*join))
     elif documents.peers:  # they found each other once, so the network's set-up is not at fault
         names = tuple(peer.name for peer in documents.peers)
-        text = f"this node is alone: all others have died or left ({', '.join(names)})"
+        text = f"this node is alone: all others have failed or left ({', '.join(names)})"
         remedy = "switch them on. If they are running, check this device's own connection"
         if any(peer.is_beyond_lan or _subnet(peer) != _subnet(documents.me) for peer in documents.peers):
-            remedy += ". From another place, they are reached once one of them has `meshd remote on`"
+            remedy += ". To reach them from another network, run `meshd remote on` on one of them"
         yield Finding("peers_gone", "warning", text, remedy, shell("meshd", "peers"), names)
     elif _is_loopback(documents.me):
         text = "this node listens on loopback only, so no other device can find it"
@@ -121,8 +119,8 @@ def _no_mdns(documents: Documents) -> Iterator[Finding]:
             command = shell("meshd", "invite")
         yield Finding("loopback_only", "warning", text, remedy, command)
     else:
-        text = f"this node hears no peers (mDNS: {state}); many access points silently drop multicast"
-        remedy = "name one node of the room at the start"
+        text = f"this node finds no peers (mDNS: {state}); many access points silently drop multicast"
+        remedy = "start this node with the address of another node"
         yield Finding("no_mdns", "warning", text, remedy, shell(*join))
 
 
@@ -148,8 +146,8 @@ def _reach(probe: Probe, peer: PeerEntry | None) -> Iterator[Finding]:
     if peer is None or peer.beacon_only or not is_worth_probing(peer):
         return
     if peer.state == NodeStatus.SUSPECT and "ok" not in (probe.http, probe.mesh):
-        text = f"{probe.name} is suspected and does not answer from here either: it has died or lost its network"
-        remedy = "check its device; within seconds the room knows whether it is dead"
+        text = f"{probe.name} does not respond to its peers or to this device: it has failed or lost its network"
+        remedy = "check that device; within seconds the room marks it as alive or dead"
         command = shell("meshd", "wait", *at(peer))
         yield Finding("silent_node", "error", text, remedy, command, (probe.name,))
         return
@@ -157,7 +155,7 @@ def _reach(probe: Probe, peer: PeerEntry | None) -> Iterator[Finding]:
     for what, outcome in (("mesh", probe.mesh), ("HTTP", probe.http)):
         port = ports[what]
         if outcome == "timeout":
-            text = f"{probe.name}: gossip reaches it, but its {what} port {port} swallows connections: a firewall"
+            text = f"{probe.name}: gossip reaches it, but its {what} port {port} drops connections: probably a firewall"
             remedy = "open the port on that device"
             yield Finding(
                 "firewall", "error", text, remedy, shell("sudo", "ufw", "allow", f"{port}/tcp"), (probe.name,)
@@ -179,7 +177,7 @@ def _clocks(documents: Documents) -> Iterator[Finding]:
         text = (
             f"the clock of {name} is {abs(offset):.0f} s {'ahead' if offset > 0 else 'behind'}: logs cannot be compared"
         )
-        remedy = "meshd does not need it, people who read logs and metrics do: let the device set its clock"
+        remedy = "turn on time synchronisation there; only logs and metrics are affected"
         yield Finding("wrong_clock", "warning", text, remedy, shell("sudo", "timedatectl", "set-ntp", "true"), (name,))
 
 

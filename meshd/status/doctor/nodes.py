@@ -40,7 +40,14 @@ def other_warnings(documents: Documents, found: Sequence[Finding]) -> list[Findi
     name = documents.status.name or "this node"
     command = shell("meshd", "status", *at(documents.me))
     return [
-        Finding("node_warning", "warning", f"{name}: {warning}", "see whether it still holds with", command, (name,))
+        Finding(
+            "node_warning",
+            "warning",
+            f"{name}: {warning}",
+            "check whether the warning still applies with",
+            command,
+            (name,),
+        )
         for warning in documents.status.warnings
         if not any(warning in finding.text for finding in found)
     ]
@@ -51,7 +58,7 @@ def _failed(documents: Documents) -> Iterator[Finding]:
     if documents.status.state != ModelState.FAILED:
         return
     name = documents.status.name or "this node"
-    text = f"{name} has failed and holds nothing: {documents.status.reason or 'its log says why'}"
+    text = f"{name} has failed and serves no layers: {documents.status.reason or 'its log says why'}"
     remedy = "fix the cause and restart it; it also retries by itself, which you can watch with"
     command = shell("meshd", "status", *at(documents.me), "--watch")
     yield Finding("failed_node", "error", text, remedy, command, (name,))
@@ -60,12 +67,12 @@ def _failed(documents: Documents) -> Iterator[Finding]:
 def _jammed(peer: PeerEntry) -> Iterator[Finding]:
     name = peer.name
     if peer.status.yielding:
-        text = f"{name} steps back for its owner's programs: it computes only layers that no other node has, and slowly"
-        remedy = "it returns by itself, and --no-yield makes it stay. What the programs need:"
+        text = f"{name} is yielding to other programs: it computes only layers that no other node has, and slowly"
+        remedy = "it resumes automatically, and --no-yield turns yielding off. To see what the programs need:"
         yield Finding("yielding_node", "warning", text, remedy, shell("meshd", "status", *at(peer)), (name,))
     elif peer.status.jammed:
-        text = f"{name} is too busy for new work: its load, queue or memory is at the limit, and routes avoid it"
-        remedy = "end what else runs there, and it takes new work again by itself. Its load and memory:"
+        text = f"{name} is overloaded: its load, queue or memory is at the limit, and new requests avoid it"
+        remedy = "close other programs there, and it accepts requests again automatically. Its load and memory:"
         yield Finding("jammed_node", "error", text, remedy, shell("meshd", "status", *at(peer)), (name,))
 
 
@@ -79,14 +86,14 @@ def _low_memory(peer: PeerEntry) -> Iterator[Finding]:
     name, capacity = peer.name, int(peer.capacity_mb)
     less = max(0, capacity - (LOW_FREE_MB - free) - LOW_FREE_MB)
     text = f"{name} has {free} MB of {total} MB free: its system may kill the worker at any time"
-    remedy = "end what else runs there, or start it with a smaller capacity"
+    remedy = "close other programs there, or start it with a smaller capacity"
     yield Finding("low_memory", "error", text, remedy, shell("meshd", "start", "--capacity-mb", str(less)), (name,))
 
 
 def _incompatible(peer: PeerEntry) -> Iterator[Finding]:
     if peer.incompatible:
         name = peer.name
-        text = f"{name} is here but cannot work with this node: {peer.incompatible}"
+        text = f"{name} is online but incompatible with this node: {peer.incompatible}"
         remedy = f"bring both to the same version, {UPGRADED_IN}"
         yield Finding("incompatible", "error", text, remedy, UPGRADE, (name,))
 
@@ -95,8 +102,8 @@ def _overclaims(peer: PeerEntry) -> Iterator[Finding]:
     ratio = peer.claim_ratio
     if ratio is not None and ratio < OVERCLAIM and peer.layers:
         name = peer.name
-        text = f"{name} delivers {ratio:.0%} of the speed it claims; routing uses the measured speed"
-        remedy = "it measures itself at its start: end what else runs on it, drain it, and start it again"
+        text = f"{name} delivers {ratio:.0%} of its advertised speed; routing uses the measured speed"
+        remedy = "it measures its speed at startup: close other programs on it, drain it, and restart it"
         yield Finding("overclaim", "warning", text, remedy, shell("meshd", "drain", *at(peer)), (name,))
 
 
@@ -107,15 +114,15 @@ def _throttles(peer: PeerEntry) -> Iterator[Finding]:
     temperature, charge = health.temp_c, health.battery_pct
     signs = []
     if ratio is not None and ratio < THROTTLED:
-        signs.append(f"runs at {ratio:.0%} of its claimed speed")
+        signs.append(f"runs at {ratio:.0%} of its advertised speed")
     if temperature is not None and temperature >= HOT_C:
-        signs.append(f"is {temperature:.0f} C hot")
+        signs.append(f"is at {temperature:.0f} C")
     if charge is not None and charge <= 20:
         signs.append(f"has {charge} % left")
     if signs:
         name = peer.name
         text = f"{name} is on battery and {' and '.join(signs)}: it throttles, which slows every route through it"
-        remedy = "plug it in; or hand over its work until it is"
+        remedy = "plug it in; or drain it while it is on battery"
         yield Finding("throttling_on_battery", "warning", text, remedy, shell("meshd", "drain", *at(peer)), (name,))
 
 
@@ -130,7 +137,7 @@ def _versions(documents: Documents) -> Iterator[Finding]:
     newest = max(counts, key=_version_key)
     behind = tuple(peer.name for peer in present if peer.version != newest)
     text = f"versions differ: {', '.join(f'{count} x {version}' for version, count in sorted(counts.items()))}"
-    remedy = f"bring {', '.join(behind)} to {newest}, one at a time while the room goes on, {UPGRADED_IN}"
+    remedy = f"bring {', '.join(behind)} to {newest}, one at a time while the room keeps serving, {UPGRADED_IN}"
     yield Finding("version_mix", "warning", text, remedy, UPGRADE, behind)
 
 
@@ -148,14 +155,17 @@ def _slow_hops(documents: Documents) -> Iterator[Finding]:
         if peer.layers and own > SLOW_RATIO * usual:
             start = peer.layers.start
             fewer = max(1, round(len(peer.layers) * usual / own))
-            text = f"{peer.name} takes {own:.2f} ms a layer, the others {usual:.2f}: its {len(peer.layers)} layers set the pace"
-            remedy = "let it hold fewer layers (on that device), or let the election decide (--layers auto)"
+            text = (
+                f"{peer.name} takes {own:.2f} ms per layer, the others {usual:.2f}: its "
+                f"{len(peer.layers)} layers are the bottleneck"
+            )
+            remedy = "let it hold fewer layers (on that device), or let meshd decide (--layers auto)"
             command = shell("meshd", "start", "--layers", f"{start}..{start + fewer}")
             yield Finding("slow_hop", "warning", text, remedy, command, (peer.name,))
     for peer in documents.serving:
         if (peer.rtt_ms or 0) > SLOW_RTT_MS:
             text = f"{peer.name} is {peer.rtt_ms:.0f} ms away; every token through it waits that long"
-            remedy = "use a cable or a nearer access point; see what the link does"
+            remedy = "use a cable or a nearer access point; to check the latency"
             host = (peer.mesh or "").rpartition(":")[0].strip("[]")
             yield Finding("slow_hop", "warning", text, remedy, shell("ping", "-c", "20", host), (peer.name,))
 
@@ -170,9 +180,9 @@ def _lone_dtype(documents: Documents) -> Iterator[Finding]:
         dtype = str(peer.dtype)
         if counts[dtype] == 1 and most > 1:
             text = (
-                f"{peer.name} computes in {dtype}, the others in {usual}: when an answer moves to or from it, near-ties"
-                " may fall differently"
+                f"{peer.name} computes in {dtype}, the others in {usual}: when a request fails over "
+                "to or from it, the output may differ slightly"
             )
-            remedy = "start it in the room's arithmetic"
+            remedy = "restart it with the same precision as the others"
             flag = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}.get(usual, usual)
             yield Finding("lone_dtype", "warning", text, remedy, shell("meshd", "start", "--dtype", flag), (peer.name,))

@@ -19,7 +19,7 @@ def findings(documents: Documents) -> Iterator[Finding]:
             continue
         if model.state.is_halted:
             text = f"{model.name} cannot be served: {model.reason}"
-            remedy = "if you no longer want the model, take it off the room's list"
+            remedy = "if you no longer want the model, take it off the model list"
             yield Finding("listed_model", "error", text, remedy, shell("meshd", "stop", model.name, "--room"))
             continue  # its reason names the devices
         if model.state.is_unloaded or model.replicas >= 2:
@@ -27,8 +27,6 @@ def findings(documents: Documents) -> Iterator[Finding]:
         for node in model.left_out:
             if code_of(node.reason) == ReasonCode.ENTRY_ONLY:  # its owner wants that
                 continue
-            text = f"{node.name} takes no part in {model.name}: {node.reason}"
+            text = f"{node.name} does not serve {model.name}: {node.reason}"
             command = shell("meshd", "status", *at(documents.node(node.name)))
-            yield Finding(
-                "left_out", "warning", text, "it joins once that is mended. Its state:", command, (node.name,)
-            )
+            yield Finding("left_out", "warning", text, "it joins once that is fixed. Its state:", command, (node.name,))

@@ -53,8 +53,8 @@ def test_a_device_that_is_away_is_blocked_once_by_all_who_hear_of_it(nodes, tmp_
 @pytest.mark.parametrize(
     ("node", "action", "status", "why"),
     [
-        ("old", "drain", 409, "old runs an older meshd (0.2.0), which takes no orders"),
-        ("older", "remove", 409, "older runs an older meshd (0.1.0), which takes no orders"),
+        ("old", "drain", 409, "old runs an older meshd (0.2.0), which accepts no commands"),
+        ("older", "remove", 409, "older runs an older meshd (0.1.0), which accepts no commands"),
         ("silent", "restart", 503, "silent does not answer"),
         ("dead", "drain", 503, "dead is away"),
         ("", "drain", 404, "the room has no node"),

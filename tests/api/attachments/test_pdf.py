@@ -93,10 +93,10 @@ def test_a_file_that_only_forbids_changes_is_read():
     ("asked", "why"),
     [
         (body(pdf("", "")), "has no text, as with a scan"),
-        (body(drawn((50, 700, "secret words"), mapped=False)), "do not say which letters they draw"),
+        (body(drawn((50, 700, "secret words"), mapped=False)), "have no character mapping"),
         (body(pdf("text", password="secret")), "needs a password"),
         (body(THREE[:200]), "cut off or damaged"),
-        (body(b"<html>"), "is no PDF"),
+        (body(b"<html>"), "is not a PDF"),
         (body(THREE, max_chars=0), "max_chars"),
         (THREE, "the PDF in base64"),
     ],

@@ -213,7 +213,7 @@ def test_a_chat_whose_drawing_never_ended_is_not_reopened_but_can_be_read(browse
     page.js("Storage.prototype.removeItem = () => {}")  # as if no drawing of this tab came to its end
     page.js("import('/dashboard/chat/chat.js').then(({ drawTurns }) => drawTurns())")
     again = browser.page(url, fresh=False)
-    shows(again, "body", "could not be drawn")
+    shows(again, "body", "could not be displayed")
     assert again.js("document.querySelectorAll('.turn').length") == 0
     again.click("#history-list .menu-item")
     shows(again, ANSWER, "**bold**")

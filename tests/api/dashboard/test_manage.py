@@ -57,7 +57,9 @@ def test_a_device_is_drained_after_a_confirmation_and_an_old_one_says_why_not(br
         page.click("#devices-open")
         shows(page, "#device-list", "Drain")
         facts = page.text(".device:has([aria-label='Drain n2'])")
-        assert all(each in facts for each in ("15..30 of 30", "0.50 ms a layer", "meshd 0.2.0", "1000 MB for the room"))
+        assert all(
+            each in facts for each in ("15..30 of 30", "0.50 ms per layer", "meshd 0.2.0", "1000 MB for the room")
+        )
         confirming(page, agree=False)
         page.click("[aria-label='Restart n2']")
         assert "tiny cannot answer" in page.js("asked")
@@ -74,7 +76,7 @@ def test_a_device_that_is_too_busy_has_another_colour_than_a_ready_one(browser):
     busy = replace(member(N2, "n2", (15, 30)), health=Health(jammed=True))
     with served(Rig(directory=Directory(N1).replace([member(N1, "n1", (0, 15)), busy]))) as url:
         page = browser.page(url)
-        shows(page, ".node[data-trouble=true] .facts", "too busy")
+        shows(page, ".node[data-trouble=true] .facts", "overloaded")
         colours = page.js("[...document.querySelectorAll('.node .facts')].map((each) => getComputedStyle(each).color)")
         assert len(set(colours)) == 2
         page.close()
@@ -89,10 +91,10 @@ def test_a_device_that_steps_back_and_a_models_typed_name_are_shown(browser):
         room_is(page, "ready")
         assert [page.text(each) for each in ("#model-name", ".node[data-state=yielding] .facts")] == [
             "short",
-            "steps back",
+            "yielding",
         ]
         page.click("#devices-open")
-        shows(page, "#device-list", "steps back for its owner")
+        shows(page, "#device-list", "yielding to other programs")
         page.close()
 
 
@@ -125,7 +127,7 @@ def test_a_key_that_is_no_admins_sees_no_controls(browser):
         room_is(page, "ready")
         for dialog in ("models", "devices"):
             page.click(f"#{dialog}-open")
-            shows(page, f"#{dialog}", "may look, but change nothing")
+            shows(page, f"#{dialog}", "cannot make changes")
             assert page.js(f"document.querySelectorAll('#{dialog} li').length")
             assert not page.js(f"document.querySelectorAll('#{dialog} li button').length")
         page.close()

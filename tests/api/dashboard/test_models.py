@@ -76,7 +76,7 @@ def test_a_model_for_two_devices_is_added_reads_a_pdf_and_is_removed(browser, tm
         page.activate("[aria-label='Remove org/absent']")
         add(page, "hash:30,layer_mb=10")
         shows(page, "#model-list", "Ready, no replica")
-        shows(page, "#model-list", "n3 takes no part: its 5 MB hold no layer")
+        shows(page, "#model-list", "n3 does not serve it: its 5 MB hold no layer")
         assert page.violations() == []
         page.press("Escape")
 
@@ -127,7 +127,7 @@ def test_devices_are_drained_restarted_and_removed_from_another_ones_page(browse
 
         order("Drain n2", "n2 hands its work over")
         shows(page, "#device-list li:nth-child(2)", "drained")
-        order("Resume n2", "n2 takes work again")
+        order("Resume n2", "n2 accepts requests again")
         order("Restart n2", "n2 is restarting")
         until(lambda: sum(event["ev"] == "listening" for event in n2.events()) == 2, "n2 runs again")
 

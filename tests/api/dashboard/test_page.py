@@ -157,7 +157,7 @@ def test_everything_that_can_be_clicked_has_a_name_and_is_reached_by_keyboard(pa
     assert "epoch" not in page.text("body")
     page.tab_to("#chat-text")
     page.activate(".node")
-    assert "0.50 ms a layer" in page.text("#node-list [open]")
+    assert "0.50 ms per layer" in page.text("#node-list [open]")
     page.press("Escape")
     assert page.js("document.activeElement.className") == "node"
 
@@ -196,7 +196,7 @@ def test_a_device_that_is_being_checked_is_not_back_at_0_percent(browser: Browse
     ) as url:
         page = browser.page(url)
         room_is(page, "loading")
-        assert [page.text(each) for each in ("#notice b", ".node .facts")] == ["Loading, 95 %", "being checked"]
+        assert [page.text(each) for each in ("#notice b", ".node .facts")] == ["Loading, 95 %", "being verified"]
         assert page.text("#hive") == "layers 0..30 loading, 95 %"
         page.close()
 
@@ -217,6 +217,20 @@ def test_a_download_has_a_percentage_before_the_room_knows_the_model(page: Page)
       status: { state: 'starting', models: [{ model: 'm', pull: { stage: 'download', progress: 0.4 } }] },
     }).status)""")
     assert (shown["label"], shown["progress"]) == ("Downloading", 0.4)
+
+
+def test_the_only_gateway_is_excepted_from_the_devices_that_may_fail(page: Page) -> None:
+    def summary(*open_ports: str) -> str:
+        peers = [{"name": "desk"}, {"name": "mini"}, {"name": "far", "reached_through": "desk"}]
+        return page.js(f"""import('/dashboard/room/room.js').then(({{ viewOf }}) => viewOf({{
+          hive: {{ model: 'm', min_replicas: 2 }},
+          peers: {{ peers: {[peer | {"state": "alive"} for peer in peers]} }},
+          status: {{ open_ports: {[{"node": name} for name in open_ports]} }},
+        }}).status.text)""")
+
+    assert summary("desk", "mini") == "3 devices. If any one fails, the model keeps running."
+    assert "If the gateway desk fails, remote devices may be disconnected. If another device" in summary("desk")
+    assert summary("desk", "offline") == summary() == summary("desk")
 
 
 def test_the_time_left_is_the_nodes_estimate_for_the_first_answer(page: Page) -> None:

@@ -19,7 +19,7 @@ def test_the_page_says_what_a_death_would_cost_and_when_a_chat_runs_from_a_disk(
         room_is(page, "ready")
         page.click("#devices-open")
         shows(page, ".device:last-child", "about 4 times slower")
-        assert "no answers" in page.text(".device:first-child")
+        assert "requests fail" in page.text(".device:first-child")
         page.press("Escape")
 
         configure(page, max_tokens=4)

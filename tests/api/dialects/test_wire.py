@@ -155,7 +155,7 @@ def test_odd_input_is_answered_or_refused_by_name(path, body):
     [
         ("/v1/messages", "event: ping", '{"type":"error","error":{"type":"overloaded_error"'),
         ("/v1/responses", "event: response.in_progress", "event: error"),
-        ("/api/chat", '"content":""},"done":false}', '{"error":"this node stops'),
+        ("/api/chat", '"content":""},"done":false}', '{"error":"this node is shutting down'),
     ],
 )
 def test_keep_alives_and_a_shutdown_keep_the_dialect(path, beat, last, monkeypatch):

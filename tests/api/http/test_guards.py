@@ -51,7 +51,7 @@ def test_rights(spell: Any, key: str, right: Right, allowed: bool) -> None:
     if allowed:
         access.caller(asked, right)
     else:
-        with pytest.raises(Forbidden, match="right"):
+        with pytest.raises(Forbidden, match="permission"):
             access.caller(asked, right)
 
 

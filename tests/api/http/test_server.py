@@ -468,7 +468,7 @@ def test_shutdown_tells_whoever_it_waits_for_no_longer(path: str) -> None:
         assert body.endswith(b"0\r\n\r\n")
         told = json.loads(last)["error"]
         assert told["status"] == 503
-    assert (told["code"], "this node stops" in told["message"]) == ("not_ready", True)
+    assert (told["code"], "this node is shutting down" in told["message"]) == ("not_ready", True)
 
 
 def test_shutdown_does_not_wait_for_what_never_ends() -> None:

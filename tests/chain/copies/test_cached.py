@@ -95,7 +95,7 @@ async def test_a_standby_without_room_is_tried_only_a_few_times():
 
         async def refuse(ask):
             asked.append(ask)
-            raise Busy("no room for a copy")
+            raise Busy("no memory for a replicated KV cache")
 
         room.nodes[3].engine.begin_copy = refuse
         await first_turn(room, SHORT)

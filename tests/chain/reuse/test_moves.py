@@ -70,7 +70,7 @@ async def test_a_fetch_that_stands_still_is_logged():
         await said(room, asking(history, "more", 2))
         (failure,) = failures(room)
         assert failure["peer"] == node_id(1)
-        assert "slowly" in failure["reason"]
+        assert "slower" in failure["reason"]
 
 
 @virtual

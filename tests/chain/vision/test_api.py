@@ -64,7 +64,7 @@ def linked(url):
     [
         ("http://127.0.0.1:9/cat.png", "fetches no URL"),
         ("file:///cat.png", "fetches no URL"),
-        (None, "send the picture itself"),
+        (None, "send the image itself"),
         ("data:image/png;base64,é!", "not in base64"),
         (base64.b64encode(b"bad").decode(), "is damaged"),
     ],

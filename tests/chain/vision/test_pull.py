@@ -63,7 +63,7 @@ def test_one_that_does_not_fit_is_left_out_with_the_cause(file, store, name, opt
 
 def test_the_user_may_name_one_and_another_name_for_the_model_keeps_it(file, store, tmp_path):
     given = tiny_projector(tmp_path / "eyes.gguf")
-    with pytest.raises(ModelRefused, match="no projector for pictures"):
+    with pytest.raises(ModelRefused, match="not a vision projector"):
         pulled(file, store, variant=Variant(mmproj=file))
     pulled(file, store, variant=Variant(mmproj=given), reuse=True)
     model, _ = pulled(file, store, variant=Variant(name="other"), reuse=True)
@@ -109,7 +109,7 @@ def test_a_transfer_from_neighbours_resumes_and_installs_only_the_right_bytes(fi
     data = tiny_projector(file.with_name("mmproj-F16.gguf")).read_bytes()
     model, _ = pulled(file, store)
     (model.path / PROJECTOR.file).unlink()
-    with pytest.raises(ModelRefused, match="came damaged"):
+    with pytest.raises(ModelRefused, match="arrived corrupted"):
         IncomingSidecar(store, model.path, PROJECTOR).write(PROJECTOR.file, 0, data[::-1])
     assert not IncomingSidecar(store, model.path, PROJECTOR).write(PROJECTOR.file, 0, data[:100])
     assert not (model.path / PROJECTOR.file).exists()

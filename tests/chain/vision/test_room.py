@@ -83,7 +83,7 @@ def test_a_bad_file_is_refused_by_any_entry_and_the_model_shows_that_it_sees(roo
         body = {"model": "tiny", "prompt": "?", "images": [base64.b64encode(bomb()).decode()]}
         refused = httpx.post(f"{room.nodes[name].url}/api/generate", content=json.dumps(body), timeout=PATIENCE_S)
         assert refused.status_code == 400
-        assert refused.json()["error"].startswith("images[0]: the picture has 100000 x 100000 pixels")
+        assert refused.json()["error"].startswith("images[0]: the image has 100000 x 100000 pixels")
     assert "vision" in httpx.post(f"{room.nodes['c'].url}/api/show", json={"model": "tiny"}).json()["capabilities"]
 
 

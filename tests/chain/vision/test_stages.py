@@ -108,7 +108,7 @@ def test_a_model_that_runs_only_whole_sees_as_the_library_does(tmp_path):
     ("architecture", "projector", "why"),
     [
         ("llama", {"width": 64}, "mismatch between text model"),
-        ("llama", {"kind": "idefics3"}, "lacks a mark"),
+        ("llama", {"kind": "idefics3"}, "lacks a special token"),
         ("qwen35", {"kind": "gemma3"}, "type 'gemma3'"),
     ],
 )

@@ -26,7 +26,7 @@ def test_neither_a_route_nor_a_recovery_leads_through_them():
         with pytest.raises(StageUnavailable):
             await room.ask(10, REQUEST, on_token=room.at(5, room.kill, 5))
         room.forget(5)
-        with pytest.raises(StageUnavailable, match="its version lacks pictures"):
+        with pytest.raises(StageUnavailable, match="its version lacks image input"):
             await room.ask(10, REQUEST)
 
     in_room(test)

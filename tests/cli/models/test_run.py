@@ -60,7 +60,7 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     assert "MB short" in meshd("run", "hash:70", "why not?", status=1).err
     assert "MB short" in meshd("status", "--url", node.url).out
     assert meshd("stop", "hash:70", "--room").out == "removed hash:70 from the model list, so all devices unload it\n"
-    assert "not on the room's list" in meshd("stop", "hash:70", "--room", status=1).err
+    assert "not on the model list" in meshd("stop", "hash:70", "--room", status=1).err
     assert {row["model"]: row["layers"] for row in meshd("ps", "--json")} == {"hash:4": [0, 4], "hash:2": [0, 2]}
     assert "serves hash:2, hash:4" in meshd("stop", "hash:3", status=1).err
     assert meshd("stop", "hash:2") == ("unloaded hash:2\n", "")

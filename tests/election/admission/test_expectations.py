@@ -121,7 +121,7 @@ def test_where_nobody_has_one_it_is_recorded_here_once(stored: StoredModel, monk
             with pytest.raises(ModelNotFound, match="trial run is under way"):
                 await node.expected(stored.spec.digest)
             await node.expected.await_trial()
-            assert node.log[1:] == ["no qspec: no memory is left", "the qspec is recorded"]
+            assert node.log[1:] == ["no qspec: no memory is left", "the reference outputs (qspec) are recorded"]
             assert isinstance(await node.expected(stored.spec.digest), RecordedModel)
             nursery.cancel_scope.cancel()
 
@@ -187,7 +187,7 @@ def test_a_recorder_that_crashes_is_retried_until_it_succeeds(stored, monkeypatc
             await node.expected.run()
 
     trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert node.log[2:] == ["the qspec is recorded"]
+    assert node.log[2:] == ["the reference outputs (qspec) are recorded"]
     assert (node.expected.warnings, node.served.no_trial) == ([], "")
 
 
@@ -287,7 +287,9 @@ def test_a_dated_qspec_is_used_until_it_can_be_replaced(stored, monkeypatch, sou
     write_qspec(stored)
     make_dated(stored.qspec)
     node = Node(stored, neighbour_has=source == "neighbour")
-    said = {"neighbour": "replaces", "recording": "is recorded", "nobody": "only a device with the whole model"}[source]
+    said = {"neighbour": "replaces", "recording": "are recorded", "nobody": "only a device with the whole model"}[
+        source
+    ]
 
     async def is_dated():
         return (await node.expected(stored.spec.digest)).cases(LayerRange(0, 1), "bf16", Random(1))[0].prompt.dated

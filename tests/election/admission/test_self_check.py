@@ -118,7 +118,7 @@ def test_without_a_qspec_it_is_used_unproven_and_the_log_says_so(tmp_path: Path)
 
     run(scenario)
     assert len(node.log) == 1
-    assert "not proven" in node.log[0]
+    assert "not verified" in node.log[0]
     assert "no neighbour has a qspec" in node.log[0]
 
 

@@ -64,7 +64,7 @@ def test_the_odd_one_of_three_replicas_is_quarantined(broken: int) -> None:
                 while room.seen(entry, backs[broken]).admitted is not False:
                     spot.consider(IDS, route_over(first, backs[0]))
                     await trio.sleep(0.002)
-                assert "than two other replicas" in room.seen(entry, backs[broken]).admission
+                assert "from those of two other replicas" in room.seen(entry, backs[broken]).admission
                 assert all(room.seen(entry, n).admitted for n in (first, *backs) if n is not backs[broken])
                 nursery.cancel_scope.cancel()
 

@@ -64,7 +64,7 @@ def serving_on(gpus):
 @pytest.mark.parametrize("gpus", [(), (GpuLimit("GPU0", 300),)], ids=["no GPU", "a full GPU"])
 @virtual
 async def test_it_is_unloaded_while_layers_or_an_answer_need_its_memory(monkeypatch, tmp_path, gpus):
-    warnings = ("the draft model hash:2 runs on the processor, because other models fill --gpu-mb",) * len(gpus)
+    warnings = ("the draft model hash:2 runs on the CPU, because other models fill --gpu-mb",) * len(gpus)
     engines, layers = [], Layers()
 
     async def spawn(_nursery, _folder, spec, *_, **__):
@@ -145,7 +145,7 @@ async def test_a_node_that_yields_guesses_for_nobody_until_it_returns(tmp_path):
     serving = SimpleNamespace(started=AsyncMock(return_value=large), placement=SimpleNamespace(gpus=()))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service.run, serving)
-        with pytest.raises(NotReady, match="stepped back"):
+        with pytest.raises(NotReady, match="is yielding"):
             await service.serve(node_id(2), invite, stream)
 
         roster.health = Health()

@@ -84,7 +84,7 @@ def test_ram_is_not_counted_twice(machine, tmp_path, set_aside_gb, sensor, shown
     machine.offer = of_linux(RAM, RAM.total, tmp_path)
     machine.gpus = [replace(RADEON, free_bytes=int(shown_gb * GB))]
     assert placed(tmp_path, device="gpu").capacity_mb * MB <= RAM.free + GB // 2
-    assert "is built in" in placed(tmp_path).warning
+    assert "is integrated" in placed(tmp_path).warning
 
 
 @pytest.mark.parametrize(

@@ -162,7 +162,7 @@ def test_a_driver_that_ends_its_process_is_no_gpu(tmp_path, monkeypatch, caplog)
         ENGINES, "torch", replace(ENGINES["torch"], packages=(), gpus="driver", may_have_gpus=lambda: True)
     )
     assert not trio.run(place, Config(), LocalModel(spec(), tmp_path), PROCESSOR).gpu
-    assert "m runs on the processor, because GPUs cannot be listed" in caplog.text
+    assert "m runs on the CPU, because GPUs cannot be listed" in caplog.text
 
 
 @pytest.mark.parametrize(("backend", "taken"), [("xpu", False), ("mps", True)])
@@ -173,7 +173,7 @@ def test_of_built_in_gpus_that_are_not_timed_auto_takes_only_apples(tmp_path, mo
     kind = replace(ENGINES["torch"], packages=(), gpus=f"{backend}_gpus", may_have_gpus=lambda: True)
     monkeypatch.setitem(ENGINES, "torch", kind)
     placed = trio.run(place, Config(), LocalModel(spec(), tmp_path), PROCESSOR)
-    assert (bool(placed.gpu), "is built in" in placed.warning) == (taken, not taken)
+    assert (bool(placed.gpu), "is integrated" in placed.warning) == (taken, not taken)
 
 
 @pytest.mark.parametrize(

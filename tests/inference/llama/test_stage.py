@@ -201,7 +201,7 @@ def test_answers_are_computed_so_few_at_once_that_the_batch_changes_no_bit(
     stage = LlamaStage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
     stage.answer_rows = 32  # too many for K-quants
     (warning,) = calibrate(stage).warnings
-    assert "other insides" in warning
+    assert "internals that meshd does not support" in warning
     assert stage.answer_rows == (3 if REPACKS else 7)
     monkeypatch.setattr("meshd.inference.llama_engine.calibration.ANSWER_ROWS", (32, 16, 1))
     stage.answer_rows = 32

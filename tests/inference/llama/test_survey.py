@@ -82,7 +82,7 @@ def test_layers_that_share_a_cache_stay_together(uncut):
     survey = model.manifest.survey
     assert (model.stride, survey.cached, survey.windowed, survey.span) == (6, (KV, KV, KV, 0, 0, 0), (0, 1), 16)
     assert_exact(source, model.path)
-    with pytest.raises(ModelRefused, match="'gemma4' runs only whole"):
+    with pytest.raises(ModelRefused, match="'gemma4' cannot be sharded"):
         LlamaStage(model.path, LayerRange(0, 3), threads=1, kv_bytes=32 * MB)
 
 

@@ -176,7 +176,7 @@ def test_a_full_gpu_is_busy_and_damages_nothing(llama, fake, monkeypatch):
             with pytest.raises(Busy):
                 worker.restore(FRONT, COPIED, "r", running=running)
             assert sessions.get("r", FRONT).state.have == 0
-        with pytest.raises(Busy, match="fake:0 is out of memory; end other"):
+        with pytest.raises(Busy, match="fake:0 is out of memory; close other"):
             worker.step(FRONT, PROMPT, IDS[PROMPT:COPIED])
     assert begin("d") == PROMPT - 1
     for session in "sd":
@@ -197,8 +197,8 @@ def test_the_gpu_holds_each_weight_once(tiny, fake, monkeypatch, *, name, dtype,
 @pytest.mark.parametrize(
     ("fault", "error", "words"),
     [
-        (("total_bytes", 0), DoesNotFit, "fake:0 has no memory for layers 0..2; end other programs"),
-        (("gain", 1.1), ModelRefused, "differ from the processor's; use --device cpu"),
+        (("total_bytes", 0), DoesNotFit, "fake:0 has no memory for layers 0..2; close other programs"),
+        (("gain", 1.1), ModelRefused, "differ from the CPU's; use --device cpu"),
         (("lost", True), ModelRefused, "fallen off the bus; use --device cpu"),
     ],
 )

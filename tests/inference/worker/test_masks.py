@@ -59,5 +59,5 @@ def test_bias_and_min_tokens_change_only_their_tokens(sampling: Sampling) -> Non
 def test_a_grammar_that_would_stall_the_engine_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter([0.0, 0.9])  # what this grammar takes at ten times the length
     monkeypatch.setattr("time.thread_time", lambda: next(clock))
-    with pytest.raises(GrammarFailed, match=r"x cannot be enforced: .* stop other answers for 0\.9 s"):
+    with pytest.raises(GrammarFailed, match=r"x cannot be enforced: .* stall other requests for 0\.9 s"):
         compile_grammar(answer_grammar(HERMES, {}, Subgrammar("regex", "a?b?" * 500, "x")))

@@ -157,7 +157,7 @@ def test_a_cached_file_that_changes_during_a_download_is_refused(change, *, tmp_
 
     give_cache(home, [tmp_path / "hub/model.safetensors"])
     monkeypatch.setattr(hub_client, "_read_range", read)
-    with pytest.raises(MeshdError, match="came damaged"):
+    with pytest.raises(MeshdError, match="arrived corrupted"):
         pull("org/name@main", store, endpoint=hub.endpoint)
     assert store.names() == []
 

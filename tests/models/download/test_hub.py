@@ -62,7 +62,7 @@ def test_a_model_comes_from_the_hub(hub: Hub, store: ModelStore, monkeypatch: py
 def test_a_broken_download_goes_on_where_it_broke(hub: Hub, store: ModelStore) -> None:
     hub.cut = 1 << 20
     for _ in range(2):
-        with pytest.raises(LocalError, match="pull again to go on"):
+        with pytest.raises(LocalError, match="pull again to resume"):
             pull("org/name", store, endpoint=hub.endpoint)
     assert store.models() == []
     hub.cut = None
@@ -126,7 +126,7 @@ def test_bytes_of_another_version_are_not_continued(hub: Hub, store: ModelStore)
 
 def test_damaged_bytes_are_thrown_away(hub: Hub, store: ModelStore) -> None:
     hub.damage = True
-    with pytest.raises(LocalError, match="damaged"):
+    with pytest.raises(LocalError, match="corrupted"):
         pull("org/name", store, endpoint=hub.endpoint)
     hub.damage = False
     assert pull("org/name", store, endpoint=hub.endpoint).name == "org/name"

@@ -57,7 +57,7 @@ def test_the_usual_quantisation_is_taken_and_the_others_are_listed(hub: Hub, sto
     told: list[str] = []
     model = pull(name, store, hooks=PullHooks(warn=told.append), endpoint=hub.endpoint, quantised=True)
     assert (model.name, model.spec.dtype, model.manifest.revision) == ("org/name:Q4_K_M", "Q4_0", COMMIT)
-    assert told == ["org/name:Q4_K_M is taken; there are also Q8_0"]
+    assert told == ["org/name:Q4_K_M is selected; there are also Q8_0"]
     assert not hub.fetched("some-Q8_0.gguf") + hub.fetched("mmproj-F16.gguf")
 
 
@@ -111,7 +111,7 @@ def test_without_llama_cpp_it_is_converted_until_that_is_installed(hub: Hub, sto
 def test_a_broken_download_goes_on_where_it_broke(hub: Hub, store: ModelStore, tmp_path: Path) -> None:
     wanted = digest_of(hub.folder / "some-Q8_0.gguf", tmp_path / "other")
     hub.cut = 1 << 19
-    with pytest.raises(LocalError, match="pull again to go on"):
+    with pytest.raises(LocalError, match="pull again to resume"):
         pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
     hub.cut = None
     assert pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True).spec.digest == wanted
@@ -127,7 +127,7 @@ def test_a_gguf_comes_as_safely_as_a_checkpoint(
         "meshd.models.download.huggingface.hub.time", SimpleNamespace(sleep=slept.append, time=lambda: 1e9)
     )
     hub.damage = hub.storage = True
-    with pytest.raises(LocalError, match="damaged"):
+    with pytest.raises(LocalError, match="corrupted"):
         pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
     hub.damage, hub.busy = False, [("Retry-After", "7")]
     whole = pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
@@ -226,7 +226,7 @@ def test_layers_go_on_where_they_broke(
     begins: list[int] = []
     for _ in range(3):
         hub.asked.clear()
-        with pytest.raises(LocalError, match="pull again to go on"):
+        with pytest.raises(LocalError, match="pull again to resume"):
             pull(whole.name, device, PullOptions(layers=LayerRange(2, 6)), endpoint=hub.endpoint, quantised=True)
         begins.append(int(str(hub.fetched("some-Q8_0.gguf")[-1]).removeprefix("bytes=").partition("-")[0]))
     assert all(earlier < later for earlier, later in pairwise(begins))
@@ -252,7 +252,7 @@ def test_bytes_of_another_file_are_refused(hub: Hub, store: ModelStore, tmp_path
     whole = pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
     device = met(whole, tmp_path / "device")
     tiny_gguf(hub.folder / "some-Q8_0.gguf", kind="Q8_0", seed=2)
-    with pytest.raises(LocalError, match="came damaged: its SHA-256 is not the manifest's; pull again"):
+    with pytest.raises(LocalError, match="arrived corrupted: its SHA-256 is not the manifest's; pull again"):
         pull(whole.name, device, PullOptions(layers=LayerRange(0, 1)), endpoint=hub.endpoint, quantised=True)
     tiny_gguf(hub.folder / "some-Q8_0.gguf", kind="Q4_0")
     with pytest.raises(ModelRefused, match="org/name has another 'blk"):

@@ -139,7 +139,7 @@ def test_a_pull_goes_on_where_its_ranges_broke(hub, tmp_path):
 
     size_bytes = tiny_gguf(hub.folder / FILE, layers=8).stat().st_size
     store = ModelStore.under(tmp_path / "state")
-    with pytest.raises(LocalError, match="pull again to go on"):
+    with pytest.raises(LocalError, match="pull again to resume"):
         pull("org/name:Q8_0", store, hooks=PullHooks(progress=break_halfway), endpoint=hub.endpoint, quantised=True)
     hub.refuses = 0
     model = pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)

@@ -100,7 +100,7 @@ def test_a_folder_that_the_hubs_client_has_filled_is_checked_unless_it_was_edite
 def test_a_small_file_has_the_hash_of_git(home, hub, store):
     hub.git_etags = True
     hub.flips = [("tokenizer.json", 30)]
-    with pytest.raises(LocalError, match=r"tokenizer\.json came damaged"):
+    with pytest.raises(LocalError, match=r"tokenizer\.json arrived corrupted"):
         pull("org/name", store)
     assert pull("org/name", store)
 
@@ -108,7 +108,7 @@ def test_a_small_file_has_the_hash_of_git(home, hub, store):
 def test_a_header_that_came_wrong_is_found_by_the_whole_file(home, hub, store, gguf):
     shutil.copy(gguf, hub.folder)
     hub.flips = [(gguf.name, gguf.read_bytes().index(b"m.content"))]
-    with pytest.raises(LocalError, match="came damaged"):
+    with pytest.raises(LocalError, match="arrived corrupted"):
         pull("org/name:Q8_0", store, quantised=True)
 
 
@@ -116,11 +116,11 @@ def test_a_draft_head_that_came_wrong_is_not_stored(home, hub, store):
     file = tiny_gguf(hub.folder / "name-Q8_0.gguf", "qwen35", layers=4, draft_head="within")
     at = next(tensor.start for tensor in open_gguf(file).tensors if "eh_proj" in tensor.name) + 9
     hub.flips = [(file.name, at)] * 3  # the two reads of the header have this small file whole
-    with pytest.raises(LocalError, match="came damaged"):
+    with pytest.raises(LocalError, match="arrived corrupted"):
         pull("org/name:Q8_0", store, quantised=True)
     tiny_gguf(file, "qwen35", layers=4)
     head = tiny_gguf(hub.folder / "mtp-name-Q8_0.gguf", "qwen35", layers=4, draft_head="alone")
     hub.rot = head.name
     said = []
     assert pull("org/name:Q8_0", store, hooks=PullHooks(warn=said.append), quantised=True).manifest.draft_head is None
-    assert f"{head.name} came damaged" in said[-1]
+    assert f"{head.name} arrived corrupted" in said[-1]

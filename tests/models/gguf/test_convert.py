@@ -353,7 +353,7 @@ def test_a_split_file_that_is_not_whole_is_refused_before_anything_is_read(tmp_p
     parts[-1].rename(tmp_path / "elsewhere.gguf")
     parts[0].write_bytes(b"not even read")
     (tmp_path / "m").mkdir()
-    with pytest.raises(ModelRefused, match=f"{parts[-1].name} must lie beside it"):
+    with pytest.raises(ModelRefused, match=f"{parts[-1].name} must be in the same folder"):
         convert_gguf(parts[0], tmp_path / "m")
     with pytest.raises(ModelRefused, match=r"elsewhere\.gguf is part 4 of 4 of a split GGUF"):
         convert_gguf(tmp_path / "elsewhere.gguf", tmp_path / "m")

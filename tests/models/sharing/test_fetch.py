@@ -147,7 +147,7 @@ def test_the_only_neighbour_dies_and_the_next_one_goes_on(original: StoredModel,
 
     async def breaks() -> None:
         async with first.running() as fetcher:
-            with pytest.raises(LinkLost, match="did not come"):
+            with pytest.raises(LinkLost, match="did not arrive"):
                 await fetcher.fetch(original.spec.digest, WHOLE)
             assert first.store.models() == []
 
@@ -174,7 +174,7 @@ def test_a_neighbour_whose_bytes_are_wrong_is_named_and_not_used(original: Store
             assert verify_shard(model.path, WHOLE)
             assert list(fetcher.barred) == [liar.node_id]
             assert [name for name, _ in room.events] == ["liar"]
-            assert "na gave wrong bytes" in room.events[0][1]["text"]
+            assert "na sent corrupt data" in room.events[0][1]["text"]
 
     run(scenario)
 
@@ -185,7 +185,7 @@ def test_a_liar_that_was_started_anew_is_asked_again(original: StoredModel, tmp_
 
     async def scenario() -> None:
         async with room.running() as fetcher:
-            with pytest.raises(LinkLost, match="damaged"):
+            with pytest.raises(LinkLost, match="corrupted"):
                 await fetcher.fetch(original.spec.digest, WHOLE)
             liar.flip = False
             with pytest.raises(ModelNotFound):
@@ -225,7 +225,7 @@ def test_a_neighbour_finds_its_own_damage_and_is_asked_again_after_a_repair(orig
 
     async def scenario() -> None:
         async with room.running() as fetcher:
-            for reason in ("came damaged", "damaged on the neighbour's disk"):
+            for reason in ("arrived corrupted", "damaged on the peer's disk"):
                 with pytest.raises(LinkLost, match=reason):
                     await fetcher.fetch(original.spec.digest, WHOLE)
             logged = [(entry.outcome, entry.names) for entry in repair_log.read(theirs)]
@@ -411,7 +411,7 @@ def test_only_liars_is_an_error_and_nothing_is_installed(original: StoredModel, 
 
     async def scenario() -> None:
         async with room.running() as fetcher:
-            with pytest.raises(LinkLost, match="damaged"):
+            with pytest.raises(LinkLost, match="corrupted"):
                 await fetcher.fetch(original.spec.digest, WHOLE)
             assert room.store.models() == []
             with pytest.raises(ModelNotFound):

@@ -146,5 +146,5 @@ def test_progress_is_not_told_for_every_piece():
 def test_a_neighbour_is_waited_for_only_while_it_may_have_a_hiccup():
     assert fetch_two_tensors(Flaky(0.01, back_at=10.0), has_hiccup=True)[-1] == 1.0
     for back_at, has_hiccup in ((10.0, False), (30.0, True)):
-        with pytest.raises(LinkLost, match="did not come"):
+        with pytest.raises(LinkLost, match="did not arrive"):
             fetch_two_tensors(Flaky(0.01, back_at), has_hiccup=has_hiccup)

@@ -56,7 +56,7 @@ def give_back(served: LocalModel, tmp_path: Path) -> None:
 
 
 def nobody() -> None:
-    raise ModelNotFound("no neighbour that can be reached has it")
+    raise ModelNotFound("no peer that can be reached has it")
 
 
 def ensure(weights: Weights, served: LocalModel, layers: LayerRange) -> list[float]:
@@ -95,7 +95,7 @@ def test_what_nobody_has_is_named_by_file_and_layer(lacking: LocalModel) -> None
         raise LocalError("no route to the hub")
 
     for pull_from in (None, source):
-        with pytest.raises(ModelRefused, match=r"model-0000[34].*layer [23].*neighbours: no neighbour"):
+        with pytest.raises(ModelRefused, match=r"model-0000[34].*layer [23].*peers: no peer"):
             ensure(Weights(Neighbours(nobody), pull_from), lacking, BACK)  # type: ignore[arg-type]  # a fake
 
 

@@ -77,7 +77,7 @@ def test_a_broken_transfer_goes_on(neighbour: StoredModel, store: ModelStore) ->
 def test_wrong_bytes_are_refused_and_asked_for_again(neighbour: StoredModel, store: ModelStore) -> None:
     shard = begin(store, neighbour)
     first = shard.wanted(WHOLE)[0]
-    with pytest.raises(ModelRefused, match="came damaged"):
+    with pytest.raises(ModelRefused, match="arrived corrupted"):
         shard.write(first.name, 0, b"\1" * first.size_bytes)
     assert shard.wanted(WHOLE)[0] == first
     with pytest.raises(ModelRefused, match="are wanted"):

@@ -126,7 +126,7 @@ def test_a_repeated_deletion_takes_no_other_model(store: ModelStore, name: str, 
     with pytest.raises(ModelNotFound, match=f"did you mean {other}"):
         store.remove(name)
     assert store.names() == [other]
-    assert (store.root.parent / "meshd.log").read_text().count(f"{name} is deleted: a person has ordered that") == 1
+    assert (store.root.parent / "meshd.log").read_text().count(f"{name} is deleted: a user requested it") == 1
 
 
 def test_a_digest_deletes_a_model_under_all_its_names(store: ModelStore) -> None:

@@ -52,7 +52,7 @@ def survives_a_kill(source, state):
     assert pulled.returncode == 0, pulled.stderr
     (model,) = ModelStore.under(state).models()
     count, cut = model.spec.num_layers, model.spec.boundaries(model.stride)[-2]
-    assert ("runs only whole" in pulled.stderr) == (not cut)
+    assert ("cannot be sharded" in pulled.stderr) == (not cut)
     with LocalRoom(model.name, store=state / "models", common=["--threads", "1"]) as room:
         room.add("n1", *(("--layers", f"0..{cut}", "--capacity-mb", "600") if cut else ("--capacity-mb", "0")))
         room.store = None

@@ -274,7 +274,7 @@ def test_a_room_of_processors_and_a_gpu(tmp_path, monkeypatch, gpu_build):
             ]
             answers = [client.post("/chain", question) for question in questions]
     assert (status["device"], status["deterministic"]) == (gpu_build.backend, False)
-    assert any("depend on its batch" in warning for warning in status["warnings"])
+    assert any("depends on the batch" in warning for warning in status["warnings"])
     assert all(peer["admitted"] and peer["arith"] != peers["self"]["arith"] for peer in peers["peers"])
     assert answers[0]["tokens"] == undisturbed(source, ids, 4)
     assert [answer["logit"] for answer in answers] == pytest.approx([answers[0]["logit"]] * 3, rel=0.05)

@@ -128,7 +128,7 @@ def once(stage: str, share: float, strike: Callable[[], None]) -> Callable[[str,
 def test_a_pull_goes_on_after_the_hub_has_broken_and_a_device_has_died(room, hub, monkeypatch):
     size_bytes = (hub.folder / FILE).stat().st_size
     hub.cut = size_bytes * 3 // 4
-    with pytest.raises(LocalError, match="the download broke"):
+    with pytest.raises(LocalError, match="the download was interrupted"):
         pull_at(room, "n1", hub, once("download", 0.1, lambda: setattr(hub, "refuses", 503)))
     assert store_of(room, "n1").names() == []
     (lost,) = store_of(room, "n3").downloads.all()
@@ -140,7 +140,7 @@ def test_a_pull_goes_on_after_the_hub_has_broken_and_a_device_has_died(room, hub
     told: list[str] = []
     model = pull_at(room, "n1", hub, once("qspec", 0.0, lambda: room.kill("n3")), warn=told.append)
     assert model.spec.digest == hub.digest
-    assert any("n3 stays away" in line for line in told)
+    assert any("n3 is still offline" in line for line in told)
     assert_stored_between([store_of(room, "n1"), store_of(room, "n2")], hub.digest)
     assert hub.sent_bytes <= size_bytes + store_of(room, "n3").downloads.all()[0].size_bytes + MB
 
@@ -164,12 +164,12 @@ def test_a_device_that_restarts_is_waited_for_and_loses_nothing(room, hub):
 def test_what_came_damaged_or_is_deleted_leaves_every_disk(room, hub):
     stores = [store_of(room, name) for name in DEVICES]
     hub.flips = [(FILE, 20 * MB)]
-    with pytest.raises(LocalError, match="came damaged"):
+    with pytest.raises(LocalError, match="arrived corrupted"):
         pull_at(room, "n1", hub)
     assert [(store.names(), store.downloads.all()) for store in stores] == [([], [])] * 3
 
     hub.cut = 30 * MB
-    with pytest.raises(LocalError, match="the download broke"):
+    with pytest.raises(LocalError, match="the download was interrupted"):
         pull_at(room, "n1", hub, once("download", 0.1, lambda: setattr(hub, "refuses", 503)))
     assert all(store.downloads.all() for store in stores)
     with room.client("n1") as client:

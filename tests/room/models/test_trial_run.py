@@ -43,7 +43,7 @@ def test_a_lone_device_answers_and_others_wait_for_the_proof(tmp_path):
         with room.client("n2") as client:
             assert client.post("/chain", QUESTION)["tokens"] == alone
             assert "ready_in_s" not in client.get("/status")
-        until(lambda: "layers 0..4 are proven" in room.nodes["n1"].log.read_text(), "n1 has proven itself")
+        until(lambda: "layers 0..4 are verified" in room.nodes["n1"].log.read_text(), "n1 has proven itself")
         assert not {"qspec", "unproven"} & {event["ev"] for event in room.nodes["n2"].events()}
         assert store.downloads.all() == []
 

@@ -119,7 +119,7 @@ def test_away_it_gives_up_a_part_of_a_model_and_passes_requests_home_and_back_ho
         for layers in models:
             await script.answered(laptop, layers)
         assert not entered
-        assert "is away" in (await call(laptop, "/status"))["reason"]
+        assert "is remote" in (await call(laptop, "/status"))["reason"]
         assert seen_by(desk, laptop).capability.capacity_mb == 0
         travelling.clear()
         await script.until(laptop_helps, 30.0)

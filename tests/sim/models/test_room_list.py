@@ -124,7 +124,9 @@ async def test_a_room_that_is_too_small_says_by_how_much_and_who_is_left_out(scr
     await trio.sleep(8.0)
     row = (await rows(n1))["hash:12"]
     assert row["state"] == "failed"
-    assert all(words in row["reason"] for words in ("MB short", "meshd invite", "n3 takes no part", "--room-models"))
+    assert all(
+        words in row["reason"] for words in ("MB short", "meshd invite", "n3 does not serve it", "--room-models")
+    )
     assert "MB short" in (await script.ask(n1, A)).message
     errors = [each for each in (await call(n1, "/mesh/room"))["findings"] if each["severity"] == "error"]
     assert [each["command"] for each in errors] == ["meshd stop hash:12 --room"]
@@ -201,7 +203,7 @@ async def test_a_listed_model_that_this_version_cannot_load_is_reported_and_harm
     with mock.patch("meshd.hosting.lifecycle.service.checked_name", side_effect=CallerError("fp4 is not a dtype")):
         await administer(n1, "load", model=flag(2), room=True)
         await trio.sleep(3.0)
-    assert "n1 takes no part: fp4 is not a dtype" in (await rows(n2))["hash:2"]["reason"]
+    assert "n1 does not serve it: fp4 is not a dtype" in (await rows(n2))["hash:2"]["reason"]
     await administer(n2, "load", model=flag(2), room=True)
     await script.answered(n1, 2)
 

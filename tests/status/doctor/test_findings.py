@@ -64,15 +64,15 @@ def test_only_what_nobody_loads_is_missing() -> None:
 def test_layers_that_run_from_a_disk_are_slow_and_no_error() -> None:
     room = hive(status="broken: layers 15..30 missing", missing=[[15, 30]], spare_replicas=[[0, 15, 0], [15, 30, 1]])
     finding = only(findings(of=room))
-    assert (finding.severity, finding.text) == ("warning", "layers 15..30 run from a disk: answers are slow")
+    assert (finding.severity, finding.text) == ("warning", "layers 15..30 run from a disk: responses are slow")
 
 
 def test_a_death_is_said_to_end_the_answers_only_where_a_layer_has_no_spare() -> None:
     single = [[0, 10, "n1"], [10, 20, "n2"], [20, 30, "n2"]]
     room = hive(single=single, without=[["n1", 7.8], ["n2", None]])
     assert [finding.text for finding in findings(of=room)] == [
-        "only n1 holds layers 0..10: if it dies, the room answers from a disk, about 8 times slower",
-        "only n2 holds layers 10..30: if it dies, the room cannot answer",
+        "only n1 holds layers 0..10: if it fails, the room answers from a disk, about 8 times slower",
+        "only n2 holds layers 10..30: if it fails, the room cannot answer",
     ]
 
 

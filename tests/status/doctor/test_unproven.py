@@ -19,7 +19,7 @@ def test_a_full_disk_is_named_instead_of_advice_to_wait():
     )
     cause, gap = findings(of=room)
     assert (cause.code, cause.severity, cause.nodes) == ("unproven_model", "error", ("n2",))
-    assert cause.text == "n2 cannot prove the model: its disk is full"
+    assert cause.text == "n2 cannot verify the model: its disk is full"
     assert "free disk space" in gap.remedy
     assert _on_trial("tiny", read(HiveDocument, room)).stage == cause.text
 

@@ -59,7 +59,7 @@ function take(event, { files }) {
 function attach(files) {
   reading = reading.then(async () => {
     for (const file of files) {
-      if (attached.length >= MOST) return toast(`A question can have ${MOST} attachments.`);
+      if (attached.length >= MOST) return toast(`A message can have at most ${MOST} attachments.`);
       const isPicture = PICTURE.test(file.name) || (file.type.startsWith("image/") && file.type !== "image/svg+xml");
       await (isPicture ? attachPicture : attachDocument)(file);
     }
@@ -71,7 +71,7 @@ async function attachPicture(file) {
     const url = await shrunk(file);
     show([...attached, { url }]);
   } catch {
-    toast(`This browser cannot read ${file.name} as a picture.`);
+    toast(`This browser cannot read ${file.name} as an image.`);
   }
 }
 

@@ -57,7 +57,7 @@ export function startChat(picker, carried) {
   // A phone may end a hidden tab without another event.
   document.addEventListener("visibilitychange", () => [...running.keys()].forEach((each) => store(each)));
   const last = chatById(carried?.id ?? load("open")) ?? chat;
-  if (stuck.has(last.id)) toast("The last chat could not be drawn. Open it from the list to see it as plain text.");
+  if (stuck.has(last.id)) toast("The last chat could not be displayed. Open it from the list to see it as plain text.");
   open(stuck.has(last.id) ? chat : last);
 }
 

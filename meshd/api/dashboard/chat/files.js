@@ -81,7 +81,7 @@ function decodeText(bytes) {
   const whole = new TextDecoder(encoding).decode(bytes);
   // A log has a run of zeros where the power failed. Files that are no text have such bytes all over.
   if (countOf(/\0+|[\x01-\x06\x10-\x17]/g, whole) > Math.max(1, whole.length / 100))
-    throw new Unreadable("It is neither text, a PDF nor a picture.");
+    throw new Unreadable("It is neither text, a PDF nor an image.");
   const text = whole.replaceAll("\0", "").replace(/\r\n?/g, "\n").trimEnd();
   if (!text) throw new Unreadable("It is empty.");
   if (encoding !== "windows-1252") {

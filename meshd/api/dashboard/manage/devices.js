@@ -9,9 +9,9 @@ import { button } from "../widgets.js";
 const TIMEOUT_MS = 30000;
 // Action -> its button, what it does, and what is said when it has begun.
 const ACTIONS = {
-  drain: ["Drain", "It hands its answers to other devices, and takes no new work until you resume it.", "hands its work over"],
-  resume: ["Resume", "", "takes work again"],
-  restart: ["Restart", "It hands its answers over, restarts meshd and loads its layers again.", "is restarting"],
+  drain: ["Drain", "It moves its running requests to other devices, and accepts no new ones until you resume it.", "hands its work over"],
+  resume: ["Resume", "", "accepts requests again"],
+  restart: ["Restart", "It moves its running requests to other devices, restarts meshd and loads its layers again.", "is restarting"],
   remove: [
     "Remove",
     "It forgets the mesh key and stops. Only a new invite brings it back. If meshd starts at boot there, run 'meshd service uninstall' on it too.",
@@ -19,7 +19,7 @@ const ACTIONS = {
   ],
 };
 const BLOCKING =
-  "It is away, so the other devices will block it. It keeps the mesh key: if it was stolen, replace the key as well.";
+  "It is offline, so the other devices will block it. It keeps the mesh key: if it was stolen, replace the key as well.";
 let view = null;
 let admin = false;
 
@@ -50,7 +50,7 @@ function draw() {
 function fill(item, device) {
   const [heading, facts, actions] = item.children;
   const state = stateOf(device);
-  const words = pick({ ...STATES, yielding: "steps back for its owner", loading: "loading" }, state, "online");
+  const words = pick({ ...STATES, yielding: "yielding to other programs", loading: "loading" }, state, "online");
   item.dataset.state = state;
   patch(heading, [
     el("span", { class: "orb" }, icon(symbolOf(device))),
@@ -83,13 +83,14 @@ function factsOf(device) {
   const used = total && el("progress", { value: 1 - free / total, "aria-label": `Memory in use: ${percent(1 - free / total)}` });
   const system = total ? [el("p", { class: "muted" }, `${mb(free)} of ${mb(total)} free`), used] : [];
   const memory = ["Memory", `${mb(device.capacity_mb)} for the room`, system];
-  const speed = device.layer_ms ? `${device.layer_ms.toFixed(2)} ms a layer` : "not measured yet";
+  const speed = device.layer_ms ? `${device.layer_ms.toFixed(2)} ms per layer` : "not measured yet";
   const version = ["Version", `meshd ${device.version}`];
   if (!isPresent(device)) return [version];
   const site = device.site || device.far ? [["Site", siteOf(device)]] : [];
   const layers = ["Layers", held.length ? held.map(part) : "none"];
-  const losses = view.losses(device.name);
-  const without = ["Without it", losses.length ? losses.map(loss) : "nothing changes"];
+  const effects = view.losses(device.name).map(loss);
+  if (view.gateways.includes(device.name)) effects.push(el("p", {}, "remote devices may be disconnected"));
+  const without = ["If it fails", effects.length ? effects : "nothing changes"];
   return [layers, ...gpusOf(device), ["Speed", speed], version, ...site, without, memory];
 }
 
@@ -105,7 +106,7 @@ function gpusOf({ ownModels, gpus = [] }) {
 }
 
 const loss = ({ model, slowdown }) =>
-  el("p", {}, slowdown ? slower(slowdown) : "no answers", el("span", { class: "muted" }, ` ${shownName(model)}`));
+  el("p", {}, slowdown ? slower(slowdown) : "requests fail", el("span", { class: "muted" }, ` ${shownName(model)}`));
 
 const siteOf = ({ site, far, rtt_ms }) => [site ? `${site}'s` : "another", far ? `, ${ms(rtt_ms)} away` : ", near"];
 
@@ -137,7 +138,7 @@ async function order(node, action) {
   say(said, `Asking ${device.name} …`);
   try {
     const { blocked, unreached } = await (await post("/admin/device", { node, action }, AbortSignal.timeout(TIMEOUT_MS))).json();
-    const rest = ` ${count(unreached.length, "device")} away or too old did not block it: ${unreached.join(", ")}.`;
+    const rest = ` ${count(unreached.length, "device")} offline or too old did not block it: ${unreached.join(", ")}.`;
     say(said, `${device.name} ${blocked ? "is blocked" : ACTIONS[action][2]}.${unreached.length ? rest : ""}`);
   } catch (error) {
     said.className = "failed";

@@ -80,7 +80,7 @@ async function load(name, chats = true) {
 
 async function remove(name) {
   const answer = await request("/admin/unload", { model: name, room: true });
-  if (answer?.unreached.length) say($("models-why"), `These devices have not heard of it yet: ${answer.unreached.join(", ")}.`);
+  if (answer?.unreached.length) say($("models-why"), `These devices have not received the change yet: ${answer.unreached.join(", ")}.`);
   changed(null);
   search(0);
 }
@@ -105,7 +105,7 @@ function fillModel({ children: [facts, actions] }, model) {
     el("b", { title: name }, shown),
     el("p", { class: "muted", "data-state": state }, stateWords(model)),
     state === "loading" && el("progress", { value: progress, "aria-label": shown }),
-    ...leftOut.map((each) => el("p", { class: "muted" }, `${each.name} takes no part: `, prose(each.reason))),
+    ...leftOut.map((each) => el("p", { class: "muted" }, `${each.name} does not serve it: `, prose(each.reason))),
   ]);
   const action = (label, click) => button(label, click, `${label} ${shown}`);
   const controls = [

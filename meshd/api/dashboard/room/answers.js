@@ -9,7 +9,7 @@ const STALE_MS = 180000; // a failed request leaves no last event
 const MODES = {
   cold: "first route",
   scout: "new route",
-  exploit: "proven route",
+  exploit: "measured route",
   pinned: "chosen route",
   "greedy-fallback": "fallback route",
 };
@@ -120,7 +120,7 @@ function fillRow({ firstElementChild: button }, answer, shown) {
 function figures({ running, timings, tokens, mode = "forwarded" }) {
   if (running) return "running …";
   if (!timings) return "not finished";
-  const speed = [...speedWords(timings), `first after ${ms(timings.ttft_ms)}`].join(", ");
+  const speed = [...speedWords(timings), `first token after ${ms(timings.ttft_ms)}`].join(", ");
   return `${count(tokens, "token")}, ${speed}, ${pick(MODES, mode, mode)}`;
 }
 

@@ -31,7 +31,7 @@ export function sample(room) {
     $("tps"),
     samples.map(([t, value]) => [t, value]),
     now,
-    "tokens a second",
+    "tokens per second",
   );
   chart(
     $("flight"),

@@ -4,6 +4,7 @@ import { $, el, keyed, mb, ms, patch, percent, pick, prose, range, say, shape } 
 import { stateOf } from "./room.js";
 import { command } from "../widgets.js";
 
+const ROUTE_STATES = { proven: "measured", unsampled: "not measured", stale: "outdated", decayed: "outdated" };
 let routingAt = 0;
 
 export function startDetails() {
@@ -114,7 +115,7 @@ function nodeFacts(peer) {
     [
       "Speed",
       peer.layer_ms
-        ? `${peer.layer_ms.toFixed(2)} ms a layer${peer.claim_ratio === null ? "" : `, delivers ${Math.round(peer.claim_ratio * 100)} % of it`}`
+        ? `${peer.layer_ms.toFixed(2)} ms per layer${peer.claim_ratio === null ? "" : `, delivers ${Math.round(peer.claim_ratio * 100)} % of that speed`}`
         : null,
     ],
     [
@@ -124,10 +125,10 @@ function nodeFacts(peer) {
         : null,
     ],
     ["KV", health.kv_total_mb ? `${mb(health.kv_used_mb)} of ${mb(health.kv_total_mb)}` : null],
-    ["Copies", health.copies_behind ? `${health.copies_behind} tokens behind` : null],
+    ["KV replication", health.copies_behind ? `${health.copies_behind} tokens behind` : null],
     [
       "Load",
-      `${health.load1 ?? 0}, ${health.queue_depth ?? 0} queued, ${health.in_flight ?? 0} in flight${health.yielding ? ", stepping back for its owner" : health.jammed ? ", too busy" : ""}`,
+      `${health.load1 ?? 0}, ${health.queue_depth ?? 0} queued, ${health.in_flight ?? 0} in flight${health.yielding ? ", yielding to other programs" : health.jammed ? ", overloaded" : ""}`,
     ],
     [
       "Power",
@@ -192,7 +193,8 @@ function routeRow() {
 
 function fillRow(cells, arm) {
   say(cells[0], arm.hops.map((hop) => `${hop.name} ${hop.layers[0]}..${hop.layers[1]}`).join(" → "));
-  say(cells[1], arm.shared_by ? `${arm.status}, shared by ${arm.shared_by}` : arm.status);
+  const state = pick(ROUTE_STATES, arm.status, arm.status);
+  say(cells[1], arm.shared_by ? `${state}, shared by ${arm.shared_by}` : state);
   cells[1].dataset.status = arm.status;
   say(cells[2], arm.tps === null ? "–" : arm.tps.toFixed(1));
   say(cells[3], arm.prior_tps.toFixed(1));

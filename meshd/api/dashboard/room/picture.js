@@ -8,7 +8,7 @@ import { byName, isBlocked, layersOf, shownName, stateOf, STATES, symbolOf } fro
 
 const ROOMY = 3; // more rows or columns than this get small cards
 const MAX_LINKS = 60; // more lines than this are a blur
-const LOADS = { claimed: "about to load", proving: "being checked" };
+const LOADS = { claimed: "about to load", proving: "being verified" };
 let view = null;
 let answer = null;
 
@@ -73,7 +73,7 @@ const timeOf = (hops) => hops.reduce((sum, hop) => sum + hop.compute_ms + hop.wi
 
 function troubleOf({ one_way, status: health }) {
   if (one_way) return "one-way link";
-  if (health.jammed) return "too busy";
+  if (health.jammed) return "overloaded";
   return health.temp_c >= 85 ? `hot, ${Math.round(health.temp_c)} °C` : "";
 }
 
@@ -86,7 +86,7 @@ function caption(device, hop) {
   if (health.on_ac === false) return `battery ${health.battery_pct ?? "?"} %`;
   if (hop?.compute_ms) return `${percent(timeOf([hop]) / timeOf(answer.hops))} of the time`;
   if (device.reached_through) return `through ${device.reached_through}`;
-  if (device.layers) return device.admitted === null ? "being checked" : "ready";
+  if (device.layers) return device.admitted === null ? "being verified" : "ready";
   return device.otherModels.map(shownName).join(", ") || "no layers";
 }
 

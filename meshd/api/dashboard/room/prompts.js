@@ -5,10 +5,10 @@ import { $, count, duration, el, patch, pick, say } from "../dom.js";
 const MOST_BARS = 3;
 const MISSES = {
   changed: "it differs from an earlier prompt",
-  evicted: "reuse ended, as the cache had not kept the rest",
+  evicted: "reuse ended, as the rest was no longer cached",
   no_checkpoint: "reuse ended, as the model had no later checkpoint",
   holder_gone: "reuse ended, as the device with the rest has left or reloaded",
-  other_route: "reuse ended, as the rest was read on another route",
+  other_route: "reuse ended, as the rest is cached on another route",
 };
 const number = (value) => value.toLocaleString("en");
 let seen = new Set();
@@ -33,8 +33,8 @@ function bar({ tokens, read, cached, eta_s }) {
     eta_s === null ? "waiting" : `about ${duration(eta_s)} left`,
   ];
   return [
-    el("p", {}, el("b", {}, "Reading a prompt: "), words.filter(Boolean).join(", ")),
-    el("progress", { value: read, max: tokens, "aria-label": "Reading a prompt" }),
+    el("p", {}, el("b", {}, "Processing a prompt: "), words.filter(Boolean).join(", ")),
+    el("progress", { value: read, max: tokens, "aria-label": "Processing a prompt" }),
   ];
 }
 

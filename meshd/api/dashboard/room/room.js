@@ -6,13 +6,13 @@ const ASK_NOW = "You can ask now. The answer starts as soon as the model is read
 const IDLE = { kind: "idle", label: "Not loaded", text: "This model loads when you ask, so the first answer takes longer." };
 
 export const STATES = {
-  suspect: "not answering",
+  suspect: "not responding",
   dead: "offline",
   left: "has left",
   draining: "drained",
-  refused: "gets no work",
+  refused: "not admitted",
   blocked: "removed",
-  yielding: "steps back",
+  yielding: "yielding",
 };
 const SHOWN_BY_COVERAGE = ["ready", "loading", "idle"]; // in these states, a model's layers say more than its line of the list
 const SETTLE_MS = 4000;
@@ -51,7 +51,8 @@ export const stageLabel = (stage) => (!stage ? "Loading" : ["download", "waiting
 
 export const offersOf = (peer) => (peer.models?.length ? peer.models : [peer]).filter((offer) => offer.model);
 
-// Returns {model, models, listed, self, hive, devices, status, losses}. A device is a peer whose layers are those of this model.
+// Returns {model, models, listed, self, hive, devices, status, losses, gateways}.
+// A device is a peer whose layers are those of this model.
 // `losses` returns {model, slowdown} for each model of which only the device of that name has some layers in memory.
 // A `wanted` model that no device serves yet has only its line of the room's list.
 export function viewOf(room, wanted) {
@@ -73,7 +74,8 @@ export function viewOf(room, wanted) {
     [hive, ...room.other_hives]
       .filter((each) => slowdownsOf(each).has(name))
       .map((each) => ({ model: each.model, slowdown: slowdownsOf(each).get(name) }));
-  return { model, models, listed, self: room.status.node_id, hive, devices, status, losses };
+  const gateways = soleGateways(room.status, devices.filter(isPresent));
+  return { model, models, listed, self: room.status.node_id, hive, devices, status, losses, gateways };
 }
 
 // Device -> how many times slower answers are without it; null if they end.
@@ -120,7 +122,9 @@ function modelsOf(peers, hive, listed) {
 function statusOf({ hive, status }, devices) {
   const node = { ...status, ...status.models?.find(({ model }) => !hive.model || model === hive.model) };
   const present = devices.filter(isPresent);
-  if (hive.min_replicas > 0) return { kind: "ready", label: "Ready", text: redundancy(hive, present) };
+  if (hive.min_replicas > 0) {
+    return { kind: "ready", label: "Ready", text: redundancy(hive, present, soleGateways(status, present)) };
+  }
   if (hive.from_disk) {
     return { kind: "ready", label: "Slow", text: `Layers ${hive.missing.map(range).join(", ")} run from a disk.` };
   }
@@ -144,16 +148,31 @@ function statusOf({ hive, status }, devices) {
   return { kind: "broken", label: "Cannot answer", text: `No device serves layers ${gaps}. ${advice}` };
 }
 
-function redundancy(hive, present) {
+// Returns the names of the gateways that remote devices depend on, and for which no replacement is known.
+function soleGateways({ open_ports = [] }, present) {
+  if (!present.some((device) => device.reached_through || device.behind_nat)) return [];
+  const open = open_ports.map(({ node }) => node).filter((node) => present.some(({ name }) => name === node));
+  if (open.length > 1) return [];
+  return [...new Set([...open, ...present.map((device) => device.reached_through).filter(Boolean)])];
+}
+
+// Returns the sentences that say what the failure of one device would do to the model.
+function redundancy(hive, present, gateways) {
   const devices = count(present.length, "device");
-  if (hive.min_replicas > 1) return `${devices}. Any one can fail, and the room still answers.`;
   if (present.length === 1) return `${devices}. Invite another for larger models, or as a spare.`;
+  if (!gateways.length) return `${devices}. ${afterFailure(hive, "any one")}`;
+  const warning = `If the gateway ${gateways.join(" or ")} fails, remote devices may be disconnected.`;
+  return `${devices}. ${warning} ${afterFailure(hive, "another device")}`;
+}
+
+function afterFailure(hive, subject) {
+  if (hive.min_replicas > 1) return `If ${subject} fails, the model keeps running.`;
   const slowdowns = slowdownsOf(hive);
   const needed = [...slowdowns.keys()].filter((name) => slowdowns.get(name) === null);
   const isPending = (name) => hive.spare_pending?.some((each) => each.name === name);
-  if (needed.length && needed.every(isPending)) return `${devices}. A spare for ${needed.join(", ")} is on its way.`;
-  if (needed.length) return `${devices}. There is no spare for ${needed.join(", ")}.`;
-  return `${devices}. Any one can fail, and the room answers from a disk, ${slower(Math.max(...slowdowns.values()))}.`;
+  if (needed.length && needed.every(isPending)) return `A spare copy of the layers on ${needed.join(", ")} is being prepared.`;
+  if (needed.length) return `There is no spare for ${needed.join(", ")}, so a failure there interrupts the model.`;
+  return `If ${subject} fails, the model will keep running, at worst from a disk and ${slower(Math.max(...slowdowns.values()))}.`;
 }
 
 // "Loading, 40 %, first answer in about 2 minutes". The time is the node's estimate until the first answer, over all phases.

@@ -8,8 +8,8 @@ const HEADLINES = 3;
 // Event -> its shape, and its words. `who` returns the name for a node id.
 const WORDS = {
   join: ["alive", () => "joined"],
-  refute: ["alive", () => "is alive after all"],
-  suspect: ["suspect", () => "does not answer: suspect"],
+  refute: ["alive", () => "is responding again"],
+  suspect: ["suspect", () => "is not responding and may have failed"],
   failed: ["dead", (event) => (event.reason ? `failed: ${event.reason}` : "is dead")],
   left: ["left", () => "left"],
   failover: [
@@ -25,7 +25,7 @@ const WORDS = {
   recovered: [
     "alive",
     (event, who) =>
-      `layers ${event.layers?.[0]}..${event.layers?.[1]} go on at ${who(event.to)} after ${Math.round(event.stall_ms)} ms (${event.copied_tokens ?? 0} tokens from a copy, ${event.replayed_tokens} tokens replayed)`,
+      `layers ${event.layers?.[0]}..${event.layers?.[1]} continue on ${who(event.to)} after ${Math.round(event.stall_ms)} ms (${event.copied_tokens ?? 0} tokens from the replicated KV cache, ${event.replayed_tokens} tokens replayed)`,
   ],
   conflict: ["error", () => "another device runs with this identity"],
   quarantine: ["refused", (event) => event.text ?? "refused"],
@@ -43,8 +43,8 @@ const WORDS = {
   alone: ["suspect", (event) => event.text ?? ""],
   covered: ["alive", (event) => event.text ?? ""],
   gap_critical: ["error", (event) => event.text ?? ""],
-  drain: ["draining", (event) => (event.reason ? `hands over its work: ${event.reason}` : "takes work again")],
-  order: ["draining", (event) => `has the order ${event.text}`],
+  drain: ["draining", (event) => (event.reason ? `hands over its work: ${event.reason}` : "accepts requests again")],
+  order: ["draining", (event) => `received a command ${event.text}`],
   leaving: ["left", () => "is stopping"],
   stage: ["loading", (event) => event.text ?? ""],
   claim: ["loading", (event) => event.text ?? ""],

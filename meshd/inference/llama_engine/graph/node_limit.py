@@ -37,4 +37,4 @@ def allow_rotations(model: int, piece: GgufSlice, tensors: Iterable[GgmlTensor])
     }
     with GgufSlice(piece.folder, metadata, parts).outline() as path:
         if not lib.llama_adapter_lora_init(model, os.fsencode(path)):
-            raise MemoryError(f"no room for the graph of a KV cache in q8: {last_error()}")
+            raise MemoryError(f"no memory for the graph of a KV cache in q8: {last_error()}")

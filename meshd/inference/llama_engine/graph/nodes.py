@@ -102,5 +102,5 @@ def rotate(rope: GgmlTensor | None, rotary: bytes) -> None:
     """Overwrite the tensor of positions that all RoPE nodes share. A part with only recurrent layers has none."""
     if rope is not None:
         if 4 * rope.source(1).ne[0] != len(rotary):
-            raise EngineFailed("this model does not rotate rows by their place in a picture, as its projector expects")
+            raise EngineFailed("this model does not rotate rows by their place in an image, as its projector expects")
         function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)(rope.src[1], rotary, 0, len(rotary))

@@ -80,7 +80,7 @@ class GraphTap:
             return self._divided.take() if self._checked(process) else None
         self._entry, self._leave, self._later = part.entry.encode(), part.leave.encode(), part.later
         if what.rotary and not tensors_are_known():
-            raise EngineFailed("this build of llama.cpp cannot take this model's pictures; `meshd install` brings one")
+            raise EngineFailed("this build of llama.cpp cannot take this model's images; `meshd install` installs one")
         self._rotary, self._hidden = what.rotary, [] if part.hidden else None
         self._given, self._result = np.ascontiguousarray(rows), None
         self._filter.select((self._entry, self._leave, HIDDEN_STATE), rotations=bool(what.rotary))
@@ -105,7 +105,7 @@ class _PassageTap:
     def __init__(self, passage: Passage, rows: Array, *, logits: bool) -> None:
         if not tensors_are_known():
             raise EngineFailed(
-                "this build of llama.cpp cannot compute a part of this model; `meshd install` brings one"
+                "this build of llama.cpp cannot compute a part of this model; `meshd install` installs one"
             )
         self._given = rows
         self._wants_logits = logits

@@ -34,7 +34,7 @@ class KernelChoice:
 
         ``inexact`` is what the library computes although meshd's kernels are used.
         """
-        cost = "a replica with another kind of processor may give other tokens"
+        cost = "a replica with another kind of CPU may give other tokens"
         if self.reason:
             return [f"llama.cpp's kernels are used in place of meshd's, which is slower, and {cost}: {self.reason}"]
         found = [f"meshd's kernels for {self.name} are used, which are slower: {why}" for why in self.passed_over[:1]]
@@ -53,9 +53,9 @@ def choose_kernels(setting: str, gpu: str, supply: Callable[[Target], None] | No
                 working_kernels(used_features(), supply)
         return KernelChoice(None)
     if setting == LIBRARY_KERNELS:
-        return KernelChoice(None, "`--kernels library` says so")
+        return KernelChoice(None, "`--kernels library` is set")
     if not tensors_are_known():
-        return KernelChoice(None, "they need another build of llama.cpp, which `meshd install` brings")
+        return KernelChoice(None, "they need another build of llama.cpp, which `meshd install` installs")
     try:
         kernels, faults = working_kernels(used_features(), supply)
     except EngineFailed as error:

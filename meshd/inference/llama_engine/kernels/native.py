@@ -144,7 +144,7 @@ def working_kernels(
                 return _checked(target), faults
             except EngineFailed as error:
                 faults.append(error.message)
-    unsuitable = "they need a 64-bit ARM processor or one with AVX2, and a build of llama.cpp that uses it"
+    unsuitable = "they need a 64-bit ARM CPU or one with AVX2, and a build of llama.cpp that uses it"
     raise EngineFailed("; ".join(dict.fromkeys(faults)) or unsuitable)
 
 
@@ -160,7 +160,7 @@ def _checked(target: build.Target) -> Kernels:
         raise EngineFailed(f"{path} does not load ({error}); install meshd again") from error
     for suite, known in KNOWN_FINGERPRINTS.items():
         if {rows: kernels.fingerprint(suite, rows) for rows in known} != known:
-            raise EngineFailed(f"{path.name} does not give the known results on this processor")
+            raise EngineFailed(f"{path.name} does not give the known results on this CPU")
     return kernels
 
 
@@ -187,7 +187,7 @@ def _mapped(size: int, *, small_pages: bool) -> Array:
     try:
         memory = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)
     except OSError as error:
-        raise MemoryError(f"no room for {size} bytes") from error
+        raise MemoryError(f"no memory for {size} bytes") from error
     if sys.platform == "linux" and small_pages:
         with contextlib.suppress(OSError):
             memory.madvise(mmap.MADV_NOHUGEPAGE)

@@ -36,7 +36,7 @@ class Supplier:
 
     def __call__(self, target: build.Target) -> None:
         if not self._failure:
-            self._log(f"compiling meshd's kernels {target.file} for this processor, once\n")
+            self._log(f"compiling meshd's kernels {target.file} for this CPU, once\n")
             self._failure = self._compile(target)
         if self._failure:
             raise EngineFailed(self._failure)

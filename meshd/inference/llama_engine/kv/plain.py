@@ -68,7 +68,7 @@ class PlainKv(SegmentKv):
             self._most_outputs = max(self._most_outputs, outputs)
         self.pool.renew(self._most_rows)
         if rows > self.pool.context.rows or outputs > self.pool.context.outputs:
-            raise Busy(f"full: no room for a pass of {rows} rows")
+            raise Busy(f"full: no memory for a pass of {rows} rows")
 
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
         selected = self._select(what)
@@ -80,7 +80,7 @@ class PlainKv(SegmentKv):
         finally:  # a pass that failed may have left its cells, which `forget` must know
             self.pool.added(what.sequences)
         if out is None:
-            raise Busy("full: no room for the keys and values of more tokens")
+            raise Busy("full: no memory for the KV cache of more tokens")
         return out
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
@@ -161,7 +161,7 @@ class PlainKv(SegmentKv):
             self.pool.context.forget(self._passing)
             self.pool.make_space(end - rows.start)
             if not self.pool.context.write_sequence(self._passing, data):
-                raise Busy("full: no room for the keys and values of a copy")
+                raise Busy("full: no memory for a replicated KV cache")
         self.pool.context.share(self._passing, sequence, 0)
         self.pool.context.forget(self._passing)
         self.pool.added([sequence] * rows.n)

@@ -181,7 +181,7 @@ class SlidingWindowState(LlamaState):
 
     def restored(self, end: int) -> None:
         if self._window_reach(end) < end:
-            raise Busy("full: the copy's sliding windows have given way")
+            raise Busy("full: the sliding windows of the replicated KV cache were evicted")
         super().restored(end)
 
     def _cut(self, sequence: int, n: int) -> None:

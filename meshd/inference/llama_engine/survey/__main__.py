@@ -110,7 +110,7 @@ class _Surveyor:
             uncut = self._with_own_caches(uncut)
         with self._traced(self._slice(uncut, LayerRange(0, self._count)), _TOKENS) as stored:
             if stored.fingerprint_of_all() != whole.fingerprint_of_all():
-                raise ModelRefused("llama.cpp computes it otherwise from the parts of the file that meshd stores")
+                raise ModelRefused("llama.cpp computes it differently from the parts of the file that meshd stores")
         return uncut
 
     def _with_own_caches(self, survey: Survey) -> Survey:
@@ -199,7 +199,9 @@ def main(arguments: list[str]) -> int:
     given = parser.parse_args(arguments)
     try:
         if not tensors_are_known():
-            raise ModelRefused("this build of llama.cpp has other insides than meshd knows; `meshd install` brings one")
+            raise ModelRefused(
+                "this build of llama.cpp has internals that meshd does not support; `meshd install` installs one"
+            )
         surveyor = _Surveyor(given.folder, *json.load(sys.stdin.buffer), own_caches=given.own_caches)
         for survey in surveyor.divided_surveys() if given.divide else surveyor.surveys():
             sys.stdout.buffer.write(msgspec.json.encode(survey) + b"\n")

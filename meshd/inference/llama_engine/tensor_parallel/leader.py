@@ -57,7 +57,9 @@ class Leader:
         self._channel = SealedChannel(sock, key, leads=True, send_s=_CONNECT_S)
         self.round_trip_ms = 1e3 * self._round_trip_s()
         if self.round_trip_ms > SLOWEST_MS:
-            self.close(f"a round trip takes {self.round_trip_ms:.1f} ms, and at most {SLOWEST_MS} ms can gain")
+            self.close(
+                f"a round trip takes {self.round_trip_ms:.1f} ms, and tensor parallelism needs at most {SLOWEST_MS} ms"
+            )
         if self.fault:
             raise EngineFailed(self.fault)
 

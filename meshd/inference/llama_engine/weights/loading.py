@@ -201,7 +201,7 @@ class ModelWeights:
 
     def _warn_unpinned(self, cause: str) -> None:
         """Add a warning, and log it too: weights are also loaded long after the start, when a long text moves them."""
-        warning = f"the layers in RAM are not in pinned memory, so the GPU reads prompts more slowly: {cause}"
+        warning = f"the layers in RAM are not in pinned memory, so the GPU processes prompts more slowly: {cause}"
         self.warnings.append(warning)
         _log.warning("%s", warning)
 
@@ -236,7 +236,7 @@ class ModelWeights:
 
     def _keep(self, buffer: int | None) -> int:
         if not buffer:
-            raise MemoryError("no room for the weights")
+            raise MemoryError("no memory for the weights")
         function("backend_buffer_set_usage", None, _ADDRESS, ctypes.c_int)(buffer, _WEIGHTS)
         self._buffers.append(buffer)
         return buffer

@@ -105,12 +105,12 @@ class Loaded(Packed, frozen=True):
 
 def no_copies(why: str) -> str:
     """Return the warning that a stage cannot copy its KV to replicas, with the reason ``why``."""
-    return f"this model's state is not copied to replicas ({why}): after a death, its answers are computed again"
+    return f"this model's state is not replicated ({why}): after a node failure, it is recomputed"
 
 
 def no_draft_head(why: str) -> str:
     """Return the warning that a model's draft head does not speed its answers up."""
-    return f"the model's draft head does not speed answers up: {why}"
+    return f"the model's draft head does not speed up generation: {why}"
 
 
 class LoadProgress(Packed, frozen=True):

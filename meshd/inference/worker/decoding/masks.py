@@ -159,7 +159,7 @@ def _checked(grammars: list[dict[str, Any]], **notes: Sequence[object]) -> bytes
         error = matcher.get_error()
         raise ValueError(error) if error.startswith("Unsatisfiable") else _Unenforceable(error)
     if (took := time.thread_time() - began) > min(_BUILD_S + _BUILD_S_PER_BYTE * len(text), _MOST_BUILD_S):
-        raise ValueError(f"it is so complex that it would stop other answers for {took:.1f} s")
+        raise ValueError(f"it is so complex that it would stall other requests for {took:.1f} s")
     return text.encode()
 
 
@@ -218,7 +218,7 @@ class Masks:
             for token in ends:
                 mask[token] = 1
         if mask == bytes(self._size):
-            raise GrammarFailed("no token of this model continues the answer")
+            raise GrammarFailed("no token of this model continues the response")
         return mask
 
     def drop(self, session: SessionId) -> None:

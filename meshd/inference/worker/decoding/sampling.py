@@ -126,7 +126,7 @@ def _masked(row: Array, allowed: bytearray, constraint: Constraint) -> Array:
     for token, bias in constraint.bias:
         scores[token : token + 1] += bias  # a peer may name an id beyond the vocabulary
     if scores.max() == -np.inf:
-        raise GrammarFailed("the model rules out every token that continues the answer")
+        raise GrammarFailed("the model rules out every token that continues the response")
     return scores
 
 

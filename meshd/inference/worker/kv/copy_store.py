@@ -195,7 +195,7 @@ class Copy:
         columns, log = [self.planes[layer] for layer in range(layers.start, layers.end)], self.logs.get(layers.end)
         snapshots = [column.snapshots.get(end, b"") for column in columns]
         if not all(snapshots[layer - layers.start] for layer in self.recurrent if layer in layers):
-            raise Busy("full: the copy's recurrent state has given way")
+            raise Busy("full: the replicated recurrent state was evicted")
         windows = {layer: window for layer, window in self.windows.items() if layer in layers}
         latest = [windows.get(layer, column) for layer, column in enumerate(columns, layers.start)]
         edge = max([start, *(window.needed_from(end) for window in windows.values())])
@@ -278,7 +278,7 @@ class CopyStore:
         account = self._book(ask.session, Use.PASSING if ask.passing else Use.COPY)
         if not self._ledger.reserve_copy(0, account) or ask.session not in self.copies:
             self.end(ask.session, keep=False)
-            raise Busy("no room for a copy")
+            raise Busy("no memory for a replicated KV cache")
         end = min(copy.planes[layer].end for layer in range(ask.layers.start, ask.layers.end))
         return min([end, *(copy.windows[layer].lacks_from(copy.planes[layer].first, end) for layer in spans)])
 
@@ -298,7 +298,7 @@ class CopyStore:
         shared_bytes = base.bytes_before(ask.shared)
         if self._accounts[session].use is Use.COPY:
             if ledger.borrows and not ledger.reserve_copy(shared_bytes + ledger.occupied_bytes):
-                raise Busy("no room for a copy beside the one that it begins with")
+                raise Busy("no memory for a replicated KV cache beside its prefix")
             return False
         is_next_turn = 2 * shared_bytes > base.nbytes
         has_same_layers = base.planes.keys() == set(range(ask.layers.start, ask.layers.end))
@@ -311,7 +311,7 @@ class CopyStore:
         copy = self.copies.get(ask.session)
         end = rows.start + rows.n
         if not fits or copy is None or not all(layer in copy.planes for layer in numbers):
-            raise Busy("no room for this copy")
+            raise Busy("no memory for this replicated KV cache")
         if not rows.n:
             copy.add_snapshots(ask.layers, rows.start, rows.snapshots)
             self._book(ask.session)

@@ -28,7 +28,8 @@ def spooled(parts: Iterable[StateRows], folder: Path) -> Iterator[Iterator[State
             yield _read(file, written)
     except OSError as error:
         raise Busy(
-            f"no room for a session beside its copy, and {folder} takes no temporary file ({error.strerror})"
+            f"no memory for a session beside its replicated KV cache, and {folder} takes "
+            f"no temporary file ({error.strerror})"
         ) from error
 
 
@@ -36,5 +37,5 @@ def _read(file: IO[bytes], written: Sequence[tuple[int, int]]) -> Iterator[State
     for size, checksum in written:
         data = file.read(size)
         if zlib.crc32(data) != checksum:
-            raise Busy("a copy came back from the disk damaged")
+            raise Busy("a replicated KV cache was corrupted on the disk")
         yield msgpack.decode(data, type=StateRows)

@@ -471,7 +471,8 @@ class HubRepository:
             self.require_unchanged([remote.name])
         elif not check.passed:
             raise DamagedDownload(
-                f"{self.repository}/{remote.name} came damaged: it lacks the hash that {self.endpoint} states; pull again"
+                f"{self.repository}/{remote.name} arrived corrupted: it lacks the hash that "
+                f"{self.endpoint} states; pull again"
             )
 
     def _hash_again(self, remote: RemoteFile) -> str:
@@ -551,8 +552,8 @@ class HubRepository:
                 failures += 1
                 if not self._pause(failures, error):
                     raise LocalError(
-                        f"{self.repository}/{remote.name}: the download broke ({self._cause(error)}){self._client.token_hint}; "
-                        "pull again to go on from there"
+                        f"{self.repository}/{remote.name}: the download was interrupted "
+                        f"({self._cause(error)}){self._client.token_hint}; pull again to resume"
                     ) from error
 
     def _receive_in_parallel(self, remote: RemoteFile, start: int, end: int) -> Generator[bytes, None, int]:
@@ -587,7 +588,7 @@ class HubRepository:
                 for piece in self._throughput.watch(answer.iter_raw()):
                     at += len(piece)
                     if answer.status_code != 206 or at > end:
-                        raise LocalError(f"{self.endpoint} does not keep to the range that it was asked for")
+                        raise LocalError(f"{self.endpoint} returned a different byte range than requested")
                     yield piece
                 return
 
@@ -601,7 +602,7 @@ class HubRepository:
             answer = self._open(remote, headers, stack)
             skipped = 0 if answer.status_code == 206 else start  # a server without range support starts at 0
             if skipped and end < remote.size_bytes:
-                raise RangesUnsupported(f"{self.endpoint} gives no parts of files: pull the whole model")
+                raise RangesUnsupported(f"{self.endpoint} does not support range requests: pull the whole model")
             at = start - skipped
             can_resume = answer.status_code == 206 if headers else answer.headers.get("Accept-Ranges") == "bytes"
             for piece in self._throughput.watch(answer.iter_raw()) if can_resume else answer.iter_raw():
