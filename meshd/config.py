@@ -20,6 +20,8 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+import platformdirs
+
 from meshd import config_parsers as parsers
 from meshd import node_names, user_text
 from meshd.errors import LocalError, UsageError
@@ -57,8 +59,6 @@ def _option(parse: Callable[[str], Any], default: Any, metavar: str, text: str) 
 
 def default_state_dir() -> Path:
     """Return the platform's default state folder."""
-    import platformdirs  # noqa: PLC0415 - a node in the background is told its folder, and must stay small
-
     return Path(platformdirs.user_data_dir("meshd", appauthor=False))
 
 

@@ -9,6 +9,7 @@ Only the standard library is imported: `meshd.fleet` sends this module to device
 from __future__ import annotations
 
 import codecs
+import difflib
 import json
 import math
 import re
@@ -214,8 +215,6 @@ def find_key(given: str, known: Iterable[str]) -> str | None:
 
 def did_you_mean(given: str, known: Iterable[str], *, show: Callable[[str], str] = str, likeness: float = 0.6) -> str:
     """Return ``; did you mean X?`` for the closest known name, or "" if none is close. ``show`` formats it."""
-    import difflib  # noqa: PLC0415 - only a mistake needs it
-
     near = difflib.get_close_matches(given.lower(), list(known), n=1, cutoff=likeness)
     return f"; did you mean {show(near[0])}?" if near else ""
 

@@ -12,15 +12,16 @@ import uuid
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from difflib import get_close_matches
 from functools import partial
 from itertools import dropwhile
 from typing import Protocol
 
-from meshd.api import tokens
+from meshd.api import tensors, tokens
 from meshd.api.assets import asset, assets
 from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.attachments.pictures import PICTURE_BODY_BYTES
-from meshd.api.dialects import ollama, service
+from meshd.api.dialects import anthropic, ollama, responses, service
 from meshd.api.dialects.ollama_create import BLOBS_PATH, PULL_FIRST
 from meshd.api.dialects.ollama_fields import OLLAMA_PREFIX, normalized, unread_headers
 from meshd.api.dialects.reply import Json, ReplyStamp
@@ -59,7 +60,6 @@ from meshd.hosting.hosted_model import HostedModel
 from meshd.vocabulary import HTTPS_HEADER, Endpoint
 
 MAX_EVENT_STREAMS = 32
-TENSOR_BODY_BYTES = 64 << 20
 _CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
 _RUNNING = Response(200, b"Ollama is running", (("Content-Type", "text/plain; charset=utf-8"),))
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
@@ -141,7 +141,7 @@ class App:
     def _table(self) -> list[Route]:
         read, infer, admin, none = Right.READ, Right.INFER, Right.ADMIN, Right.NONE
         room = self._room
-        wire, embeddings = TENSOR_BODY_BYTES, EmbeddingRoutes()
+        wire, embeddings = tensors.BODY_BYTES, EmbeddingRoutes()
         with_model = self._dispatcher.handler
         embedding = partial(with_model, dialect=OPENAI, task="embedding")
         rerank = with_model(embeddings.rerank, OPENAI, task="rerank")
@@ -166,8 +166,8 @@ class App:
             Route("POST", "/chain", infer, with_model(self._chain, CHAIN, chain_api.patience_s)),
             Route("POST", "/v1/chat/completions", infer, with_model(self._chat, OPENAI)),
             Route("POST", "/v1/completions", infer, with_model(self._completion, OPENAI)),
-            Route("POST", "/v1/responses", infer, self._translated(service.read_response)),
-            Route("POST", "/v1/messages", infer, self._translated(service.read_messages)),
+            Route("POST", "/v1/responses", infer, self._translated(responses.read_response)),
+            Route("POST", "/v1/messages", infer, self._translated(anthropic.read_messages)),
             Route("POST", "/v1/messages/count_tokens", infer, partial(service.count_tokens, self._dispatch)),
             Route("POST", "/api/chat", infer, self._translated(ollama.read_chat)),
             Route("POST", "/api/generate", infer, self._translated(ollama.read_generate)),
@@ -182,9 +182,9 @@ class App:
             Route("GET", "/api/version", read, room.ollama_version),
             Route("POST", "/tokenize", infer, with_model(tokens.tokenize, OPENAI, task=None)),
             Route("POST", "/detokenize", infer, with_model(tokens.detokenize, OPENAI, task=None)),
-            Route("POST", "/embed", infer, self._tensors, body_bytes=wire),
-            Route("POST", "/forward", infer, self._tensors, body_bytes=wire),
-            Route("POST", "/lm-head", infer, self._tensors, body_bytes=wire),
+            Route("POST", "/embed", infer, self._embed, body_bytes=wire),
+            Route("POST", "/forward", infer, self._forward, body_bytes=wire),
+            Route("POST", "/lm-head", infer, self._lm_head, body_bytes=wire),
             Route("POST", "/admin/drain", admin, self._drain),
             Route("POST", "/admin/resume", admin, self._resume),
             Route("POST", "/admin/stop", admin, self._stop),
@@ -375,11 +375,14 @@ class App:
 
     # --- tools and administration -------------------------------------------------------------------------------------
 
-    async def _tensors(self, request: Request, _writer: Writer) -> Response:
-        from meshd.api import tensors  # noqa: PLC0415 - the daemon stays small until somebody asks
+    async def _embed(self, request: Request, _writer: Writer) -> Response:
+        return await tensors.embed(self._lookup.queried_here(request).engine(), request)
 
-        compute = {"/embed": tensors.embed, "/forward": tensors.forward, "/lm-head": tensors.lm_head}[request.path]
-        return await compute(self._lookup.queried_here(request).engine(), request)
+    async def _forward(self, request: Request, _writer: Writer) -> Response:
+        return await tensors.forward(self._lookup.queried_here(request).engine(), request)
+
+    async def _lm_head(self, request: Request, _writer: Writer) -> Response:
+        return await tensors.lm_head(self._lookup.queried_here(request).engine(), request)
 
     async def _caller(self, request: Request, _writer: Writer) -> Response:
         url = {"url": self._url(request)} if request.certificate and not request.is_from_https_proxy else {}
@@ -414,8 +417,6 @@ def nearest_path(path: str, known: Iterable[str]) -> str | None:
             found.append((abs(len(parts) - len(words)), len(each), each))
     if found:
         return min(found)[2]
-    from difflib import get_close_matches  # noqa: PLC0415 - only a mistyped path needs it
-
     return next(iter(get_close_matches("/" + "/".join(words), known, 1, cutoff=0.85)), None)
 
 

@@ -146,6 +146,8 @@ def from_f32(data: bytes, dtype: str) -> bytes:
 
 # --- endpoints --------------------------------------------------------------------------------------------------------
 
+BODY_BYTES = 64 << 20
+
 _BINARY = (("Content-Type", "application/octet-stream"),)
 
 

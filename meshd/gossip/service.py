@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -30,6 +30,7 @@ from meshd.gossip import addresses as own_addresses
 from meshd.gossip import seeds
 from meshd.gossip.addresses import is_literal
 from meshd.gossip.beacons.messages import Beacon
+from meshd.gossip.beacons.service import BeaconService
 from meshd.gossip.channels import DiscoveryChannel
 from meshd.gossip.core import GossipCore
 from meshd.gossip.homing import Homing, fallback_ports
@@ -47,9 +48,6 @@ from meshd.links.pool import LinkPool
 from meshd.links.rpc import ask_peer
 from meshd.signals import Signal
 from meshd.vocabulary import Advert, Endpoint, Health, NodeId
-
-if TYPE_CHECKING:
-    from meshd.gossip.beacons.service import BeaconService
 
 PUSH_PULL: Final = "gossip.pushpull"
 CHECK: Final = "gossip.check"

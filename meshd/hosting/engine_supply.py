@@ -1,15 +1,14 @@
 """Gets this node the engine that its models need while it runs, and passes llama.cpp's archives on to its neighbours.
 
 A neighbour is asked for a file by a hash that meshd or this device's owner has pinned, and nothing else is kept. So no member can
-make another run its code. The installation itself is `meshd install`, in a process of its own. The modules of `meshd.install`
-take 2 MB, so they are imported only once an engine is missing.
+make another run its code. The installation itself is `meshd install`, in a process of its own.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 import trio
 from msgspec import Meta
@@ -19,7 +18,9 @@ from meshd.directory import Roster
 from meshd.errors import BadFrame, MeshdError, NotFound, NotReady
 from meshd.eventlog import EventLog
 from meshd.inference.engines import EngineKind, engine_of, forget_installed
+from meshd.install import engines, llama
 from meshd.install.bootstrap import OFFER_VARIABLE, InstallFailed
+from meshd.install.downloads import PIECE, Downloads
 from meshd.install.shell import kill_tree
 from meshd.links.codec import Packed
 from meshd.links.interface import Links, Message, Stream
@@ -29,9 +30,6 @@ from meshd.system.job_lines import JobLine
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import NodeId, NodeStatus
-
-if TYPE_CHECKING:
-    from meshd.install.downloads import Downloads
 
 POLL_S: Final = 1.0
 PIECE_S: Final = 10.0
@@ -52,8 +50,6 @@ class ArchiveWanted(Packed, frozen=True):
 
 def forbidden(config: Config) -> str:
     """Return why this device may not add an engine by itself, or ""."""
-    from meshd.install import engines  # noqa: PLC0415 - see the module's text
-
     if config.install_engine is False:
         return "its settings forbid that (install_engine)"
     if config.install_engine is None and config.offline:
@@ -62,8 +58,6 @@ def forbidden(config: Config) -> str:
 
 
 def _downloads() -> Downloads:
-    from meshd.install import llama  # noqa: PLC0415 - see the module's text
-
     return llama.downloads()
 
 
@@ -103,8 +97,6 @@ class EngineSupply:
             self.checked.emit()
             await trio.sleep(POLL_S)
             if self._lacking():
-                from meshd.install import engines  # noqa: PLC0415 - see the module's text
-
                 if engines.is_being_added():
                     self.is_installing = True
                     self.warnings = ("an engine is being installed on this device",)
@@ -165,8 +157,6 @@ class EngineSupply:
 
     async def fetch_archive(self) -> None:
         """Put the best pinned archive that neighbours have where `meshd install` finds it."""
-        from meshd.install import engines  # noqa: PLC0415 - see the module's text
-
         for archive in await trio.to_thread.run_sync(engines.LlamaSources.of(self._config).candidates):
             obstacle = await trio.to_thread.run_sync(engines.known_obstacle, archive)
             if obstacle or not archive.is_pinned:
@@ -209,8 +199,6 @@ class EngineSupply:
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve an ``engine.*`` stream."""
-        from meshd.install.downloads import PIECE  # noqa: PLC0415 - see the module's text
-
         path = trio.Path(_downloads().folder / ArchiveWanted.read_untrusted(message).sha256)
         if not self._sending.available_tokens:
             raise NotReady("this node is sending its archive to others")

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import argparse
 import base64
+import configparser
 import contextlib
+import csv
 import errno
 import hashlib
+import http.client
 import importlib
 import io
 import os
@@ -21,9 +24,13 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tempfile
 import textwrap
 import threading
 import time
+import urllib.error
+import urllib.request
+import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
@@ -217,8 +224,6 @@ def ensure_pip(python: Path) -> None:
     if not site or not library:
         raise InstallFailed(f"{python} does not run; remove {python.parents[1]} and try again")
     bundled = next(Path(library).glob("ensurepip/_bundled/pip-*.whl"), None)
-    import zipfile  # noqa: PLC0415 - the daemon imports this module, and must stay small
-
     with zipfile.ZipFile(bundled or io.BytesIO(download_pip())) as wheel:
         wheel.extractall(site)
 
@@ -228,8 +233,6 @@ def pip_settings(python: Path | None = None) -> dict[str, str]:
 
     ``python`` is that of an environment, which may have a file too. Raises InstallFailed.
     """
-    import configparser  # noqa: PLC0415 - as in `ensure_pip`
-
     sections: dict[str, dict[str, str]] = {"global": {}, "install": {}}
     for file in _pip_files(python):
         parser = configparser.RawConfigParser()
@@ -274,7 +277,7 @@ def _pip_files(python: Path | None) -> list[Path]:
 
 def trusted_certificates(settings: Mapping[str, str]) -> ssl.SSLContext:
     """Return a context that trusts the system's certificates, and those that pip with these ``settings`` does. Raises OSError."""
-    import ssl  # noqa: PLC0415 - as in `ensure_pip`
+    import ssl  # noqa: PLC0415 - Some Pythons are built without it.
 
     context = ssl.create_default_context()
     if sys.platform == "darwin" and (truststore := _library_of_pip("truststore")):  # Python cannot read the keychain
@@ -316,8 +319,6 @@ def address_of(project: str, file: str, python: Path | None = None) -> str:
 
 def _address_at(place: str, file: str) -> str | None:
     """Look for a file in a folder, or among the links of a page."""
-    import urllib.request  # noqa: PLC0415 - as in `ensure_pip`
-
     if not place.startswith(("http://", "https://")):
         local = urllib.request.url2pathname(urlsplit(place).path) if place.startswith("file:") else place
         path = Path(local).expanduser().absolute()
@@ -345,10 +346,7 @@ def _pinned_wheel(project: str, file: str, sha256: str) -> bytes:
 
 def _download(url: str) -> bytes:
     """Fetch as pip would: through its proxy, with its certificates, and with the login that the URL holds."""
-    import http.client  # noqa: PLC0415 - as in `ensure_pip`
-    import ssl  # noqa: PLC0415 - as well
-    import urllib.error  # noqa: PLC0415 - as well
-    import urllib.request  # noqa: PLC0415 - as well
+    import ssl  # noqa: PLC0415 - Some Pythons are built without it.
 
     settings = pip_settings()
     parts = urlsplit(url)
@@ -492,8 +490,6 @@ def _uv_pythons() -> Path:
 
 def _fetch_python(request: str) -> None:
     """Have uv install a Python in its own folder, and change nothing else. It gets pip's proxy and certificates."""
-    import tempfile  # noqa: PLC0415 - as in `ensure_pip`
-
     settings = pip_settings()
     of_pip = {"HTTPS_PROXY": settings.get("proxy"), "SSL_CERT_FILE": settings.get("cert")}
     variables = {
@@ -513,8 +509,6 @@ def _fetch_python(request: str) -> None:
 
 def _download_uv(folder: str) -> str:
     """Put uv from the package index into a folder, and return the program. pip may not run under an old Python."""
-    import zipfile  # noqa: PLC0415 - as in `ensure_pip`
-
     pinned = _UV_WHEELS.get((platform.system(), architecture()))
     if pinned is None:
         raise InstallFailed(f"meshd knows no uv for {platform.system()} on {architecture()}")
@@ -730,8 +724,6 @@ def is_whole(folder: Path) -> bool:
 
     Without its ``pyvenv.cfg``, its Python is the system's. And pip does not notice that a package has lost files.
     """
-    import csv  # noqa: PLC0415 - the daemon imports this module, and must stay small
-
     if output_of(program_in(folder, "python"), "-Ic", "import sys; assert sys.prefix != sys.base_prefix") is None:
         return False
     try:
@@ -900,7 +892,7 @@ def invite_host(pin: str) -> str:
 
 def pinned_context(pin: str) -> ssl.SSLContext:
     """Return a context that asks for an invite whatever host is called, and accepts only its certificate."""
-    import ssl  # noqa: PLC0415 - as in `ensure_pip`
+    import ssl  # noqa: PLC0415 - Some Pythons are built without it.
 
     class Pinned(ssl.SSLContext):
         def wrap_socket(self, sock: socket.socket, *_flags: object, **_host: object) -> ssl.SSLSocket:
@@ -918,9 +910,6 @@ def pinned_context(pin: str) -> ssl.SSLContext:
 
 def _install_pinned(url: str, pin: str) -> Path:
     """Install the wheel at ``url``, which ends with its hash. It is fetched first, because pip knows no pins."""
-    import http.client  # noqa: PLC0415 - as in `ensure_pip`
-    import tempfile  # noqa: PLC0415 - as well
-
     parts = urlsplit(url)
     connection = http.client.HTTPSConnection(parts.netloc, timeout=30, context=pinned_context(pin))
     try:

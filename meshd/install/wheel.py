@@ -10,7 +10,9 @@ import functools
 import hashlib
 import io
 import re
+import zipfile
 from collections.abc import Iterable, Iterator, Mapping
+from importlib import metadata
 from pathlib import Path
 from typing import Final
 
@@ -40,8 +42,6 @@ def own_wheel() -> bytes:
 
     It has the kernels that have come with this meshd. Those that were compiled later would change its hash.
     """
-    from importlib import metadata  # noqa: PLC0415 - every daemon hashes its build, but few pack a wheel
-
     try:
         return pack(
             _INFO, dict(_package_files()) | _metadata_files() | _kernel_files(map(build.installed, build.TARGETS))
@@ -54,8 +54,6 @@ def own_wheel() -> bytes:
 
 def with_kernels(wheel: bytes, targets: Iterable[build.Target]) -> bytes:
     """Return a wheel of this meshd to which the ``targets`` are added, as far as this device has them. Raises OSError."""
-    import zipfile  # noqa: PLC0415 - as in `own_wheel`
-
     with zipfile.ZipFile(io.BytesIO(wheel)) as archive:
         files = {name: archive.read(name) for name in archive.namelist() if name != f"{_INFO}/RECORD"}
     present = {name.rpartition("/")[2] for name in files}
@@ -90,8 +88,6 @@ def _package_files() -> Iterator[tuple[str, bytes]]:
 
 
 def _metadata_files() -> dict[str, bytes]:
-    from importlib import metadata  # noqa: PLC0415 - as in `own_wheel`
-
     # A checkout's egg-info may come first on the path, and has no METADATA.
     installed = next((each for each in metadata.distributions(name="meshd") if each.read_text("METADATA")), None)
     if installed is None:
@@ -104,8 +100,6 @@ def _metadata_files() -> dict[str, bytes]:
 
 def installed_wheel(package: str, module: str) -> bytes:
     """Return the wheel of another installed package, without its headers and tools. Raises OSError, PackageNotFoundError."""
-    from importlib import metadata  # noqa: PLC0415 - as in `own_wheel`
-
     found = metadata.distribution(package)
     info = f"{package}-{found.version}.dist-info"
     own = (f"{module}/", f"{info}/METADATA", f"{info}/licenses/")
@@ -115,8 +109,6 @@ def installed_wheel(package: str, module: str) -> bytes:
 
 def pack(info: str, files: Mapping[str, bytes]) -> bytes:
     """Return a wheel of ``files``, whose metadata are in the folder ``info``."""
-    import zipfile  # noqa: PLC0415 - as in `own_wheel`
-
     files = {**files, f"{info}/WHEEL": _TAGS.encode()}
     record = "".join(f"{name},sha256={_digest(data)},{len(data)}\n" for name, data in files.items())
     packed = io.BytesIO()

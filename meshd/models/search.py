@@ -15,6 +15,7 @@ import msgspec
 
 from meshd.errors import MeshdError
 from meshd.models.catalog import CATALOG, row_of
+from meshd.models.download.other_stores import found_models
 from meshd.models.dtypes import DTYPES
 from meshd.models.storage.store import ModelStore
 from meshd.models.typed_names import labels, read_typed
@@ -37,8 +38,6 @@ class SearchHit:
 
 def on_device(words: Sequence[str], store: ModelStore) -> Iterator[SearchHit]:
     """The matching models of meshd's store, and of other programs."""
-    from meshd.models.download.other_stores import found_models  # noqa: PLC0415 - most daemons never search
-
     stored = store.models()
     shown = labels((model.name for model in stored), read_typed(store.root))
     for model in stored:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 import trio
 from msgspec import Struct, structs
@@ -18,6 +18,7 @@ from meshd.directory import Roster
 from meshd.errors import MeshdError, WrongPeer
 from meshd.eventlog import EventLog
 from meshd.gossip.addresses import advertised, advertised_http, interfaces
+from meshd.gossip.beacons.service import beacon_service
 from meshd.gossip.channels import CHANNELS
 from meshd.gossip.mdns import survey
 from meshd.gossip.service import GossipOptions, GossipService
@@ -39,9 +40,6 @@ from meshd.node.remote.home_check import HomeCheck
 from meshd.node.remote.service import RemoteService
 from meshd.signals import Signal
 from meshd.vocabulary import WIRE, Advert, Capability, Endpoint, NodeId, understands
-
-if TYPE_CHECKING:
-    from meshd.gossip.beacons.service import BeaconService
 
 BLOCKED: Final = "blocked"
 MAX_ADDRESSES: Final = 16
@@ -124,7 +122,7 @@ class Network:
                 config.advertise,
                 self._channels,
                 config.state / "peers",
-                _beacons(config, ring, log),
+                beacon_service(config, ring, log),
             ),
         )
         self.remote = RemoteService(
@@ -226,14 +224,6 @@ class Network:
         self.ring = ring
         self.gossip.rekey(ring)
         self.rekeyed.emit()
-
-
-def _beacons(config: Config, ring: KeyRing | None, log: EventLog) -> BeaconService | None:
-    if not config.beacon:
-        return None
-    from meshd.gossip.beacons.service import beacon_service  # noqa: PLC0415 - few nodes have beacons
-
-    return beacon_service(config, ring, log)
 
 
 def hello_untrusted(head: Mapping[str, Any]) -> NodeHello:

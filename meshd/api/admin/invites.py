@@ -5,15 +5,17 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
+import html
 import re
 import secrets
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 import trio
 
+from meshd.api.admin.invite_port import InvitePort
 from meshd.api.app import Route
 from meshd.api.fields import read_json
 from meshd.api.http.guards import ApiKey, Right, given_keys, key_refused
@@ -29,7 +31,9 @@ from meshd.gossip.invites.service import InviteService
 from meshd.gossip.seeds import addresses_to_remember
 from meshd.gossip.service import literals
 from meshd.inference.llama_engine.kernels import build, on_demand
+from meshd.install import offer
 from meshd.install.bootstrap import OFFER_PATH, PYTHON_BY_WINGET
+from meshd.install.downloads import PIECE
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 from meshd.install.without_python import fetching_python
 from meshd.links.identity import mesh_key
@@ -38,9 +42,6 @@ from meshd.models.dtypes import file_format
 from meshd.signals import Signal
 from meshd.system.jobs import run_job
 from meshd.vocabulary import Endpoint
-
-if TYPE_CHECKING:
-    from meshd.api.admin.invite_port import InvitePort
 
 DEFAULT_TTL_S: Final = 3600
 _REDEEM_MARGIN_S: Final = 20.0  # This is enough to stop the compiler, and for the device to redeem its invite.
@@ -148,8 +149,6 @@ class InviteApi:
         return port.renew(keys, now) and await port.take(stream, nursery)
 
     def _invite_port(self) -> InvitePort:
-        from meshd.api.admin.invite_port import InvitePort  # noqa: PLC0415 - most rooms are closed to the internet
-
         self._port = self._port or InvitePort(self._for_newcomers(), self._is_withdrawn)
         return self._port
 
@@ -346,8 +345,6 @@ class InviteApi:
         return Response(200, await self._own_wheel(), (("Content-Type", "application/zip"),))
 
     async def _offered(self, request: Request, writer: Writer) -> Response | None:
-        from meshd.install.downloads import PIECE  # noqa: PLC0415 - most daemons never invite
-
         await self._own_wheel()
         file, headers = (
             self._offer.get(request.query.get("sha256", "")),
@@ -397,8 +394,6 @@ class InviteApi:
 
     async def _own_wheel(self) -> bytes:
         """Return meshd's wheel. The first call builds it, and also the offer of this node's llama.cpp build."""
-        from meshd.install import offer  # noqa: PLC0415 - most daemons never invite
-
         async with self._building:
             if not self._wheel:
                 self._wheel = await trio.to_thread.run_sync(own_wheel)
@@ -452,8 +447,6 @@ def join_page(line: str) -> Response:
 
     Its script completes the install command, because the node never sees the link's fragment.
     """
-    import html  # noqa: PLC0415 - as well
-
     page = Path(exchange.__file__).with_name("join.html").read_text(encoding="utf-8")
     policy = "default-src 'none'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
     for tag, text in re.findall(r"<(script|style)>(.*?)</\1>", page, re.DOTALL):

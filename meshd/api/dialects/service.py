@@ -13,11 +13,11 @@ from msgspec import Struct
 
 from meshd.api.answer_headers import generation_time_untrusted
 from meshd.api.attachments.notes import ignored_headers
-from meshd.api.dialects import ollama
+from meshd.api.dialects import anthropic, ollama, responses
 from meshd.api.dialects.ollama_fields import OLLAMA_PREFIX
-from meshd.api.dialects.reply import Completion, EventSplitter, Json, ReplyStamp, json_untrusted
+from meshd.api.dialects.reply import Completion, EventSplitter, Json, json_untrusted
 from meshd.api.dialects.request import Translation
-from meshd.api.fields import Fields, read_json
+from meshd.api.fields import read_json
 from meshd.api.http.message import (
     Handler,
     HeadedWriter,
@@ -33,6 +33,7 @@ from meshd.api.http.message import (
 from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat, is_comment
 from meshd.errors import BadFrame, leaf_error
 
+_ERRORS: Final = {"/v1/messages": anthropic.ERRORS, "/v1/responses": responses.ERRORS, OLLAMA_PREFIX: ollama.ERRORS}
 _STRING_OR_INFINITY: Final = re.compile(r'("(?:[^"\\]++|\\.)*+")|Infinity')
 _MARKUP: Final = re.compile(r"[<\[]")  # how control tokens begin
 
@@ -43,29 +44,7 @@ class _Tokenized(Struct, frozen=True):
 
 def error_format(path: str) -> ErrorFormat:
     """Return the error format of the dialect that a path belongs to."""
-    if path.startswith("/v1/messages"):
-        from meshd.api.dialects import anthropic  # noqa: PLC0415 - the daemon stays small until somebody asks
-
-        return anthropic.ERRORS
-    if path.startswith("/v1/responses"):
-        from meshd.api.dialects import responses  # noqa: PLC0415 - the same
-
-        return responses.ERRORS
-    return ollama.ERRORS if path.startswith(OLLAMA_PREFIX) else OPENAI_ERRORS
-
-
-def read_messages(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
-    """Translate a request of Anthropic's dialect."""
-    from meshd.api.dialects import anthropic  # noqa: PLC0415 - as above
-
-    return anthropic.read_messages(fields, stamp)
-
-
-def read_response(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
-    """Translate a request of the Responses API."""
-    from meshd.api.dialects import responses  # noqa: PLC0415 - as above
-
-    return responses.read_response(fields, stamp)
+    return next((errors for prefix, errors in _ERRORS.items() if path.startswith(prefix)), OPENAI_ERRORS)
 
 
 async def passed_through(core: Handler, request: Request, writer: Writer) -> Response | None:
@@ -104,8 +83,6 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
 
 async def count_tokens(core: Handler, request: Request, writer: Writer) -> Response:
     """Answer ``POST /v1/messages/count_tokens`` with the length of the prompt."""
-    from meshd.api.dialects import anthropic  # noqa: PLC0415 - as above
-
     body, ignored = anthropic.read_prompt(read_json(request.body))
     tokens = await _tokenize(core, body, request, writer)
     if isinstance(tokens, Response):

@@ -18,6 +18,7 @@ from meshd.directory import Member
 from meshd.hosting.reports.hive import view_of
 from meshd.hosting.reports.views import hive_document, http_of, members_of, peers_document, role_of, url_address
 from meshd.planning.capacity import usual_weights_mb
+from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents
 from meshd.status.documents import RoomDocument, StatusDocument, to_json
 from meshd.vocabulary import NodeStatus
@@ -61,8 +62,6 @@ class RoomDocumentCache:
             what_if=hive.sole_holders,
             events=recent,
         )
-        from meshd.status.doctor.diagnosis import diagnose  # noqa: PLC0415 - only the dashboard and `doctor` need it
-
         findings = diagnose(Documents.of(room, usual_weights_mb))
         return structs.replace(room, findings=findings, events=recent[-EVENTS:] if events else UNSET)
 

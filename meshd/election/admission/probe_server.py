@@ -13,7 +13,6 @@ from typing import Final
 
 import trio
 
-from meshd import system
 from meshd.election.admission.book import ProbeGate
 from meshd.election.admission.messages import ProbeAnswer, ProbeRequest, SpotAnswer, SpotRows
 from meshd.election.admission.qspec import ProbeStep, probe_steps, sitting_s
@@ -202,7 +201,6 @@ class ProbeServer:
         finally:
             self._gate.leave(peer)
             self._freed.unpark()
-            system.trim_heap()  # the copies of its rows have taken a megabyte or more
 
     async def _spot(self, message: Message) -> Message:
         asked = SpotRows.read_untrusted(message)

@@ -13,7 +13,6 @@ from typing import Any, Final
 
 import trio
 
-from meshd import system
 from meshd.directory import Directory, Member
 from meshd.election.admission.book import Subject, VerdictBook, subject_of
 from meshd.election.admission.messages import ProbeAnswer, ProbeRequest
@@ -112,7 +111,6 @@ class Prober:
 
     async def _probe(self, subject: Subject) -> None:
         await self._bring_verdict(subject)
-        system.trim_heap()  # as the probed node does
         self.wake()  # the next may go out
 
     async def _bring_verdict(self, subject: Subject) -> None:

@@ -41,6 +41,7 @@ from meshd.hosting.replica.serving import ServingService
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
 from meshd.inference.engines import ENGINES, engine_of
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.links.interface import Links, Message, Stream
@@ -379,8 +380,6 @@ def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
     """Return a drafter that runs the rehearsal model itself, and makes some draft tokens wrong on purpose."""
     if large is None:
         raise ModelRefused("it drafts only for the synthetic test model")
-    from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - a megabyte that real models do not need
-
     draft, spec = parse_hash_draft(name), large.spec
     engine = HashEngine(spec, spec.whole, seed=large.seed, step_ms=draft.step_ms)
     return LocalDrafter(engine, spec.vocab_size, lambda choice: draft.guess(choice.position, choice.token))

@@ -22,7 +22,6 @@ from typing import Final
 
 import trio
 
-from meshd import system
 from meshd.errors import MeshdError, ModelRefused, StoreMissing
 from meshd.eventlog import EventLog
 from meshd.hosting.wakeup import Wakeup
@@ -198,7 +197,6 @@ class IntegrityService:
     async def _scrub_once(self, folder: Path) -> None:
         """Check the tensors that nobody else has, one at a time with rests, and on the disk instead of in its cache."""
         await self._check_small_files()
-        system.trim_heap()  # the backup was in memory
         checks = await in_store_thread(_checks, folder)
         for tensor in (await in_store_thread(_open, folder)).checkpoint.tensors.values():
             await self.polled.until(lambda: self._served.stage.loading is None)  # a load needs all of the disk

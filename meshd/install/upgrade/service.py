@@ -19,7 +19,7 @@ from meshd.errors import BadFrame, Conflict, Forbidden, LinkLost, MeshdError, St
 from meshd.eventlog import EventLog
 from meshd.inference.llama_engine.kernels import build
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.upgrade import consent, mailbox, trial
+from meshd.install.upgrade import builds, consent, mailbox, trial
 from meshd.install.upgrade.messages import AskBuild, AskWheel, BuildVerdict, BuildWheel, NodeBuild, Phase, TryBuild
 from meshd.install.wheel import own_build, own_wheel, with_kernels
 from meshd.links.interface import Links, Message, Stream
@@ -166,8 +166,6 @@ class UpgradeService:
         self._nursery.start_soon(self._prepare, sent, functools.partial(self._withdrawal, sender))
 
     async def _prepare(self, sent: BuildWheel, refusal: Callable[[], str]) -> None:
-        from meshd.install.upgrade import builds  # noqa: PLC0415 - upgrades are rare, and the daemon must stay small
-
         if self._prepared is not None:  # by a command that was interrupted
             await trio.to_thread.run_sync(shutil.rmtree, self._prepared[1], True)
         try:

@@ -17,10 +17,11 @@ import hashlib
 import io
 import json
 import os
+import zipfile
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from meshd import system
 from meshd.errors import ModelRefused, StateError, StoreFull
@@ -29,9 +30,6 @@ from meshd.models.formats.checkpoint import QSPEC_FILE, read_raw_header
 from meshd.models.formats.digest import verify_small_files
 from meshd.models.storage import repair_log
 from meshd.models.storage.own_files import BACKUP_FILE, MODEL_FOLDER, own_names
-
-if TYPE_CHECKING:
-    import zipfile
 
 _SMALL: Final = (".json", ".jinja", ".txt")
 _LOCK_WAIT_S: Final = 60.0
@@ -57,8 +55,6 @@ class _Backup:
 
 def back_up(folder: Path, known_qspec: str = "") -> None:
     """Write the backup of a folder that is known to be sound. ``known_qspec``: the qspec's hash, if it stays. Raises OSError."""
-    import zipfile  # noqa: PLC0415 - every daemon imports this module, and must stay small
-
     table, packed = _Table({}, {}), io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
         for name in _covered(folder):
@@ -179,8 +175,6 @@ def _renew(folder: Path) -> list[repair_log.RepairEvent]:
 
 def _open(folder: Path) -> _Backup | None:
     """Read a folder's backup; None if there is none, or a damaged one."""
-    import zipfile  # noqa: PLC0415 - every daemon imports this module, and must stay small
-
     stated = table = packed = b""
     with contextlib.suppress(FileNotFoundError), unless_rotten(), (folder / BACKUP_FILE).open("rb") as file:
         stated = file.readline()
