@@ -1,7 +1,8 @@
-"""The context length that a room announces for a model: the longest session that its best route holds when idle. Pure.
+"""The context length that a room announces for a model: the most that its best route holds when idle.
 
-Clients discard their history when a prompt is too long, so a shortage that may pass must not shorten the context. It keeps its
-value for `HOLD_S` after a node of that route has gone. Times are monotonic seconds.
+Clients discard their history when a prompt is too long, so a temporary shortage must not shorten the context. The
+length is therefore kept for `HOLD_S` after a node of that route disappears. This module is pure, and times are
+monotonic seconds.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ from meshd.planning.node_memory import released_tokens
 from meshd.status import coverage
 from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, NodeStatus
 
-SHORT_TOKENS: Final = 32_768  # a context below this is too short for documents and coding agents
-HOLD_S: Final = 120.0  # long enough for a device to restart and load its layers
+SHORT_TOKENS: Final = 32_768  # A shorter context is too small for documents and coding agents.
+# The context length is kept this long after a node disappears, so the node can restart and load its layers.
+HOLD_S: Final = 120.0
 
 
 def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[NodeId]]:
@@ -31,9 +33,9 @@ def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[No
 
 
 def context_with_q8(directory: Directory, spec: ModelSpec) -> int:
-    """Return the context that the present holders would give with the KV cache in q8.
+    """Return the context length that the current nodes would support with a q8 KV cache.
 
-    It is 0 unless the context is short now, and that one is longer.
+    Returns 0 unless the context is currently short and q8 would make it longer.
     """
     tokens = best_route(directory, spec)[0]
     if not 0 < tokens < min(spec.context, SHORT_TOKENS) or spec.dtype not in GGUF or kv_type_of(spec) == Q8:
@@ -49,7 +51,7 @@ def context_with_q8(directory: Directory, spec: ModelSpec) -> int:
 
 
 def advertised_context(directory: Directory, digest: str, num_layers: int) -> int:
-    """Return the best route's context length for a model that this node does not serve; 0 if its holders do not say."""
+    """Return the best route's context length for a model that this node does not serve, or 0 if none is advertised."""
     return _widest(directory.focused(digest), digest, num_layers, lambda member, _: member.advert.offer.kv_tokens)[0]
 
 
@@ -61,7 +63,7 @@ def _widest(
         for member in directory.members.values()
         if _present(member) and member.advert.offer.digest == digest and (layers := member.advert.offer.layers)
     ]
-    holders += [  # a spare that is needed holds as many tokens as its node's own layers
+    holders += [  # Spares fill the gaps. A spare has the same token capacity as its node's loaded layers.
         (spare.advert.offer.kv_tokens, spare.node_id, part)
         for gap in coverage.missing((layers for _, _, layers in holders), LayerRange(0, max(num_layers, 1)))
         for spare in directory.spares(digest)
@@ -85,7 +87,7 @@ def _present(member: Member) -> bool:
 def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
     """Return the context length, in tokens, that a member can hold in ``layers``.
 
-    It comes from the member's advert, or else from the way in which its older release divides memory.
+    Older releases do not advertise this value, so for them it is derived from how they allocate memory.
     """
     advert = member.advert
     if advert.offer.kv_tokens or not advert.capability.capacity_mb:
@@ -108,7 +110,7 @@ class AnnouncedContext:
     def follow(self, directory: Directory, spec: ModelSpec, now: float) -> bool:
         """Update the context length from the room's best route.
 
-        Return False if the last route says nothing about the next: the model is idle, or was never loaded.
+        Returns False if there is no route to go by, because the model is idle or was never loaded.
         """
         tokens, nodes = best_route(directory, spec)
         members = [directory.get(node) for node in self._nodes]

@@ -1,7 +1,7 @@
-"""Effects that the chain's pure cores return to their shells. Plain data.
+"""The actions that the pure state machines return for their I/O layers to perform.
 
-Both cores return `Send`. Hops return `Begin`, `Compute`, `Abort`, `ReadLog`, `TakeOver`, `Vacate` and `Forget`. The entry's
-session returns the rest.
+Hops return `Begin`, `Compute`, `Abort`, `ReadLog`, `TakeOver`, `Vacate` and `Forget`. The entry node's session returns
+the rest, and both return `Send`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Begin(Struct, frozen=True):
     attempt: int
     opening: Opening
     wanted: Transcript
-    generation: int = 0  # of the engine that is asked
+    generation: int = 0  # This identifies the engine instance to query.
 
 
 class ReadLog(Struct, frozen=True):
@@ -116,7 +116,7 @@ class Recovered(Struct, frozen=True):
 
 
 class Finish(Struct, frozen=True):
-    """End the request with a complete answer. ``reason``: stop or length."""
+    """Finish the request successfully. ``reason`` is "stop" or "length"."""
 
     reason: str
 

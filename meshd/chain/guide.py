@@ -1,11 +1,11 @@
-"""Guides: the data beyond `Sampling` that the exit needs for constrained sampling, or to score a prompt. Pure.
+"""Guides: the extra data that the exit stage needs for constrained sampling or prompt scoring.
 
-A guide travels with each step that draws. It holds the constraint and the whole answer until that exit has replied once, and then
-only the new ids, which a speculative step has in `Step.recent` and `Step.guess`. An exit that cannot follow a guide ignores
-the step, and the entry sends a lost step again in full.
+Every step that samples carries a guide. It holds the constraint and the whole response until that exit stage has
+replied once, and then only the new ids (which a speculative step has in `Step.recent` and `Step.guess`). An exit stage
+that cannot apply an incremental guide ignores the step, and the entry node resends it in full.
 
-Released hops drop the fields that they do not know, but pass on a step's history. So a guide travels at the end of the history,
-and only the exit must be of a version that reads it.
+Older releases drop unknown fields, but forward a step's token history. The guide is therefore appended to the history,
+and only the exit stage needs to support it.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from meshd.errors import BadFrame
 from meshd.inference.engine import Constraint
 from meshd.links.codec import Position, TokenId, pack, unpack_untrusted
 
-_MARK: Final = (1 << 31) - 1  # in no vocabulary
+_MARK: Final = (1 << 31) - 1  # This id is in no vocabulary, so it can mark a history that ends with a guide.
 
 
 class Guide(Struct, frozen=True, array_like=True):
-    """A step's instructions to the exit for constrained sampling, or for scoring a prompt.
+    """The data that the exit stage needs for constrained sampling or prompt scoring in one step.
 
-    ``ids`` continue the answer after its first ``known`` ids. ``constraint`` None: as before. ``targets``: see `Run`.
+    ``ids`` continue the response after its first ``known`` tokens. A ``constraint`` of None keeps the previous one. See
+    `Run` for ``targets``.
     """
 
     constraint: Constraint | None
@@ -54,7 +55,7 @@ class Guide(Struct, frozen=True, array_like=True):
 
 
 def split_history_untrusted(history: bytes) -> tuple[bytes, Guide | None]:
-    """Return the ids of a step's history, and the guide behind them."""
+    """Split a step's history into its token ids and the appended guide, if any."""
     if int.from_bytes(history[-4:], "little") != _MARK:
         return history, None
     size = int.from_bytes(history[-8:-4], "little")

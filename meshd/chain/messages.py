@@ -1,21 +1,21 @@
-"""The wire messages between a session's entry and its hops. Pure.
+"""The wire messages between a session's entry node and its hops (pipeline stages).
 
-A hop's address is (node, layers): one node may serve two ranges of one session. ``attempt`` counts the routes that the entry has
-tried and ``seq`` its steps; both only grow, and (attempt, seq) orders everything a hop is asked to do. Positions are absolute; a
-step's rows are the positions ``[start, start + n)``.
+A hop is addressed by (node, layers), because one node may serve two ranges of a session. ``attempt`` numbers the routes
+that the entry node has tried, and ``seq`` its steps. Both only grow, so (attempt, seq) orders all of a hop's work.
+Positions are absolute, and a step has one row for each token position in ``[start, start + n)``.
 
 Message flow:
 
-* entry -> hop 0 -> ... -> exit: `Step`, its route shortened by one at each hop;
-* a hop whose state ends before a step's start -> the step's sender: `Need`; the answer is `Fill`: rows to compute, to keep and
-  not to pass on;
-* the exit -> the entry: `Reply`; a hop that lost its next, or cannot serve -> the entry: `Lost`;
-* when progress is missing, the entry -> every hop: `Ask`; the answer is `Progress`;
-* the entry -> every hop before the first step of a long prompt: `Open`; the answer is `Opened`;
-* after a wrong guess, the entry -> every hop: `Void`; a hop that cannot run a step of guesses -> the entry: `Skipped`;
-* the entry -> every hop: `End`.
+* `Step` travels from the entry node through all hops, each of which removes itself from the route.
+* A hop that lacks earlier rows sends `Need` upstream and receives `Fill`, whose rows it computes but does not forward.
+* The exit stage sends `Reply` to the entry node. A hop that cannot continue or reach the next hop sends it `Lost`.
+* When progress stalls, the entry node sends `Ask` to every hop and receives `Progress`.
+* Before a long prompt, the entry node sends `Open` to every hop and receives `Opened`.
+* After a rejected draft, the entry node sends `Void` to every hop. A hop that cannot run a speculative step reports
+  `Skipped`.
+* Finally, the entry node sends `End` to every hop.
 
-Durations are milliseconds.
+Durations are in milliseconds.
 """
 
 from __future__ import annotations
@@ -55,29 +55,30 @@ from meshd.vocabulary import Hop, LayerRange, Route, SessionId
 
 MAX_HOPS: Final = 32
 MAX_STANDBYS: Final = 8
-MAX_ROWS: Final = 4096  # in one message
+MAX_ROWS: Final = 4096  # One message carries at most this many token positions.
 MAX_CHOICES: Final = 64
-MAX_GUESS: Final = 32  # under way at once
+MAX_GUESS: Final = 32  # A request has at most this many draft tokens in flight.
 MAX_DETAIL: Final = 200
 MAX_PLAN_BYTES: Final = 8 << 10
-PLANS_KEPT: Final = 128  # twice as many sessions as a node has by default; 2 kB each
+PLANS_KEPT: Final = 128  # The cache of decoded plans (2 kB each) covers twice a node's default session limit.
 
 _Name = Annotated[str, Meta(max_length=128)]
 _Guess = Annotated[tuple[TokenId, ...], Meta(max_length=MAX_GUESS)]
 _Rank = Annotated[int, Meta(ge=0, lt=1 << 62)]
-_FlatHop = tuple[HexNodeId, int, int, Count]  # node, first layer, end layer, generation
+_FlatHop = tuple[HexNodeId, int, int, Count]  # The items are the node, first layer, end layer and engine generation.
 _FlatRoute = Annotated[list[Any], Meta(min_length=1, max_length=MAX_HOPS)]
 
 
 class Plan(Struct, frozen=True, dict=True):
-    """The fields that all steps of an attempt to one hop have in common, such as the session and the route.
+    """The fields shared by all steps of an attempt to one hop, such as the session and the route.
 
-    ``route`` begins with the receiver; ``origin`` is the range of the sending hop (None: the entry). A plan travels as one value
-    of bytes in every step. Both ends cache it: the sender its encoded bytes, the receiver the decoded object.
+    ``route`` starts with the receiver, and ``origin`` is the sender's layer range, or None for the entry node. Every
+    step carries its plan as one byte string. The sender caches the encoded form, and the receiver the decoded one.
 
-    ``rank`` orders sessions when a hop is full (`request_limit.py`); it is 0 if a released node made or passed on the plan.
-    ``queues``: the entry has found no other replica, so a hop without memory keeps the step until it has some. ``answers``
-    belongs to the schedule (`inference/schedule.py`); a released node neither reads it nor passes it on.
+    ``rank`` is the queue priority when a hop is full (`request_limit.py`), or 0 if an older release created or
+    forwarded the plan. ``queues`` asks a hop that is out of memory to queue the step, because no other replica is
+    available. ``answers`` locates earlier responses in the prompt (`inference/schedule.py`); older releases neither
+    read nor forward it.
     """
 
     session: HexSessionId
@@ -92,7 +93,7 @@ class Plan(Struct, frozen=True, dict=True):
     rank: _Rank = 0
     queues: bool = False
     answers: Answers = ()
-    spans: Spans = ()  # of the prompt's pictures
+    spans: Spans = ()  # These are the token ranges of the prompt's images.
 
     @cached_property
     def onward(self) -> Plan:
@@ -107,7 +108,8 @@ class Plan(Struct, frozen=True, dict=True):
             for name, value in structs.asdict(self).items()
             if value or name not in ("rank", "queues", "answers", "spans")
         }
-        *fields["sampling"], window = structs.astuple(self.sampling)  # the first release refuses a tenth value
+        # Send the penalty window separately, because the first release rejects a tenth sampling value.
+        *fields["sampling"], window = structs.astuple(self.sampling)
         if window:
             fields["penalty_window"] = window
         return pack({**fields, "route": [_flat(hop) for hop in self.route]})
@@ -137,20 +139,20 @@ def _hop_untrusted(value: object) -> Hop:
 
 
 class Trace(Struct, frozen=True, array_like=True):
-    """One hop's timing of a step: ``hold_ms`` from arrival to departure includes ``compute_ms``.
+    """One hop's timing of a step. ``hold_ms`` runs from arrival to departure, and includes ``compute_ms``.
 
-    ``filled`` counts replayed rows. ``windows``: rows are equal computed together or singly, so drafts may be sent.
-    ``others`` counts the other sessions at that node.
+    ``filled`` counts replayed tokens. ``windows`` is True if the hop's results are batch-invariant, so that drafts may
+    be sent. ``others`` counts the node's other sessions.
     """
 
     compute_ms: Finite
     hold_ms: Finite
     filled: Position
     windows: bool
-    copied: Position = 0  # rows that came from a copy
+    copied: Position = 0  # This many positions were restored from a replicated KV cache.
     standbys: Annotated[
         tuple[tuple[HexNodeId, LayerRange], ...], Meta(max_length=MAX_STANDBYS)
-    ] = ()  # sent when they change
+    ] = ()  # The standbys are included only when they change.
     others: Count = 0
 
 
@@ -168,12 +170,13 @@ class _StepExtras(Struct):
 
 
 class Step(Payload, frozen=True):
-    """The message that asks a hop to run rows through its layers.
+    """The message that asks a hop to run ``n`` token positions (rows) through its layers.
 
-    ``emit`` trailing positions are drawn at the exit. ``n`` 0 prepares: the receiver fills itself up to ``start``, then asks the
-    same of its next; the running session is not touched by it. ``trail`` is what the hops before the receiver did. ``guess``
-    holds the unconfirmed ids, which end with the step's last row. They begin before ``start`` if earlier guesses are still under
-    way. ``recent`` holds the ids before `final`, as far back as a hop may hold drafts (`hop.HeldSteps`).
+    The exit stage samples the last ``emit`` positions. A step with ``n`` = 0 only prepares a route: each hop in turn
+    builds its state up to ``start``, without disturbing the running session. ``trail`` holds the timings of the
+    upstream hops. ``guess`` holds the unverified draft tokens, which end with the step's last row, and begin before
+    ``start`` if earlier drafts are still in flight. ``recent`` holds the ids before `final`, as far back as a hop may
+    hold drafts (`hop.HeldSteps`).
     """
 
     KIND = "chain.step"
@@ -193,8 +196,9 @@ class Step(Payload, frozen=True):
     guess: _Guess = ()
     recent: _Guess = ()
     guide: Guide | None = None
-    drafts: DraftCount = 0  # so many guesses are wanted of the exit's draft head
-    draft_width: Annotated[int, Meta(ge=0, le=MAX_DRAFTS + 1)] = 0  # see `first_drafts`
+    drafts: DraftCount = 0  # The exit stage's MTP head is asked for this many draft tokens.
+    # The MTP head returns its drafts in groups of this size (see `first_drafts`).
+    draft_width: Annotated[int, Meta(ge=0, le=MAX_DRAFTS + 1)] = 0
 
     def __post_init__(self) -> None:
         if self.emit > self.n or (self.guess and not self.n) or len(self.recent) > self.final:
@@ -256,15 +260,16 @@ class Step(Payload, frozen=True):
 
     @property
     def first_drafts(self) -> int:
-        """How many of the ``drafts`` the token waits for: those that fill a step of ``draft_width`` rows with it.
+        """The number of draft tokens that are returned together with the sampled token.
 
-        The others follow its reply, ``draft_width`` at a time. Released nodes drop that field, and then it waits for all.
+        With that token, they fill a step of ``draft_width`` rows. The rest follow the reply, ``draft_width`` at a time.
+        Older releases drop that field, in which case the token waits for all drafts.
         """
         return min(self.drafts, self.draft_width - 1) if self.draft_width else self.drafts
 
     @property
     def layers(self) -> LayerRange:
-        """The receiver's range."""
+        """The layer range of the receiving hop."""
         return self.plan.route[0].layers
 
 
@@ -274,9 +279,10 @@ class _OfAttempt(Payload, frozen=True):
 
 
 class Need(_OfAttempt, frozen=True):
-    """A hop's request for rows that it lacks.
+    """A hop's request for input rows that it is missing.
 
-    The sending hop ``layers`` has ``have`` positions and wants those up to ``upto`` from the hop ``origin`` (None: entry).
+    The hop for ``layers`` has ``have`` positions, and requests those up to ``upto`` from the hop ``origin``, or from
+    the entry node if that is None.
     """
 
     KIND = "chain.need"
@@ -310,12 +316,11 @@ class Fill(_OfAttempt, frozen=True):
 
 
 class Reply(_OfAttempt, frozen=True):
-    """The exit's answer to a step.
+    """The exit stage's reply to a step, confirming that all positions up to ``end`` are computed.
 
-    The exit computed everything up to ``end``; ``choices`` are what the step asked to draw. ``prepared``: n was 0.
-
-    ``guess`` as in the step: a choice counts only if every guess before its position came true. ``drafts`` and
-    ``draft_ms`` as in `Ran`. ``drafts_follow``: the step's ``draft_width`` has reached an exit that heeds it.
+    ``choices`` are the sampled tokens, and ``prepared`` marks the reply to an empty step. ``guess`` echoes the step's
+    draft tokens; a choice is valid only if all drafts before it were accepted. See `Ran` for ``drafts`` and
+    ``draft_ms``. ``drafts_follow`` is True if the exit stage received and supports ``draft_width``.
     """
 
     KIND = "chain.reply"
@@ -333,7 +338,7 @@ class Reply(_OfAttempt, frozen=True):
 
     @property
     def only_guesses(self) -> bool:
-        """Whether it follows the step's reply, and only brings its ``drafts`` again, with further ones."""
+        """Whether this is a follow-up to the step's reply, carrying only an extended list of draft tokens."""
         return bool(self.drafts) and not self.choices
 
     def to_wire(self) -> object:
@@ -341,7 +346,7 @@ class Reply(_OfAttempt, frozen=True):
 
 
 def guesses_held(guess: tuple[int, ...], choices: tuple[Choice, ...]) -> bool:
-    """Whether a step's draft tokens were all right: each of its ``choices`` but the last equals the next row's guess."""
+    """Return whether all of a step's draft tokens match the tokens that were sampled for their positions."""
     return all(choice.token == token for choice, token in zip(reversed(choices[:-1]), reversed(guess), strict=False))
 
 
@@ -368,17 +373,17 @@ class LossReason(StrEnum):
     REFUSED = "refused"
     SILENT = "silent"
     FULL = "full"
-    STALE = "stale"  # another range, model or engine generation than the step names
+    STALE = "stale"  # The node's layer range, model or engine generation differs from the step's.
     ENGINE = "engine"
-    ROWS = "rows"  # it sent rows that no honest stage makes
-    GRAMMAR = "grammar"  # the request's own fault: every exit would fail
+    ROWS = "rows"  # The node sent hidden states that a correct stage could not produce.
+    GRAMMAR = "grammar"  # The request's grammar is at fault, so it would fail on any exit stage.
 
 
 class Lost(_OfAttempt, frozen=True):
-    """Reports that the hop ``layers`` at ``node`` cannot go on with ``attempt``.
+    """Reports that the hop for ``layers`` on ``node`` cannot continue with ``attempt``.
 
-    ``passing``: it is full of sessions that will end, or of a draft model that leaves, and this one may wait for that as
-    long as it takes. With RESET: the sender has a new connection to ``node``, and only messages are lost.
+    ``passing`` marks a temporary condition. With FULL, other sessions or a draft model will free memory, and the
+    request may wait indefinitely. With RESET, the sender has reconnected to ``node``, and only messages were lost.
     """
 
     KIND = "chain.lost"
@@ -413,8 +418,11 @@ class Phase(StrEnum):
 
 
 class Progress(_OfAttempt, frozen=True):
-    """The answer to `Ask` by the hop ``layers``; ``have`` is how many positions it holds. ``tick`` changes while its engine
-    computes, for this session or another (0: not known). ``backlog`` counts the rows of other sessions' prefills there."""
+    """A hop's reply to `Ask`, reporting that it holds ``have`` positions.
+
+    ``tick`` changes whenever its engine computes for any session, and is 0 if unknown. ``backlog`` counts other
+    sessions' prefill tokens on that node.
+    """
 
     KIND = "chain.progress"
     SPARSE = ("tick", "backlog")
@@ -449,11 +457,13 @@ class Open(_OfAttempt, frozen=True):
     tenant: _Name
     reserve_tokens: Position = field(name="reserve")
     ids: bytes = b""
-    answered: Position = 0  # the last ids are those of a resumed answer; only for hops that have a layout
-    rank: _Rank = 0  # as in `Plan`
-    answers: Answers = ()  # as in `Plan`; they travel as bytes, because a head's lists are short
+    # This many trailing ids belong to a resumed response. Only hops with KV replication get them.
+    answered: Position = 0
+    rank: _Rank = 0  # This is the queue priority, as in `Plan`.
+    # These ranges of earlier responses are sent as bytes, because lists in a message header must be short.
+    answers: Answers = ()
     marks: Marks = ()
-    instructions: Position = 0  # as in `Transcript`
+    instructions: Position = 0  # This is the length of the system prompt, as in `Transcript`.
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4 or 4 * self.answered > len(self.ids):
@@ -477,14 +487,15 @@ class Opened(_OfAttempt, frozen=True):
 
     layers: LayerRange
     have: Position
-    foreign: HexNodeId | None = None  # a node of another arithmetic that computed some of them
-    lost: _Name = ""  # why it has no more (`Reuse`); released nodes do not say
+    foreign: HexNodeId | None = None  # If set, this node computed some of the positions with different numerics.
+    lost: _Name = ""  # This is the reason for a cache miss (see `Reuse`). Older releases leave it empty.
 
 
 class Transcribe(Packed, frozen=True):
-    """Tells a hop the session's final tokens, so that a resume or a chat's next turn can find its KV state.
+    """Sends a hop the session's committed tokens, so that a resume or a later turn can find its KV state.
 
-    A replacement finds the state of a cached prompt by them. Only for hops that have a layout or follow turns.
+    A replacement hop also uses them to look up a cached prompt. The message goes only to hops that support KV
+    replication or response caching.
     """
 
     KIND = "chain.transcribe"

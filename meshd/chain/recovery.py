@@ -24,20 +24,20 @@ class Replicas(Protocol):
     def replace(
         self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float, spares: bool = False
     ) -> Route | None:
-        """Return hops that cover exactly ``layers``. With ``spares``, those run the layers that no other node has."""
+        """Return hops that cover exactly ``layers``, or None. With ``spares``, spares run the layers that no replica has."""
         ...
 
     def on_disks(self, missing: Iterable[LayerRange], avoid: Collection[NodeId]) -> bool:
         """Whether nodes outside ``avoid`` have the ``missing`` layers on disk, but do not yet run them as spares."""
 
     def pending(self, layers: LayerRange) -> bool:
-        """True when a live node holds some of ``layers`` and is about to be proven."""
+        """Return whether a live node holds some of ``layers`` and is about to be verified."""
         ...
 
     def arith(self, hop: Hop) -> str: ...
 
     def has_spare(self, hop: Hop) -> bool:
-        """Whether ``hop`` is from a disk, and its spare still takes work."""
+        """Return whether ``hop`` runs from disk on a spare that still accepts work."""
         ...
 
     def unwell(self) -> set[NodeId]:
@@ -51,7 +51,7 @@ class Replicas(Protocol):
         ...
 
     def awaits_copy(self, hop: Hop) -> bool:
-        """Whether ``hop`` replicates its state, and no copy of it is known on its node."""
+        """Return whether the node of ``hop`` supports KV replication but is not yet known to have the hop's state."""
         ...
 
     def stamp(self, node: NodeId) -> tuple[int, int] | None:
@@ -61,23 +61,23 @@ class Replicas(Protocol):
     def draining(self, node: NodeId) -> bool: ...
 
     def must_leave(self, node: NodeId) -> bool:
-        """Whether the node drains or computes wrongly, so that an answer leaves it even if its tokens may change."""
+        """Return whether the node is draining or failed verification, so requests must leave even if their tokens change."""
         ...
 
     def copies(self, node: NodeId) -> bool:
-        """Whether the node replicates its state, and so knows the messages for that."""
+        """Return whether the node supports KV cache replication."""
         ...
 
     def follows_turns(self, node: NodeId) -> bool:
-        """Whether the node can cache a chat's answer for its next turn (`Offer.follows_turns`)."""
+        """Return whether the node can cache a response for the chat's next turn (`Offer.follows_turns`)."""
         ...
 
     def stand_by(self, layers: LayerRange, standbys: Iterable[tuple[NodeId, LayerRange]]) -> None:
-        """Note where the copies of the hop ``layers`` are. `replace` prefers those nodes."""
+        """Record which standbys hold the replicated KV cache for ``layers``. `replace` prefers those nodes."""
         ...
 
     def expected_s(self, route: Route, rows: int) -> float:
-        """Return the advertised time for ``rows`` rows through ``route``, and its way between sites; 0 if unknown."""
+        """Return the advertised seconds for ``rows`` tokens on ``route``, including cross-site latency, or 0 if unknown."""
         ...
 
     def far_ms(self, node: NodeId) -> float:
@@ -96,7 +96,7 @@ class Swap:
     to: NodeId
     reason: str
     exact: bool
-    from_disk: bool = False  # some of the layers run at a spare now
+    from_disk: bool = False  # This is True if some of the layers now run on a spare.
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +169,7 @@ def merged(route: Route, nodes: Collection[NodeId]) -> Route:
 
 
 def joined(route: Route, node: NodeId) -> Route:
-    """Return ``route`` with the hops of each engine of ``node`` as one, which takes the layers between them too."""
+    """Return ``route`` with all hops in each engine of ``node`` merged into one, including the layers between them."""
     hops = list(route)
     for generation in {hop.generation for hop in route if hop.node_id == node}:
         if places := [at for at, hop in enumerate(hops) if (hop.node_id, hop.generation) == (node, generation)]:
@@ -208,24 +208,25 @@ def _cover(
     return None
 
 
-# --- evidence of failure ----------------------------------------------------------------------------------------------
-# A node is tried at most twice per token or prefill chunk (once if silent or full), so two dead replicas cannot alternate
-# for ever. A new epoch or engine generation clears its record, and so does the end of a hiccup (`entry/hiccups.py`).
+# --- failure detection ---
+# A node is tried at most twice per token or prefill chunk (once if silent or full), so two failed replicas cannot
+# alternate for ever. Its record is cleared by a new epoch or engine generation, or when it returns from a brief outage
+# (`entry/hiccups.py`).
 
 PENALTY_S: Final = 30.0
-QUIET_S: Final = 0.45  # a watched node answers a PING every 0.25 s
-SILENCE_S: Final = 1.5  # a node silent this long is replaced
+QUIET_S: Final = 0.45  # Silence this long means a missed PING, since a monitored node answers one every 0.25 s.
+SILENCE_S: Final = 1.5  # A node that is silent for this long is replaced.
 
 Stamp = tuple[int, int]
-"""(epoch, generation): changes when the node or its engine restarts."""
+"""A node's (epoch, generation) pair, which changes when the node or its engine restarts."""
 
 
 @dataclass(slots=True)
 class _Case:
-    why: LossReason | None  # None: slow or draining
+    why: LossReason | None  # None means that the node is only slow or draining.
     at: float
     stamp: Stamp | None
-    times: int  # losses since the last token
+    times: int  # This counts the node's failures since the last token.
 
     @property
     def hopeless(self) -> bool:
@@ -282,10 +283,10 @@ class NodeFailures:
 
 
 class HopLiveness:
-    """Failure detector for hops: when each watched node was last heard, or its watch began.
+    """A failure detector for hops, based on when each monitored node last sent traffic.
 
-    Silence means death only for a node that was heard before or must be reached from here (``direct``). Other hops are reported
-    by their neighbours. A far node may be silent for its `allowance_s` longer.
+    Silence counts as failure only for a node that has responded before or must be reachable from here (``direct``).
+    Failures of other hops are reported by adjacent hops. A node at another site gets an extra `allowance_s`.
     """
 
     def __init__(self, self_id: NodeId, far_ms: Callable[[NodeId], float]) -> None:
@@ -325,7 +326,7 @@ class HopLiveness:
         return self._due(node) + SILENCE_S
 
     def reached(self, node: NodeId) -> bool:
-        """Whether this node has heard ``node`` itself."""
+        """Return whether this node is in direct contact with ``node``."""
         return node == self._self or node in self._reached
 
     def quiet(self, node: NodeId, now: float) -> bool:
@@ -333,7 +334,7 @@ class HopLiveness:
         return node != self._self and node in self._heard and now >= self._due(node) + QUIET_S
 
     def unheard_since(self, node: NodeId, at: float) -> bool:
-        """Whether a node that this one reaches has sent nothing after ``at``."""
+        """Return whether a directly connected node has sent nothing since ``at``."""
         return node != self._self and node in self._reached and self._heard[node] <= at
 
     def _due(self, node: NodeId) -> float:
@@ -350,7 +351,7 @@ class HopLiveness:
 # 5. Spares, unless a replica is only full. No hedge takes one: it is slower than any replica, and would be woken in vain.
 
 COPY_S: Final = 7.0
-"""An answer stays on the disk so long for its copy to reach a new replica. The rest is computed again."""
+"""A request stays on a spare for up to this long while its KV cache is replicated. The remainder is recomputed."""
 
 
 class ReplacementPolicy:
@@ -362,7 +363,8 @@ class ReplacementPolicy:
         self._failures = NodeFailures(replicas.stamp)
         self._tried: set[NodeId] = set()
         self._bypassed = False
-        self._memory_since: float | None = None  # replicas have had the layers that run from a disk since then
+        # Since this time, in-memory replicas have been available for the layers that run from disk.
+        self._memory_since: float | None = None
 
     def lost(self, node: NodeId, why: LossReason, reporter: NodeId, now: float) -> None:
         """Record a loss. Unless ``node`` was only full, penalise it for all requests of this entry."""
@@ -375,7 +377,7 @@ class ReplacementPolicy:
         self._failures.progressed(nodes)
 
     def returned(self, nodes: Iterable[NodeId]) -> None:
-        """Clear the failures of ``nodes``, which are back from a hiccup."""
+        """Clear the failures of ``nodes``, which have returned from a brief network outage."""
         for node in nodes:
             self._failures.forgive(node)
             self._tried.discard(node)
@@ -404,7 +406,8 @@ class ReplacementPolicy:
         avoid, hopeless = bad | self._failures.avoid(now), self._failures.hopeless()
         found = self._reroute(route, bad, reason, [avoid, bad | hopeless], now)
         another = reason == "reset" and reporter != self._self and reporter not in bad
-        if found.missing and another and not self._bypassed:  # a second report is believed
+        # Blame the reporter's link only once, and trust a second report.
+        if found.missing and another and not self._bypassed:
             self._bypassed = True
             instead = self._reroute(route, {reporter}, reason, [avoid | {reporter}], now)
             found = found if instead.missing else instead
@@ -444,13 +447,14 @@ class ReplacementPolicy:
         if not all(swap.exact or self._replicas.must_leave(swap.source) for swap in found.swaps):
             return None
         new = {hop.node_id for hop in found.route} - {hop.node_id for hop in route}
-        # Otherwise two nodes that yield could pass an answer to and fro.
+        # Reject draining targets, or two yielding nodes could pass a request back and forth.
         return None if found.missing or not found.swaps or any(map(self._replicas.draining, new)) else found
 
     def into_memory(self, route: Route, now: float, *, exactly: bool) -> Rerouted | None:
-        """Return a route without the spares whose layers have replicas again, or None. ``exactly``: of the same arithmetic.
+        """Return a route that replaces spares with in-memory replicas, or None.
 
-        A node that was lost a moment ago may be among them, since the present route runs until the new one is ready.
+        With ``exactly``, the replicas must have the same numerics. Recently lost nodes are eligible, since the current
+        route keeps running until the new one is ready.
         """
 
         def without(hops: Collection[Hop]) -> Rerouted:

@@ -1,4 +1,4 @@
-"""The report of a finished answer as JSON, for its client and for the event log. Pure."""
+"""Formats the report of a finished request as JSON, for the client and the event log."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshd.directory import Directory
 
 
 def route_json(hops: Sequence[HopReport], directory: Directory) -> list[dict[str, Any]]:
-    """Return an answer's ``route`` field: its stages, with their mean times per token."""
+    """Return a response's ``route`` field: its stages, with their mean times per token."""
     return [
         {
             "node": hop.node_id,
@@ -47,7 +47,7 @@ def answer_fields(finished: Finished, tokens: int, directory: Directory) -> dict
 
 
 def recoveries_json(recoveries: Sequence[Recovery], directory: Directory) -> list[dict[str, Any]]:
-    """Return an answer's ``recoveries`` field: the stages that were replaced while it ran."""
+    """Return a response's ``recoveries`` field: the stages that were replaced during the request."""
     return [
         {
             "layers": each.layers.json(),
@@ -65,7 +65,7 @@ def recoveries_json(recoveries: Sequence[Recovery], directory: Directory) -> lis
 
 
 def timings_json(timings: Timings) -> dict[str, Any]:
-    """Return an answer's ``timings`` field, with speculative decoding counts if there were drafts."""
+    """Return a response's ``timings`` field, with speculative decoding counts if there were drafts."""
     document: dict[str, Any] = {
         "ttft_ms": round(timings.ttft_ms, 2),
         "total_ms": round(timings.total_ms, 2),
@@ -77,12 +77,12 @@ def timings_json(timings: Timings) -> dict[str, Any]:
 
 
 def drafts_json(timings: Timings) -> dict[str, Any]:
-    """Return an answer's ``drafts`` field: the source of draft tokens, and how many were proposed and accepted."""
+    """Return a response's ``drafts`` field: the source of draft tokens, and how many were proposed and accepted."""
     return {"source": timings.draft_source, "proposed": timings.drafted_tokens, "accepted": timings.accepted_tokens}
 
 
 def usage_json(prompt: int, completion: int, cached: int) -> dict[str, Any]:
-    """Return an answer's ``usage`` field: its token counts in OpenAI's format."""
+    """Return a response's ``usage`` field: its token counts in OpenAI's format."""
     return {
         "prompt_tokens": prompt,
         "completion_tokens": completion,

@@ -25,9 +25,10 @@ from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
 class GenerationRequest:
     """A request to generate tokens.
 
-    ``forced`` are ids already received by the client (`resume`): taken as generated, never sent again, counted in ``max_tokens``.
-    ``pinned`` are node ids in order. A request with a ``deadline_s`` has no other limit; one without ends after ``stall_s``
-    without progress, and rows of the prompt that were computed are progress. ``eos_ids`` end the answer.
+    ``forced`` holds the tokens that a resuming client already has. They count as generated and towards ``max_tokens``,
+    but are not sent again. ``pinned`` lists the route's nodes in order. A request with ``deadline_s`` has no other time
+    limit. Otherwise it times out after ``stall_s`` without prefill or decode progress. Any of ``eos_ids`` ends the
+    response.
     """
 
     prompt: tuple[int, ...]
@@ -36,18 +37,20 @@ class GenerationRequest:
     eos_ids: frozenset[int] = frozenset()
     forced: tuple[int, ...] = ()
     pinned: tuple[NodeId, ...] = ()
-    sticky: bool = True  # False: each token is a new session over a fresh route
+    sticky: bool = True  # If False, each token runs as a new session on a newly chosen route.
     deadline_s: float | None = None
     stall_s: float = 60.0
     tenant: str = ""
-    drafts: bool = True  # speculative decoding; changes the speed, never the answer
+    drafts: bool = True  # This enables speculative decoding, which affects speed but never the output.
     constraint: Constraint | None = None
-    score_prompt: bool = False  # see `Tokens.prompt`
-    rank: int = 0  # set by the entry (`request_limit.py`)
-    answers: Answers | None = None  # `TurnMarks.answers`; None: no chat, so its answer is not cached
+    score_prompt: bool = False  # This requests the logprobs of the prompt's tokens (`Tokens.prompt`).
+    rank: int = 0  # The entry node sets this queue priority (`request_limit.py`).
+    # These ranges locate earlier responses in the prompt (`TurnMarks.answers`). None means that this is not a chat, so
+    # the response is not cached.
+    answers: Answers | None = None
     pictures: PromptPictures = field(default_factory=PromptPictures)
     marks: Marks = ()
-    instructions: int = 0  # so many tokens of the prompt are a launched agent's instructions, which disks keep
+    instructions: int = 0  # This is the token count of a launched agent's system prompt, which is cached on disk.
 
     @property
     def guided(self) -> bool:
@@ -56,7 +59,7 @@ class GenerationRequest:
 
     @property
     def over(self) -> bool:
-        """Whether the forced ids are the whole answer already."""
+        """Whether the ``forced`` tokens already make up the complete response."""
         return len(self.forced) >= self.max_tokens or (bool(self.forced) and self.forced[-1] in self.eos_ids)
 
 
@@ -74,9 +77,10 @@ class HopReport:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """One stage replaced while the answer ran. ``exact``: same arithmetic.
+    """The report of one stage's replacement during a request.
 
-    ``reason``: reset, silent, slow, drain, full, or memory: the layers ran from a disk, and are in a node's memory again.
+    ``exact`` is True if the replacement has the same numerics. ``reason`` is "reset", "silent", "slow", "drain", "full"
+    or "memory". The last means that the layers moved from disk back to an in-memory replica.
     """
 
     layers: LayerRange
@@ -87,7 +91,7 @@ class Recovery:
     replayed_tokens: int
     exact: bool
     copied_tokens: int = 0
-    from_disk: bool = False  # the replacement is a spare
+    from_disk: bool = False  # This is True if the replacement is a spare.
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +111,7 @@ class Timings:
     tokens_per_s: float
     drafted_tokens: int = 0
     accepted_tokens: int = 0
-    draft_source: str = "none"  # the `Drafts.source` that guessed most
+    draft_source: str = "none"  # This names the source that proposed the most draft tokens.
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +123,7 @@ class Started:
     routing: RouteUse | None = None
 
     def report(self, reason: str, cached_tokens: int = 0) -> Finished:
-        """Return a substitute `Finished` event without timings, for an answer that has none of its own."""
+        """Return a substitute `Finished` event without timings, for a response that ended without one."""
         hops = tuple(
             HopReport(hop.node_id, hop.layers, cached_tokens=cached_tokens, from_disk=hop.from_disk)
             for hop in self.route
@@ -131,10 +135,8 @@ class Tokens(Struct, frozen=True, omit_defaults=True):
     """New tokens in order. An end token is included (the API leaves it out of text)."""
 
     choices: tuple[Choice, ...]
-    prompt: tuple[
-        Choice, ...
-    ] = ()  # with ``score_prompt``: the prompt's tokens from the second on, with their logprobs
-    cached_tokens: int = 0  # as in `Finished`, which is lost if the entry dies
+    prompt: tuple[Choice, ...] = ()  # With ``score_prompt``, this has the logprobs of all prompt tokens but the first.
+    cached_tokens: int = 0  # This repeats the count in `Finished`, which never arrives if the entry node fails.
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,21 +166,21 @@ class Closed:
 
 @dataclass(frozen=True, slots=True)
 class Prefilled:
-    """The event that tells a request's observers how many positions are ``read``, the ``cached`` ones included.
+    """A prefill progress event. ``read`` counts the processed tokens, including the ``cached`` ones.
 
-    It comes when the request is accepted, still without a ``route``, and then repeatedly until the first token.
+    It is first emitted without a ``route`` when the request is accepted, and then repeatedly until the first token.
     """
 
     session: SessionId
     read: int = 0
     cached: int = 0
     route: Route = ()
-    lost: str = ""  # why a stage had no more cached (`Reuse`)
+    lost: str = ""  # This is the reason that a stage gave for a cache miss (see `Reuse`).
 
 
 Observation = Event | Prefilled | Closed
 Observed = Signal[[Observation]]
-"""The progress of one request, and its events as its client takes them."""
+"""A signal that emits a request's progress, and each event as the client consumes it."""
 
 
 class Events(Protocol):
@@ -189,12 +191,12 @@ class Events(Protocol):
     async def __anext__(self) -> Event: ...
 
     def stop(self) -> None:
-        """End the answer early, as for a stop string: `Finished` follows, with reason ``stop``. Never waits, never fails."""
+        """End the response early, as for a stop string. `Finished` follows with reason ``stop``. This never blocks or fails."""
         ...
 
 
 NextTurn = Callable[[], Awaitable[GenerationRequest | None]]
-"""Makes the request that reads what a chat's next turn will begin with, if that is worth it."""
+"""A function that builds the request to prefill a chat's next turn, or returns None if that is not worthwhile."""
 
 
 class Chain(Protocol):
@@ -203,9 +205,9 @@ class Chain(Protocol):
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]: ...
 
     def prewarm(self, next_turn: NextTurn) -> None:
-        """Prepare a chat's next turn if the room has time (`prewarm.py`). Never waits, never fails."""
+        """Prefill a chat's next turn if the room is idle (`prewarm.py`). This never blocks or fails."""
         ...
 
     def context_length(self, spec: ModelSpec) -> int:
-        """The most tokens that a prompt and its answer may have together (`context.py`)."""
+        """Return the maximum number of tokens in a prompt and its response together (`context.py`)."""
         ...

@@ -1,5 +1,6 @@
-"""KV cache replication: a hop copies the state of its sessions to a standby replica, so a failover recomputes almost nothing.
+"""KV cache replication: each hop streams its KV state to a standby, so a failover recomputes little.
 
-Copies only save time: whatever they lack, or lose, is computed again by the chain's one recovery path. `chain/reuse` finds
-later prompts in them too.
+Replication is only an optimisation: normal recovery recomputes whatever is missing. `chain/reuse` also uses the
+replicated state (called a copy in the code) as a prefix cache. Start with `service.py`, then read `sender.py` and
+`standby.py`.
 """

@@ -1,6 +1,6 @@
-"""The catalog of the KV state at this node, by session and by transcript. Pure.
+"""An index of the KV state on this node, by session and by token sequence. This module does no I/O.
 
-The engine holds the bytes and may evict them at any time, so an entry is a hint. The engine's answer to a restore is the truth.
+The engine holds the data and may evict it at any time, so an entry is only a hint until a restore succeeds.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ MAX_ENDED: Final = 64
 
 @dataclass(slots=True)
 class Holding:
-    """A record of one session's KV state at this node: the number of positions in each layer range.
+    """A record of one session's KV state on this node: the number of positions in each layer range.
 
-    ``sources`` are the nodes that computed it, with their arith.
+    ``sources`` maps each node that computed the state to its ``arith`` (numerics fingerprint).
     """
 
     session: SessionId
@@ -33,18 +33,18 @@ class Holding:
     until: float = math.inf
 
     def have(self, layers: LayerRange) -> int:
-        """The number of positions that all of ``layers`` have."""
+        """Return the number of token positions that are cached for every layer in ``layers``."""
         parts = cover([StateAt(NodeId(""), part, have) for part, have in self.parts.items()], layers)
         return min((place.have for _, place in parts), default=0)
 
     def foreign(self, arith: str) -> NodeId | None:
-        """Return a node that computed some of this state in another arithmetic than ``arith``, or None."""
+        """Return a node that computed some of this state with numerics other than ``arith``, or None."""
         return next((node for node, theirs in self.sources.items() if theirs != arith), self.transcript.foreign)
 
     def usable(self, wanted: Transcript, arith: str) -> int:
-        """Return how many of these positions a session with the transcript ``wanted`` could reuse.
+        """Return how many cached positions a session with the transcript ``wanted`` could reuse.
 
-        Only a resume takes those of another arithmetic.
+        Only a resumed response may reuse state that was computed with different numerics.
         """
         return 0 if self.foreign(arith) and not wanted.answered else self.transcript.shared(wanted)
 
@@ -53,7 +53,7 @@ class Catalog(dict[SessionId, Holding]):
     """The index of the KV state that this node keeps: a `Holding` for each session, oldest first."""
 
     def expire(self, now: float, directory: Directory) -> list[SessionId]:
-        """Remove and return the sessions that are too old, too many, or from a node that has lost its admission."""
+        """Remove and return the sessions that have expired, exceed the limit, or came from a rejected node."""
         ended = [one.session for one in self.values() if not one.writers]
         surplus = ended[:-MAX_ENDED]
         expired = [one.session for one in self.values() if now >= one.until]

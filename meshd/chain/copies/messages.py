@@ -1,6 +1,7 @@
-"""The messages of KV cache replication. They go only to nodes whose advert has the same layout. Pure.
+"""The messages of KV cache replication, sent only to nodes that advertise the same KV layout.
 
-A hop sends its standby a `CopyOffer` and then any number of `Fragment`, on the bulk connection. Each is answered with an `Ack`.
+A hop sends its standby a `CopyOffer` and then `Fragment` messages on the bulk connection. The standby replies to each
+with an `Ack`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ MAX_FRAGMENT_BYTES: Final = 512 << 10
 
 
 class CopyOffer(Packed, frozen=True):
-    """Asks a standby to keep ``layers`` of a session."""
+    """Asks a standby to store a session's KV cache for ``layers``."""
 
     KIND = "copy.offer"
 
@@ -30,8 +31,8 @@ class CopyOffer(Packed, frozen=True):
 class Fragment(Packed, frozen=True):
     """A message with the next bytes of a piece of KV state.
 
-    The last fragment of a piece has ``tokens``: what is new in the transcript. If the piece is one of a snapshot, it also
-    says of which position.
+    The last fragment of a piece carries the transcript's new ``tokens``. If the piece belongs to a snapshot of
+    recurrent state, ``snapshot_at`` is the snapshot's position.
     """
 
     KIND = "copy.fragment"
@@ -44,7 +45,7 @@ class Fragment(Packed, frozen=True):
 class Ack(Packed, frozen=True):
     """A standby's confirmation that it has stored the positions before ``have``.
 
-    The first of a stream asks for the snapshots at the ``lacking`` marks.
+    In a stream's first acknowledgement, ``lacking`` lists the cache breakpoints whose snapshots the standby needs.
     """
 
     KIND = "copy.ack"

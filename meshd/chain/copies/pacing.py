@@ -1,12 +1,12 @@
-"""Congestion control for copies: they take the capacity that answers leave, and add almost no delay. Pure.
+"""Congestion control that lets KV replication use spare bandwidth without delaying requests.
 
-The idea is that of LEDBAT (RFC 6817). A sender emits one fragment every `INTERVAL_S`. The least round trip of a round, less the
-least one ever seen, is the time spent in queues. Fragments shrink while it exceeds `TARGET_S`, and otherwise grow: slowly after a
-cut, then ever faster. Taking the least of a round ignores jitter and busy processors. Beyond `FULL_BYTES`, fragments
-follow each other sooner instead: the work on a larger one would look like a queue.
+The approach follows LEDBAT (RFC 6817). A sender emits one fragment every `INTERVAL_S`. The queueing delay is the
+minimum round-trip time (RTT) of a round minus the base RTT; using the minimum filters out jitter and busy CPUs.
+Fragments shrink while the delay exceeds `TARGET_S`. Otherwise they grow, slowly after a backoff and then faster. Beyond
+`FULL_BYTES` the interval shrinks instead, because processing a larger fragment would look like queueing delay.
 
-Processors that are never idle do look like a queue, and tiny fragments would burden them further. So after a cut, fragments keep
-a size that the link has been seen to carry within `TARGET_S`, and become rarer instead.
+A saturated CPU also looks like a queue, and tiny fragments would add to its load. So after a backoff, fragments are
+sent less often, but keep a size that the link has been seen to carry within `TARGET_S`. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ INTERVAL_S: Final = 0.008
 TARGET_S: Final = 0.004
 LEAST_BYTES: Final = 1 << 10
 FULL_BYTES: Final = MAX_FRAGMENT_BYTES // 2
-_MOST_BYTES: Final = 8 * FULL_BYTES  # in an interval
-_RARE_BYTES: Final = 64 << 10  # the most of a fragment that waits for longer than an interval
-_ROUND: Final = 4  # fragments
+_MOST_BYTES: Final = 8 * FULL_BYTES
+_RARE_BYTES: Final = 64 << 10  # This caps the fragment size when fragments are sent less than once per interval.
+_ROUND: Final = 4  # The rate is adjusted after this many acknowledgements.
 _CUT: Final = 0.6
-_GAIN: Final = 0.01  # for each calm round in a row
-_WARY_ROUNDS: Final = 3  # calm ones, after which a cut is forgotten
-_BASE_S: Final = 30.0  # the least round trip is forgotten after one to two such periods: paths change
+_GAIN: Final = 0.01  # The growth rate rises by this much with each consecutive uncongested round.
+_WARY_ROUNDS: Final = 3  # A backoff ends after this many uncongested rounds.
+_BASE_S: Final = 30.0  # Network paths change, so the base RTT expires after one to two of these periods.
 
 
 class Pacer:
@@ -34,9 +34,9 @@ class Pacer:
 
     def __init__(self) -> None:
         self._interval_bytes = 2 * LEAST_BYTES
-        self._gain = 1.0  # slow start
+        self._gain = 1.0  # The rate doubles each round at first (slow start).
         self._bases = [math.inf, math.inf]
-        self._capacities = [0.0, 0.0]  # the most bytes per second of a round trip, in the periods of the bases
+        self._capacities = [0.0, 0.0]  # These are the peak bytes per second in the previous and the current period.
         self._base_until = self._changed_at = -math.inf
         self._round: list[float] = []
 
@@ -51,7 +51,7 @@ class Pacer:
         return min(max(self._interval_bytes, harmless_bytes), FULL_BYTES)
 
     def carried(self, size: int, sent_at: float, now: float) -> None:
-        """Learn from an acknowledged fragment of ``size`` bytes, paced or not, how fast the link is at least."""
+        """Update the lower bound on the link's bandwidth from an acknowledged fragment of ``size`` bytes."""
         if now > sent_at:
             self._capacities[1] = max(self._capacities[1], size / (now - sent_at))
 
@@ -60,7 +60,7 @@ class Pacer:
         if now >= self._base_until:
             self._bases, self._base_until = [self._bases[1], math.inf], now + _BASE_S
             self._capacities = [self._capacities[1], 0.0]
-            # Smaller fragments for a while, or the queue that they cause would count as part of the path.
+            # Halve the rate, so that self-inflicted queueing delay does not count towards the new base RTT.
             self._resize(0.5, now)
         self._bases[1] = min(self._bases[1], now - sent_at)
         self.carried(size, sent_at, now)

@@ -1,4 +1,4 @@
-"""Replica placement: which nodes keep the copies of a hop. Pure."""
+"""Chooses the standby nodes to which a hop's KV cache is replicated. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 @dataclass(frozen=True, slots=True)
 class StateAt:
-    """A location of KV state: a node that has the first ``have`` positions of ``layers``, perhaps only ``copied``."""
+    """A node that has KV state for the first ``have`` positions of ``layers``.
+
+    ``copied`` is True if the node received the state by replication.
+    """
 
     node: NodeId
     layers: LayerRange
@@ -22,7 +25,7 @@ class StateAt:
 
 
 def compatible(me: Member | None, member: Member) -> bool:
-    """Whether a stage of this node exchanges state with ``member``: that is admitted, and has the same model and layout."""
+    """Return whether KV state can be exchanged with ``member``: it is verified and has the same model and KV layout."""
     if me is None or member.admitted is not True:
         return False
     mine, theirs = me.advert.offer, member.advert.offer
@@ -38,16 +41,18 @@ def standbys(
     avoid: Collection[NodeId],
     route: Collection[NodeId] = (),
 ) -> Route:
-    """The standbys of this node's hop ``layers``, in order. Layers without another replica or spare are left out.
+    """Return the standbys for this node's ``layers``, in layer order.
 
-    A spare gets only the layers that no replica has. For each next layer, the best is the one that
-    1. has the same arithmetic;
-    2. is a ``current`` standby, because a change copies everything again;
+    Layers without another replica or spare are omitted, and a spare gets only layers that no replica has. In order of
+    priority, the preferred node for each layer:
+
+    1. has the same numerics;
+    2. is a ``current`` standby, because a change resends everything;
     3. is neither suspect nor jammed;
     4. is at this site;
-    5. is not on the session's ``route``, whose nodes are busy with it;
-    6. reaches furthest;
-    7. ranks highest for this session (rendezvous hashing), which spreads the copies evenly.
+    5. is not on the session's ``route``, whose nodes are already busy;
+    6. covers the most following layers;
+    7. ranks highest for this session (rendezvous hashing), which spreads the load evenly.
     """
     me = directory.me.running(layers) if directory.me else None
     arith = me.advert.offer.arith if me else ""
@@ -91,12 +96,11 @@ def standbys(
 
 
 def cover(found: Sequence[StateAt], layers: LayerRange) -> list[tuple[LayerRange, StateAt]]:
-    """Split ``layers`` into ranges, each paired with the location that has the most positions of it.
+    """Split ``layers`` into ranges, each paired with the location that has the most cached positions.
 
-    Empty if some layer is nowhere.
-
-    Of equal places, one that is no copy wins: copies are evicted sooner, and at a standby a chat would take memory again. Then
-    one on a further node does, since released nodes do not say which is a copy, and the stages of a split should stay apart.
+    The result is empty if some layer has no location. In a tie, original state beats replicated state, which is evicted
+    sooner and would take extra memory to continue from. After that an unused node is preferred, because older releases
+    do not report which state is replicated, and the stages of a split route should stay on separate nodes.
     """
     parts: list[tuple[LayerRange, StateAt]] = []
     at = layers.start

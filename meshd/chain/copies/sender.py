@@ -1,11 +1,11 @@
-"""The sending side of replication: one task for each hop copies its new positions to its standbys.
+"""The sending side of KV replication: one task per hop streams new positions to the hop's standbys.
 
-Only final positions are copied, never drafts. They are the same whichever attempt or replica computed them, so a late or repeated
-piece does no harm. Pieces go to a peer one at a time; under load they become larger and rarer. Recurrent state
-follows now and then (`snapshots.py`).
+Only committed positions are sent, never draft tokens. They are identical whichever attempt or replica computed them, so
+late or duplicate pieces are harmless. Each peer gets one piece at a time; under load, pieces become larger and less
+frequent. Recurrent state is sent periodically (`snapshots.py`).
 
-A hop that has ended lives on in the prefix cache. One further task keeps the copies of the latest such conversations whole: it
-sends what their standbys still lack, and all of it to a standby that comes later.
+A finished hop's state stays in the prefix cache. One more task keeps the most recent of these conversations fully
+replicated, including to standbys that join later.
 """
 
 from __future__ import annotations
@@ -40,21 +40,24 @@ from meshd.links.interface import Links, Stream
 from meshd.models.sizes.experts import has_experts
 from meshd.vocabulary import MB, Hop, NodeId
 
-ACK_S: Final = 20.0  # a standby's engine stores a piece between two of its own steps
-RETRY_S: Final = (1.0, 30.0)  # a standby that failed is left alone for the first; the time doubles up to the second
+ACK_S: Final = 20.0  # The timeout is long because a standby's engine stores pieces only between its own steps.
+# The retry delay for a failed standby starts at the first value and doubles up to the second.
+RETRY_S: Final = (1.0, 30.0)
 PIECE_BYTES: Final = (128 << 10, 4 * MB)
-_PIECE_S: Final = 0.25  # within those bounds, a piece takes this long on its link
-# An engine computes nothing while it exports, and large buffers are fresh memory at every station. So pieces stay small unless
-# the copy is far behind.
+_PIECE_S: Final = 0.25  # Within `PIECE_BYTES`, a piece is sized to take this long to transmit.
+# An export blocks the engine, and large buffers need fresh allocations all along the way. So pieces stay this small
+# unless replication is far behind.
 _SMALL_BYTES: Final = 384 << 10
 _BACKLOG_PIECES: Final = 6
-_BEHIND_STEP_S: Final = 0.003  # the step that made a copy due gets the processor and the link first
-_NEXT_TURN_S: Final = 0.05  # a program that asks again at once has done so by then
-_NEARLY_ALL: Final = 128  # positions that a copy may lack, and still count as caught up
-_UNACKED: Final = 16  # fragments
-_MOST_ENDED: Final = 64  # hops that wait for the rest of their copies
-_MOST_CACHED: Final = 8  # conversations that a later standby gets
-_TRIES: Final = 3  # for each of those and each standby, which may have no space
+# Replication waits this long, so that the inference step gets the CPU and the link first.
+_BEHIND_STEP_S: Final = 0.003
+# This delay lets a client's immediate follow-up request arrive before background replication starts.
+_NEXT_TURN_S: Final = 0.05
+_NEARLY_ALL: Final = 128  # A standby that lags by at most this many positions counts as caught up.
+_UNACKED: Final = 16
+_MOST_ENDED: Final = 64  # At most this many finished hops are queued for replication.
+_MOST_CACHED: Final = 8  # A standby that joins later receives this many recent conversations.
+_TRIES: Final = 3  # Attempts per cached conversation and standby are limited, since the standby may be full.
 _IDLE_POLL_S: Final = 2.0
 
 _log = logging.getLogger(__name__)
@@ -67,34 +70,35 @@ class _Path:
     pacer: Pacer = field(default_factory=Pacer)
     turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
     next_at: float = 0.0
-    is_near: bool = False  # the peer is at this site
+    is_near: bool = False  # This is True if the peer is at the same site.
 
 
 @dataclass(slots=True)
 class _Feed:
-    """The stream to one standby, with the positions and tokens that it has, and the position of its last snapshot."""
+    """The replication stream to one standby, and how much state the standby has received."""
 
     stream: Stream | None = None
     have: int = 0
     transcript_sent: int = 0
     snapshot_at: int = 0
     row_bytes: int = 0
-    lacking: Marks = ()  # it has asked for the snapshots at these
+    lacking: Marks = ()  # The standby has requested the snapshots at these cache breakpoints.
 
 
 @dataclass(slots=True)
 class _Replicated:
     """The replication state of one running hop.
 
-    ``new_rows`` have come since the last copy. ``owed_ms`` and ``owed_rows`` are its share of their steps.
-    ``unread_rows`` are left of its prompt.
+    ``new_rows`` counts the tokens computed since the last transfer. ``owed_ms`` and ``owed_rows`` are their compute
+    time and count, divided by the batch size. ``unread_rows`` counts the prompt tokens left to prefill.
     """
 
     hop: HopSession
     feeds: dict[Hop, _Feed] = field(default_factory=dict)
-    failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)  # left alone until when, and for how long
-    preferred: frozenset[NodeId] = frozenset()  # the latest standbys of its conversation
-    placed: object = None  # the facts from which the standbys were chosen
+    # This maps each failed standby to its next retry time and its current backoff in seconds.
+    failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)
+    preferred: frozenset[NodeId] = frozenset()  # These nodes were the conversation's most recent standbys.
+    placed: object = None  # The inputs of the last standby selection are kept to detect changes.
     new_rows: int = 0
     owed_ms: float = 0.0
     owed_rows: float = 0.0
@@ -112,8 +116,9 @@ class _Cached:
     replicated: _Replicated
     end: int
     until: float
-    tries_left: dict[tuple[Hop, int], int]  # by standby and its epoch; 0 for one that has all
-    is_urgent: bool = True  # else it waits until the node is idle
+    # The key is a standby and its epoch. The value is 0 once the standby has all the state.
+    tries_left: dict[tuple[Hop, int], int]
+    is_urgent: bool = True  # Replication that is not urgent waits until the node is idle.
 
     def goes_on_in(self, later: Transcript) -> bool:
         """Whether ``later`` is this conversation's next turn, or repeats its request."""
@@ -138,9 +143,10 @@ class CopySender:
         self._roster, self._links, self._served, self._hops = roster, links, served, hops
         self._settings, self._counters = settings, counters
         self._replicated: dict[HopSession, _Replicated] = {}
-        self._cached: deque[_Cached] = deque(maxlen=_MOST_ENDED)  # the oldest first
+        self._cached: deque[_Cached] = deque(maxlen=_MOST_ENDED)  # The oldest entry comes first.
         self._newly_cached = trio.Event()
-        self._reopened: HopSession | None = None  # the ended hop that has a passing session in its engine
+        # This finished hop has a temporary engine session open for exporting its state.
+        self._reopened: HopSession | None = None
         self._paths: defaultdict[NodeId, _Path] = defaultdict(_Path)
         self._nursery: trio.Nursery | None = None
         hops.ended.subscribe(self._ended)
@@ -148,7 +154,7 @@ class CopySender:
 
     @property
     def behind(self) -> int:
-        """The positions of running sessions that their standbys lack."""
+        """The replication lag, in token positions, summed over all running sessions."""
         return sum(self._behind(one) for one in self._replicated.values() if one.feeds and self._runs(one.hop))
 
     def _behind(self, one: _Replicated) -> int:
@@ -160,7 +166,7 @@ class CopySender:
         return self._served.engine_for(hop.stage.generation)
 
     async def run(self) -> None:
-        """Send copies to the standbys until cancelled."""
+        """Replicate KV state to the standbys until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -169,7 +175,7 @@ class CopySender:
                 self._nursery = None
 
     def stepped(self, run: Run, ran: Ran | MeshdError) -> None:
-        """Note what a step cost, and wake its hop's task when a copy is due."""
+        """Record the cost of a step, and wake the hop's replication task if a transfer is due."""
         if isinstance(ran, Busy):
             self._drop_reopened()
         hop = self._hops.hop(run.session, run.layers)
@@ -200,11 +206,12 @@ class CopySender:
         return next(earlier, None) or next(alike, frozenset())
 
     def _is_due(self, one: _Replicated, run: Run, *, in_crowd: bool) -> bool:
-        """Whether a hop's new positions should be copied now.
+        """Return whether a hop's new positions should be replicated now.
 
-        A short prompt's first token goes first. A spare computes what it lacks while it waits for its disk, so the time
-        that those rows took does not count. In a crowd, a few rows wait however long they took: they are quickly computed
-        again together, and a piece for each would cost a slow device a fifth of its time.
+        A short prompt's first token takes priority. Compute time is ignored if all standbys are spares, which recompute
+        missing tokens while waiting for the disk. With concurrent requests, a few tokens are never sent just because
+        they were slow: they are cheap to recompute as a batch, and sending each would cost a slow device a fifth of its
+        time.
         """
         if not (run.start or one.unread_rows):
             return False
@@ -228,18 +235,18 @@ class CopySender:
             one.due.set()
 
     def _close_ended(self) -> None:
-        """Wake the tasks of the hops that have ended, so that they close their streams.
+        """Wake the tasks of finished hops, so that they close their streams.
 
-        A new copy can take the place of an earlier one only when that one's stream has ended.
+        A standby can replace an earlier session's state only after that session's stream has closed.
         """
         for one in self._replicated.values():
             if not self._runs(one.hop):
                 one.due.set()
 
     def _room_changed(self, _directory: Directory) -> None:
-        """Wake the hops that run from the disk and have no standby.
+        """Wake the hops that run from disk and have no standby.
 
-        A replica may have come for a hop on the disk, whose next step is far off.
+        A replica may just have joined, and such a hop's next step can be a long time away.
         """
         for one in self._replicated.values():
             if one.hop.stage.from_disk and not one.feeds:
@@ -274,7 +281,7 @@ class CopySender:
                 del self._paths[node]
 
     def _place(self, one: _Replicated) -> None:
-        """Choose the standbys anew if the room has changed, and let the copy lag further while they are busy."""
+        """Reselect the standbys if the room has changed, and allow more replication lag while they are busy."""
         directory, hop, now = self._roster.directory, one.hop, trio.current_time()
         avoid = {node for node, (until, _) in one.failed.items() if now < until}
         avoid |= {node for node, member in directory.members.items() if member.health.yielding}
@@ -286,18 +293,20 @@ class CopySender:
                 _close(one, standby)
             one.feeds = {standby: one.feeds.get(standby) or _Feed() for standby in chosen}
             one.preferred = frozenset(standby.node_id for standby in chosen) or one.preferred
-            if hop.stage.from_disk:  # the answer moves to a standby as soon as its entry learns of it
+            # Do not report new standbys yet, because the entry node would move the request there immediately.
+            if hop.stage.from_disk:
                 hop.standbys = tuple(standby for standby in hop.standbys if standby in chosen)
             else:
-                hop.standbys = chosen or hop.standbys  # a copy that no longer grows is better than none
+                hop.standbys = chosen or hop.standbys  # A stale standby is better than none.
         healths = [member.health for standby in one.feeds if (member := directory.get(standby.node_id))]
         load = max((health.jammed + min(health.queue_depth, 8) / 4 for health in healths), default=0.0)
         one.slack = 1.0 + load
 
     async def _catch_up(self, engine: Engine, one: _Replicated) -> None:
-        """Send each standby of a hop the state that it lacks.
+        """Send each of a hop's standbys the state that it is missing.
 
-        Later layers go first: the rows between two standbys are in no log, so the later one must not need them.
+        Later layers go first. The hidden states at the boundary between two standbys are not logged, so the downstream
+        standby must never be the one that lags.
         """
         end = one.hop.final
         for standby, feed in list(one.feeds.items())[::-1]:
@@ -322,9 +331,9 @@ class CopySender:
     # --- cached conversations -------------------------------------------------------------------------------------------
 
     def give_way(self, wanted: Transcript) -> None:
-        """Interrupt the copying of cached conversations for a session that is about to open.
+        """Interrupt the replication of cached conversations, because a new session is about to open.
 
-        It may need the memory of the passing session, or the very state.
+        The new session may need the temporary session's memory, or the state that is being exported.
         """
         self._drop_reopened()
         for cached in self._cached:
@@ -348,10 +357,10 @@ class CopySender:
         self._newly_cached.set()
 
     def _has_enough(self, one: _Replicated, feed: _Feed) -> bool:
-        """Whether a standby's copy of an ended hop counts as complete.
+        """Return whether a finished hop counts as fully replicated to a standby.
 
-        Recurrent state is large, so it may lag as it does during an answer. That of a split may not: a survivor can join
-        only parts that end at one position.
+        Recurrent state is large, so it may lag as it does during decode. No lag is allowed on a split route, because
+        the surviving node can merge only parts that end at the same position.
         """
         engine = self._engine_of(one.hop)
         if engine is not None and engine.info.snapshot_bytes:
@@ -365,7 +374,7 @@ class CopySender:
         return standby, member.advert.epoch if member else 0
 
     async def _protect_cached(self) -> None:
-        """Complete the copies of cached conversations. The oldest go first, so that they stay the first to be evicted."""
+        """Finish replicating cached conversations, oldest first to preserve their eviction order."""
         while True:
             with trio.move_on_after(_IDLE_POLL_S if self._cached else math.inf):
                 await self._newly_cached.wait()
@@ -395,7 +404,7 @@ class CopySender:
             if lacking:
                 self._reopened = one.hop
                 whole = await self._send_cached(engine, one, cached.end)
-                if self._reopened is not one.hop:  # it has given way
+                if self._reopened is not one.hop:  # The transfer was interrupted by a request.
                     return
                 cached.tries_left |= {run: 0 if run[0] in whole else left - 1 for run, left in lacking.items()}
             cached.is_urgent = False
@@ -411,7 +420,7 @@ class CopySender:
         """
         hop = one.hop
         known = hop.transcript
-        # As the prompt of a next turn, whose last token is never taken from the cache.
+        # Append a dummy token, because a prompt's last token is never served from the cache.
         ids = known.ids[: 4 * end] + bytes(4)
         answers = (*known.answers, (known.prompt_len, end))
         try:
@@ -440,9 +449,9 @@ class CopySender:
         return member is not None and member.advert.offer.follows_turns
 
     async def _send_marks(self, engine: Engine, one: _Replicated) -> None:
-        """Send the snapshots at the marks that the standbys have reached and lack.
+        """Send the standbys their missing snapshots for the cache breakpoints that they have reached.
 
-        They go before later ones, so that a standby which takes over either has a mark or computes it.
+        These precede later snapshots, so after a failover the standby either has a breakpoint's state or computes it.
         """
         for standby, feed in list(one.feeds.items())[::-1]:
             with self._failures(one, standby):
@@ -482,11 +491,11 @@ class CopySender:
 
     @contextmanager
     def _failures(self, one: _Replicated, standby: Hop) -> Iterator[None]:
-        """Leave a standby alone for a while if sending to it fails."""
+        """Catch a failure to send to a standby, and back off from that standby exponentially."""
         try:
             yield
         except NeedRows:
-            pass  # evicted or ended here; the chain fills it again if it goes on
+            pass  # The local state was evicted or closed. It is recomputed if the request continues.
         except (MeshdError, trio.TooSlowError) as error:
             _log.debug("no copy of %s at %s: %r", one.hop.session[:8], standby.node_id[:8], error)
             pause_s = min(RETRY_S[1], max(RETRY_S[0], 2 * one.failed.get(standby.node_id, (0.0, 0.0))[1]))
@@ -512,12 +521,13 @@ class CopySender:
         path = self._paths[standby.node_id]
         async with path.turn:
             size = self._piece_bytes(path, PIECE_BYTES[1])
-            # While it reads, the engine exports only one piece for each chunk. A snapshot waits for all positions, and so does
-            # an answer that is to leave the disk. A spare gets few pieces, as each has a cost of its own.
+            # Keep pieces small, with these exceptions. During prefill, the engine exports only one piece per chunk.
+            # Snapshots and moves from disk to memory must wait for all positions. A spare pays a fixed cost per piece.
             if not (one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk or standby.from_disk):
                 size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
-            if made.windowless and not self._follows_turns(standby):  # it would take the piece for a damaged one
+            # An older release would reject this piece as corrupt.
+            if made.windowless and not self._follows_turns(standby):
                 raise PeerError("a released standby needs the tokens that have left the sliding window")
             await self._send_piece(one, standby, feed, made.piece, made.end)
         feed.row_bytes, feed.have = len(made.piece) // max(1, made.end - feed.have), made.end
@@ -526,9 +536,9 @@ class CopySender:
         return int(min(most, max(PIECE_BYTES[0], min(self._pace(path), self.limit.bytes_per_s) * _PIECE_S)))
 
     def _is_free(self, path: _Path) -> bool:
-        """Whether a copy goes unpaced, as a fetch does: within a site, without a limit, and while no answer runs here.
+        """Return whether to skip pacing: the peer is at this site, no limit is set, and no request is running.
 
-        The pacer takes a busy processor for a full link, and would leave a conversation unprotected for minutes.
+        The pacer mistakes a busy CPU for a congested link, and would leave a conversation unreplicated for minutes.
         """
         return path.is_near and not self._hops and self._settings.mbit is None
 
@@ -550,9 +560,10 @@ class CopySender:
             raise BadFrame("the standby acknowledged another position")
 
     def _transcript(self, hop: HopSession, standby: Hop) -> Transcript:
-        """Return a hop's transcript in the form that ``standby`` can take.
+        """Return a hop's transcript in a form that is safe for ``standby``.
 
-        A released standby would take earlier answers for blocks of a prompt, so to it they are of another arithmetic.
+        An older release would treat earlier responses as prefilled text, so for it the state is flagged as having
+        different numerics.
         """
         if not hop.transcript.answers or self._follows_turns(standby):
             return hop.transcript
@@ -563,7 +574,7 @@ class CopySender:
 
         The last one's ack waits for the standby's engine, so it does not measure the link.
         """
-        unacked: list[tuple[int, float]] = []  # each one's size, and when it was sent
+        unacked: list[tuple[int, float]] = []  # Each item is a fragment's size and send time.
         while len(piece) > (size := path.pacer.fragment_bytes) or unacked:
             if not unacked and self._is_free(path):
                 if len(piece) <= FULL_BYTES:
@@ -584,7 +595,7 @@ class CopySender:
         return bytes(piece)
 
     async def _send(self, path: _Path, stream: Stream, fragment: Fragment) -> float:
-        """Send a fragment when it is due; return when that was."""
+        """Send a fragment as soon as pacing allows, and return the send time."""
         await trio.sleep_until(path.next_at)
         now, size = trio.current_time(), len(fragment.data)
         path.next_at = max(now + size / self._pace(path), self.limit.book(size, now))

@@ -1,4 +1,4 @@
-"""The copy service: connects the sender and the standby to the chain and to the streams of peers."""
+"""The KV replication service, which connects the sender and the receiver to the pipeline and to peers."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import Hop, LayerRange, NodeId
 
-HAND_OVER_S: Final = 5.0  # well within the time for which replicas promise to stay
-TOLD_S: Final = 1.0  # by then the entries have heard of a new spare
-_HAND_OVER_ROWS: Final = 4  # for each session: it goes on computing meanwhile
+HAND_OVER_S: Final = 5.0  # A handover must finish well within the time for which replicas promise to keep their layers.
+TOLD_S: Final = 1.0  # Entry nodes learn about a new spare within this time.
+# A handover tolerates this many tokens of lag per session, because decoding continues meanwhile.
+_HAND_OVER_ROWS: Final = 4
 
 
 class CopyService:
@@ -64,7 +65,7 @@ class CopyService:
 
     @property
     def behind(self) -> int:
-        """The number of positions that the standbys lack: ``copies_behind`` of ``/status``."""
+        """The replication lag in token positions, reported as ``copies_behind`` in ``/status``."""
         return self.sender.behind
 
     async def run(self) -> None:
@@ -82,7 +83,7 @@ class CopyService:
 
     @contextlib.asynccontextmanager
     async def serving(self, peer: NodeId, stream: Stream) -> AsyncIterator[None]:
-        """Surround the work on a stream that carries KV state, and end that stream. Raises NotReady without copies."""
+        """Handle the errors of a KV transfer stream, and close it on success. Raises NotReady if replication is off."""
         if not self._served.copies:
             raise NotReady("this node keeps no copies")
         try:
@@ -98,7 +99,7 @@ class CopyService:
         return [engine for engine in self._served.engines if self._served.layout_of(engine)]
 
     def exchanging(self, peer: NodeId, layers: LayerRange) -> tuple[Engine, str]:
-        """This node's engine for ``layers``, and the peer's arithmetic for them. Raises NotReady, RangeNotHeld."""
+        """Return the local engine for ``layers`` and the peer's numerics fingerprint. Raises NotReady or RangeNotHeld."""
         directory = self._roster.directory
         member = directory.get(peer)
         if not (member and directory.me and compatible(directory.me.running(layers), member.running(layers))):
@@ -120,7 +121,7 @@ class CopyService:
     # --- planned changes ------------------------------------------------------------------------------------------------
 
     async def hand_over(self, old: Engine, new: Engine | None) -> None:
-        """Before ``old`` is closed: let the standbys catch up, and copy the layers that stay here to the ``new`` engine."""
+        """Prepare to close ``old``: let the standbys catch up, and copy the retained layers' KV state to ``new``."""
         if new is not None and new.info.from_disk:
             await trio.sleep(TOLD_S)
         if not self._served.layout:
@@ -135,9 +136,9 @@ class CopyService:
             await self._copy_across([old, *self._served.spares.values()], new)
 
     async def _copy_into_memory(self) -> None:
-        """Keep copying KV state from this node's spares to its engine in memory.
+        """Keep copying KV state from this node's disk-backed spares to its in-memory engine.
 
-        Where this node has loaded layers that it runs from its disk, it is the standby of its own spare.
+        Once the node has loaded layers that it was running from disk, requests can move to them without recomputation.
         """
         while True:
             await self._spare_stepped.wait()
@@ -159,7 +160,7 @@ class CopyService:
                 continue
             if not old.info.layout or old.info.layout != new.info.layout:
                 continue
-            with contextlib.suppress(MeshdError):  # then these layers are computed again
+            with contextlib.suppress(MeshdError):  # If the transfer fails, the state is recomputed.
                 await self._copy_part(old, new, hop, part)
                 if hop.stage.from_disk:
                     others = (standby for standby in hop.standbys if not standby.layers.overlaps(part))

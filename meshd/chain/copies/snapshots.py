@@ -1,7 +1,7 @@
-"""Replication of recurrent state: when a snapshot is due, and how it leaves its engine.
+"""Schedules and exports snapshots of recurrent state for replication.
 
-A takeover replays the tokens since the last snapshot that arrived whole. A snapshot is as large as thousands of tokens' keys and
-values, so it is sent as rarely as the bound on that replay allows.
+A failover replays the tokens since the last complete snapshot. A snapshot is as large as the KV cache of thousands of
+tokens, so it is sent as rarely as the limit on that replay allows.
 """
 
 from __future__ import annotations
@@ -16,31 +16,36 @@ from meshd.links.codec import MAX_POSITION
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import MB, LayerRange, SessionId
 
-SNAPSHOT_PIECE_BYTES: Final = 8 * MB  # or one layer's state, if that is larger
-REPLAY_ROWS: Final = 104  # the aim is 128: the sender looks only every 16 steps, and transfers vary
-_TIGHT_ROWS: Final = 120  # where only a busy link can meet that aim
-_ROWS_FOR_DISK: Final = 12  # so at each of the sender's looks
-_REST_FOR_DISK: Final = 3  # times the rows that a snapshot takes
-_READING_MS_PER_MB: Final = 100.0  # a prompt's rows are cheap, so there the compute at stake decides too
+SNAPSHOT_PIECE_BYTES: Final = 8 * MB  # A piece exceeds this size only if a single layer's state does.
+# A failover should replay at most 128 tokens. The margin allows for varying transfer times, and for the sender checking
+# only every 16 steps.
+REPLAY_ROWS: Final = 104
+_TIGHT_ROWS: Final = 120  # This smaller margin applies if the link must stay busy to meet the 128-token target.
+# A MoE spare gets a snapshot after this many tokens, which means at each of the sender's checks.
+_ROWS_FOR_DISK: Final = 12
+_REST_FOR_DISK: Final = 3  # Snapshots for a MoE spare are spaced by this multiple of their transfer time.
+# Prefill is cheap per token, so a snapshot during prefill must save this much compute per MB.
+_READING_MS_PER_MB: Final = 100.0
 
 
 @dataclass(slots=True)
 class SnapshotSpacing:
     """Decides when a hop's next snapshot of recurrent state is due, from the cost of its last one.
 
-    ``passed_rows`` were written while it travelled, and ``owed_ms`` computed since. ``fresh``: it was a standby's first,
-    which also waited for that standby's memory and for the link's slow start. ``is_timed``: ``passed_rows`` was measured.
+    ``passed_rows`` counts the tokens decoded during the last transfer, and ``is_timed`` says whether that was measured.
+    ``owed_ms`` is the compute time since then. ``fresh`` marks a standby's first snapshot, which was also delayed by
+    memory allocation and slow start.
     """
 
-    passed_rows: int = REPLAY_ROWS // 3  # until it is measured
+    passed_rows: int = REPLAY_ROWS // 3  # This estimate applies until a transfer is measured.
     owed_ms: float = 0.0
     fresh: bool = False
     is_timed: bool = False
 
     def due(self, behind_rows: int) -> bool:
-        """Whether to send the next snapshot now, so that it arrives before the last is `REPLAY_ROWS` rows old.
+        """Return whether to send a snapshot now, so that it arrives before the last is `REPLAY_ROWS` tokens old.
 
-        A link rests for as long as it has carried one, unless it meets the aim with a shorter rest.
+        The link stays idle for as long as the last transfer took, unless a shorter pause would meet the replay target.
         """
         rested = 0 if self.fresh else 2 * self.passed_rows
         if rested <= _TIGHT_ROWS:
@@ -48,18 +53,18 @@ class SnapshotSpacing:
         return behind_rows >= max(REPLAY_ROWS - self.passed_rows, rested)
 
     def due_for_experts_on_disk(self, behind_rows: int) -> bool:
-        """As `due`, for a spare of a mixture of experts, but as often as a link that mostly rests can carry one.
+        """Like `due`, but for a MoE spare, which gets snapshots as often as a mostly idle link allows.
 
-        Each row that such a spare replays makes it read further experts, and a hundred rows reach nearly all.
+        Each replayed token makes the spare read more experts from disk, and a hundred tokens touch nearly all of them.
         """
         rested = _REST_FOR_DISK * self.passed_rows if self.is_timed and not self.fresh else 0
         return behind_rows >= max(_ROWS_FOR_DISK, rested) or self.due(behind_rows)
 
     def due_in_prompt(self, behind_rows: int, unread_rows: int, size_bytes: int) -> bool:
-        """Whether to send the next snapshot during prefill.
+        """Return whether to send the next snapshot during prefill.
 
-        One sets out near its end, to be there for the answer. The engine hands out only one piece for each chunk, so an
-        earlier one is sent only if it will be out of the way by then.
+        A snapshot is sent near the end of prefill, to be ready for decode. The engine exports only one piece per chunk,
+        so an earlier snapshot is sent only if it will finish by then.
         """
         if unread_rows <= CHUNK_ROWS:
             return behind_rows >= REPLAY_ROWS
@@ -94,5 +99,5 @@ async def export_snapshot(
 
 
 async def snapshot_position(engine: Engine, session: SessionId, layers: LayerRange, end: int) -> int:
-    """The position of the latest snapshot up to ``end`` that a session can give, or 0. Raises NeedRows."""
+    """Return the position of a session's latest snapshot up to ``end``, or 0. Raises NeedRows."""
     return (await engine.export(ExportSnapshot(session, layers, layers, end, layers.end, 0))).end

@@ -1,4 +1,4 @@
-"""The receiving side of replication: passes a hop's pieces to this node's engine, and keeps the catalog of copies."""
+"""The receiving side of KV replication: stores incoming state in the local engine and indexes it."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from meshd.links.interface import Stream
 from meshd.vocabulary import MB, NodeId, SessionId
 
 SILENT_S: Final = 120.0
-HOLD_S: Final = 60.0  # a copy outlives its stream at least this long: a takeover or a resume may follow
+HOLD_S: Final = 60.0  # State is kept at least this long after its stream closes, since a failover or resume may follow.
 MAX_STREAMS: Final = 256
-MAX_BUFFERED_BYTES: Final = 60 * MB  # of all pieces under way
+MAX_BUFFERED_BYTES: Final = 60 * MB  # This limit covers the partly received pieces of all streams.
 
 
 class Standby:
-    """Receives and keeps copies of other nodes' KV state.
+    """Receives and stores replicas of other nodes' KV state.
 
-    ``reclaim`` asks for the memory of a conversation, given its length in tokens.
+    ``reclaim`` is called with a conversation's length in tokens, to request memory for it.
     """
 
     def __init__(self, settings: CopySettings, counters: Counter[str], reclaim: Callable[[int], object]) -> None:
@@ -36,10 +36,10 @@ class Standby:
         self.catalog = Catalog()
         self._settings, self._counters = settings, counters
         self._buffers: dict[Stream, bytearray] = {}
-        self._writers: Counter[tuple[SessionId, int]] = Counter()  # by session and engine
+        self._writers: Counter[tuple[SessionId, int]] = Counter()  # The key is the session and the engine's generation.
 
     async def serve(self, engine: Engine, peer: NodeId, arith: str, offer: CopyOffer, stream: Stream) -> None:
-        """Store the pieces of one stream until it ends. A piece that the end of the stream tears is dropped."""
+        """Store the pieces of one stream until it ends. An incomplete last piece is dropped."""
         if len(self._buffers) >= MAX_STREAMS:
             raise Busy(f"{MAX_STREAMS} copies are being written here")
         self._buffers[stream] = bytearray()
@@ -74,7 +74,8 @@ class Standby:
         if fragment.tokens is not None:
             if fragment.snapshot_at:
                 await self.store(engine, StorePiece(offer.session, offer.layers, fragment.snapshot_at, bytes(buffer)))
-            elif buffer or not fragment.tokens.chat:  # a released node may end a chat's turn with only tokens
+            elif buffer or not fragment.tokens.chat:
+                # An older release may end a chat turn with a fragment that has tokens but no data.
                 have = await self.store(engine, StorePiece(offer.session, offer.layers, have, bytes(buffer)))
             buffer.clear()
             holding.parts[offer.layers] = have
@@ -94,9 +95,9 @@ class Standby:
 
     @asynccontextmanager
     async def writing(self, engine: Engine, source: NodeId, arith: str, offer: CopyOffer) -> AsyncIterator[Holding]:
-        """Open a session's copy for writing.
+        """Open a session's replicated KV cache for writing.
 
-        It starts with what an earlier copy has of the same tokens, so a chat sends each turn only once.
+        It reuses the matching prefix of an earlier session, so each turn of a chat is sent only once.
         """
         holding = self.catalog.setdefault(offer.session, Holding(offer.session))
         holding.transcript.extend(offer.transcript)
@@ -119,13 +120,13 @@ class Standby:
                 engine.end_copy(offer.session, keep=offer.session in self.catalog)
 
     async def _begin(self, engine: Engine, holding: Holding, arith: str, offer: CopyOffer) -> int:
-        """Open the engine's copy from the best earlier one that it has not evicted; return the positions that it has."""
+        """Initialise the replicated cache from the best match still in the engine, and return its length in positions."""
         earlier = [one for one in reversed(self.catalog.values()) if one is not holding and not one.foreign(arith)]
         for shared, base in matches(earlier, offer.transcript, offer.layers, arith):
             holding.sources = base.sources | holding.sources
             if have := await engine.begin_copy(BeginCopy(offer.session, offer.layers, 0, base.session, shared)):
                 if not base.writers and shared > base.transcript.prompt_len - BLOCK_TOKENS:
-                    # Later prompts find all of it in the new copy.
+                    # The new entry supersedes the old one, which can expire early.
                     base.until = min(base.until, trio.current_time() + HOLD_S)
                 return have
         return await engine.begin_copy(BeginCopy(offer.session, offer.layers))

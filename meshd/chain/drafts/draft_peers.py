@@ -1,6 +1,6 @@
-"""Where the guesses of an answer are computed: by this node's draft model, or by that of a peer with a free core.
+"""Chooses where a request's draft model runs: on this node, or on a peer with a free core.
 
-No answer waits for a place. It takes those that are ready, and a better one is invited meanwhile, for the next answers.
+A request never waits for a drafter. It uses those that are ready, while a better peer is invited for later requests.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from meshd.vocabulary import ModelSpec, NodeId, NodeStatus, Route
 
 log = logging.getLogger(__name__)
 
-INVITE_S: Final = 300.0  # the peer may have to fetch the model
-REFUSED_S: Final = 60.0  # then it is not asked for this long
-MOST_INVITED: Final = 4  # in vain, for one request
-_USUAL_COST: Final = 0.125  # of a pass of the large model
-_LEAST_GAIN: Final = 1.1  # of a peer over this node: it needs memory there, and claims are rough
+INVITE_S: Final = 300.0  # The timeout is long because the peer may have to download the draft model.
+REFUSED_S: Final = 60.0  # A peer that refuses is not invited again for this long.
+MOST_INVITED: Final = 4  # One request tries at most this many peers.
+_USUAL_COST: Final = 0.125  # A draft token is assumed to cost this fraction of a target model pass.
+# A peer must beat this node by this factor, since drafting uses its memory and advertised speeds are rough.
+_LEAST_GAIN: Final = 1.1
 
 
 def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: Mapping[NodeId, float]) -> list[NodeId]:
-    """Return the nodes that could compute draft tokens for an answer on ``route``, the best first.
+    """Return the nodes that could compute draft tokens for a request on ``route``, best first.
 
-    ``known_s`` are measured times of a guess. Pure.
-
-    A right guess yields a token after the slowest stage's time, or after its own if that is longer. On a node that is a
-    stage, it takes turns with that stage. So a light stage is best. The first is busy just when the guesses are
-    most urgent, after a wrong one, and counts as if they took half as long again.
+    ``known_s`` holds the measured seconds per draft token. An accepted draft yields a token after the slowest stage's
+    time or the drafting time, whichever is longer. On a node that runs a stage, drafting alternates with that stage, so
+    a light stage is best. The first stage is busy right after a rejection, when drafts are most urgent, so its drafting
+    time is weighted by 1.5.
     """
     me = directory.self_id
     members = {member.node_id: member for member in directory.peers if _may_guess(member, spec.digest)}
@@ -72,7 +72,7 @@ def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: 
 
 
 def _stages_s(directory: Directory, spec: ModelSpec, route: Route) -> dict[NodeId, float]:
-    """Return the seconds that each node of ``route`` claims for its part of a token."""
+    """Return the seconds per token of each node on ``route``, based on advertised speeds."""
     stages_s: dict[NodeId, float] = defaultdict(float)
     for hop in route:
         if member := directory.get(hop.node_id):
@@ -103,7 +103,7 @@ class DraftPeers:
         self._inviting = False
 
     def ready(self, route: Route, own: ModelDrafter | None) -> dict[NodeId, ModelDrafter]:
-        """The drafters that can guess now, with this node's ``own``, the best for ``route`` first."""
+        """Return the drafters that are ready, including this node's ``own``, ordered best first for ``route``."""
         drafters = self._all(own)
         return {node: drafters[node] for node in self._ranked(route, drafters) if node in drafters}
 

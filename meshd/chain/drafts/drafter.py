@@ -1,7 +1,8 @@
-"""A drafter: a draft model on some node, as an entry sees it. The one here is on this node; `remote_drafter.py` has the others.
+"""The interface to a draft model, and its local implementation. See also `remote_drafter.py`.
 
-It draws with the request's own sampling. The noise of a draw depends only on seed, position and id, so the small model mostly
-draws what the large one will, at any temperature. Of a text beyond its context it reads the first ids and the most recent part.
+The draft model uses the request's sampling settings. Sampling noise depends only on the seed, position and token id, so
+it usually samples the same token as the target model at any temperature. If the text exceeds its context, it keeps the
+first few tokens and the most recent part.
 """
 
 from __future__ import annotations
@@ -20,15 +21,17 @@ from meshd.inference.supervisor import compute
 from meshd.links.codec import Amount, Count, Packed, Position, TokenId
 from meshd.vocabulary import SessionId
 
-FIRST_IDS: Final = 16  # attention leans on a text's first positions, so they stay (Xiao et al., 2023)
-_CALL_S: Final = 0.0003  # a round trip to the worker
-_HOPE: Final = 0.998  # with every token, so that a drafter that was found slow is tried again now and then
+FIRST_IDS: Final = 16  # The first tokens act as attention sinks, so they are always kept (Xiao et al., 2023).
+_CALL_S: Final = 0.0003  # This is the round-trip time to the engine process.
+# The latency estimate decays by this factor per token, so that a slow drafter is eventually retried.
+_HOPE: Final = 0.998
 _NEWEST: Final = 0.25
-_SLOWER: Final = 2.0  # a guess that had to wait for a core says little about the next
+# A sample is capped at this multiple of the estimate, since it may include a one-off wait for a core.
+_SLOWER: Final = 2.0
 
 
 class BeginLine(Packed, frozen=True):
-    """The message that starts drafting for an answer, with its prompt length and sampling settings.
+    """The message that starts drafting for a request, with its prompt length and sampling settings.
 
     ``tenant`` is a `tenant_key`.
     """
@@ -54,9 +57,9 @@ class Guess(Packed, frozen=True):
 
 
 class Line(Protocol):
-    """The token sequence that a draft model continues for one answer: the final ids, then draft tokens.
+    """The token sequence that a draft model continues for one request: committed tokens, then draft tokens.
 
-    Its calls raise MeshdError.
+    Its methods raise MeshdError.
     """
 
     async def change(self, keep: int, ids: Sequence[int]) -> None:
@@ -68,7 +71,7 @@ class Line(Protocol):
         ...
 
     def close(self, *, failed: bool = False) -> None:
-        """Release the line, because the answer is over or the line has ``failed``, with an error or by its silence."""
+        """Release the sequence. ``failed`` is True if the drafter raised an error or timed out."""
         ...
 
 
@@ -86,12 +89,12 @@ class GuessTime:
         self.seconds += _NEWEST * (min(self._way_s + compute_s, _SLOWER * self.seconds) - self.seconds)
 
     def fade(self) -> None:
-        """Lower the estimate a little. Call it once for each token of the answer."""
+        """Lower the estimate slightly. Call this once per generated token."""
         self.seconds = max(self._way_s, _HOPE * self.seconds)
 
 
 class ModelDrafter(Protocol):
-    """The interface of a draft model on this node or another. ``closed``: its model is gone."""
+    """The interface of a local or remote draft model. ``closed`` is True once the model is unavailable."""
 
     time: GuessTime
     closed: bool
@@ -102,7 +105,7 @@ class ModelDrafter(Protocol):
 class LocalDrafter:
     """A draft model that is loaded on this node.
 
-    ``vocab_size`` is the large model's, and ``token_of`` reads the guess from a draw.
+    ``vocab_size`` is that of the target model, and ``token_of`` extracts the draft token from a sampling result.
     """
 
     def __init__(
@@ -137,7 +140,7 @@ class LocalLine:
         self._drafter, self._begin = drafter, begin
         self._session: SessionId | None = None
         self._seq = self._left_out = 0
-        self._have = 0  # positions that the engine has computed
+        self._have = 0  # This counts the positions that the engine has computed.
 
     async def change(self, keep: int, ids: Sequence[int]) -> None:
         self.ids[keep:], self._seq = ids, self._seq + 1
@@ -178,11 +181,11 @@ class LocalLine:
             self._have, drafter.has_guessed = run.start + run.n, True
             token = min(
                 drafter.token_of(ran.choices[-1]), drafter.vocab_size - 1
-            )  # vocabularies are padded differently
+            )  # The two vocabularies may be padded differently.
             return Guess(self._seq, token, ran.compute_ms if run.n == 1 else 0.0)
 
     def close(self, *, failed: bool = False) -> None:
-        del failed  # the drafter's own service watches its process
+        del failed  # The draft model's service monitors its process, so a failure needs no action here.
         if self._session is not None:
             self._drafter.engine.drop(self._session)
             self._session = None

@@ -1,7 +1,7 @@
-"""Drafts: guesses of an answer's next tokens, for speculative decoding. Pure.
+"""The interface of a source of draft tokens for speculative decoding.
 
-A source of drafts says what it would guess, how likely that is and how long it takes. `pipeline.py` decides what is sent.
-The sources are listed in `hosting/replica/draft_sources.py`.
+A source reports its proposed tokens, their acceptance rate and their latency. `pipeline.py` decides what is sent. The
+sources are listed in `hosting/replica/draft_sources.py`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ from meshd.vocabulary import NodeId, Route
 
 
 class Drafts(Protocol):
-    """One answer's draft tokens from one source. ``ids`` are final, and ``ahead`` are the guesses under way behind them."""
+    """One source's draft tokens for one request.
+
+    In its methods, ``ids`` are the committed tokens and ``ahead`` are the draft tokens already in flight.
+    """
 
     @property
     def source(self) -> str:
@@ -23,16 +26,16 @@ class Drafts(Protocol):
 
     @property
     def guess_s(self) -> float:
-        """The seconds that a guess takes; 0 if guesses are always at hand."""
+        """The seconds needed per draft token, or 0 if drafts are available immediately."""
         ...
 
     @property
     def node(self) -> NodeId | None:
-        """The node whose draft model computes the guesses; None for other sources."""
+        """The node that runs the draft model, or None for other sources."""
         ...
 
     def chance(self, ids: Sequence[int], ahead: Sequence[int]) -> float:
-        """Return the probability that each next draft token is right if the earlier ones are; 0 if there would be none."""
+        """Return the expected acceptance rate of the next draft tokens, or 0 if there are none."""
         ...
 
     def propose(self, ids: Sequence[int], ahead: Sequence[int], most: int) -> tuple[int, ...]:
@@ -40,10 +43,10 @@ class Drafts(Protocol):
         ...
 
     def close(self) -> None:
-        """Release what the source holds, when the answer is over."""
+        """Release the source's resources when the request ends."""
         ...
 
 
 Wake = Callable[[], None]
 DraftSource = Callable[[GenerationRequest, Wake, Route], Drafts | None]
-"""Begins the guesses of one answer on that route; None if the source cannot guess now."""
+"""A function that starts drafting for a request on a route, or returns None if the source is unavailable."""

@@ -1,8 +1,8 @@
-"""Drafts from the model's own head (multi-token prediction, MTP). Pure.
+"""Draft tokens from the model's multi-token prediction (MTP) head. This module does no I/O.
 
-The head runs at the exit, because it needs the last layer's hidden state. So a step says how many guesses it wants, and they come
-back with its token or behind it (`Step.first_drafts`). An exit that has a head says in every reply what a guess takes; any
-other is never asked.
+The head runs on the exit stage, because it needs the last layer's hidden state. Each step requests a number of draft
+tokens, which return with the sampled token or after it (`Step.first_drafts`). An exit stage with a head reports its
+drafting time in every reply; other exit stages are never asked for drafts.
 """
 
 from __future__ import annotations
@@ -15,15 +15,17 @@ from meshd.chain.messages import Reply
 from meshd.chain.request import GenerationRequest
 from meshd.vocabulary import Route
 
-_USUAL: Final = 0.8  # the share of right guesses that is assumed
-_USUAL_WEIGHT: Final = 2.0  # and how many guesses that assumption is worth
-_FADE: Final = 0.99  # with every token, so that a head that was found useless is tried again now and then
+_USUAL: Final = 0.8  # This acceptance rate is assumed before any is measured.
+_USUAL_WEIGHT: Final = 2.0  # The assumed rate counts as this many observed draft tokens.
+# The statistics decay by this factor per token, so that a poorly performing head is eventually retried.
+_FADE: Final = 0.99
 
 
 class HeadDrafts:
-    """One answer's draft tokens from the model's own head. ``guess_s`` is 0 while its exit has no head.
+    """One request's draft tokens from the MTP head.
 
-    ``anew``: the route has a released node, so each token waits for all guesses.
+    ``guess_s`` is 0 if the exit stage has no head. ``anew`` is True if the route includes an older release, in which
+    case each token waits for all its drafts.
     """
 
     source = "head"
@@ -32,10 +34,11 @@ class HeadDrafts:
     def __init__(self) -> None:
         self.guess_s = 0.0
         self.anew = False
-        self._step = (-1, -1)  # the attempt and seq of the last reply
-        self._start = 0  # the number of final ids when the last reply came
-        self._guesses: tuple[int, ...] = ()  # of that reply
-        self._open: dict[int, int] = {}  # the first guess for each position to come, which is the one that is sent
+        self._step = (-1, -1)  # This is the attempt and sequence number of the last reply.
+        self._start = 0  # This many tokens were committed when the last reply arrived.
+        self._guesses: tuple[int, ...] = ()  # These are the last reply's draft tokens.
+        # This maps each future position to its first draft token, which is the one that is sent.
+        self._open: dict[int, int] = {}
         self._tried = self._right = 0.0
 
     @property
@@ -44,7 +47,7 @@ class HeadDrafts:
         return (self._right + _USUAL * _USUAL_WEIGHT) / (self._tried + _USUAL_WEIGHT)
 
     def heard(self, ids: Sequence[int], reply: Reply) -> None:
-        """Score the earlier draft tokens, and keep the new ones of ``reply``, which brought the last of the final ``ids``."""
+        """Score earlier draft tokens against the committed ``ids``, and store the new drafts in ``reply``."""
         for position in range(self._start or len(ids), len(ids)):
             guess = self._open.pop(position, None)
             self._tried = _FADE * self._tried + (guess is not None)
@@ -58,7 +61,7 @@ class HeadDrafts:
         self.extend(reply)
 
     def extend(self, reply: Reply) -> bool:
-        """Keep the draft tokens of ``reply`` if it is about the step that was heard last. Return whether it is."""
+        """Store the draft tokens of ``reply`` if it belongs to the latest step, and return whether it does."""
         if (reply.attempt, reply.seq) != self._step:
             return False
         self._guesses = reply.drafts
@@ -77,7 +80,7 @@ class HeadDrafts:
         return self._guesses[given : given + most]
 
     def close(self) -> None:
-        """Do nothing: the exit forgets the answer with its session."""
+        """Do nothing, because the exit stage frees the head's state with the session."""
 
 
 def own_head(_request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:

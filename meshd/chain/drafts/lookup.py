@@ -1,10 +1,11 @@
-"""Prompt lookup: draft tokens from earlier text, which the answer seems to copy. Pure.
+"""Prompt lookup decoding: takes draft tokens from earlier text that the response seems to be copying.
 
-The guess is what followed the longest match of the answer's end. That place is followed until a guess is wrong. An edited file
-goes on near the place where the copy broke off, so a short match counts for more there. What the answer wrote in between may be
-a changed name, and later guesses have it too.
+The draft is the text that followed the longest match of the response's suffix, and that match is followed until a draft
+is rejected. When the model edits a file, copying usually resumes near where it stopped, so short matches there are
+preferred. The text in between may be a renamed identifier, and later drafts apply the same rename.
 
-Ids are kept as strings of one character each, so `str.rfind` searches them. That needs no index, and four bytes a token.
+Token ids are stored as one character each, so `str.rfind` can search them with no index, at four bytes per token. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,31 +17,32 @@ from collections.abc import Callable, Sequence
 from itertools import cycle, islice
 from typing import Final, NamedTuple
 
-MAX_MATCH: Final = 64  # a longer match is no better
-_COPY: Final = 4  # so many right guesses in a row are no accident
-_REACH: Final = (8, 64, 512, 2048)  # how far behind a break a match of 1, 2, 3 or 4 tokens resumes the copy
-_NEAR_BONUS: Final = 8  # a match elsewhere must be so much longer
+MAX_MATCH: Final = 64  # Matches longer than this many tokens predict no better.
+_COPY: Final = 4  # This many consecutive correct draft tokens show that the model is copying.
+# A match of 1, 2, 3 or 4 tokens resumes copying if it is within this many tokens of where copying stopped.
+_REACH: Final = (8, 64, 512, 2048)
+_NEAR_BONUS: Final = 8  # A distant match must exceed a nearby one by more than this many tokens to win.
 _LONGEST_NAME: Final = 8
 _NAME_CONTEXT: Final = 2
 _MOST_RENAMES: Final = 32
-_RESPELL_TOKENS: Final = 256  # of the answer, at a time
+_RESPELL_TOKENS: Final = 256  # The response is retokenized in batches of this many tokens.
 
-# The chance of a right guess behind a match of at least each length, until the answer has shown its own.
+# These are the match-length buckets, followed by the acceptance rates assumed for them until some are measured.
 _LENGTHS: Final = (1, 2, 3, 4, 6, 8, 12, 16, 32, MAX_MATCH)
 _USUAL: Final = (0.15, 0.3, 0.45, 0.55, 0.65, 0.8, 0.93, 0.97, 0.99, 0.995)
 _USUAL_RESUMED: Final = (0.7, 0.91, 0.93, 0.95, 0.96, 0.97, 0.98, 0.985, 0.99, 0.995)
-_USUAL_MISSES: Final = 2.0  # the usual chance weighs as much as a trial with so many wrong guesses
-_FADE: Final = 0.9  # of the counts, with each wrong guess
+_USUAL_MISSES: Final = 2.0  # The assumed rate has the weight of a sample with this many rejections.
+_FADE: Final = 0.9  # The counts decay by this factor with each rejected draft token.
 
-_OWN: Final = 0  # the index of the prompt and the answer among the texts
+_OWN: Final = 0  # This is the index of the original prompt and response in the list of searched texts.
 _RESPELLED: Final = 1
 
 Respell = Callable[[Sequence[int], Callable[[Sequence[int]], None]], None]
-"""Takes ids, and calls back at any later time with the ids of each other spelling of their text (`spellings.py`)."""
+"""A function that takes token ids and later calls back with each reformatted variant of them (`spellings.py`)."""
 
 
 class _Place(NamedTuple):
-    """A position in one of the texts. If a changed name begins there, ``done`` tokens of the new name are written."""
+    """A position in a searched text. At a renamed identifier, ``done`` counts the new name's tokens already emitted."""
 
     text: int
     at: int
@@ -48,7 +50,10 @@ class _Place(NamedTuple):
 
 
 class _Rename(NamedTuple):
-    """Tokens that the answer has replaced. Once it was ``doubted``, it holds only behind the tokens ``before``."""
+    """A replacement of ``old`` tokens by ``new`` ones that the response has made.
+
+    After one misprediction it is ``doubted``, and applies only where the tokens ``before`` precede it.
+    """
 
     before: str
     old: str
@@ -62,7 +67,7 @@ class _Rename(NamedTuple):
 
 
 class _Match(NamedTuple):
-    """The ``place`` behind ``length`` tokens that equal the answer's last. ``resumed``: behind a small edit."""
+    """A match of the response's last ``length`` tokens, ending at ``place``. It is ``resumed`` if it follows a small edit."""
 
     place: _Place
     length: int
@@ -70,14 +75,14 @@ class _Match(NamedTuple):
 
 
 class _Break(NamedTuple):
-    """The ``place`` at which a copy broke off, after ``written`` ids."""
+    """The ``place`` where the response stopped copying, when the sequence was ``written`` tokens long."""
 
     place: _Place
     written: int
 
 
 class _HitRate:
-    """The recent share of right guesses behind one kind of match."""
+    """The recent acceptance rate for one kind of match."""
 
     def __init__(self, usual: float) -> None:
         self._wrong = _USUAL_MISSES
@@ -96,7 +101,7 @@ class _HitRate:
 
 
 class LookupDrafts:
-    """One answer's draft tokens by prompt lookup. Their chances are measured also while no guess is sent."""
+    """One request's draft tokens from prompt lookup. Acceptance rates are tracked even while no drafts are sent."""
 
     source = "text"
     node = None
@@ -106,12 +111,12 @@ class LookupDrafts:
         self._texts = ["", ""]
         self._respell = respell
         self._on_close = on_close
-        self._respelled = 0  # ids that were given to it
+        self._respelled = 0  # This many tokens have been submitted for retokenization.
         self._match: _Match | None = None
-        self._streak = 0  # right guesses since that match was found
+        self._streak = 0  # This counts the correct draft tokens from the current match.
         self._break: _Break | None = None
-        self._renames: dict[str, _Rename] = {}  # by their first old token
-        self._unproven: _Rename | None = None  # it is kept if the copy really goes on
+        self._renames: dict[str, _Rename] = {}  # The key is the first token of the old name.
+        self._unproven: _Rename | None = None  # This tentative rename is kept only if the match continues.
         self._rates = [list(map(_HitRate, usual)) for usual in (_USUAL, _USUAL_RESUMED)]
 
     def chance(self, ids: Sequence[int], ahead: Sequence[int]) -> float:
@@ -125,17 +130,17 @@ class LookupDrafts:
     def close(self) -> None:
         self._on_close()
 
-    # --- guessing -----------------------------------------------------------------------------------------------------
+    # --- drafting ---
 
     def _behind(self, ids: Sequence[int], ahead: Sequence[int]) -> tuple[_Match | None, int]:
-        """Return the match that continues ``ids`` and ``ahead``, and how many of its guesses are under way."""
+        """Return the match that continues ``ids`` and ``ahead``, and how many of its draft tokens are in flight."""
         self._follow(ids)
         if not ahead or (self._match and self._read(self._match.place, len(ahead)) == tuple(ahead)):
             return self._match, len(ahead)
         return self._longest(_string(ahead)), 0
 
     def _read(self, place: _Place, count: int, ahead: Sequence[int] = ()) -> tuple[int, ...]:
-        """Return up to ``count`` guesses from ``place`` on. If they reach the answer's end, it is taken for a loop."""
+        """Return up to ``count`` draft tokens from ``place``. At the end of the response, the text is assumed to repeat."""
         guesses: list[int] = []
         while len(guesses) < count and place.at < len(self._texts[place.text]):
             token, place = self._step(place)
@@ -143,7 +148,7 @@ class LookupDrafts:
         return tuple(islice(cycle((*guesses, *ahead)), count) if place.text == _OWN else guesses)
 
     def _step(self, place: _Place) -> tuple[str, _Place]:
-        """Return the guess at ``place``, which is empty at the end of a text, and the place behind it."""
+        """Return the draft token at ``place`` (empty at the end of a text) and the next position."""
         text, at, done = place
         rename = self._rename_at(place)
         if rename is None:
@@ -160,10 +165,10 @@ class LookupDrafts:
     def _rate(self, match: _Match, more: int = 0) -> _HitRate:
         return self._rates[match.resumed][bisect_right(_LENGTHS, match.length + more) - 1]
 
-    # --- following the answer -----------------------------------------------------------------------------------------
+    # --- tracking the response ---
 
     def _follow(self, ids: Sequence[int]) -> None:
-        """Take the new ids in. Other spellings are asked for only once the answer copies something."""
+        """Process newly committed tokens. Retokenized variants are requested only once the response starts copying."""
         known = len(self._texts[_OWN])
         if known == len(ids):
             return
@@ -183,7 +188,7 @@ class LookupDrafts:
         self._texts[_RESPELLED] += _string(ids)
 
     def _take(self, token: str) -> None:
-        """Append a final token, and judge the guess for it."""
+        """Append a committed token, and score the draft token for its position."""
         self._texts[_OWN] += token
         if match := self._match:
             guess, behind = self._step(match.place)
@@ -214,7 +219,7 @@ class LookupDrafts:
     # --- searching ----------------------------------------------------------------------------------------------------
 
     def _search(self) -> None:
-        """Choose the place that the next guesses come from."""
+        """Choose the match from which the next draft tokens are taken."""
         self._streak = 0
         self._unproven = None
         self._match = self._longest()
@@ -226,7 +231,7 @@ class LookupDrafts:
             self._unproven = self._replaced(self._break, near)
 
     def _longest(self, ahead: str = "") -> _Match | None:
-        """Return the latest of the longest matches. Each text is scanned once, for ever longer ones."""
+        """Return the longest match, preferring the most recent. Each text is scanned backwards once."""
         tail = (self._texts[_OWN][-MAX_MATCH:] + ahead)[-MAX_MATCH:]
         place = None
         length = 0
@@ -239,7 +244,7 @@ class LookupDrafts:
         return _Match(place, length) if place else None
 
     def _near(self, broken: _Break) -> _Match | None:
-        """Return the longest match that resumes a broken copy."""
+        """Return the longest match near the position where the response stopped copying."""
         number, at, _ = broken.place
         own = self._texts[_OWN]
         since = len(own) - broken.written
@@ -253,14 +258,15 @@ class LookupDrafts:
         return None
 
     def _replaced(self, broken: _Break, near: _Match) -> _Rename | None:
-        """Return what the answer changed between a break and the match that resumes it, if that may be a name."""
+        """Return the edit between an interrupted match and its continuation, if it could be a renamed identifier."""
         text = self._texts[near.place.text]
         at = broken.place.at
         old = text[at : near.place.at - near.length]
         new = self._texts[_OWN][broken.written : -near.length]
         if old == new or not near.resumed:
             return None
-        if not (old and new):  # the name became longer or shorter, and the rarer neighbour is its rest
+        # For a pure insertion or deletion, assume that the rarer adjacent token is the rest of the name.
+        if not (old and new):
             left = text[at - 1]
             right = text[at + len(old)]
             if text.count(left) <= text.count(right):

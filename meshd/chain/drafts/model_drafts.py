@@ -1,6 +1,7 @@
-"""Drafts from a small model with the same vocabulary, which some `ModelDrafter` computes.
+"""Draft tokens from a small model with the same vocabulary, run by a `ModelDrafter`.
 
-It guesses only what `pipeline.py` asks for. Whatever goes wrong with it costs nothing but guesses, and the next drafter goes on.
+Drafts are computed only when `pipeline.py` asks for them. If a drafter fails, only drafts are lost, and the next
+drafter takes over.
 """
 
 from __future__ import annotations
@@ -20,37 +21,36 @@ from meshd.chain.steps import tenant_key
 from meshd.errors import MeshdError
 from meshd.vocabulary import NodeId
 
-OVERDUE_S: Final = 1.0  # while a guess takes longer, because it reads a prompt or is stuck, other sources guess
-SILENT_S: Final = (
-    10.0  # a drafter is given up after this, and `_SLOWEST_ROW_S` for each id: it may have to read all again
-)
+OVERDUE_S: Final = 1.0  # Other sources are used while a draft token takes longer than this, for example during prefill.
+SILENT_S: Final = 10.0  # A drafter times out after this, plus `_SLOWEST_ROW_S` per token in case it must prefill again.
 _SLOWEST_ROW_S: Final = 0.05
-_FEW_TOKENS: Final = 4  # such an answer is over before guesses could help
-_USUAL: Final = 0.7  # the share of right guesses that is assumed
-_USUAL_WEIGHT: Final = 4.0  # and how many guesses that assumption is worth
-_FADE: Final = 0.02  # of the record with every token, if all guesses so far were right
-_NEW_ANSWER_TOKENS: Final = 100  # it fades as much, since code is guessed far better than prose
+_FEW_TOKENS: Final = 4  # A response this short finishes before drafting could help.
+_USUAL: Final = 0.7  # This acceptance rate is assumed before any is measured.
+_USUAL_WEIGHT: Final = 4.0  # The assumed rate counts as this many observed draft tokens.
+_FADE: Final = 0.02  # The statistics decay by this fraction per token, scaled by the overall acceptance rate.
+# A new request ages the statistics by this many tokens, since acceptance is far higher for code than for prose.
+_NEW_ANSWER_TOKENS: Final = 100
 
 
 class DraftModel:
-    """Starts drafting for an entry's answers, and tracks the draft model's acceptance rate on whichever node it runs.
+    """Starts drafting for an entry node's requests, and tracks the draft model's acceptance rate.
 
     Its tasks run in ``nursery``.
     """
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
-        self.in_demand = False  # the last answer asked for its guesses
+        self.in_demand = False  # This is True if the last request asked the model for draft tokens.
         self.tried = self.right = 0
         self._lately_tried = self._lately_right = 0.0
 
     def begin(self, request: GenerationRequest, wake: Wake, drafters: Mapping[NodeId, ModelDrafter]) -> Drafts | None:
-        """Start an answer's drafts on the first of ``drafters`` that works; None if there is none, or the answer is short."""
+        """Start drafting on the first of ``drafters`` that works. Return None if there is none or the response is short."""
         if not drafters or request.max_tokens - len(request.forced) <= _FEW_TOKENS:
             return None
         self._fade(_NEW_ANSWER_TOKENS)
         drafts = ModelDrafts(self, request, wake, drafters)
-        if self.in_demand:  # it reads the prompt while the stages do
+        if self.in_demand:  # Prefill the draft model in parallel with the target model.
             drafts.want(len(request.prompt) + len(request.forced) + 1)
         return drafts
 
@@ -68,16 +68,16 @@ class DraftModel:
         self._lately_right += right
 
     def _fade(self, tokens: int) -> None:
-        """Move the rate towards the usual one. So a model that was found useless is tried again, ever more seldom."""
+        """Decay the acceptance rate towards its prior, so that a poor draft model is retried at growing intervals."""
         kept = (1.0 - _FADE * (self.right + 1) / (self.tried + 2)) ** tokens
         self._lately_tried *= kept
         self._lately_right *= kept
 
 
 class ModelDrafts:
-    """One answer's draft tokens from a draft model.
+    """One request's draft tokens from a draft model.
 
-    The model follows a *line*: the final ids, the guesses under way, and then its own next ones.
+    The model's sequence consists of the committed tokens, the drafts in flight, and the drafts not yet sent.
     """
 
     source = "model"
@@ -92,15 +92,16 @@ class ModelDrafts:
         sampling = structs.replace(request.sampling, logprobs=None)
         self._begin = BeginLine(tenant_key(request.tenant), len(request.prompt), sampling)
         self._ids = [*request.prompt, *request.forced]
-        self._tail: list[int] = []  # the line behind the final ids
-        self._guessed: dict[int, int] = {}  # by position; each continues the line before it
-        self._have = 0  # positions of the line that the drafter knows
-        self._wanted = 0  # the length that the line is to reach
+        self._tail: list[int] = []  # These draft tokens follow the committed ones.
+        # This maps each position to the token that the draft model predicted for it.
+        self._guessed: dict[int, int] = {}
+        self._have = 0  # The drafter has received this many tokens of the sequence.
+        self._wanted = 0  # Drafting continues until the sequence has this length.
         self._more = trio.Event()
         self._task: trio.CancelScope | None = None
         self._run, self._run_end, self._overdue_at = trio.CancelScope(), 0, math.inf
         self._silence = trio.CancelScope()
-        self._has_answered = False  # the stages have read the prompt
+        self._has_answered = False  # This becomes True when the target model finishes prefill.
         self._asked = self._failed = False
 
     @property
@@ -125,7 +126,7 @@ class ModelDrafts:
         return ()
 
     def want(self, length: int) -> None:
-        """Ask the draft model to continue the line up to ``length`` ids."""
+        """Ask the draft model to extend the sequence to ``length`` tokens."""
         self._wanted = length
         self._more.set()
         if self._task is None:
@@ -158,7 +159,7 @@ class ModelDrafts:
             self._silence.deadline = self._silent_at()
 
     def _silent_at(self) -> float:
-        """Return when a guess that begins now is given up. While a stage reads the prompt, its drafter gets little time."""
+        """Return the deadline for a draft token started now. There is none during prefill, which starves the drafter."""
         if not self._has_answered:
             return math.inf
         return trio.current_time() + SILENT_S + _SLOWEST_ROW_S * (len(self._ids) + len(self._tail))
@@ -170,7 +171,8 @@ class ModelDrafts:
                 self._have = 0
                 line = drafter.line(self._begin)
                 try:
-                    with suppress(MeshdError, trio.TooSlowError):  # no memory, its death, or its silence
+                    # Move on if the drafter runs out of memory, fails or times out.
+                    with suppress(MeshdError, trio.TooSlowError):
                         while not drafter.closed:
                             await self._extend(line)
                 finally:
@@ -178,7 +180,7 @@ class ModelDrafts:
         self._failed = True
 
     async def _extend(self, line: Line) -> None:
-        """Guess one more token as soon as one is wanted."""
+        """Wait until another draft token is needed, and compute it."""
         self._overdue_at = math.inf
         while (end := len(self._ids) + len(self._tail)) >= self._wanted:
             self._more = trio.Event()
@@ -191,7 +193,7 @@ class ModelDrafts:
             await line.change(keep, new)
             with self._run:
                 guess = await line.guess()
-        if self._run.cancel_called:  # the line has changed under it
+        if self._run.cancel_called:  # The sequence changed meanwhile, so the result is stale.
             return
         if guess.compute_ms:
             self._drafter.time.took(guess.compute_ms / 1000.0)

@@ -1,21 +1,22 @@
-"""The cost model of speculative decoding: times passes through a route, and plans how many draft tokens to send.
+"""The cost model of speculative decoding: times forward passes, and plans how many draft tokens to send.
 
-Pure. Times are seconds.
+Drafts can share a step with the last token (a *window*, whose size is its *width*), or follow it in further pipelined
+steps (*depth*). Width helps where an extra row (token) is cheap, as on a GPU or over a slow link. Depth helps where
+stages would otherwise idle.
 
-Guesses can go beside the last token in one step (*width*), or in further steps right behind it (*depth*). Width pays where a
-further row is cheap, as on a GPU or over a slow link. Depth pays where stages would otherwise wait for each other.
+With acceptance rate q, there are ``1 / (1 - q)`` tokens between rejections. They take one full pass, plus one
+*interval* for each further accepted step. The interval is the longest of the slowest stage's time, the time to draft a
+step (plus that of a stage on the same node), and a pass divided by the depth. At depth 1 this is the usual formula for
+speculative decoding.
 
-If a guess is right with the chance q, there are ``1 / (1 - q)`` tokens from one wrong guess to the next. They take one whole
-pass, and then one *interval* for each further step that holds. The interval is the longest of: the slowest stage's time, the
-time to guess a step (with that of its own stage, if the draft model takes turns with one), and a pass divided by the depth.
-With a depth of 1 this is the usual formula of speculative decoding.
+Recurrent layers that cannot defer their updates, as on a GPU, roll back a rejected draft by recomputing the step's
+accepted rows in the next pass. This *redo* is measured separately, because it would make single rows look expensive
+compared with windows.
 
-Recurrent layers that cannot defer their updates, as on a GPU, take a wrong guess within a step back by computing that step's
-right rows again. This *redo* falls into the next pass. It is measured apart, because it would otherwise make single rows look
-dear, and windows cheap beside them.
+*Wide* windows are also measured separately. A narrow window is dominated by fixed costs (a new graph, or discarding a
+precomputed step), so its rows can seem three times as expensive.
 
-*Wide* windows are measured apart too. A narrow one mostly pays for what any window costs once: a new graph, or the step that
-the engine had computed ahead. So its rows may seem three times as dear as those of a wide one.
+This module is pure, and times are in seconds.
 """
 
 from __future__ import annotations
@@ -28,27 +29,33 @@ from typing import Final, NamedTuple
 from meshd.chain.messages import MAX_GUESS, Trace
 from meshd.inference.engine import MAX_DRAFTS
 
-NARROW_ROWS: Final = 9  # the last token and its guesses
-# Few sizes, since each needs a graph. Every release accepts the last, and a reply holds it with all its logprobs.
+NARROW_ROWS: Final = 9  # A narrow window has at most this many tokens: the last token and its drafts.
+# Wide windows come in few sizes, because each needs its own compute graph. Every release accepts the largest, and it
+# fits in a reply with all its logprobs.
 WIDE_ROWS: Final = (12, 16, 24, MAX_GUESS)
 WORTHWHILE: Final = 1.08
-LONGEST_WAIT_S: Final = 0.2  # for the guesses of a window, unless a pass takes longer
-_CHEAP_ROW: Final = 0.03  # assumed at first, so that rows are tried and thereby measured
+# A token waits for its drafts at most this long, or for one forward pass if that is longer.
+LONGEST_WAIT_S: Final = 0.2
+# An extra token is first assumed to cost this small fraction of a pass, so that drafts get tried and measured.
+_CHEAP_ROW: Final = 0.03
 _TRIAL_ROWS: Final = 3
-_FEW_ROWS: Final = 4  # a processor computes so many while it waits for their weights, and further ones are dearer
-_USUAL_ROW: Final = 0.25  # of a processor, in a room at work
-_DEAR_ROW: Final = 0.8  # at this share, text that surely repeats is still guessed
-_WIDE_ROW: Final = 0.25  # assumed at first, as on a processor
-_WIDE_CHANCE: Final = 0.9  # below it, a wide window would mostly be wasted
-_LONGEST_WIDE_S: Final = 10.0  # no token comes meanwhile, which must not look like a stall
-_STEP_S: Final = 0.0005  # what the daemons need for a step
+_FEW_ROWS: Final = 4  # A CPU is memory-bound up to this batch size, and further tokens cost more.
+_USUAL_ROW: Final = 0.25  # On a CPU in a busy room, an extra token typically costs this fraction of a pass.
+_DEAR_ROW: Final = 0.8  # At this relative cost per extra token, highly predictable text is still worth drafting.
+# Until measured, a token in a wide window is assumed to cost this fraction of a pass, as on a CPU.
+_WIDE_ROW: Final = 0.25
+_WIDE_CHANCE: Final = 0.9  # Below this acceptance rate, most of a wide window would be wasted.
+_LONGEST_WIDE_S: Final = 10.0  # No token is streamed during a wide pass, so it must be too short to look like a stall.
+_STEP_S: Final = 0.0005  # The daemons add this much overhead to each step.
 _SUREST: Final = 0.995
 _NEWEST: Final = 0.2
-_NEWEST_WIDE: Final = 0.5  # such passes are few and long
-_NEWEST_OVERLAPPED: Final = 0.1  # a few late passes must not end the guessing
-_FORGIVEN: Final = 0.04  # of a slowdown, with every pass that runs alone
-_FORGOTTEN: Final = 0.002  # of a redo's cost, with every other pass: without guesses it is not measured again
-_DOUBTED: Final = 0.007  # of the trust in a row's cost, with every pass of one row
+_NEWEST_WIDE: Final = 0.5  # Wide passes are rare and long, so each sample weighs more in the moving average.
+_NEWEST_OVERLAPPED: Final = 0.1  # The weight is low so that a few slow passes do not disable drafting.
+# The measured slowdown of overlapping passes decays by this fraction with each pass that runs alone.
+_FORGIVEN: Final = 0.04
+# Costs that are measured only while drafting decay by this fraction per pass, so that drafting is retried.
+_FORGOTTEN: Final = 0.002
+_DOUBTED: Final = 0.007  # Confidence in the cost of an extra token decays by this fraction with each single-token pass.
 _DEAREST_ROW: Final = 1.25
 _DEAREST_REDO: Final = 3.0
 
@@ -56,8 +63,8 @@ _DEAREST_REDO: Final = 3.0
 class GuessPlan(NamedTuple):
     """A plan for how many draft tokens to send.
 
-    ``window`` of them go with the last token, and steps of ``width`` follow until ``depth`` steps are in flight. ``gain``
-    is the expected speed as a multiple of that without guesses.
+    ``window`` drafts go with the last token, and steps of ``width`` follow until ``depth`` steps are in flight.
+    ``gain`` is the expected speedup over plain decoding.
     """
 
     gain: float = 1.0
@@ -77,13 +84,14 @@ TRIAL: Final = GuessPlan(WORTHWHILE, window=1)
 
 @dataclass(slots=True)
 class RowCost:
-    """The last measured cost of an extra row in a pass, as a share of the first row's; None before it was measured.
+    """The measured cost of an extra token in a pass, as a fraction of a single-token pass.
 
-    An entry's sessions start from it, so that only the first pays to find out that rows are dear. ``redo`` is what a redo
-    costs, in the same unit, ``many`` a row of a window beyond `_FEW_ROWS`, and ``wide`` one of a wide window.
+    ``share`` is the basic cost, or None until measured. ``many`` applies to windows larger than `_FEW_ROWS`, ``wide``
+    to wide windows, and ``redo`` is the cost of a rollback. An entry node's sessions share these values, so only the
+    first pays to measure them.
 
-    Rows that seem dear are not sent, and so not measured again. But the pass may have paid for a new graph, or waited for a core.
-    So ``trust`` in the figure fades until rows are tried once more.
+    Drafts that seem expensive are not sent, and so not measured again, although the sample may have included a graph
+    build or a wait for a core. ``trust`` therefore decays until drafting is retried.
     """
 
     share: float | None = None
@@ -91,7 +99,7 @@ class RowCost:
     trust: float = 1.0
     wide: float | None = None
     many: float = 0.0
-    widths: set[int] = field(default_factory=set)  # of the steps that were sent
+    widths: set[int] = field(default_factory=set)  # These step widths have been sent before.
 
 
 @dataclass(slots=True)
@@ -114,9 +122,9 @@ class _StageTimes:
 
 
 class PassCosts:
-    """The measured costs of one answer's passes.
+    """The measured costs of one request's forward passes.
 
-    Stages that share cores or memory slow each other down, so passes that overlap are measured apart from those that run alone.
+    Stages that share cores or memory slow each other down, so overlapping passes are measured separately.
     """
 
     def __init__(self, row_cost: RowCost) -> None:
@@ -125,12 +133,12 @@ class PassCosts:
         self._link_s: float | None = None
         self._alone: _StageTimes | None = None
         self._overlapped: _StageTimes | None = None
-        self._single_rows = 0  # passes of one row so far
+        self._single_rows = 0  # This counts the single-token passes so far.
         self._others = 0
 
     @property
     def quiet(self) -> bool:
-        """Whether a trial with draft tokens (`TRIAL`) would measure a row's cost without delaying another answer."""
+        """Whether a trial with draft tokens (`TRIAL`) could measure their cost without delaying another request."""
         return self._single_rows >= 2 and not self._others
 
     def learn(
@@ -143,8 +151,11 @@ class PassCosts:
         redoes: bool = False,
         drafting: Sequence[int] = (),
     ) -> None:
-        """Record a pass of ``rows``. ``overlapped``: another step of the answer was under way at the same time. ``redoes``: the
-        step before had a wrong guess among its rows. ``drafting``: the stages that take turns with the guessing."""
+        """Record the timing of a pass of ``rows`` tokens.
+
+        ``overlapped`` means that another step of the request was in flight, and ``redoes`` that the previous step
+        contained a rejected draft. ``drafting`` lists the stages that share a node with the drafter.
+        """
         self._others = max(trace.others for trace in trail)
         self._link_s = _newer(self._link_s, max(0.0, elapsed_s - sum(trace.hold_ms for trace in trail) / 1000.0))
         computed = [trace.compute_ms / 1000.0 for trace in trail]
@@ -168,13 +179,13 @@ class PassCosts:
         if rows > _FEW_ROWS:
             self._row_cost.many = _newer(self._row_cost.many or None, min(share, _DEAR_ROW), _NEWEST_WIDE)
             if self._row_cost.share is not None and self._row_cost.share < share < _DEAR_ROW:
-                return  # fewer rows may well be as cheap as they were
+                return  # Keep the estimate for small batches, which may still be cheap.
         self._row_share = _newer(self._row_share, share, max(_NEWEST, 1.0 - self._row_cost.trust))
-        self._row_cost.share = min(self._row_share, _DEAR_ROW)  # one late pass must not end all guessing
+        self._row_cost.share = min(self._row_share, _DEAR_ROW)  # The cap keeps one slow pass from disabling drafting.
         self._row_cost.trust = 1.0
 
     def _learn_wide(self, share: float) -> None:
-        """Record a row's cost in a wide window. It takes two late passes in a row to end them for a while."""
+        """Record the cost per token of a wide window. Only two consecutive slow passes suspend wide windows."""
         known = self._row_cost.wide
         was_dear = known is not None and known >= _DEAR_ROW
         self._row_cost.wide = min(_newer(known, max(0.0, share), _NEWEST_WIDE), _DEAREST_ROW if was_dear else _DEAR_ROW)
@@ -186,12 +197,12 @@ class PassCosts:
             if (wide := self._row_cost.wide) is not None and wide > _DEAR_ROW:
                 self._row_cost.wide = wide * (1.0 - _FORGOTTEN)
         if self._alone is None or (self._single_rows == 2 and times.total_s < self._alone.total_s):
-            self._alone = times  # an answer's first row also pays for a new graph
+            self._alone = times  # The second sample may replace the first, which includes building a graph.
         elif not overlapped:
             before_s = self._alone.total_s
             self._alone.approach(times, _NEWEST)
             if self._overlapped is not None:
-                if self._alone.total_s < before_s:  # another program has left the devices, which helps all passes
+                if self._alone.total_s < before_s:  # Outside load has dropped, which speeds up overlapping passes too.
                     self._overlapped.scale(self._alone.total_s / before_s)
                 self._overlapped.approach(self._alone, _FORGIVEN)
         else:
@@ -201,10 +212,10 @@ class PassCosts:
     def best(
         self, chance: float, guess_s: float, *, pipelines: bool, at_exit: bool = False, anew: bool = False
     ) -> GuessPlan:
-        """Return the fastest plan for draft tokens that are accepted with ``chance`` and take ``guess_s`` each.
+        """Return the fastest plan for draft tokens that have acceptance rate ``chance`` and take ``guess_s`` each.
 
-        Without ``pipelines``, the depth is 1. ``at_exit``: a draft head in the last stage extends its guesses behind each
-        reply. ``anew``: it makes them all before each reply instead, as a released node's does.
+        Without ``pipelines``, the depth is 1. ``at_exit`` means that an MTP head on the last stage extends its drafts
+        after each reply. ``anew`` means that it computes them all before each reply, as older releases do.
         """
         chance = min(chance, _SUREST)
         if self._alone is None or chance < 1.0 - 1.0 / WORTHWHILE:
@@ -213,7 +224,7 @@ class PassCosts:
         widest = 1 if self._single_rows < 2 else _TRIAL_ROWS if self._row_cost.share is None else NARROW_ROWS
         for width in range(1, widest + 1):
             plan = self._windows(self._alone, chance, guess_s, width)
-            deepest = (MAX_DRAFTS + 1) // width  # for a draft head
+            deepest = (MAX_DRAFTS + 1) // width  # This depth limit applies only to an MTP head.
             if pipelines and anew:
                 for depth in range(2, deepest + 1):
                     exit_s = (depth * width - 1) * guess_s
@@ -258,17 +269,17 @@ class PassCosts:
         exit_s: float = 0.0,
         lag_s: float = 0.0,
     ) -> GuessPlan:
-        """Return the plan for pipelined steps of ``width`` draft tokens, with its expected gain.
+        """Return the plan for pipelined steps of ``width`` draft tokens, with its expected speedup.
 
-        The step with the last token has ``first`` rows. ``exit_s`` is what the last stage adds to each step, and
-        ``lag_s`` how long after a reply the guesses for a further step come.
+        The step with the last token has ``first`` rows. ``exit_s`` is the time that the last stage adds to each step,
+        and ``lag_s`` is the delay between a reply and the next step's drafts.
         """
         times = self._overlapped or alone
         pass_s = self._pass_s(times, width) + exit_s
         drafting_s = times.drafting_s * self._stretch(width) + width * guess_s
         interval_s = max(times.slowest_s * self._stretch(width) + exit_s + _STEP_S, drafting_s)
         depth = min(math.ceil((pass_s + lag_s) / interval_s - 0.1), MAX_GUESS // width, deepest)
-        if self._others:  # half of its share, so that the stages stay mostly idle for the others' steps
+        if self._others:  # Use half of a fair share, to leave the stages mostly free for other requests.
             depth //= 2 * (1 + self._others)
         if depth < 2:
             return GuessPlan(0.0)
@@ -279,7 +290,7 @@ class PassCosts:
         return GuessPlan(self._pass_s(alone, 1) / (1.0 - chance) / taken_s, first - 1, width, depth)
 
     def _wait_s(self, alone: _StageTimes, guess_s: float, rows: int) -> float:
-        """Return how long the last token waits for the guesses of a window of ``rows``; infinite if that is too long."""
+        """Return how long the last token waits for the drafts of a window of ``rows``, or infinity if that is too long."""
         wait_s = (rows - 1) * guess_s * (1 + self._others)
         return wait_s if wait_s <= max(LONGEST_WAIT_S, alone.total_s) else math.inf
 
@@ -290,9 +301,10 @@ class PassCosts:
         return times.total_s * max(0.0, self._row_cost.redo)
 
     def _stretch(self, rows: int) -> float:
-        """Return the cost of a pass of ``rows`` rows, as a multiple of a single row's.
+        """Return the cost of a pass of ``rows`` tokens, as a multiple of a single-token pass.
 
-        Every answer that shares a stage waits for them, and none pays for a trial.
+        The cost includes the delay to other requests on the same stage. If there are any, unmeasured tokens are assumed
+        to be expensive.
         """
         share = self._row_cost.share if self._row_share is None else self._row_share
         if rows > NARROW_ROWS:
@@ -308,14 +320,14 @@ class PassCosts:
 
 
 def expected_gain(stages_s: Sequence[float], links_s: float, chance: float, guess_s: float, *, at_exit: bool) -> float:
-    """Return the gain of the best plan for stages that were not measured, as on processors.
+    """Estimate the speedup of speculative decoding on unmeasured stages, assuming CPU costs.
 
-    The lightest also drafts, or the last if ``at_exit``.
+    The drafter runs on the lightest stage, or on the last stage if ``at_exit`` is set.
     """
     costs = PassCosts(RowCost(_USUAL_ROW))
     trail = [Trace(1000 * each, 1000 * each, 0, windows=True) for each in stages_s]
     drafting = [-1 if at_exit else stages_s.index(min(stages_s))]
-    for _ in range(2):  # an answer's first pass does not count
+    for _ in range(2):  # The cost model treats the first pass as a warm-up.
         costs.learn(trail, sum(stages_s) + links_s, 1, overlapped=False, drafting=drafting)
     return costs.best(chance, guess_s, pipelines=len(trail) > 1, at_exit=at_exit).gain
 

@@ -1,13 +1,13 @@
-"""Pipelined speculative decoding: which guesses of one answer are sent, and what becomes of them. Pure.
+"""Pipelined speculative decoding: chooses which draft tokens to send, and verifies them.
 
-Stages take turns, so all but one would idle. The entry therefore sends guesses of the next tokens right behind the last one,
-without waiting. A right guess yields its token one stage's time later instead of a whole pass later. A wrong one voids everything
-behind it. The idea is PipeInfer's (Butler et al., 2024); `pass_costs.py` chooses how many guesses go, and how.
+In plain decoding, all stages but one are idle. The entry node therefore sends drafts right after the last token,
+without waiting. An accepted draft yields its token after one stage's time instead of a full pass, and a rejected one
+cancels all later steps. The idea comes from PipeInfer (Butler et al., 2024); `pass_costs.py` plans the steps.
 
-Guesses never change the answer: a draw is keyed by (seed, position), a row's bits do not depend on its batch, and a token counts
-only if every guess before it came true (`StepBuilder.take`).
+Drafts never change the output: sampling is keyed by (seed, position), results are batch-invariant, and a token counts
+only if every draft before it was accepted (`StepBuilder.take`).
 
-Times are monotonic seconds.
+This module is pure, and times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -27,20 +27,19 @@ from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.engine import MAX_DRAFTS
 from meshd.vocabulary import NodeId
 
-LEAST_CHANCE: Final = 0.05  # that a step holds; below it, a stage had better stay idle
+LEAST_CHANCE: Final = 0.05  # A speculative step that is less likely than this to be accepted is not sent.
 _GRACE_S: Final = 0.02
 _EDIT_TOKENS: Final = (
-    16  # behind a wide window the copy mostly resumes so soon that a draft model would catch up in vain
+    16  # The draft model pauses for this many tokens after a wide window, since prompt lookup usually resumes by then.
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Speculation:
-    """The inputs for one answer's speculative decoding: its sources of draft tokens, and the cost of a row.
+    """The inputs for one request's speculative decoding: the draft sources and their measured costs.
 
-    That is kept for each source by its name. A rare window costs a lone node the step that it has computed ahead.
-
-    ``pipelines`` says whether a node takes speculative steps (`Offer.pipelines`).
+    Costs are kept per source, because on a single node an occasional window also wastes a precomputed step.
+    ``pipelines`` returns whether a node accepts speculative steps (`Offer.pipelines`).
     """
 
     sources: Sequence[Drafts] = ()
@@ -49,7 +48,7 @@ class Speculation:
 
 
 def wide_guesses(attempt: Attempt) -> int:
-    """Return the number of guesses in a wide window that is under way, or 0. It takes as long as a short prompt."""
+    """Return the number of draft tokens in an in-flight wide window, or 0. Such a step takes as long as a short prefill."""
     has_many_rows = bool(attempt.unacked) and attempt.unacked[0].rows > NARROW_ROWS
     return len(attempt.guesses) if has_many_rows else 0
 
@@ -60,29 +59,28 @@ def is_wide(reply: Reply) -> bool:
 
 
 class Pipeline:
-    """Chooses, sends and verifies the draft tokens of the answer that ``steps`` builds.
+    """Chooses, sends and verifies the draft tokens of one request.
 
-    For each step, the source that promises most is asked.
-
-    ``waits_until`` is finite while the last token waits for the guesses of its window.
+    Each step uses the source with the highest expected speedup. ``waits_until`` is finite while the last token is
+    waiting for drafts to send with it.
     """
 
     def __init__(self, steps: StepBuilder, speculation: Speculation) -> None:
         self.waits_until = math.inf
-        self.accepted = 0  # guesses that came true
+        self.accepted = 0  # This counts the accepted draft tokens.
         self._steps = steps
         self._sources, self._pipelines = speculation.sources, speculation.pipelines
         self._head = next((source for source in self._sources if isinstance(source, HeadDrafts)), None)
         self._row_costs = speculation.row_costs
         self._costs = {source: PassCosts(self._row_costs[source.source]) for source in self._sources}
-        self._last_source: Drafts | None = None  # of the guesses that were sent last
+        self._last_source: Drafts | None = None  # This source proposed the most recently sent drafts.
         self._proposed: Counter[str] = Counter()
-        self._missed = False  # the last step that was measured had a wrong guess among its rows
-        self._model_rests_until = 0  # a number of ids
+        self._missed = False  # This is True if the last measured step contained a rejected draft.
+        self._model_rests_until = 0  # The draft model is paused until the sequence has this many tokens.
 
     @property
     def proposed(self) -> int:
-        """How many guesses were sent."""
+        """The number of draft tokens sent."""
         return self._proposed.total()
 
     @property
@@ -109,14 +107,15 @@ class Pipeline:
         """Add the next speculative step's draft tokens to ``attempt`` and return them; () if no step is due."""
         ids, ahead = self._steps.ids, attempt.guesses
         if wide_guesses(attempt):
-            return ()  # a wide window may take the bulk connection, and be overtaken
+            return ()  # A wide window may use the bulk connection, so a later step could overtake it.
         if not attempt.pipelines or attempt.skipped or attempt.sent < len(ids) or not (best := self._best(attempt)):
             return ()
         plan, source, chance = best
         most = min(plan.width, min(MAX_GUESS, self._steps.left - 1) - len(ahead))
         if most < 1 or chance * math.prod(attempt.chances) < LEAST_CHANCE:
             return ()
-        guess = source.propose(ids, ahead, most)  # even if it cannot go yet, so that it is at hand then
+        # Request drafts even if the pipeline is full, so that they are ready in time.
+        guess = source.propose(ids, ahead, most)
         return self._add(attempt, guess, source, chance) if len(attempt.unacked) < plan.depth else ()
 
     def drafts_wanted(self, attempt: Attempt) -> tuple[int, int]:
@@ -127,11 +126,11 @@ class Pipeline:
         return max(0, min(plan.guesses, MAX_DRAFTS, self._steps.left - 2)), min(plan.window, MAX_DRAFTS) + 1
 
     def extend(self, reply: Reply) -> bool:
-        """Keep the draft head's guesses that follow a reply. Return False if they come too late."""
+        """Store the MTP head's draft tokens that follow a reply. Return False if they arrive too late."""
         return self._head is not None and self._head.extend(reply)
 
     def verify(self, attempt: Attempt) -> int | None:
-        """Compare the guesses under way with the final ids. If that voids steps, return the seq of the last."""
+        """Check in-flight drafts against the committed tokens. Return the last cancelled step's sequence number, if any."""
         right = 0
         for guess, token in zip(attempt.guesses, self._steps.ids[attempt.sent :], strict=False):
             if guess != token:
@@ -142,7 +141,7 @@ class Pipeline:
         return attempt.take_back(attempt.sent) if attempt.guesses and attempt.sent < len(self._steps.ids) else None
 
     def learn(self, attempt: Attempt, reply: Reply, now: float) -> None:
-        """Measure the pass that ``reply`` ends."""
+        """Update the cost model with the forward pass that ``reply`` completes."""
         if self._head is not None:
             self._head.heard(self._steps.ids, reply)
         if is_wide(reply):
@@ -164,9 +163,9 @@ class Pipeline:
             self._missed = not guesses_held(reply.guess, reply.choices)
 
     def _tells_of(self, source: Drafts, rows: int) -> bool:
-        """Whether a pass of ``rows`` shows what the guesses of ``source`` cost.
+        """Return whether a pass of ``rows`` tokens is a valid cost sample for ``source``.
 
-        The first of each width pays for a new graph. A draft model sends many more, so for it that one is left out.
+        The first pass of each width includes building a graph. It is skipped for a draft model, which sends many more.
         """
         if rows == 1 or source is not self._last_source:
             return rows == 1
@@ -190,7 +189,7 @@ class Pipeline:
     def _plan(self, attempt: Attempt, source: Drafts, chance: float) -> GuessPlan:
         """Return the fastest plan for sending the draft tokens of ``source``.
 
-        A draft head is tried once in every answer, because its time is measured only when it guesses.
+        An MTP head is tried once per request, because its latency is measured only when it is used.
         """
         is_head = source is self._head
         costs = self._costs[source]

@@ -1,8 +1,8 @@
-"""A draft model on another node: both ends of the ``draft.*`` streams.
+"""The client and server of the ``draft.*`` streams, which run a draft model on another node.
 
-An entry first sends `DraftInvite`, and the peer answers `Ready` once it has loaded the model. Then each answer is one stream:
-`BeginLine`, and a `Guess` back for each `ChangeLine` that no later one has overtaken. Guesses need no trust, as the stages check
-each. A node of an earlier version refuses the stream.
+The entry node sends `DraftInvite`, and the peer replies `Ready` once it has loaded the model. Each request then uses
+one stream, which starts with `BeginLine`. The peer returns a `Guess` for each `ChangeLine` that has not been
+superseded. The peer need not be trusted, because the stages verify every draft. Older releases refuse the stream.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from meshd.links.codec import Amount, Packed, Position, TokenId
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import NodeId
 
-IDLE_S: Final = 3600.0  # a line waits for its next change while the stages read a prompt
+IDLE_S: Final = 3600.0  # The timeout is long because the stream is idle during the target model's prefill.
 
 
 class DraftInvite(Packed, frozen=True):
-    """Asks a node to guess with ``model``: a digest, the name of a rehearsal draft, or "" for the draft model that it has."""
+    """Asks a node to run a draft model. ``model`` is a digest, a test model's name, or "" for the node's current one."""
 
     KIND = "draft.invite"
 
@@ -48,7 +48,7 @@ class ChangeLine(Packed, frozen=True):
 
 
 class RemoteDrafter:
-    """A `ModelDrafter` at ``node``. Any error closes it, so that the node is invited anew."""
+    """A `ModelDrafter` on ``node``. Any error closes it, after which the node must be invited again."""
 
     def __init__(self, links: Links, node: NodeId, time: GuessTime, vocab_size: int) -> None:
         self.links, self.node, self.time, self.vocab_size = links, node, time, vocab_size
@@ -100,7 +100,7 @@ class RemoteLine:
 
 
 async def serve_line(drafter: LocalDrafter, begin: BeginLine, stream: Stream, context: int) -> None:
-    """Compute draft tokens for another entry until it ends the stream. ``context`` is the longest text of the large model."""
+    """Compute draft tokens for a peer until it ends the stream. ``context`` is the target model's context length."""
     line, running = drafter.line(begin), trio.CancelScope()
     put, changes = trio.open_memory_channel[ChangeLine](0)
 

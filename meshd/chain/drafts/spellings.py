@@ -1,7 +1,7 @@
-"""Other spellings of earlier text, for prompt lookup.
+"""Reformats and retokenizes earlier text, so that prompt lookup finds more matches.
 
-An agent shows a file with line numbers. The model writes it without them, and often as a JSON string in a tool call. Those are
-other tokens, so the text is changed in the same ways and tokenized again.
+A coding agent shows a file with line numbers, but the model outputs it without them, often as a JSON string in a tool
+call. That changes the tokens, so the text is transformed in the same ways and tokenized again.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ import trio
 from meshd.errors import MeshdError
 from meshd.inference.text.text import Text, encode_piece
 
-MOST_TOKENS: Final = 32_768  # the latest
-BLOCK_TOKENS: Final = 2048  # at a time, so that neither the daemon's loop nor another prompt waits long
-# Some templates show a tool's result as a JSON string, so a line may also begin behind an escaped line break.
+MOST_TOKENS: Final = 32_768  # Only this many of the most recent tokens are retokenized.
+BLOCK_TOKENS: Final = 2048  # Text is processed in blocks, so that neither the event loop nor another prompt waits long.
+# Some templates render a tool result as a JSON string, so a line may also start after an escaped newline.
 _LINE_NUMBER: Final = re.compile(r"(^|\n|\\n) {0,8}L?\d{1,6}(?:\t|\\t|\u2192|\u2502| ?\| ?|: ?)")
 
 
 async def respell(text: Text, ids: Sequence[int], add: Callable[[Sequence[int]], None], over: trio.Event) -> None:
-    """Call ``add`` with the tokens of ``ids`` without line numbers, and with those of the same text as a JSON string.
+    """Call ``add`` with two retokenized variants of ``ids``: without line numbers, and also JSON-escaped.
 
-    A tokenizer that is busy or gone costs only guesses. Once the answer is ``over``, it is left to the next prompts.
+    Tokenizer errors are ignored, since they only cost drafts. The work stops when ``over`` is set, to free the
+    tokenizer.
     """
     unnumbered = array("I")
     escaped = array("I")

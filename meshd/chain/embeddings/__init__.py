@@ -1,1 +1,1 @@
-"""Embeddings and reranking across the room: `spread` decides which replica computes which batch, and `service` carries it out."""
+"""Distributed embeddings and reranking. Start with `spread.py`, which assigns batches; `service.py` runs them."""

@@ -1,7 +1,7 @@
-"""The embedding service of one model on one node: it spreads its own requests, and computes the batches of other entries.
+"""One model's embedding service: distributes this node's requests, and computes batches for peers.
 
-A batch is one stream: `PoolInputs` goes out, and its results come back. A request fails only if no replica is left for `GAP_S`,
-if nothing is answered for a long time, or if the same batch fails on engines again and again.
+Each batch uses one stream, which sends `PoolInputs` and receives the results. A request fails only if there is no
+replica for `GAP_S`, if it makes no progress for a long time, or if one batch repeatedly fails in engines.
 """
 
 from __future__ import annotations
@@ -38,18 +38,20 @@ from meshd.signals import Signal
 from meshd.vocabulary import Loading, NodeId, NodeStatus
 
 POLL_S: Final = 0.1
-GAP_S: Final = 15.0  # without any replica: an engine restarts, or another node takes the model
-STALL_S: Final = 120.0  # without an answer or a load, beyond what the slowest replica needs for the longest input
-ENGINE_FAILURES: Final = 3  # of one batch: an input that crashes engines must not go on doing so
-_SLOWER: Final = 20.0  # than advertised, for a long input on a busy device
-_RELAY_MS_PER_TOKEN: Final = 0.001  # makes this node the first choice among equals
+# A request survives this long without a replica, so an engine can restart or another node can take over.
+GAP_S: Final = 15.0
+# A request fails after this long without progress, plus the slowest replica's time for the longest input.
+STALL_S: Final = 120.0
+ENGINE_FAILURES: Final = 3  # Retries of a batch are limited, so that a bad input cannot keep crashing engines.
+_SLOWER: Final = 20.0  # A long input on a busy device may be this many times slower than advertised.
+_RELAY_MS_PER_TOKEN: Final = 0.001  # This small penalty for peers breaks ties in favour of the local node.
 
 
 @dataclass(frozen=True, slots=True)
 class EmbeddingRecord:
-    """The size, duration and outcome of an embedding request that has ended.
+    """The size, duration and outcome of a completed embedding request.
 
-    ``outcome``: finished, cancelled, or its error's code.
+    ``outcome`` is "finished", "cancelled" or an error code.
     """
 
     outcome: str
@@ -61,12 +63,12 @@ class EmbeddingRecord:
 class EmbeddingService:
     """Computes embeddings on the replicas of one model.
 
-    ``running``: batches in this node's engine. ``in_flight``: requests that it owns.
+    ``running`` counts the batches in the local engine, and ``in_flight`` counts the requests that this node owns.
     """
 
     def __init__(self, roster: Roster, log: EventLog, links: Links, *, served: ServedModel) -> None:
         self._roster, self._log, self._links, self._served = roster, log, links, served
-        self._queued = Counter[NodeId]()  # tokens
+        self._queued = Counter[NodeId]()  # This counts the tokens queued on each replica.
         self._retried = self._hedged = 0
         self.in_flight = self.running = 0
         self.ended: Signal[[EmbeddingRecord]] = Signal()
@@ -77,7 +79,7 @@ class EmbeddingService:
         return {"batches_retried": self._retried, "batches_hedged": self._hedged} if self._served.embedder else {}
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
-        """Compute another entry's batch, unless that entry gives it up first."""
+        """Compute a batch for a peer, unless the peer cancels it first."""
         ask, outcome = PoolInputs.read_untrusted(message), None
 
         async def watch() -> None:
@@ -127,7 +129,8 @@ class EmbeddingService:
                 scopes.pop(call).cancel()
             for call in spread.assign(replicas, now):
                 self._hedged += any(batch == call[0] for batch, _ in scopes)
-                self._queued[call[1]] += call[0].tokens  # at once: the next request may choose before the call begins
+                # Count the tokens now, because another request may be scheduled before this call starts.
+                self._queued[call[1]] += call[0].tokens
                 scopes[call] = trio.CancelScope()
                 nursery.start_soon(self._call, request, call, scopes[call])
             request.error = self._overdue(request, replicas, now)
@@ -145,7 +148,7 @@ class EmbeddingService:
             request.loads, request.moved_at = (
                 request.loads | loads,
                 now,
-            )  # a load that fails again and again is no progress
+            )  # Only new loading states count, so a load that keeps failing is not progress.
         if fitting or loads or request.spread.calls:
             request.served_at = now
         if now - request.served_at > GAP_S:
@@ -238,7 +241,7 @@ class EmbeddingService:
 
 
 class _Request:
-    """One request's state at its entry."""
+    """The state of one embedding request on its entry node."""
 
     def __init__(self, inputs: Sequence[TokenInput], tenant: str) -> None:
         self.inputs, self.tenant = inputs, tenant
@@ -246,13 +249,13 @@ class _Request:
         self.spread, self.longest = Spread(lengths), max(lengths, default=0)
         self.results = [b""] * len(inputs)
         self.news = trio.Event()
-        self.served_at = trio.current_time()  # when it last had a replica
-        self.moved_at = self.served_at  # when a batch was last answered, or a load advanced
+        self.served_at = trio.current_time()  # This is the last time that a replica was available.
+        self.moved_at = self.served_at  # This is the last time that a batch completed or a model load advanced.
         self.loads: set[tuple[NodeId, Loading]] = set()
         self.failures = Counter[InputBatch]()
         self.blamed: set[NodeId] = set()
         self.last_failure: MeshdError | None = None
-        self.error: MeshdError | None = None  # that ends it
+        self.error: MeshdError | None = None  # Setting this fails the request.
 
 
 def results_untrusted(body: bytes, count: int, dimensions: int) -> list[bytes]:

@@ -1,8 +1,9 @@
-"""Spreads one request's inputs over the replicas of an embedder. Pure; times are monotonic seconds.
+"""Distributes one request's inputs over the replicas of an embedding model.
 
-The inputs are cut into small batches, and a replica gets the next one whenever it can take it, so each works at its own pace. No
-replica keeps state, so every fault has one cure: another replica computes the batch. That happens when a call fails, and also
-when a replica is idle while a batch is overdue elsewhere (a *hedged request*, Dean and Barroso, 2013). The first answer counts.
+The inputs are split into small batches, and each replica gets the next one when it has capacity. Replicas are
+stateless, so a failed batch is simply retried on another. An idle replica also duplicates a batch that is overdue
+elsewhere, and the first result wins (a *hedged request*, Dean and Barroso, 2013). This module is pure, and times are
+monotonic seconds.
 """
 
 from __future__ import annotations
@@ -17,21 +18,22 @@ from meshd.inference.pooling import MAX_BATCH_INPUTS
 from meshd.vocabulary import NodeId
 
 BATCH_TOKENS: Final = 1024
-DEPTH: Final = 2  # batches of one request at a replica: the next is there when one ends
+DEPTH: Final = 2  # A replica holds this many batches of a request, so the next is ready when one finishes.
 HEDGE_S: Final = 0.5
-PAUSE_S: Final = 0.5  # for a replica after its call failed
-_PATIENCE: Final = 3.0  # times what the fastest replica would need for a batch and those before it
-_FEWEST_BATCHES: Final = 8  # so that a few texts spread too
+PAUSE_S: Final = 0.5  # A replica gets no work for this long after a failed call.
+# A batch is overdue after this multiple of the fastest replica's expected time, including queueing.
+_PATIENCE: Final = 3.0
+_FEWEST_BATCHES: Final = 8  # Batches shrink to reach this count, so that small requests are distributed too.
 _SMALLEST_TOKENS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class PoolReplica:
-    """A replica that may get work. ``queued_tokens``: what this node has sent there, for any request."""
+    """A replica that can take batches. ``queued_tokens`` counts this node's outstanding tokens there, over all requests."""
 
     node: NodeId
     token_s: float
-    longest: int  # input that it holds
+    longest: int  # This is the longest input that the replica accepts, in tokens.
     queued_tokens: int = 0
     last_resort: bool = False
 
@@ -64,7 +66,7 @@ def batches_of(lengths: Sequence[int]) -> list[InputBatch]:
 class Spread:
     """Assigns the batches of one request to replicas.
 
-    ``calls`` are those that run, each with its due time; the caller ends a call that has left it.
+    ``calls`` maps each running call to its due time. The caller must cancel calls that are removed from it.
     """
 
     def __init__(self, lengths: Sequence[int]) -> None:
@@ -110,6 +112,8 @@ class Spread:
                 return batch
         if not idle:
             return None
-        newest = {batch: due for (batch, _), due in self.calls.items()}  # a later call overwrites an earlier one
-        since = now - _PATIENCE * replica.queued_tokens * replica.token_s  # where all are busy, waiting is no fault
+        # The latest call for a batch determines its due time.
+        newest = {batch: due for (batch, _), due in self.calls.items()}
+        # Allow more time before hedging if this replica is busy too.
+        since = now - _PATIENCE * replica.queued_tokens * replica.token_s
         return next((batch for batch, due in newest.items() if due <= since and batch.longest <= replica.longest), None)

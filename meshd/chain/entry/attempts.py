@@ -1,4 +1,7 @@
-"""The attempts of one request. Each is one route under one number, and numbers only grow. Pure. Times are monotonic seconds."""
+"""Tracks a request's attempts. An attempt is one try on one route, identified by an increasing number.
+
+This module is pure, and times are monotonic seconds.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ from meshd.vocabulary import NodeId, Route
 
 
 class Attempts:
-    """The attempts since a request's last token. Until the first has begun, `current` is a dead one that only names the route."""
+    """The attempts since a request's last token. Before the first, `current` is a placeholder that holds the route."""
 
     def __init__(self, route: Route, now: float) -> None:
-        self.number = 0  # the latest that was given out
-        self.current = Attempt(0, route, 0, now, dead=True)  # the one that gets new steps
+        self.number = 0  # This is the highest attempt number allocated so far.
+        self.current = Attempt(0, route, 0, now, dead=True)  # New steps are sent on this attempt.
         self._by_number: dict[int, Attempt] = {}
 
     @property
@@ -24,12 +27,12 @@ class Attempts:
 
     @property
     def live(self) -> list[Attempt]:
-        """Those that may still deliver a token, oldest first."""
+        """The attempts that may still deliver a token, oldest first."""
         return [attempt for attempt in self._by_number.values() if not attempt.dead]
 
     @property
     def nodes(self) -> set[NodeId]:
-        """The nodes of all of them, the dead ones too."""
+        """The nodes of all attempts, including abandoned ones."""
         return {node for attempt in self._by_number.values() for node in attempt.nodes}
 
     @property
@@ -45,7 +48,7 @@ class Attempts:
         return None if attempt is None or attempt.dead else attempt
 
     def next_number(self) -> int:
-        """Give out a number, also for a message that belongs to no attempt."""
+        """Allocate the next attempt number. Messages outside any attempt use these numbers too."""
         self.number += 1
         return self.number
 
@@ -64,8 +67,9 @@ class Attempts:
             attempt.acknowledge(end)
 
     def keep_only(self, winner: Attempt, now: float, *, position: int) -> None:
-        """Go on with the attempt that delivered a token, whose row is at ``position``, and forget the others."""
-        if winner.number < max(self._by_number):  # hops that saw a later attempt ignore this number
+        """Keep only the attempt that delivered the token at ``position``, and discard the others."""
+        # Renumber the winner, because hops that saw a later attempt would ignore it.
+        if winner.number < max(self._by_number):
             winner = Attempt(self.next_number(), winner.route, position, now, windows=winner.windows)
         winner.swaps = ()
         winner.replayed = 0
@@ -79,7 +83,7 @@ class Attempts:
         return bool(live)
 
     def lose(self, nodes: Set[NodeId]) -> None:
-        """Give up the attempts through ``nodes``."""
+        """Abandon the attempts whose routes use any of ``nodes``."""
         for attempt in self.live:
             attempt.dead = bool(attempt.nodes & nodes)
 
@@ -89,7 +93,7 @@ class Attempts:
 
 
 def recovery_of(swap: Swap, winner: Attempt, stall_ms: float) -> Recovery:
-    """Return the client's report of a replacement through which ``winner`` has delivered a token."""
+    """Return the recovery report for a node replacement, after ``winner`` has delivered a token through it."""
     filled = copied = 0
     for hop, trace in zip(winner.route, winner.first_trail, strict=False):
         if hop.node_id == swap.to and hop.layers.start <= swap.layers.start < hop.layers.end:
@@ -100,5 +104,5 @@ def recovery_of(swap: Swap, winner: Attempt, stall_ms: float) -> Recovery:
 
 
 def with_inexact(swaps: tuple[Swap, ...], given_up: Attempt) -> tuple[Swap, ...]:
-    """Return ``swaps``, and those of an attempt that was given up which may have changed the answer all the same."""
+    """Return ``swaps`` plus an abandoned attempt's inexact replacements, which may still have affected the output."""
     return (*swaps, *(swap for swap in given_up.swaps if not swap.exact and swap not in swaps))

@@ -1,6 +1,6 @@
-"""The nodes that one request has contacted: which are watched, which answer, and which are owed an `End`. Pure.
+"""Tracks the nodes that one request has contacted: their liveness, and which still need an `End` message.
 
-Times are monotonic seconds.
+This module is pure, and times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from meshd.vocabulary import NodeId, Route, SessionId
 
 
 class Contacts:
-    """Begins and ends the watches of a session's nodes, and says which of them are silent."""
+    """Starts and stops liveness monitoring of a session's nodes, and reports which are unresponsive."""
 
     def __init__(self, session: SessionId, self_id: NodeId, far_ms: Callable[[NodeId], float]) -> None:
         self.liveness = HopLiveness(self_id, far_ms)
         self._session = session
-        self._touched: dict[NodeId, None] = {}  # an ordered set of the nodes that are owed an `End`
-        self._ticket = 0  # counts watches, so that the report of an earlier one is recognised
-        self._tickets: dict[NodeId, int] = {}  # each node's current watch
+        self._touched: dict[NodeId, None] = {}  # This is an ordered set of the nodes that still need an `End`.
+        self._ticket = 0  # Watches are numbered so that stale reports can be recognised.
+        self._tickets: dict[NodeId, int] = {}  # This maps each node to the number of its current watch.
 
     def watch(self, route: Route, now: float) -> list[Watch]:
         """Watch the nodes of ``route``, and return the watches that are new."""
@@ -43,7 +43,7 @@ class Contacts:
         return {hop.node_id for hop in route} - self._tickets.keys()
 
     def reached(self, nodes: Iterable[NodeId]) -> set[NodeId]:
-        """Return those of ``nodes`` that this node has heard itself."""
+        """Return the ``nodes`` from which this node has received traffic directly."""
         return {node for node in nodes if self.liveness.reached(node)}
 
     def quiet(self, nodes: Iterable[NodeId], now: float) -> set[NodeId]:
@@ -51,15 +51,15 @@ class Contacts:
         return {node for node in nodes if self.liveness.quiet(node, now)}
 
     def dead(self, nodes: Iterable[NodeId], now: float) -> set[NodeId]:
-        """Return those of ``nodes`` that have been silent for so long that they are lost."""
+        """Return the ``nodes`` that have been unresponsive for long enough to count as failed."""
         return {node for node in nodes if now >= self.liveness.dead_at(node)}
 
     def first_dead_at(self, nodes: Iterable[NodeId]) -> float:
-        """Return when the first of ``nodes`` is lost if all stay silent."""
+        """Return the earliest time at which one of ``nodes`` counts as failed if none responds."""
         return min(map(self.liveness.dead_at, nodes), default=math.inf)
 
     def unwatch(self, nodes: Iterable[NodeId]) -> None:
-        """Stop watching ``nodes``. They are still owed an `End`."""
+        """Stop monitoring ``nodes``. They still get an `End` message later."""
         for node in nodes:
             self.liveness.drop(node)
             self._tickets.pop(node, None)

@@ -1,10 +1,11 @@
-"""The entry side of a node: runs requests. A trio shell around `session.Session`.
+"""Runs requests on their entry node, as the trio I/O layer around `session.Session`.
 
-Owns the tasks of a request (its timer, its watched links) and the queue of events to its client. Implements
-`chain.request.Chain`. Requests run in the service's nursery, not the client's. A client that leaves cancels its request. Errors
-reach the client without an exception group.
+This module implements `chain.request.Chain`. It owns each request's tasks (its timer and link monitors) and its queue
+of events for the client. Requests run in the service's nursery, so errors reach the client without an exception group.
+A client that disconnects cancels its request.
 
-``stateless`` requests run each token as a session of its own, so a token's loss costs a token's time and no hop keeps anything.
+A ``stateless`` request runs each token as a separate session, so a failure costs only one token's time and hops keep no
+state.
 """
 
 from __future__ import annotations
@@ -78,8 +79,9 @@ from meshd.vocabulary import ModelSpec, NodeId, Route, SessionId
 
 log = logging.getLogger(__name__)
 
-EVENT_SLACK: Final = 16  # queue slots for events other than tokens
-DEAF_S: Final = 0.75  # watched nodes answer a PING every 0.25 s
+EVENT_SLACK: Final = 16  # The event queue has this many extra slots for events other than tokens.
+# This node suspects a partition if all peers are silent this long. They normally answer a PING every 0.25 s.
+DEAF_S: Final = 0.75
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +98,8 @@ class EntryParts:
     rng: random.Random
     max_sessions: int
     drafts: Sequence[DraftSource]
-    planned_context: Callable[[], int]  # see `AnnouncedContext`
+    # This returns the context length of the planned placement (see `AnnouncedContext`).
+    planned_context: Callable[[], int]
 
 
 class _Answer:
@@ -113,7 +116,7 @@ class _Answer:
         self.token_times: list[float] = []
         self.recoveries: list[Recovery] = []
         self.stopped = False
-        self.prefill: LongPrefill | None = None  # of a long prompt
+        self.prefill: LongPrefill | None = None  # This is set only for a long prompt, whose prefill can be shared.
         self.wait = RouteWait(self.began, request.deadline_s)
         self.on_stop: Callable[[], None] = _nothing
         self._put, self._take = trio.open_memory_channel[Event | MeshdError](request.max_tokens + EVENT_SLACK)
@@ -123,7 +126,7 @@ class _Answer:
         self.put(Started(self.session, planned.hops, RouteUse(planned.mode, planned.signature)))
 
     def prefilled(self, read: int, cached: int, route: Route, lost: str = "") -> None:
-        """Tell the observers how far the prefill is, unless it is over."""
+        """Report prefill progress to the observers, unless decoding has started."""
         if not self.token_times:
             self._observed.emit(Prefilled(self.session, read, cached, route, lost))
 
@@ -170,14 +173,15 @@ def _nothing() -> None:
 
 
 def _penalises_drafts_alike(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
-    """Whether penalties give the same tokens with drafts as without, on any route that may take the answer over."""
-    if sampling.needs_history and spec.dtype == "hash":  # its released exits do not count a step's own tokens
+    """Return whether sampling penalties give the same tokens with and without drafts, on any failover route."""
+    # In older releases, the test model's penalties ignore tokens within the same step.
+    if sampling.needs_history and spec.dtype == "hash":
         return False
     return _keeps_window(sampling, spec, directory)
 
 
 def _keeps_window(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
-    """Whether the penalties have no window, or every node of the model knows of windows."""
+    """Return whether the penalty window is unset, or supported by every node that serves the model."""
     return not sampling.penalty_window or all(offer.slides_penalties for offer in directory.offers_of(spec.digest))
 
 
@@ -200,7 +204,7 @@ def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
 
 
 class _Driven:
-    """A running `Session` with its I/O state: the client's answer, its tasks, its watched nodes and its outcome."""
+    """A running `Session` with its I/O state: the response stream, tasks, monitored nodes and outcome."""
 
     def __init__(self, core: Session, answer: _Answer, nursery: trio.Nursery) -> None:
         self.core = core
@@ -214,10 +218,10 @@ class _Driven:
         self.waits_until = math.inf
 
     def report_prefill(self) -> None:
-        """Tell the request's observers and followers how far its prompt is read."""
+        """Report prefill progress to the request's observers, and to requests that share its prefix."""
         answer = self.answer
         core = self.core
-        if core.has_begun:  # until the caches have answered, any estimate would be that of the whole prompt
+        if core.has_begun:  # Before the cache lookup finishes, an estimate would wrongly cover the whole prompt.
             answer.prefilled(core.computed, core.cached, core.route, core.lost)
         if answer.prefill is None:
             return
@@ -235,7 +239,7 @@ class Entry:
         self._limit = RequestLimit(parts.max_sessions)
         self._context = AnnouncedContext(parts.planned_context)
         parts.roster.changed.subscribe(self._update_context)
-        self._unheard: dict[NodeId, float] = {}  # nodes that requests have lost, and when
+        self._unheard: dict[NodeId, float] = {}  # This maps each unreachable node to the time at which it was lost.
         parts.roster.changed.subscribe(self._pardon)
         self._nursery: trio.Nursery | None = None
         self._streams: SessionStreams | None = None
@@ -243,7 +247,8 @@ class Entry:
         self._row_costs: defaultdict[str, RowCost] = defaultdict(RowCost)
         self.requests: Signal[[GenerationRequest, Observed]] = Signal()
         self.routed: Signal[[SessionId, PlannedRoute]] = Signal()
-        self.bad_rows: Signal[[NodeId, Lost]] = Signal()  # with the node that reports them
+        # The first argument is the node that reported the invalid hidden states.
+        self.bad_rows: Signal[[NodeId, Lost]] = Signal()
         self.failed_over: Signal[[SessionId, Failover]] = Signal()
         self.recovered: Signal[[SessionId, Recovery]] = Signal()
 
@@ -253,7 +258,7 @@ class Entry:
         return len(self._limit)
 
     def context_length(self, spec: ModelSpec) -> int:
-        """The most tokens that a prompt and its answer may have together."""
+        """Return the maximum number of tokens in a prompt and its response together."""
         return self._context.tokens(self._parts.roster.directory, spec, trio.current_time())
 
     def _update_context(self, directory: Directory) -> None:
@@ -261,7 +266,7 @@ class Entry:
             self._context.follow(directory, spec, trio.current_time())
 
     def _pardon(self, _directory: Directory) -> None:
-        """Lift the penalties of the lost nodes whose links answer again."""
+        """Remove the routing penalties of nodes that have become reachable again."""
         for node, since in list(self._unheard.items()):
             link = self._parts.links.live(node)
             is_back = link is not None and link.last_heard >= since + RETURN_S
@@ -276,7 +281,7 @@ class Entry:
         count."""
         awaited = {node for driven in self._driven.values() for node in driven.core.nodes} - {self._parts.self_id}
         if len(awaited) < 2:
-            return False  # a single silent peer counts as that peer's fault
+            return False  # If only one peer is silent, assume that the peer is at fault.
         links = [link for node in awaited if (link := self._parts.links.live(node)) is not None]
         heard = max(driven.began for driven in self._driven.values())
         return trio.current_time() > max([heard, *(link.last_heard for link in links)]) + DEAF_S
@@ -296,7 +301,7 @@ class Entry:
             try:
                 await trio.sleep_forever()
             finally:
-                self._nursery = None  # no more requests
+                self._nursery = None  # New requests are refused from now on.
 
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[Events]:
@@ -325,7 +330,8 @@ class Entry:
             raise NotReady("this node knows no model yet")
         request = self._checked(request, spec)
         if request.guided and not _keeps_window(request.sampling, spec, self._parts.roster.directory):
-            # Under a guide, a released exit counts the whole answer. Then all must, or a takeover would change tokens.
+            # With constrained sampling, older releases ignore the penalty window. Disable it everywhere, so that a
+            # failover cannot change the tokens.
             request = replace(request, sampling=structs.replace(request.sampling, penalty_window=0))
         request = replace(request, rank=self._limit.take(request.tenant, time.time()))
         answer = _Answer(self._new_id(), request, spec, observed)
@@ -343,7 +349,8 @@ class Entry:
         """Run a request only for its prefill. It has no client, and so does not count against the limit on requests."""
         members = [self._parts.roster.directory.get(node) for node in request.pinned]
         if len(members) > 1 and all(member and serves_parts(member) for member in members):
-            request = replace(request, pinned=())  # nodes alone do not name a split; it is found by its state
+            # A list of nodes cannot describe a split route, so let the cache lookup find it.
+            request = replace(request, pinned=())
         if (spec := self._parts.served.spec) is not None:
             answer = _Answer(self._new_id(), self._checked(request, spec), spec, Signal())
             await self._one_session(answer, answer.request, answer.session)
@@ -359,7 +366,7 @@ class Entry:
         return True
 
     def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
-        """Handle an unreachable ``node``. Without an attempt, only a stream is known to be broken: its watch tells of more."""
+        """Handle an unreachable ``node``. Without ``attempt``, only a stream broke, so this counts as a reconnection."""
         if attempt is None:
             self.reconnected(session, node)
         elif (driven := self._driven.get(session)) is not None:
@@ -406,7 +413,7 @@ class Entry:
             answer.put(explained(error, self._parts.roster.directory, answer.spec.digest))
         except MeshdError as error:
             answer.put(error)
-        except Exception as error:  # a mistake in one request must not end the others
+        except Exception as error:  # A bug in one request must not terminate the others.
             log.exception("request %s", answer.session)
             answer.put(MeshdError(f"internal error ({type(error).__name__})"))
         finally:
@@ -458,9 +465,10 @@ class Entry:
         parts, spec, began = self._parts, answer.spec, trio.current_time()
         drafted = request.drafts and _penalises_drafts_alike(request.sampling, spec, parts.roster.directory)
         offers = (member.advert.offer for hop in planned.hops if (member := parts.roster.directory.get(hop.node_id)))
-        if not all(offer.follows_turns for offer in offers):  # then all hops read as the released one does
+        # A hop runs an older release, so all hops must prefill the way that it does.
+        if not all(offer.follows_turns for offer in offers):
             request = replace(request, answers=None)
-        drafted = drafted and not request.pictures  # a source would guess the ids of their rows
+        drafted = drafted and not request.pictures  # A draft source would propose the placeholder ids of image tokens.
         sources, wake = parts.drafts if drafted else (), partial(self._guessed, session)
         drafts = [begun for source in sources if (begun := source(request, wake, planned.hops))]
         chunk_rows = _chunk_rows(spec, parts.roster.directory, planned.hops)
@@ -504,7 +512,7 @@ class Entry:
                     if answer.stopped:
                         self._carry(driven, core.stop())
                     failure = await self._drive(driven)
-                finally:  # before the nursery closes: late messages must find the session over
+                finally:  # Cancel before the nursery closes, so that late messages find the session finished.
                     self._carry(driven, core.cancel())
                 nursery.cancel_scope.cancel()
         finally:
@@ -536,7 +544,7 @@ class Entry:
         return core, driven.finished or "length"
 
     def _lead(self, driven: _Driven, prefill: LongPrefill) -> None:
-        """Have a session pause where its followers part from it."""
+        """Make a session pause its prefill where the prompts of requests that share its prefix diverge."""
         prefill.on_forks = lambda: self._carry(driven, driven.core.pause_at(prefill.forks, trio.current_time()))
         prefill.on_forks()
 
@@ -582,7 +590,7 @@ class Entry:
                 driven.core.heard(node, link.last_heard)
 
     def _begin_watch(self, driven: _Driven, watch: Watch) -> None:
-        """Watch a node, in place of its earlier watch."""
+        """Start monitoring a node, replacing any earlier monitor for it."""
         if earlier := driven.watched.get(watch.node):
             earlier.cancel()
         scope = driven.watched[watch.node] = trio.CancelScope()
@@ -603,10 +611,10 @@ class Entry:
             await trio.sleep(RETURN_S)
 
     async def _until_lost(self, node: NodeId) -> LossReason:
-        """Watch a node's link, and each that replaces it, and return how the last was lost."""
+        """Monitor the link to a node across reconnections, and return the reason why it was finally lost."""
         why = LossReason.REFUSED
         closed = REPLACED
-        with suppress(MeshdError):  # the same as a link that ended
+        with suppress(MeshdError):  # A failure to connect is treated like a closed link.
             while closed == REPLACED:
                 link = await self._parts.links.get(node)
                 why = LossReason.RESET

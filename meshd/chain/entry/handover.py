@@ -1,6 +1,6 @@
-"""The handover of a running answer, because a hop drains or need no longer run from a disk. Pure.
+"""Live migration of a request away from a node that is draining, or from disk to an in-memory replica.
 
-The new route builds its KV state while the old one keeps running. Times are monotonic seconds.
+The new route builds its KV state while the old one keeps running. This module is pure, and times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ class _Prepared:
 
 
 class Handover:
-    """Finds a better route for one request, and knows when it is ready to take over. One is prepared at a time."""
+    """Finds a better route for one request and tracks when it is ready. Only one route is prepared at a time."""
 
     def __init__(self, replicas: Replicas, replacements: ReplacementPolicy, now: float) -> None:
         self._replicas = replicas
         self._replacements = replacements
         self._prepared: _Prepared | None = None
-        self._search_at = now  # no route is looked for before then
+        self._search_at = now  # The next search for a route waits until this time.
 
     @property
     def nodes(self) -> set[NodeId]:
@@ -46,9 +46,9 @@ class Handover:
         return self._prepared is not None and self._prepared.is_ready
 
     def better_route(self, current: Attempt, recoveries: Sequence[Recovery], now: float) -> Rerouted | None:
-        """Return a route to prepare, which leaves draining nodes or spares behind, or None.
+        """Return a route to prepare that avoids draining nodes or spares, or None.
 
-        An answer that has kept its tokens through a death stays on the disk, rather than move to another arithmetic.
+        A request whose failovers were all bit-exact stays on disk rather than move to a node with different numerics.
         """
         if self._prepared or now < self._search_at or current.dead:
             return None
@@ -62,20 +62,20 @@ class Handover:
         return None
 
     def prepare(self, number: int, rerouted: Rerouted, now: float) -> None:
-        """Record that a route was told, under the attempt ``number``, to build its state."""
+        """Record that a route was asked to build its KV state as attempt ``number``."""
         self._prepared = _Prepared(number, rerouted, now + PREPARE_S)
 
     def prepared(self, number: int) -> None:
-        """Record the exit's word that the route of attempt ``number`` has its state."""
+        """Record the exit stage's confirmation that attempt ``number`` has built its KV state."""
         if self._prepared and self._prepared.number == number:
             self._prepared.is_ready = True
 
     def take(self, current: Attempt, now: float) -> Rerouted | None:
-        """Return the prepared route if it can take over from ``current`` now. One that took too long is forgotten."""
+        """Return the prepared route if it can replace ``current`` now. A preparation that has timed out is discarded."""
         prepared = self._prepared
         if prepared is None:
             return None
-        # A step that is still under way would win against the new route.
+        # Wait for in-flight steps, whose replies would make the old route win again.
         is_over = not current.unacked if prepared.is_ready else now >= prepared.until
         if not is_over:
             return None
@@ -84,7 +84,7 @@ class Handover:
         return prepared.rerouted if prepared.is_ready else None
 
     def lose(self, nodes: Set[NodeId]) -> None:
-        """Give up the prepared route if it leads through ``nodes``."""
+        """Abandon the prepared route if it uses any of ``nodes``."""
         if nodes & self.nodes:
             self.give_up()
 

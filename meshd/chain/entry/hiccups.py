@@ -1,8 +1,9 @@
-"""The hiccups of one request: nodes that it has lost in a way that may be the network's fault. Pure.
+"""Tracks the nodes that one request may have lost only to a brief network outage.
 
-Failover does not wait to learn whether a silent node is dead. So the session remembers that node, and its *home*: the route that
-has its state. Once the node is heard again, the answer goes home, unless a replica has taken over by then. Without any route it
-waits for that, as long as its `Hope` lasts. Times are monotonic seconds.
+Failover does not wait to learn whether a silent node has failed. So the session remembers that node and the *home
+route*, which holds the request's KV state. When the node responds again, the request returns to that route, unless a
+replica has taken over. With no other route, the request waits for the node until its reconnect deadline. This module is
+pure, and times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -17,27 +18,29 @@ from meshd.hope import RETURN_S, Hope
 from meshd.vocabulary import LayerRange, NodeId, Route
 
 _LISTEN_S: Final = 0.1
-_LONGEST_S: Final = 60.0  # by then a hop has forgotten the session
+_LONGEST_S: Final = 60.0  # After an outage this long, the hop has discarded the session.
 
 
 @dataclass(slots=True)
 class _Absence:
     since: float
     stamp: Stamp | None
-    is_hearsay: bool  # another hop has lost the node, which this one may well hear
+    is_hearsay: bool  # This is True if another hop reported the loss, so the entry node may still reach the node.
     is_over: bool = False
 
 
 class Hiccups:
-    """The absent nodes of one request, how long it waits for them, and the route to which it returns with them."""
+    """Tracks a request's unreachable nodes, how long to wait for them, and the route to resume when they return."""
 
     def __init__(self, replicas: Replicas, route: Route) -> None:
         self._replicas = replicas
         self._absences: dict[NodeId, _Absence] = {}
-        self._home: Rerouted | None = Rerouted(route, ())  # with the swaps that the client has yet to learn of
-        self._went_home = False  # since the last progress
+        # The home route holds the KV state. Its swaps have not been reported to the client yet.
+        self._home: Rerouted | None = Rerouted(route, ())
+        # This is True if the request has returned to its home route since it last made progress.
+        self._went_home = False
         self._hope = Hope()
-        self.listen_at = math.inf  # when `returned` is due
+        self.listen_at = math.inf  # `returned` should next be called at this time.
 
     @property
     def home(self) -> set[NodeId]:
@@ -46,7 +49,7 @@ class Hiccups:
 
     @property
     def unheard(self) -> dict[NodeId, float]:
-        """The nodes that this one has lost itself and listens for, each with the time of its loss."""
+        """The nodes that this node cannot reach but expects back, each with the time at which it was lost."""
         return {
             node: absence.since
             for node, absence in self._absences.items()
@@ -62,7 +65,7 @@ class Hiccups:
         self._hope.lost(node, now, anew=was_silent and not is_hearsay)
 
     def failed(self, node: NodeId) -> None:
-        """Record that a node was lost by its own word, so that no route through it is worth going back to."""
+        """Record a definite failure of a node, so that the request never returns to a route through it."""
         self._absences.pop(node, None)
         self._hope.give_up(node)
         if node in self.home:
@@ -75,11 +78,11 @@ class Hiccups:
             absence.is_over = True
 
     def excuse(self, paused_s: float) -> None:
-        """Extend the wait by a pause of this process."""
+        """Extend the wait by the time for which this process was suspended."""
         self._hope.extend(paused_s)
 
     def came_through(self, route: Route, swaps: tuple[Swap, ...], *, with_token: bool) -> None:
-        """Record that ``route`` has computed further. It becomes the home, unless only its spares stand in for that."""
+        """Record progress on ``route``, and make it the home route unless it is a temporary detour over spares."""
         self._went_home = False
         self._hope.reset()
         if self._absences:
@@ -93,9 +96,9 @@ class Hiccups:
     # --- decisions ----------------------------------------------------------------------------------------------------
 
     def returned(self, now: float, *, has_route: bool) -> set[NodeId]:
-        """Return the nodes that are back, and forget their absence.
+        """Return the nodes that are reachable again, and clear their outage records.
 
-        Only a try tells whether another hop reaches its neighbour again. That is not worth a route which works.
+        A link between two other hops can be tested only by retrying it, which is done only if no route is working.
         """
         self._absences = {node: each for node, each in self._absences.items() if now < each.since + _LONGEST_S}
         back = {
@@ -110,9 +113,9 @@ class Hiccups:
         return back
 
     def way_home(self, back: Collection[NodeId], *, has_route: bool) -> Rerouted | None:
-        """Return the home if it is whole again now that these nodes are ``back``, else None.
+        """Return the home route if the nodes that are ``back`` make it complete again, or None.
 
-        A route that runs is left only once without progress, or a node that comes and goes would let none finish.
+        A working route is abandoned at most once without progress, so that a flapping node cannot stall the request.
         """
         is_whole_again = not self.home.isdisjoint(back) and self.home.isdisjoint(self._absences)
         if not is_whole_again or (has_route and self._went_home):
@@ -121,7 +124,7 @@ class Hiccups:
         return self._home
 
     def hopes(self, missing: Iterable[LayerRange], now: float) -> bool:
-        """Whether to go on waiting, because nodes with the ``missing`` layers may only have a hiccup. See `Hope.renew`."""
+        """Return whether to keep waiting, because nodes with the ``missing`` layers may be in a brief outage."""
         return all(self._hope.renew(self._replicas.with_some(layers), now) for layers in missing)
 
     def _may_return(self, node: NodeId) -> bool:
@@ -129,7 +132,7 @@ class Hiccups:
         return member is not None and member.may_return and self._replicas.stamp(node) == self._absences[node].stamp
 
     def _stands_in(self, route: Route, swaps: tuple[Swap, ...]) -> bool:
-        """Whether ``route`` differs from the home only by spares that compute the same bits for nodes that may return."""
+        """Return whether ``route`` differs from the home route only by bit-exact spares for nodes that may return."""
         if not self._absences or not any(hop.from_disk for hop in route):
             return False
         left_behind = self.home - _nodes(route)

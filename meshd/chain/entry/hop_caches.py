@@ -1,6 +1,6 @@
-"""The prefix caches of one request's hops: what they have of its prompt, and what they are told for a later one. Pure.
+"""Queries the prefix caches of a request's hops, and sends them the tokens that index the new KV state.
 
-Times are monotonic seconds.
+This module is pure, and times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -20,31 +20,32 @@ from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.pictures import cut_before
 from meshd.vocabulary import Hop, NodeId, Route
 
-TRANSCRIBE_S: Final = 0.25  # hops learn the answer's tokens this often; a resume recomputes the rest
+TRANSCRIBE_S: Final = 0.25  # Hops receive the generated tokens at this interval. A resume recomputes any later ones.
 
 
 class HopCaches:
     """Looks a prompt up in the hops' caches, and sends them the transcript by which they can find its state again."""
 
     def __init__(self, steps: StepBuilder, replicas: Replicas, request: GenerationRequest, now: float) -> None:
-        self.lookup: PrefixLookup | None = None  # set while the hops are asked what they have
-        self.cached = 0  # positions that no hop of the first route had to compute
-        self.lost = ""  # why a hop had no more of them (`Opened`)
+        self.lookup: PrefixLookup | None = None  # This is set while the hops' caches are being queried.
+        self.cached = 0  # This many tokens were cached on every hop of the first route.
+        self.lost = ""  # This is the reason that a hop gave for a cache miss (see `Opened`).
         self._steps = steps
         self._replicas = replicas
         self._may_reuse = request.sticky and not steps.scoring
-        self._warm: frozenset[Place] = frozenset()  # the hops that began with ``cached`` positions
+        self._warm: frozenset[Place] = frozenset()  # These hops started with ``cached`` tokens in their caches.
         self._has_failed_over = False
-        self._transcribed: dict[NodeId, int] = {}  # how many ids each hop has
-        # A scored prompt has other chunks, which may round differently. Without a transcript its state is never reused.
+        self._transcribed: dict[NodeId, int] = {}  # This counts the token ids sent to each node.
+        # Prompt scoring uses different chunks, which may round differently. Sending no transcript prevents reuse of its
+        # state.
         self._transcribe_at = math.inf if request.score_prompt else now + TRANSCRIBE_S
 
     # --- the lookup ---------------------------------------------------------------------------------------------------
 
     def begin_lookup(self, route: Route, row_s: float, now: float) -> bool:
-        """Begin a lookup on a route that computes a row in ``row_s``; return False if none is worth its time.
+        """Start a cache lookup on a route that takes ``row_s`` per token. Return False if it is not worthwhile.
 
-        A short chat is mostly its template's beginning, of which only a whole replica can reuse less than a block.
+        A short chat is mostly template prefix, and only a single-node route can reuse less than one block.
         """
         steps = self._steps
         prompt_s = row_s * len(steps.ids)
@@ -71,7 +72,7 @@ class HopCaches:
         return True
 
     def opened(self, opened: Opened, source: NodeId) -> PrefixLookup | None:
-        """Record a hop's answer, and return the lookup if that completes it."""
+        """Record a hop's reply, and return the lookup if it is now complete."""
         if (lookup := self.lookup) is None:
             return None
         if opened.foreign is not None:
@@ -81,7 +82,7 @@ class HopCaches:
         return lookup if lookup.heard((source, opened.layers), kept_tokens) else None
 
     def reuse(self, lookup: PrefixLookup, most_ahead: int) -> tuple[int, int]:
-        """Accept what a lookup found. Return the position to go on from, and how many rows before it some hop lacks."""
+        """Apply a lookup's result. Return the position to continue from, and how many earlier tokens some hop is missing."""
         steps = self._steps
         everywhere = cut_before(steps.spans, lookup.cached_tokens)
         start = everywhere if steps.begun else cut_before(steps.spans, lookup.start(most_ahead))
@@ -105,9 +106,10 @@ class HopCaches:
     # --- transcripts --------------------------------------------------------------------------------------------------
 
     def introduce(self, new: Iterable[NodeId], attempt: int) -> list[Send]:
-        """Tell the ``new`` nodes of a route the tokens of a prompt that is cached, has marks, or was looked up elsewhere.
+        """Send the prompt's tokens to a route's ``new`` nodes, if it is cached, has breakpoints, or was looked up
+        elsewhere.
 
-        Its state may be there under an earlier session, and a later one should find it there.
+        The nodes can then find its state under an earlier session, and index it for later ones.
         """
         if not (self.cached or self._steps.marks or (self._warm and self._has_failed_over)):
             return []
@@ -129,7 +131,7 @@ class HopCaches:
         return self._send_transcripts(keeping, attempt)
 
     def finish_chat(self, current: Attempt) -> list[Send]:
-        """Tell the hops of a chat its last tokens, so that they can cache its answer."""
+        """Send a chat's last tokens to its hops, so that they can cache the response."""
         if not (self._steps.chat and self._steps.begun and _is_settled(current)):
             return []
         return self._send_transcripts(filter(self._replicas.follows_turns, current.nodes), current.number)

@@ -1,7 +1,7 @@
-"""The replicas that the directory offers to a session, and the layers that are still on their way. Pure.
+"""Looks up a session's replicas, and the layers that are still loading, in the member directory.
 
-Every call re-reads the directory, which changes during an answer. Only the arithmetic of routed nodes is cached: a dead node
-may leave the directory before it is replaced.
+Every call rereads the directory, which changes during a request. Only the numerics fingerprints of routed nodes are
+cached, because a failed node may leave the directory before it is replaced. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from meshd.status.coverage import Arrival, absent, mean_progress
 from meshd.status.coverage import missing as uncovered
 from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, NodeStatus, Route, slowest_s
 
-AGAIN_S: Final = 5.0  # when to ask again for layers of which no progress was seen
+AGAIN_S: Final = 5.0  # This retry delay is suggested when no loading progress has been observed.
 LONGEST_S: Final = 60.0
 
 
 def arriving(directory: Directory, digest: str, missing: Iterable[LayerRange]) -> float | None:
-    """Return the loading progress of the ``missing`` layers, 0..1; None unless each is on its way to some node.
+    """Return the loading progress of the ``missing`` layers from 0 to 1, or None if some are not being loaded.
 
-    Loaded but unproven layers count as 1, and those that are about to run from a disk as 0.
+    Loaded but unverified layers count as 1, and layers that are about to run from disk count as 0.
     """
     gaps = list(missing)
     loads = [load for member in directory.members.values() if (load := _arrival(member, digest))]
@@ -62,9 +62,9 @@ def stored(directory: Directory, digest: str, avoid: Collection[NodeId] = ()) ->
 
 
 def spare_start_s(directory: Directory, spec: ModelSpec, missing: Collection[LayerRange]) -> float:
-    """Return the most seconds that starting spares may need for the ``missing`` layers; 0 if none is starting.
+    """Return the maximum start-up time in seconds of the spares for the ``missing`` layers, or 0 if none is starting.
 
-    A spare hashes, times and proves its layers at the pace of its disk. Its node withdraws them as soon as that fails.
+    A spare hashes, benchmarks and verifies its layers at disk speed. Its node withdraws them as soon as that fails.
     """
     offers = (member.advert.offer for member in directory.members.values() if member.state is NodeStatus.ALIVE)
     starting = {
@@ -79,7 +79,7 @@ def spare_start_s(directory: Directory, spec: ModelSpec, missing: Collection[Lay
 
 
 def undecided(directory: Directory, spec: ModelSpec) -> bool:
-    """Whether a node with memory for a layer of the model neither holds nor loads any: it starts, or waits for its election."""
+    """Return whether some node could hold a layer but has none yet, because it is starting or awaiting placement."""
     layer_mb = min(spec.layer_bytes, default=0) / MB
     return any(
         member.advert.offer.layers is None
@@ -118,14 +118,15 @@ def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
 
 
 def blind_nodes(directory: Directory) -> set[NodeId]:
-    """The nodes whose version cannot compute the rows of pictures."""
+    """Return the nodes whose release does not support image inputs."""
     return {node for node, member in directory.members.items() if not member.advert.offer.takes_pictures}
 
 
 class DirectoryReplicas:
-    """Replicas of the model ``digest``; for a ``guided`` request, only exits that read guides.
+    """The replicas of the model ``digest`` that a request can use.
 
-    For a request with earlier ``answers``, a released node counts as another arithmetic: it would read them in blocks.
+    A ``guided`` request needs an exit stage that supports constrained sampling. If the prompt contains earlier
+    responses (``answers``), older releases count as having different numerics, because they prefill those in blocks.
     """
 
     def __init__(
@@ -144,7 +145,8 @@ class DirectoryReplicas:
         self._directory = directory
         self._digest = digest
         self._standbys: list[tuple[NodeId, LayerRange]] = []
-        self._ariths: dict[tuple[NodeId, bool], str] = {}  # by node, and whether from its disk
+        # The key is the node and whether it runs the layers from disk.
+        self._ariths: dict[tuple[NodeId, bool], str] = {}
         self._remember(route)
 
     def replace(
@@ -177,7 +179,7 @@ class DirectoryReplicas:
     ) -> Route | None:
         """Return a route over the healthy standbys, with other replicas in the gaps, or None.
 
-        Never less exact than ``plain``.
+        If ``plain`` is bit-exact, only bit-exact standbys are used.
         """
         directory, exact = self._directory(), all(self.arith(hop) == arith for hop in plain)
         hops = [
@@ -231,7 +233,7 @@ class DirectoryReplicas:
 
     def _misreads(self, node: NodeId) -> bool:
         member = self._directory().get(node) if self._answers else None
-        # The rehearsal model has only one kind of kernel.
+        # The synthetic test model computes prefill and decode identically.
         return member is not None and not member.advert.offer.follows_turns and member.advert.offer.arith != "hash"
 
     def pending(self, layers: LayerRange) -> bool:
@@ -276,7 +278,7 @@ class DirectoryReplicas:
         return (member.advert.epoch, member.advert.offer.generation) if member else None
 
     def draining(self, node: NodeId) -> bool:
-        """True for a node that `must_leave`, or that yields while others with its arithmetic have its layers."""
+        """Return whether to move off a node: it `must_leave`, or it is yielding and has bit-exact replicas."""
         member = self._directory().get(node)
         if member is not None and member.health.yielding and (layers := member.advert.offer.layers) is not None:
             others = [

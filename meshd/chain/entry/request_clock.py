@@ -8,7 +8,7 @@ from typing import Final
 from meshd.chain.request import GenerationRequest
 from meshd.errors import DeadlineExceeded
 
-PAUSED_S: Final = 0.5  # a tick that comes this late was held up by this process itself
+PAUSED_S: Final = 0.5  # A timer that fires this late indicates that this process was suspended.
 
 
 class RequestClock:
@@ -16,9 +16,9 @@ class RequestClock:
 
     def __init__(self, request: GenerationRequest, now: float) -> None:
         self.expires = math.inf if request.deadline_s is None else now + request.deadline_s
-        self.computed_at = now  # when the request was last seen not to stall
+        self.computed_at = now  # The stall timeout is measured from this time.
         self._request = request
-        self._token_at = now  # when the pending token was first requested
+        self._token_at = now  # The pending token was first requested at this time.
         self._tick_at = math.inf
 
     @property
@@ -34,7 +34,7 @@ class RequestClock:
         return self.ends_at - now
 
     def no_stall(self, now: float) -> None:
-        """Record that something was computed for the request, or that it waits for a good reason."""
+        """Reset the stall timeout, because the request made progress or is legitimately waiting."""
         self.computed_at = now
 
     def next_token(self, now: float) -> None:
@@ -48,7 +48,7 @@ class RequestClock:
         self._tick_at = at
 
     def excuse_pause(self, now: float) -> float:
-        """Return how long this process was paused before a tick at ``now``, or 0. That time is no stall."""
+        """Return how long this process was suspended before ``now``, or 0, and exclude that time from the stall timeout."""
         if now < self._tick_at + PAUSED_S:
             return 0.0
         self.computed_at = min(now, self.computed_at + now - self._tick_at)

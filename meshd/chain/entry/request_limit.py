@@ -1,10 +1,11 @@
-"""Admission control at an entry: limits concurrent requests, and ranks each for the queues of the stages. Pure.
+"""Admission control on the entry node: limits concurrent requests, and assigns their queue priority.
 
-A *tenant* is an API key; the room's owner is "". A place is held while a request runs or waits. When all are taken, a tenant
-below its fair share still gets in. No answer is ended for that: the stages make the last in rank wait (`hops.py`).
+A *tenant* is an API key, and the room's owner is "". A running or waiting request holds a slot. When all slots are
+taken, a tenant below its fair share is still admitted. No request is aborted for that; the stages make the
+lowest-priority request wait (`hops.py`).
 
-A *rank* is a time in microseconds, and the lowest goes first. It is the request's arrival by the entry's wall clock, so all
-stages agree on the order. Clocks that differ make that order less fair, and nothing else.
+A *rank* is a time in microseconds, and the lowest goes first. It is based on the arrival time by the entry node's wall
+clock, so all stages agree on the order. Clock skew affects only fairness. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,12 +17,15 @@ from meshd.errors import Busy
 
 OWNER: Final = ""
 HEAD_START_S: Final = 600.0
-"""The owner's requests rank this much earlier, and those of a key that has one under way this much later. So a busy key cannot
-hold up the others, and is not starved by them either."""
+"""The owner's requests are queued as if they arrived this much earlier.
+
+Requests from an API key that already has one running count as this much later, so a busy key neither blocks others nor
+starves.
+"""
 
 
 class RequestLimit:
-    """Limits an entry to ``most`` requests at a time, each of which takes a place."""
+    """Limits an entry node to ``most`` concurrent requests."""
 
     def __init__(self, most: int) -> None:
         self._most = most

@@ -1,6 +1,7 @@
-"""The failover of one request: the route to take after a fault, how long to wait for one, and the error if none comes. Pure.
+"""Failover for one request: which route to take next, how long to wait for one, and when to fail.
 
-`recovery.ReplacementPolicy` picks the nodes, and `hiccups.py` knows those that may return. Times are monotonic seconds.
+`recovery.ReplacementPolicy` picks the nodes, and `hiccups.py` tracks those that may return. This module is pure, and
+times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -18,11 +19,13 @@ from meshd.chain.steps import Attempt, StepBuilder
 from meshd.errors import Busy, MeshdError, StageUnavailable
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
-PENDING_S: Final = 1.0  # layers that are about to be proven are waited for
+PENDING_S: Final = 1.0  # A request waits this long for layers that are about to be verified.
 RETRY_S: Final = 0.05
-PLACE_S: Final = 2.0  # longer than a hop takes to free the slot of a session with a silent entry
+# The wait for a slot exceeds the time that a hop takes to free a session whose entry node is unresponsive.
+PLACE_S: Final = 2.0
 PLACE_AGAIN_S: Final = 0.4
-_UNREACHED: Final = (LossReason.SILENT, LossReason.RESET, LossReason.REFUSED)  # the network may be at fault
+# These failures may be caused by the network rather than the node.
+_UNREACHED: Final = (LossReason.SILENT, LossReason.RESET, LossReason.REFUSED)
 _REASONS: Final = {
     LossReason.RESET: "reset",
     LossReason.REFUSED: "reset",
@@ -36,13 +39,13 @@ _REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """A failover that waits for a node to be proven, to start a spare, to have a free slot, or to be heard again."""
+    """A failover that is waiting for a node to be verified, start a spare, free a slot or reconnect."""
 
     bad: frozenset[NodeId]
     reason: str
     until: float
     again_at: float
-    pending: bool = True  # see `StageUnavailable`
+    pending: bool = True  # This is passed to `StageUnavailable` if the wait times out.
 
 
 class Rerouter:
@@ -65,8 +68,8 @@ class Rerouter:
         spare_start_s: Callable[[Collection[LayerRange]], float],
     ) -> None:
         self.hiccups = Hiccups(replicas, route)
-        self.stuck: Stuck | None = None  # set while no route is left, but one is expected
-        self.resend_at = math.inf  # set when messages may have been lost with a connection
+        self.stuck: Stuck | None = None  # This is set while the request has no route but expects one.
+        self.resend_at = math.inf  # This is set when a dropped connection may have lost messages.
         self._self = steps.entry
         self._steps = steps
         self._clock = clock
@@ -74,10 +77,12 @@ class Rerouter:
         self._replacements = replacements
         self._context = context
         self._spare_start_s = spare_start_s
-        self._resent = False  # the pending token's step was sent again once already
-        self._refused: set[NodeId] = set()  # unreachable from here; awaiting their neighbour's report
-        self._place_by = math.inf  # full nodes are retried for this token until then
-        self._passing = False  # a hop has said since the last retry that its shortage will pass
+        self._resent = False  # This is True once the pending token's step has been resent.
+        # The entry node cannot reach these nodes, but the adjacent hop has not reported them lost yet.
+        self._refused: set[NodeId] = set()
+        self._place_by = math.inf  # Full nodes are retried for the pending token until this time.
+        # This is True if a hop has reported since the last retry that it is only temporarily full.
+        self._passing = False
 
     # --- evidence -----------------------------------------------------------------------------------------------------
 
@@ -93,7 +98,7 @@ class Rerouter:
             self.stuck = replace(self.stuck, bad=self.stuck.bad | (nodes & {hop.node_id for hop in route}))
 
     def refused(self, node: NodeId) -> None:
-        """Record that this node cannot reach a hop, which the hop's neighbour still may."""
+        """Record that this node cannot reach a hop, although the adjacent hop still might."""
         self._refused.add(node)
 
     def reconnected(self, now: float) -> None:
@@ -101,17 +106,17 @@ class Rerouter:
         self.resend_at = now
 
     def shortage_passes(self, now: float) -> None:
-        """Record a full hop's word that it will have room again."""
+        """Record a hop's report that it is only temporarily full."""
         self._passing = True
         self._clock.no_stall(now)
 
     def sent_anew(self) -> None:
-        """Record that the open steps or queries go out on a route, so that nothing waits any more."""
+        """Clear the waiting state, because the outstanding steps or queries are being sent on a route."""
         self.stuck = None
         self.resend_at = math.inf
 
     def chunk_came(self, attempt: Attempt) -> None:
-        """Record that ``attempt`` has computed more of the prompt: a prefill may outlast a hiccup of every replica."""
+        """Record prefill progress and clear the nodes' failures, since every replica may drop out once in a long prefill."""
         self._replacements.came_through(attempt.nodes)
         self.hiccups.came_through(attempt.route, attempt.swaps, with_token=False)
 
@@ -138,14 +143,14 @@ class Rerouter:
         return self._replacements.around(route, bad, _REASONS[why], reporter, now)
 
     def beside(self, route: Route, slow: set[NodeId], reason: str, now: float) -> Rerouted | None:
-        """Return a route without the ``slow`` nodes, or None. Silent ones that it leaves out are listened for."""
+        """Return a hedge route without the ``slow`` nodes, or None. Excluded silent nodes are monitored for their return."""
         found = self._replacements.beside(route, slow, reason, now)
         for swap in found.swaps if found and reason == "silent" else ():
             self.hiccups.lost(swap.source, now, is_hearsay=False, was_silent=True)
         return found
 
     def way_home(self, now: float) -> Rerouted | None:
-        """Forgive the nodes that are back from a hiccup, and return the route to go back to with them, if any."""
+        """Clear the failures of nodes that are reachable again, and return the original route if it can be resumed."""
         has_route = self.stuck is None
         back = self.hiccups.returned(now, has_route=has_route)
         self._replacements.returned(back)
@@ -156,9 +161,9 @@ class Rerouter:
         return bool(attempt.nodes & self._refused)
 
     def blame(self, before: Hop | None, hop: Hop) -> list[Hop]:
-        """Return the hops to hedge around, best first, because rows from ``before`` never reached ``hop``.
+        """Return the hops to hedge around, best first, because data from ``before`` never reached ``hop``.
 
-        There are none the first time for a token: it may be a lost message, and not a broken link.
+        The first call for a token returns none, since the cause may be one lost message rather than a broken link.
         """
         was_resent = self._resent
         self._resent = True
@@ -171,9 +176,9 @@ class Rerouter:
     def wait(
         self, route: Route, bad: frozenset[NodeId], why: LossReason, missing: tuple[LayerRange, ...], now: float
     ) -> MeshdError | None:
-        """Begin to wait for the ``missing`` layers, or return the request's error if they will not come.
+        """Start waiting for the ``missing`` layers, or return the request's error if they are not expected.
 
-        If the room's context has become too short for the answer, that is finished instead (`StepBuilder.finished`).
+        If the room's context has become too short, the response is finished early instead (`StepBuilder.finished`).
         """
         reason = _REASONS[why]
         if self._replacements.full(route, bad, now):
@@ -187,7 +192,7 @@ class Rerouter:
         return None
 
     def retry(self, stuck: Stuck, route: Route, now: float) -> Rerouted | MeshdError | None:
-        """Return the route that ends a wait, or the error if the wait has run out, or None while it goes on."""
+        """Retry a blocked failover. Return the new route, an error if the wait has timed out, or None to keep waiting."""
         if now < stuck.again_at:
             return None
         self._replacements.forgive_full()
@@ -205,7 +210,7 @@ class Rerouter:
     def _wait_for_room(
         self, route: Route, bad: frozenset[NodeId], reason: str, missing: tuple[LayerRange, ...], now: float
     ) -> MeshdError | None:
-        """Handle a failover for which all replicas are full: the step goes again soon, to wait in a hop's queue."""
+        """Handle a failover in which all replicas are full, by resending the step shortly so that a hop queues it."""
         steps = self._steps
         if steps.begun and not self._passing:
             steps.shorten(self._context())

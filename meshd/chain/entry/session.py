@@ -1,40 +1,43 @@
-"""The entry's state machine for one request: ids, position, route, failover and hedging. Pure.
+"""The entry node's state machine for one request: tokens, position, route, failover and hedging.
 
-Feed it messages and evidence, execute the effects, and call `tick` at `deadline`. It is independent of sockets, clocks, text and
-route planning (`recovery.Replicas`).
+Feed it messages and link events, execute the effects that it returns, and call `tick` at `deadline`. It is independent
+of sockets, clocks, text and route planning (`recovery.Replicas`).
 
 Invariants:
 
-* The first reply for a position wins, from any attempt. No hop's state depends on a token before the entry sends it (drafts are
-  marked), so late and duplicate messages are harmless.
+* The first reply for a position wins, from any attempt. No hop's state depends on a token before the entry node sends
+  it (drafts are marked), so late and duplicate messages are harmless.
 * Attempt numbers only grow. A route that wins after a later one started continues under a new number.
-* A route is hedged after max(0.6 s, 8 x the expected time) without progress, or after 0.6 s if PINGs go unanswered. At most two
-  hedges run, and no node is tried twice for one token. Other prefills add to that time while the engine ticks.
-* A node is lost after 1.5 s of silence, or at once on a broken link or a refusal. A long prefill waits for that verdict:
-  a hedge would save it a second, and after a hiccup cost it a replay and one of its stages.
-* A lost node that is heard again is used again at once. Without another route, the request waits for that (`hiccups.py`).
-* Hops report only on the newest attempt they saw. A fallback to an older attempt with an unreachable hop is re-sent under a new
-  number; otherwise its loss is never reported.
-* Progress is a reply or a changed answer to `Ask`, so a long replay is not a stall.
-* A request ends at its deadline or, without one, after `GenerationRequest.stall_s` without computation. Waiting for an engine
-  that works on other sessions is not a stall, nor is the time that a spare may take to start.
-* A pause of this process counts neither as a peer's silence nor as a stall.
-* If every replica is full, the step is sent again to wait in a hop's queue (`hops.py`). Where a hop does not let it wait, a new
-  request is tried for `PLACE_S`, and an answer that has begun for ``stall_s``.
-* A node that has taken over a second hop runs both, as that needs no replay. If it lacks the memory, they become one.
-* A spare runs only layers that no replica can. Once one can, the answer moves there as it does away from a node that drains.
-* The prefill pauses at a fork (`shared_prefill.py`) for about `FORK_S` at most.
-* Guesses (`pipeline.py`) count as sent only once they have come true. A new attempt begins without any.
-* The session ends with exactly one Finish or Fail, and sends `End` to every node it contacted.
+* A route is hedged after max(0.6 s, 8 x the expected time) without progress, or after 0.6 s if PINGs go unanswered. At
+  most two hedges run, and no node is tried twice for one token. Other prefills extend that time while the engine makes
+  progress.
+* A node is lost after 1.5 s of silence, or immediately on a broken link or a refusal. A long prefill waits for that
+  timeout: a hedge would save a second, but after a brief outage it would cost a replay and one of the stages.
+* A lost node that responds again is reused immediately. Without another route, the request waits for it (`hiccups.py`).
+* Hops report only on the newest attempt that they saw. A fallback to an older attempt with an unreachable hop is resent
+  under a new number, since its loss would otherwise never be reported.
+* Progress is a reply or a changed response to `Ask`, so a long replay is not a stall.
+* A request ends at its deadline or, without one, after `GenerationRequest.stall_s` without computation. Waiting for an
+  engine that is serving other sessions, or for a spare to start, is not a stall.
+* Time during which this process is suspended counts neither as a peer's silence nor as a stall.
+* If every replica is full, the step is resent to wait in a hop's queue (`hops.py`). If the hop does not queue it, a new
+  request is retried for `PLACE_S`, and one that is already decoding for ``stall_s``.
+* A node that takes over a second hop runs both separately, which needs no replay. If it lacks the memory, they are
+  merged.
+* A spare runs only layers that no replica can. Once a replica is available, the request migrates to it as it would from
+  a draining node.
+* Prefill pauses for at most about `FORK_S` at the end of a shared prefix (`shared_prefill.py`).
+* Draft tokens (`pipeline.py`) count as sent only once they are accepted. A new attempt starts without any.
+* The session ends with exactly one Finish or Fail, and sends `End` to every node that it contacted.
 
-`Session` turns each event into calls of its parts, which own the state and do not know of it:
+`Session` delegates each event to components that own the state and do not depend on it:
 
-* `StepWindow`: what is confirmed, and which steps may follow.
-* `Attempts`: the routes under way. `Handover`: the one that is being prepared.
-* `Contacts`: the nodes that are watched, and owed an `End`.
-* `Rerouter`: the faults so far, and the next route or the wait for one.
-* `HopCaches`: the lookup in the prefix caches, and the transcripts for them.
-* `RequestClock`: when the request times out. `HedgeTimer`: when a route is slow.
+* `StepWindow` tracks the acknowledged position, and which steps may be sent.
+* `Attempts` tracks the routes in flight, and `Handover` the route being prepared.
+* `Contacts` tracks the nodes that are monitored and need an `End`.
+* `Rerouter` records failures, and finds or waits for the next route.
+* `HopCaches` queries the prefix caches and sends them transcripts.
+* `RequestClock` times the request out, and `HedgeTimer` detects a slow route.
 
 Times are monotonic seconds.
 """
@@ -81,8 +84,8 @@ from meshd.links.codec import MAX_POSITION
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
-MAX_LIVE: Final = 3  # attempts under way at once
-FORK_S: Final = 0.9  # before the hops take a silent session for abandoned
+MAX_LIVE: Final = 3  # At most this many attempts (the original and its hedges) run at once.
+FORK_S: Final = 0.9  # A prefill pause must end before the hops treat the silent session as abandoned.
 LONG_PREFILL_S: Final = 10.0
 _IN_ENGINE: Final = (Phase.QUEUED, Phase.COMPUTING)
 
@@ -111,9 +114,9 @@ class Session:
         spare_start_s: Callable[[Collection[LayerRange]], float] = lambda _missing: 0.0,
     ) -> None:
         self.session = session
-        self.recoveries: list[Recovery] = []  # replacements that have delivered a token
-        self.hedges = 0  # how many were started
-        self.over = False  # it has finished, failed or been cancelled
+        self.recoveries: list[Recovery] = []  # These failovers have gone on to deliver a token.
+        self.hedges = 0  # This counts the hedged attempts that were started.
+        self.over = False  # This becomes True when the request finishes, fails or is cancelled.
         self._self = self_id
         self._request = request
         self._replicas = replicas
@@ -137,11 +140,11 @@ class Session:
         self._hedge_timer = HedgeTimer(now)
         self._timings = HopTimings()
 
-    # --- what the shell reads -----------------------------------------------------------------------------------------
+    # --- properties ---
 
     @property
     def route(self) -> Route:
-        """The route that runs now."""
+        """The current route."""
         return self._current.route
 
     @property
@@ -151,12 +154,12 @@ class Session:
 
     @property
     def unheard(self) -> dict[NodeId, float]:
-        """The lost nodes that the shell should keep dialling, each with the time of its loss."""
+        """The lost nodes that the caller should keep redialling, each with the time at which it was lost."""
         return self._rerouter.hiccups.unheard
 
     @property
     def ids(self) -> list[int]:
-        """Prompt and answer so far."""
+        """The token ids of the prompt and the response so far."""
         return self._steps.ids
 
     @property
@@ -166,22 +169,22 @@ class Session:
 
     @property
     def lost(self) -> str:
-        """Why a hop had no more of the prompt cached, if one has said so."""
+        """The reason that a hop reported for a prefix cache miss, or ""."""
         return self._caches.lost
 
     @property
     def cached(self) -> int:
-        """How many positions no hop of the first route had to compute."""
+        """The number of prompt tokens that every hop of the first route had cached."""
         return self._caches.cached
 
     @property
     def computed(self) -> int:
-        """How many positions the exit has confirmed, the cached ones included."""
+        """The number of positions that the exit stage has acknowledged, including cached ones."""
         return self._window.acked
 
     @property
     def computed_at(self) -> float:
-        """When the request was last seen not to stall."""
+        """The time of the request's last progress, from which the stall timeout is measured."""
         return self._clock.computed_at
 
     @property
@@ -200,17 +203,17 @@ class Session:
         return self._attempts.number
 
     def report(self) -> tuple[HopReport, ...]:
-        """The mean timings of each hop of the route that runs."""
+        """Return the mean timings of each hop on the current route."""
         return self._caches.with_cached(self._timings.report(self.route))
 
     def paces(self, head_layers: float) -> dict[NodeId, Pace]:
         """Return the measured time per layer of each node on the current route."""
         return self._timings.paces(self.route, head_layers)
 
-    # --- what the shell calls -----------------------------------------------------------------------------------------
+    # --- events ---
 
     def start(self, now: float) -> list[Effect]:
-        """Send the first steps, or first ask all hops at once what they have cached. That is neither sent nor computed."""
+        """Start the request, by querying all hops' prefix caches if that is worthwhile, or else sending the first steps."""
         if self._steps.finished:
             return self._done(self._steps.finished)
         self._hedge_timer.row_s = self._replicas.expected_s(self.route, 64) / 64.0
@@ -252,7 +255,7 @@ class Session:
         if attempt and self._attempts.get_live(attempt) is None:
             return []
         if why is LossReason.REFUSED and node != self.route[0].node_id:
-            # It may be unreachable only from here. Hedge until its neighbour reports.
+            # The node may be unreachable only from here, so hedge until the adjacent hop reports it lost.
             self._rerouter.refused(node)
             if (lookup := self._caches.lookup) and lookup.leave_out(node):
                 return self._begin_warm(lookup, now)
@@ -260,7 +263,7 @@ class Session:
         return self._lose({node}, why, self._self, now)
 
     def reconnected(self, node: NodeId, now: float) -> None:
-        """Record that a stuck connection of ``node`` was replaced. `tick` sends again what may be lost, once for all reports."""
+        """Record that the connection to ``node`` was replaced. The next `tick` resends any messages that may be lost."""
         if node in self._current.nodes:
             self._rerouter.reconnected(now)
 
@@ -269,7 +272,7 @@ class Session:
         return [] if self.over else self._pump(now)
 
     def pause_at(self, forks: Iterable[int], now: float) -> list[Effect]:
-        """Set the positions at which the prefill waits for other requests to take its state. Those it has sent are ignored."""
+        """Set the positions at which prefill pauses so that other requests can reuse its state. Past ones are ignored."""
         was_paused = self._window.is_paused(self._current)
         self._window.pause_at(forks)
         effects = [] if self.over else self._pump(now)
@@ -278,12 +281,12 @@ class Session:
         return effects
 
     def heard(self, node: NodeId, at: float) -> None:
-        """Record that the link to ``node`` carried something at ``at``."""
+        """Record that traffic arrived from ``node`` at time ``at``."""
         self._contacts.liveness.heard(node, at)
         self._rerouter.hiccups.heard(node, at)
 
     def stop(self) -> list[Effect]:
-        """Finish as an end token would, because the client has what it wants (a stop string)."""
+        """Finish the request as if it had produced an end token, for example after a stop string."""
         return [] if self.over else self._done("stop")
 
     def cancel(self) -> list[Effect]:
@@ -307,7 +310,7 @@ class Session:
         return self._check_route(now)
 
     def deadline(self) -> float:
-        """When `tick` next has something to do. Ask just before waiting: a tick much later than this means a pause."""
+        """Return when `tick` is next due. Call this just before waiting, since a much later tick counts as a suspension."""
         due = math.inf if self.over else self.due()
         self._clock.expect_tick(due)
         return due
@@ -341,7 +344,7 @@ class Session:
             return self._pump(now) if self.pipeline.extend(reply) else []
         attempt = self._attempts.get(reply.attempt)
         if reply.end - len(reply.guess) > len(self.ids) or (self._steps.scoring and not self._steps.score(reply)):
-            return []  # covers rows that were never sent, or leaves a gap in the scores
+            return []  # The reply covers tokens that were never sent, or leaves a gap in the prompt scores.
         if attempt is None and not any(choice.position == len(self.ids) for choice in reply.choices):
             return []
         taken = self._steps.take(reply)
@@ -370,7 +373,7 @@ class Session:
         self._progress(now)
 
     def _fill(self, need: Need, source: NodeId) -> list[Effect]:
-        """Send hop 0 its missing ids."""
+        """Send the first hop the token ids that it is missing."""
         if need.origin is not None or need.upto > len(self.ids):
             return []
         return [Send(source, fill) for fill in self._steps.fill(need)]
@@ -451,7 +454,8 @@ class Session:
 
     def _learn(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> None:
         """Update the step costs used for hedging and speculative decoding."""
-        prompt = self.computed <= self._steps.prompt_len + len(self._request.forced)  # the prompt's own pass
+        # This is True for the prefill pass.
+        prompt = self.computed <= self._steps.prompt_len + len(self._request.forced)
         elapsed = now - (winner.began if prompt or winner.answered is None else winner.answered.at)
         self._timings.add(winner.route, reply.trail, elapsed * 1000.0, tokens)
         winner.windows = len(reply.trail) == len(winner.route) and all(trace.windows for trace in reply.trail)
@@ -470,13 +474,13 @@ class Session:
         return [Fail(error), *self._contacts.end_all(self._attempts.number)]
 
     def _close(self) -> list[Effect]:
-        """End the session everywhere. The hops may cache an answer that no change of arithmetic has touched."""
+        """End the session on all nodes. Hops may cache the response only if every failover was bit-exact."""
         self.over = True
         is_exact = all(each.exact for each in self.recoveries)
         transcripts = self._caches.finish_chat(self._current) if is_exact else []
         return [*transcripts, *self._contacts.end_all(self._attempts.number)]
 
-    # --- the lookup ---------------------------------------------------------------------------------------------------
+    # --- prefix cache lookup ---
 
     def _ask_caches(self, hops: Iterable[Hop], now: float) -> list[Effect]:
         number = self._attempts.next_number()
@@ -484,7 +488,7 @@ class Session:
         return [*self._contacts.watch(self.route, now), *self._caches.ask(hops, number)]
 
     def _reopen(self, lookup: PrefixLookup, found: Rerouted, bad: frozenset[NodeId], now: float) -> list[Effect]:
-        """Continue a lookup on a new route after a hop was lost. Without it, every hop would read the whole prompt."""
+        """Continue the cache lookup on a new route after a hop was lost, to avoid a full prefill on every hop."""
         asks = self._ask_again(lookup, found.route, chained(self._current.swaps, found.swaps), bad, now)
         return [Failover(found.swaps, found.route, hedge=False), *asks]
 
@@ -497,7 +501,10 @@ class Session:
         return self._ask_caches(lookup.reroute(route, nodes, now), now)
 
     def _end_lookup(self, lookup: PrefixLookup, now: float) -> list[Effect]:
-        """Begin without the answers that are late, unless a node is silent: that is no reason to read a cached chat again."""
+        """Handle a cache lookup timeout by starting without the late replies.
+
+        If a node is unresponsive, reroute or keep waiting instead, so that a cached chat is not prefilled again.
+        """
         quiet = self._contacts.reached(self._contacts.quiet(lookup.unanswered, now))
         asked_at = lookup.until - lookup.wait_s
         if not quiet and not any(self._contacts.liveness.unheard_since(node, asked_at) for node in lookup.unanswered):
@@ -508,7 +515,7 @@ class Session:
         return []
 
     def _begin_warm(self, lookup: PrefixLookup, now: float) -> list[Effect]:
-        """Start after the cached prefix. A hop that has less is filled as usual."""
+        """Start prefill after the cached prefix. A hop with a shorter prefix requests the missing tokens as usual."""
         start, lacking = self._caches.reuse(lookup, self._window.most_ahead)
         self._window.skip_to(start)
         swaps = (*self._current.swaps, *lookup.inexact)
@@ -523,11 +530,11 @@ class Session:
         self._rerouter.sent_anew()
         self._attempts.begin(route, swaps, now, position=self._window.acked, replayed=replayed)
         effects = [*self._contact(route, now), *self._pump(now)]
-        self._progress(now)  # last: the time to wait follows from the rows that were sent
+        self._progress(now)  # This comes last because the hedge timeout depends on how many tokens were sent.
         return effects
 
     def _contact(self, route: Route, now: float) -> list[Effect]:
-        """Introduce the session to the new nodes of the latest attempt's ``route``, and watch them."""
+        """Send the transcript to the nodes that are new on ``route``, and start monitoring them."""
         introductions = self._caches.introduce(self._contacts.unwatched(route), self._attempts.number)
         return [*introductions, *self._contacts.watch(route, now)]
 
@@ -544,7 +551,7 @@ class Session:
         return [*voids, *known, *guessed]
 
     def _verify(self, attempt: Attempt) -> list[Effect]:
-        """After a wrong guess, void the steps behind it at all hops at once."""
+        """Verify the draft tokens. After a rejection, cancel the later speculative steps on all hops."""
         if not attempt.guesses or (seq := self.pipeline.verify(attempt)) is None or attempt.dead:
             return []
         void = Void(self.session, attempt.number, seq)
@@ -566,7 +573,7 @@ class Session:
         step = self._steps.step(number, found.route, self._window.acked, 0, PREPARE_S)
         return [*self._contact(found.route, now), Send(found.route[0].node_id, step)]
 
-    # --- losses -------------------------------------------------------------------------------------------------------
+    # --- node failures ---
 
     def _lose(self, nodes: set[NodeId], why: LossReason, reporter: NodeId, now: float) -> list[Effect]:
         """Mark all attempts through ``nodes`` dead; fail over if needed."""
@@ -584,7 +591,7 @@ class Session:
         found = self._rerouter.around(self.route, bad, why, reporter, now)
         if not found.missing:
             return self._move(found, bad, now)
-        if self._attempts.fall_back():  # to a slow route that still runs
+        if self._attempts.fall_back():  # An earlier, slow attempt is still running.
             self._progress(now)
             # Hops that saw a later attempt no longer report on this one.
             return self._resend(now) if self._rerouter.is_loss_likely(self._current) else self._pump(now)
@@ -600,25 +607,25 @@ class Session:
         return self._fail(outcome) if isinstance(outcome, MeshdError) else self._move(outcome, stuck.bad, now)
 
     def _move(self, found: Rerouted, bad: frozenset[NodeId], now: float) -> list[Effect]:
-        """Go on over a route without the ``bad`` nodes, with the lookup if that is not over."""
+        """Switch to a route without the ``bad`` nodes, continuing the cache lookup if it is unfinished."""
         if lookup := self._caches.lookup:
             return self._reopen(lookup, found, bad, now)
         return self._fail_over(found, now)
 
     def _fail_over(self, found: Rerouted, now: float, *, hedge: bool = False) -> list[Effect]:
-        """Start an attempt over a changed route. As a ``hedge`` it runs beside the old one."""
+        """Start an attempt on a new route. With ``hedge``, the old attempt keeps running in parallel."""
         begun = self._begin(found.route, chained(self._current.swaps, found.swaps), now, replayed=self._window.acked)
         return [Failover(found.swaps, found.route, hedge=hedge), *begun]
 
     def _go_home(self, home: Rerouted, now: float) -> list[Effect]:
-        """Give up the present attempts for the route that has the request's state."""
+        """Abandon the current attempts, and return to the route that holds the request's KV state."""
         if lookup := self._caches.lookup:
             return self._ask_again(lookup, home.route, home.swaps, lookup.unanswered, now)
         left_behind = self.nodes - self._rerouter.hiccups.home - self.unheard.keys()
         self._attempts.give_up_all()
         self._handover.give_up()
         self._steps.guided.clear()
-        # Later hops may keep rows of the prompt that came from a replacement.
+        # Downstream hops may keep prompt state that a replacement node computed.
         swaps = home.swaps if self._steps.begun else with_inexact(home.swaps, self._current)
         ends = self._contacts.end(sorted(left_behind), self._attempts.number)
         return [*ends, *self._begin(home.route, swaps, now)]
@@ -640,14 +647,14 @@ class Session:
         self._hedge_timer.progressed(now, self._window.rows_ahead(self._current), self._clock.remaining_s(now))
 
     def _stall_cause(self) -> str:
-        """Return what holds the request up: a broken link of its route, or else the hop that has the oldest step."""
+        """Describe why the request is stalled: a broken link on its route, or else the hop that has the oldest step."""
         if broken := black_hole_among({self._self, *self._current.nodes}, self._replicas.member):
             return broken
         hop = self._current.held_up()[0] or self.route[0]
         return f"waiting for layers {hop.layers} at node {hop.node_id[:8]}"
 
     def _check_route(self, now: float) -> list[Effect]:
-        """Handle the timeouts of a route that runs: lose silent nodes, send what has waited, ask for progress, and hedge."""
+        """Handle an active route's timeouts: drop silent nodes, send delayed steps, poll for progress, and hedge."""
         if dead := self._contacts.dead(self.nodes, now):
             return self._lose(dead, LossReason.SILENT, self._self, now)
         if now >= self._rerouter.resend_at:
@@ -675,7 +682,7 @@ class Session:
         ]
 
     def _hedge_quiet(self, now: float) -> list[Effect]:
-        """Hedge around the nodes that leave PINGs unanswered. A long prefill waits until those that it has heard are lost."""
+        """Hedge around nodes that miss PINGs. A long prefill instead waits for directly connected nodes to time out."""
         quiet = self._contacts.quiet(self._current.nodes, now)
         prefill_s = (self._steps.prompt_len - self.cached) * self._hedge_timer.row_s
         if self._window.is_in_prefill and prefill_s >= LONG_PREFILL_S:
@@ -695,7 +702,7 @@ class Session:
             return self._resend(now)
         phase = current.phase(hop)
         if phase is Phase.NEEDING and self._hedge_timer.first:
-            return []  # it repeats its Need by itself
+            return []  # The hop retries its own request for the missing rows.
         if phase in (Phase.UNSEEN, Phase.NEEDING):
             return self._bridge(self._rerouter.blame(before, hop), now)
         return self._hedge({hop.node_id}, "slow", now)
@@ -708,7 +715,7 @@ class Session:
         return self._resend(now)
 
     def _send_again(self, now: float) -> list[Effect]:
-        """Repeat the steps or queries that are under way."""
+        """Resend the steps or cache queries that are in flight."""
         if lookup := self._caches.lookup:
             return self._ask_again(lookup, self.route, self._current.swaps, lookup.unanswered, now)
         return self._resend(now)

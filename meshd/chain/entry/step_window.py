@@ -1,4 +1,7 @@
-"""The window of one request's steps: what the exit has confirmed, and what may follow. Pure. Times are monotonic seconds."""
+"""The send window of one request: which positions are acknowledged, and which steps may be sent next.
+
+This module is pure, and times are monotonic seconds.
+"""
 
 from __future__ import annotations
 
@@ -13,26 +16,26 @@ from meshd.inference.pictures import cut_after
 from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import Route
 
-LONGEST_S: Final = 86_400.0  # a step waits at a hop for no longer than this, whatever its request's deadline
+LONGEST_S: Final = 86_400.0  # A step waits at a hop for at most this long, whatever the request's deadline.
 
 
 class StepWindow:
-    """Cuts a request's ids into steps of at most ``chunk_rows``, up to ``window_rows`` beyond the exit's confirmation.
+    """Splits a request's tokens into steps of at most ``chunk_rows``, with ``window_rows`` in flight.
 
-    The steps tell the hops that the request ``expires`` at that time.
+    ``expires`` is the request's deadline, which the steps pass on to the hops.
     """
 
     def __init__(
         self, steps: StepBuilder, pipeline: Pipeline, *, chunk_rows: int, window_rows: int, expires: float
     ) -> None:
-        self.acked = 0  # positions that the exit has confirmed
-        self.forks: list[int] = []  # where the prefill pauses
+        self.acked = 0  # The exit stage has acknowledged this many positions.
+        self.forks: list[int] = []  # Prefill pauses at these positions.
         self._steps = steps
         self._pipeline = pipeline
         self._chunk_rows = chunk_rows
         self._window_rows = window_rows
         self._expires = expires
-        self._computed_on: Route = ()  # where the exit computed the most
+        self._computed_on: Route = ()  # This route has computed the furthest.
 
     @property
     def is_in_prefill(self) -> bool:
@@ -45,11 +48,11 @@ class StepWindow:
 
     @property
     def most_ahead(self) -> int:
-        """The most rows by which the first hop can be ahead of the exit."""
+        """The maximum number of tokens by which the first hop can be ahead of the exit stage."""
         return self._window_rows + self._chunk_rows
 
     def skip_to(self, position: int) -> None:
-        """Begin at ``position``, because the hops have what comes before."""
+        """Start at ``position``, because the hops have cached everything before it."""
         self.acked = position
 
     def confirm(self, position: int, attempt: Attempt | None) -> None:
@@ -59,28 +62,29 @@ class StepWindow:
             self._computed_on = attempt.route
 
     def pause_at(self, forks: Iterable[int]) -> None:
-        """Set the positions of the prompt beyond which nothing is sent."""
+        """Set the prompt positions at which sending pauses."""
         self.forks = [fork for fork in forks if fork < self._steps.prompt_len]
 
     def is_paused(self, attempt: Attempt) -> bool:
-        """Whether ``attempt`` has computed everything up to a fork."""
+        """Return whether ``attempt`` has reached a position at which prefill pauses."""
         return not attempt.dead and attempt.sent == self.acked and self.acked in self.forks
 
     def rows_ahead(self, attempt: Attempt) -> int:
         """Return the number of rows in flight or to be replayed, beyond the single row of a decode step."""
         under_way = min(attempt.unacked[-1].end, len(self._steps.ids)) - self.acked if attempt.unacked else 0
-        if under_way:  # a small window does not make a prompt's chunks quicker
+        if under_way:  # Assume the default window, because a smaller one does not make prefill chunks faster.
             under_way = max(under_way, min(self._steps.prompt_len - self.acked, WINDOW_ROWS))
         return max(0, under_way - 1) + attempt.replayed
 
     def send_known(self, attempt: Attempt, now: float) -> list[Send]:
-        """Return the prefill and decode steps that the window allows. The last may carry guesses."""
+        """Return the prefill and decode steps that the window allows. The last may carry draft tokens."""
         sends = []
         fork = min((fork for fork in self.forks if fork >= attempt.sent), default=MAX_POSITION)
         end = min(len(self._steps.ids), fork)
         while attempt.sent < min(end, self.acked + self._window_rows) and self._pipeline.window(attempt, now):
             n = min(self._chunk_rows - attempt.sent % self._chunk_rows, end - attempt.sent)
-            if attempt.sent < fork - BLOCK_TOKENS:  # a recurrent state is saved where a step begins
+            # End the step one block before the pause, because recurrent state is checkpointed at step boundaries.
+            if attempt.sent < fork - BLOCK_TOKENS:
                 n = min(n, fork - BLOCK_TOKENS - attempt.sent)
             n = cut_after(self._steps.spans, attempt.sent + n) - attempt.sent
             sends.append(self._send(attempt, attempt.sent, n, now))

@@ -1,7 +1,8 @@
-"""Hedging timers and per-hop timings of one request. Pure.
+"""The hedging timer and per-hop timings of one request. This module does no I/O.
 
-`HedgeTimer` tracks the seconds per step and per replayed row, starting from the advertised figures. It hedges after max(0.6 s, 8
-x the expected time), and doubles the wait for each further hedge of a token. `HopTimings` averages each hop's cost.
+`HedgeTimer` tracks the seconds per step and per replayed token, starting from the advertised speeds. It hedges after
+max(0.6 s, 8 x the expected time), and doubles the wait for each further hedge of a token. `HopTimings` averages each
+hop's cost.
 """
 
 from __future__ import annotations
@@ -18,22 +19,27 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 HEDGE_S: Final = 0.6
 HEDGE_FACTOR: Final = 8.0
-BACKLOG_FACTOR: Final = 3.0  # nodes advertise the speed that they have without other work
+# A backlog gets this multiple of its estimated time, because nodes advertise their idle speed.
+BACKLOG_FACTOR: Final = 3.0
 FEW_ROWS: Final = 64
 FEW_PASSES: Final = 8
 _MOST_PASSES: Final = 64
 ASK_AFTER_S: Final = 0.3
 ASK_EVERY_S: Final = 0.25
-TRIES_LEFT: Final = 4  # a wait takes at most 1/4 of the remaining time
+TRIES_LEFT: Final = 4  # One wait uses at most a quarter of the request's remaining time.
 
 
 class HedgeTimer:
-    """Decides when to send `Ask` and when to hedge. ``rows``: rows to compute before the next progress, beyond a plain step's."""
+    """Decides when to poll the hops for progress (`Ask`) and when to hedge.
+
+    In its methods, ``rows`` counts the tokens to compute before the next progress, beyond one decode step.
+    """
 
     def __init__(self, now: float) -> None:
         self.step_s = 0.0
         self.row_s = 0.0
-        self.guesses = 0  # of a wide window under way; at worst each takes a step's time
+        # This counts the draft tokens of a wide window in flight. At worst, each takes as long as a step.
+        self.guesses = 0
         self.progress_at = now
         self.ask_at = now
         self.hedge_at = now
@@ -48,7 +54,7 @@ class HedgeTimer:
         """Restart the timers; ``left_s`` remain until the request times out."""
         self.progress_at = now
         wait_s = self._wait_s(rows, left_s)
-        is_slow_anyway = wait_s >= 2 * HEDGE_S  # or a slow device would be asked about every token
+        is_slow_anyway = wait_s >= 2 * HEDGE_S  # Poll slow devices later, so that they are not polled for every token.
         self.ask_at = now + (HEDGE_S if is_slow_anyway else ASK_AFTER_S)
         self.hedge_at = now + wait_s
 
@@ -62,8 +68,9 @@ class HedgeTimer:
     def queued(self, backlog_s: float, chunk_ends_at: float, rows: int, left_s: float) -> None:
         """Postpone the hedge, because the step shares an engine with prefills that should take ``backlog_s``.
 
-        Such a node is not slow. In a crowd, each hedge would add a prefill to another node, and cause further hedges there.
-        A frozen engine has a backlog too, so the usual wait begins at the latest when its present chunk should end.
+        Such a node is busy rather than slow. Under load, each hedge would add a prefill to another node and trigger
+        more hedges there. A hung engine has a backlog too, so the normal timeout starts no later than when its current
+        chunk should end.
         """
         excused_s = min(BACKLOG_FACTOR * backlog_s, chunk_ends_at - self.progress_at)
         wait_s = min(self._wait_s(rows, left_s) + excused_s, left_s / TRIES_LEFT)
@@ -97,7 +104,7 @@ class HedgeTimer:
 
 @dataclass(slots=True)
 class _Work:
-    """A hop's compute times while it served no other answer: for the prefill, and for its latest decode passes."""
+    """A hop's compute times for prefill and recent decode passes, measured while it served no other request."""
 
     rows: int = 0
     rows_s: float = 0.0
@@ -117,7 +124,7 @@ class HopTimings:
             return
         for hop, trace in zip(route, trail, strict=True):
             work, seconds = self._work[hop], trace.compute_ms / 1000.0
-            if prompt_rows and not seconds:  # it had computed them before
+            if prompt_rows and not seconds:  # The hop reused an earlier result, so there is nothing to measure.
                 continue
             if prompt_rows:
                 work.rows, work.rows_s = work.rows + prompt_rows, work.rows_s + seconds
@@ -125,15 +132,15 @@ class HopTimings:
                 work.passes_s.append(seconds)
 
     def paces(self, route: Route, head_layers: float) -> dict[NodeId, Pace]:
-        """Return the time per layer of each node of ``route`` that computed enough to tell.
+        """Return the time per layer of each node on ``route`` that has enough samples.
 
-        The head costs as much as ``head_layers``.
+        The output head counts as ``head_layers`` layers.
         """
         paces = {}
         for hop in route:
             work, layers = self._work[hop], len(hop.layers)
             row_s = work.rows_s / work.rows / layers if work.rows >= FEW_ROWS else 0.0
-            # The median: one stall must not move the cuts of the next minutes.
+            # Use the median, so that one stall does not shift the shard boundaries for minutes.
             passes_s = sorted(work.passes_s)
             pass_s = passes_s[len(passes_s) // 2] if len(passes_s) >= FEW_PASSES else 0.0
             if row_s or pass_s:

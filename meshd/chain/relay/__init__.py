@@ -1,1 +1,4 @@
-"""A node on a request's route: it computes its layers and passes the rows on."""
+"""The pipeline stage side of a request: computes a layer range and forwards the hidden states.
+
+Start with `hop.py`, the state machine of one stage. `hops.py` manages all sessions, and `relay.py` does the I/O.
+"""

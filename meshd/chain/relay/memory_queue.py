@@ -1,7 +1,7 @@
-"""The runs that wait for memory at one node, in the order of their sessions' ranks. Pure.
+"""The priority queue of engine runs that are waiting for memory on one node.
 
-The engine does not say when memory is free. So the first run is simply tried again, one at a time, and keeps its place meanwhile.
-`hops.py` decides who waits and who is preempted.
+The engine does not signal when memory is freed, so the first run is simply retried, and keeps its position meanwhile.
+`hops.py` decides which sessions wait and which are preempted. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,10 +14,7 @@ from meshd.vocabulary import LayerRange, SessionId
 
 
 class Priority(NamedTuple):
-    """A session's sort key in the queue for memory; the lowest goes first.
-
-    Its id settles equal ranks, in the same way at every node.
-    """
+    """A session's sort key in the memory queue, lowest first. The session id breaks ties consistently on all nodes."""
 
     rank: int
     session: SessionId
@@ -32,9 +29,9 @@ class MemoryQueue:
     """The priority queue of runs that the engine refused for lack of memory, or that must not overtake such a run."""
 
     def __init__(self) -> None:
-        self._waiting: dict[int, _Waiter] = {}  # by ticket
-        self.trying: Compute | None = None  # the one of them that the engine has now
-        self.turns = 0  # how often one was tried
+        self._waiting: dict[int, _Waiter] = {}  # The key is the run's ticket.
+        self.trying: Compute | None = None  # This queued run is currently being retried in the engine.
+        self.turns = 0  # This counts the retries so far.
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -46,18 +43,15 @@ class MemoryQueue:
         return run.ticket in self._waiting
 
     def has_earlier(self, priority: Priority) -> bool:
-        """Whether a run of an earlier session waits."""
+        """Return whether a higher-priority run is waiting."""
         return any(waiter.priority < priority for waiter in self._waiting.values())
 
     def add(self, run: Compute, rank: int) -> None:
-        """Let a run wait for its turn."""
+        """Add a run to the queue."""
         self._waiting[run.ticket] = _Waiter(Priority(rank, run.session), run)
 
     def hold_place(self, run: Compute, rank: int) -> None:
-        """Reserve the memory that was freed for ``run``, which goes to the engine at once.
-
-        Nobody after it may take that memory.
-        """
+        """Queue ``run`` as being retried now, so that no lower-priority run takes the memory that was freed for it."""
         if self.trying is None:
             self.add(run, rank)
             self.trying = run

@@ -25,13 +25,13 @@ from meshd.inference.served import ServedModel
 from meshd.signals import Signal
 from meshd.vocabulary import FIRST_SPARE, LayerRange, ModelSpec, NodeId, Route, SessionId
 
-TICK_S: Final = 0.5  # hops' timers are seconds; only while there are sessions
-WAKING_S: Final = 0.1  # between two signs of life while a spare opens a session
+TICK_S: Final = 0.5  # The timer runs only while sessions exist, and can be coarse because hop timeouts are in seconds.
+WAKING_S: Final = 0.1  # A spare sends keepalives at this interval while it opens a session.
 _NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any more")
 
 
 class RoomState(NamedTuple):
-    """The ``route`` that has the most of a transcript, its ``cached`` positions, and the nodes' KV ``loads``."""
+    """The result of a room-wide cache lookup: the best ``route``, its ``cached`` tokens, and the nodes' KV usage."""
 
     route: Route
     cached: int
@@ -46,29 +46,29 @@ class StateSource(Protocol):
 
     @property
     def reuses_prompts(self) -> bool:
-        """Whether a request may begin from the state of another."""
+        """Whether a request may reuse the KV state of another request."""
         ...
 
     def copied(self, session: SessionId, layers: LayerRange) -> int:
-        """Return how many positions of a session's ``layers`` may be restored from its copy by `take_over`."""
+        """Return how many positions of a session's ``layers`` `take_over` may restore from the replicated KV cache."""
         ...
 
     async def take_over(self, engine: Engine, ask: Restore) -> Kept:
-        """Restore a session in the engine from its copy. What that lacks of the prompt is looked up as by `open`."""
+        """Restore a session from its replicated KV cache, and look up any missing part of the prompt as `open` does."""
         ...
 
     async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
-        """Open a session in the engine with all the KV state that the room has of ``wanted``.
+        """Open a session in the engine with the longest prefix of ``wanted`` that is cached in the room.
 
-        ``alive`` is called while that takes time.
+        ``alive`` is called periodically as a keepalive.
         """
         ...
 
     async def route_to(self, spec: ModelSpec, wanted: Transcript, preferred: Route) -> RoomState:
-        """Return the route with the most cached positions of ``wanted``, and their number; empty if some layer has none.
+        """Return the route with the longest cached prefix of ``wanted``; it is empty if some layer has none.
 
-        An answer that has begun may go on at spares, for the layers whose state no replica has. The ``preferred`` hops go
-        before standbys that have as much.
+        A resumed response may use spares for layers whose state no replica has. The ``preferred`` hops win ties against
+        standbys.
         """
         ...
 
@@ -79,9 +79,9 @@ class _Stepped(Struct):
 
 
 class Relay:
-    """Serves this node's layers to any entry. ``forgotten`` is called when a session ends here.
+    """Serves this node's layers to any entry node. ``forgotten`` is called when a session ends here.
 
-    A spare shortens the context while it serves, so a node that has one takes lent memory back: see `HopTable.reclaim`.
+    An active spare reduces the context length, so a node with a spare can reclaim memory (`HopTable.reclaim`).
     """
 
     def __init__(
@@ -100,7 +100,8 @@ class Relay:
         self._forgotten = forgotten
         self.hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
         self.hops.reclaim = lambda tokens: bool(served.spares) and reclaim(tokens)
-        self._stops: dict[SessionId, dict[object, Callable[[], None]]] = {}  # of engine calls, by ticket or scope
+        # These functions cancel pending engine calls, and are keyed by ticket or cancel scope.
+        self._stops: dict[SessionId, dict[object, Callable[[], None]]] = {}
         self._effects: deque[HopEffect | _Stepped] = deque()
         self._carrying = False
         self._busy = trio.Event()
@@ -132,7 +133,7 @@ class Relay:
             try:
                 await self._keep_time()
             finally:
-                self._nursery = None  # the node stops: nothing is computed any more
+                self._nursery = None  # The node is stopping, so no further work is started.
 
     async def _keep_time(self) -> None:
         """Tick the hops while there are any."""
@@ -225,7 +226,7 @@ class Relay:
             outcome = result if isinstance(result, Ran) else _trouble(result)
             if self._streams is not None:
                 self._streams.at_once(lambda: self._carry(self.hops.settle(job, outcome, trio.current_time())))
-            if not job.run.only_guesses:  # observers have their turn once the rows are on their way
+            if not job.run.only_guesses:  # Notify observers only after the result has been sent on.
                 self._carry([_Stepped(job.run, result)])
 
         stop = engine.submit(job.run, settle)
@@ -247,7 +248,7 @@ class Relay:
         self._forgotten(session)
 
     async def _work(self, job: Begin | ReadLog | TakeOver, scope: trio.CancelScope) -> None:
-        """Make one engine call and settle it."""
+        """Make one engine call and report its outcome to the hop table."""
         if scope.cancel_called:
             return
         with scope:
@@ -265,7 +266,8 @@ class Relay:
     async def _open_spare(self, job: Begin) -> Outcome:
         """Open a session on a spare's engine.
 
-        A spare may have to wake first. That is quicker than reading the prompt again, so the entry is kept waiting.
+        The spare may have to wake up first. That is faster than repeating the prefill, so keepalives make the entry
+        node wait.
         """
 
         async def keep_waiting() -> None:
@@ -306,7 +308,7 @@ class Relay:
 
 def _held_by(engine: Engine) -> HeldLayers:
     info = engine.info
-    row_bytes = 4 * info.spec.hidden_size  # in float32
+    row_bytes = 4 * info.spec.hidden_size  # A float32 value takes four bytes.
     return HeldLayers(info.spec.digest, info.layers, info.generation, info.deterministic, info.kv_tokens, row_bytes)
 
 

@@ -1,8 +1,8 @@
-"""Prompt reuse: a request begins from KV state that the room has computed before.
+"""Distributed prefix caching: a request starts from KV state that the room has already computed.
 
-The entry finds the route that has it (`warm_routes.py`, `affinity.py`, `kv_space.py`), and asks that route's hops how much they
-have (`prefix_lookup.py`). Each hop looks in its memory, on its disk and at its peers (`lookup.py`). Prompts that come together
-are read once (`shared_prefill.py`), and a next turn is read ahead (`prewarm.py`). `thresholds.py` says when each is worth it.
-
-Reuse only saves time: no token depends on it.
+Start with `warm_routes.py`, in which the entry node finds the route that has the state (see also `affinity.py` and
+`kv_space.py`). It then queries that route's hops (`prefix_lookup.py`), and each hop searches its memory, its disk and
+its peers (`lookup.py`). Concurrent prompts share one prefill (`shared_prefill.py`), and a chat's next turn is prefilled
+in advance (`prewarm.py`). `thresholds.py` defines when each is worthwhile. Reuse only saves time, and never changes the
+output.
 """

@@ -9,13 +9,14 @@ from meshd.chain.routing.splits import USUAL_ANSWER_TOKENS, outgrown
 from meshd.directory import Directory, Member
 from meshd.vocabulary import NodeId, Route
 
-BATCH_COST: Final = 0.25  # of a step, for each other session that shares it
+BATCH_COST: Final = 0.25  # Each other session in the batch slows a step by this fraction.
 
 
 def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int, running: Mapping[NodeId, int]) -> float:
-    """Estimate the seconds that ``route`` needs to prefill ``rows`` and answer, from adverts, load and link delays.
+    """Estimate the seconds that ``route`` needs to prefill ``rows`` tokens and generate the response.
 
-    ``running`` counts this entry's requests at each node. After a prompt's first block, all stages read at the same time.
+    The estimate uses advertised speeds, load and link latency. ``running`` counts this entry node's requests on each
+    node. After the first block, all stages prefill in parallel.
     """
     blocks_ms = [0.0]
     steps = min(max_tokens, USUAL_ANSWER_TOKENS)
@@ -33,10 +34,11 @@ def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int, r
 
 
 def is_busy(directory: Directory, route: Route, running: Mapping[NodeId, int]) -> bool:
-    """Whether a node of ``route`` is unwell, or has more work than some other holder of its layers."""
+    """Return whether a node on ``route`` is unhealthy, or busier than another replica of its layers."""
 
     def load(member: Member) -> int:
-        return max(member.health.queue_depth - 1, running.get(member.node_id, 0))  # the last step may be long over
+        # Subtract one, because the last reported step may have finished long ago.
+        return max(member.health.queue_depth - 1, running.get(member.node_id, 0))
 
     return any(
         member.last_resort or any(load(other) < load(member) for other in others)
@@ -67,9 +69,9 @@ def goes_back(
     cached: int,
     max_tokens: int,
 ) -> bool:
-    """Whether the ``warm`` route, which has ``cached`` of the ``rows``, answers no later than the planner's choice.
+    """Return whether the ``warm`` route, with ``cached`` of ``rows`` tokens, is at least as fast as ``cold``.
 
-    State that cannot follow the chat to another route counts for more than the nodes' claims of speed.
+    A route whose KV state cannot be transferred is preferred regardless of advertised speeds.
     """
     if outgrown(directory, warm, rows, max_tokens) or _yielding(directory, warm) - _yielding(directory, cold):
         return False

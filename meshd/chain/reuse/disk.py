@@ -1,13 +1,14 @@
-"""The files of the KV cache on disk (``--cache-disk-mb``). Every call that touches the disk blocks.
+"""The file format of the on-disk KV cache (``--cache-disk-mb``). All disk access here is blocking.
 
-A file holds a *span*: some positions of a conversation, as the pieces of a copy. A conversation that goes on adds spans and
-rewrites none, which spares SD cards. Any span serves any request that begins with the same tokens, so spans need no links.
-The state of recurrent layers at one position is a span without positions.
+A file holds a *span*: a range of a conversation's positions, stored as the same pieces that replication uses. A growing
+conversation adds spans and never rewrites any, which limits wear on SD cards. A span serves any request with the same
+token prefix, so spans need no links. A snapshot of recurrent state is a span of length zero. The file layout is:
 
-    pieces, each after its length; the `Span` in msgpack; its length; its SHA-256
+    length-prefixed pieces | the `Span` in msgpack | its length | its SHA-256
 
-Each piece has a hash of its own, which the engine checks. So a torn or changed file is found when it is read, and none is
-flushed for safety. The files hold what people wrote, so only their owner can read them. Errors: OSError, BadFrame.
+Each piece has its own hash, which the engine checks. Torn or modified files are thus detected on read, and safety does
+not depend on flushing. The files contain users' text, so only their owner can read them. Functions raise OSError or
+BadFrame.
 """
 
 from __future__ import annotations
@@ -34,19 +35,20 @@ from meshd.links.codec import Position, pack, unpack_untrusted
 from meshd.system.deletion import delete_own, entries, is_real_file
 from meshd.vocabulary import LayerRange
 
-FOLDER: Final = "kv-cache"  # in the state folder
+FOLDER: Final = "kv-cache"  # This path is relative to the node's state folder.
 _SUFFIX: Final = ".span"
 _NAME: Final = re.compile(r"[0-9a-f]{24}(\.span)?")
 _LENGTH: Final = struct.Struct("<I")
 _END: Final = struct.Struct("<I32s")
-_MOST_SPAN_BYTES: Final = 8 << 20  # of the description, which has the ids
-_KEPT_FREE_BYTES: Final = 1 << 30  # of the disk
+_MOST_SPAN_BYTES: Final = 8 << 20  # This limits a file's metadata, which includes the token ids.
+_KEPT_FREE_BYTES: Final = 1 << 30  # Nothing is written if the disk has less free space than this.
 
 
 class Span(Struct, frozen=True):
-    """A stretch of KV state: positions ``[start, end)`` of ``transcript`` in ``layers``.
+    """The metadata of a cache file: positions ``[start, end)`` of ``transcript`` in ``layers``.
 
-    ``arithmetic`` names all else that their bits depend on. ``windowless``: it lacks the layers with a sliding window.
+    ``arithmetic`` identifies everything else that affects the values. A ``windowless`` span omits the sliding-window
+    layers.
     """
 
     digest: str
@@ -72,7 +74,7 @@ class SpanFile:
     def pieces(self) -> Iterator[bytes]:
         """Yield the pieces of KV state in the file.
 
-        A piece does not say of which conversation it is, so the file must still be the one that ``span`` describes.
+        Pieces do not identify their conversation, so this first checks that the file still matches ``span``.
         """
         with self.path.open("rb") as file:
             if _end_of(file)[1] != self.sha256:
@@ -99,9 +101,10 @@ def own_files(folder: Path) -> list[Path]:
 
 
 def _is_own(path: Path) -> bool:
-    """Whether a `SpanWriter` made this file.
+    """Return whether a `SpanWriter` created this file.
 
-    A file gets its suffix when it is whole. Before that only its mode tells it from others, where the system has modes.
+    Complete files have the suffix. An unfinished file is recognised by its private permissions, where the system
+    supports them.
     """
     if not (_NAME.fullmatch(path.name) and is_real_file(path)):
         return False
@@ -116,9 +119,9 @@ def erase(folder: Path) -> None:
 
 
 def erase_models(folder: Path, digests: Collection[str]) -> None:
-    """Delete the conversations with these models, and the damaged files, which may be theirs. Raises OSError.
+    """Delete these models' conversations, and all damaged files since their model is unknown.
 
-    Unfinished files stay, as a running node may be writing them.
+    Unfinished files are kept, because a running node may be writing them. Raises OSError.
     """
     finished = [path for path in own_files(folder) if path.suffix == _SUFFIX]
     delete_own(folder, [file.path for file in _intact(finished) if file.span.digest in digests])
@@ -138,13 +141,13 @@ def _intact(paths: Iterable[Path]) -> list[SpanFile]:
             found.append(file := open_untrusted(path))
         except (OSError, BadFrame):
             remove([path])
-        else:  # the spans of one conversation share their ids in memory
+        else:  # Spans of the same conversation share one copy of the token ids in memory.
             file.span.transcript.ids = known.setdefault(file.span.transcript.ids, file.span.transcript.ids)
     return found
 
 
 def open_untrusted(path: Path) -> SpanFile:
-    """Read the description at the end of a file."""
+    """Read and validate the metadata at the end of a cache file."""
     with path.open("rb") as file:
         size, digest = _end_of(file)
         file.seek(-_END.size - min(size, _MOST_SPAN_BYTES), os.SEEK_END)
@@ -155,7 +158,7 @@ def open_untrusted(path: Path) -> SpanFile:
 
 
 def _end_of(file: BinaryIO) -> tuple[int, bytes]:
-    """The length and the hash of a file's description."""
+    """Return the length and the hash of a file's metadata."""
     file.seek(-_END.size, os.SEEK_END)
     size, digest = _END.unpack(_exactly(file, _END.size))
     return size, digest
@@ -183,7 +186,7 @@ class SpanWriter(contextlib.AbstractContextManager["SpanWriter"]):
         self.pieces += 1
 
     def finish(self, span: Span, now: float) -> SpanFile:
-        """Close the file, and take it out of the system's cache: that memory is the model's."""
+        """Finish the file, and drop it from the page cache to leave that memory for the model."""
         data = pack(span)
         digest = hashlib.sha256(data).digest()
         self.size_bytes += self._file.write(data + _END.pack(len(data), digest))
@@ -202,7 +205,7 @@ class SpanWriter(contextlib.AbstractContextManager["SpanWriter"]):
 
 
 def remove(paths: Iterable[Path]) -> None:
-    """Remove files, as far as that can be done."""
+    """Remove files, ignoring errors."""
     for path in paths:
         with contextlib.suppress(OSError):
             delete_own(path.parent, [path])
@@ -232,7 +235,7 @@ def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> l
 
 
 def chain_to_window(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
-    """Return `chain_for` without the windowless files at its end, from which no session can go on."""
+    """Return `chain_for` without trailing files that lack sliding-window state, since a session cannot resume there."""
     chain = chain_for(files, wanted, have)
     while chain and chain[-1][0].span.windowless:
         chain.pop()
@@ -251,7 +254,8 @@ def chain_to_snapshot(files: Sequence[SpanFile], wanted: Transcript, have: int =
     As in `chain_for`, but the list ends with the latest snapshot that the spans reach, or is empty.
     """
     chain = chain_for(files, wanted, have)
-    most = min(chain[-1][1] if chain else 0, wanted.end - 1)  # the last row is computed, to draw a token
+    # The last token must be computed in order to sample the next one.
+    most = min(chain[-1][1] if chain else 0, wanted.end - 1)
     snapshots = (file for position, file in snapshots_for(files, wanted).items() if have < position <= most)
     if (last := max(snapshots, key=lambda file: file.span.end, default=None)) is None:
         return []
@@ -262,7 +266,7 @@ def chain_to_snapshot(files: Sequence[SpanFile], wanted: Transcript, have: int =
 def least_used(files: Sequence[SpanFile], most_bytes: int) -> list[SpanFile]:
     """Return the least recently used files to evict so that the rest fit in ``most_bytes``.
 
-    A conversation loses its end first, because spans serve only after their predecessors.
+    A conversation is evicted from its end, because a span is useless without its predecessors.
     """
     over, going = sum(file.size_bytes for file in files) - most_bytes, []
     for file in sorted(files, key=lambda file: (file.used, -file.span.start)):
