@@ -36,13 +36,14 @@ MAX_RELAYED: Final = 256
 
 
 class ChainService:
-    """Runs a node's own requests as their entry, and computes its layers for any entry.
+    """Runs this node's own requests as their entry node, and computes its layers for any entry node.
 
-    Observers subscribe to ``requests`` (each request of this entry, with the signal of its events) and to ``steps`` (each run of
-    this node's engine, with its result). ``drafts`` are the sources of guesses for speculative decoding, and
-    ``guessing`` tells what they promise. ``reclaim`` asks for their memory: see `HopTable.reclaim`.
-    ``max_requests`` bounds what is owned here, ``max_relayed`` the sessions with state here, ``max_computing`` those of them that
-    have a step in the engine when a new one comes.
+    Observers subscribe to ``requests`` (each local request, with its event signal) and ``steps`` (each engine run, with
+    its result). ``drafts`` are the sources of draft tokens, ``guessing`` returns their expected performance, and
+    ``reclaim`` asks them to free memory (`HopTable.reclaim`).
+
+    ``max_requests`` limits the requests that this node owns, and ``max_relayed`` the sessions with state here. New
+    sessions are also refused while ``max_computing`` sessions have a step in the engine.
     """
 
     def __init__(
@@ -110,7 +111,7 @@ class ChainService:
             task_status.started()
 
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]:
-        """Run a request, and give its events in a context. Leaving that cancels the request everywhere."""
+        """Return a context manager that runs a request and yields its events. Exiting it cancels the request everywhere."""
         return self._entry.generate(request)
 
     def prewarm(self, next_turn: NextTurn) -> None:
@@ -118,7 +119,7 @@ class ChainService:
         self._entry.prewarm(next_turn)
 
     def context_length(self, spec: ModelSpec) -> int:
-        """Return the most tokens that a prompt and its answer may have together."""
+        """Return the maximum number of tokens in a prompt and its response together."""
         return self._entry.context_length(spec)
 
     async def handle(self, node_id: NodeId, first: Message, stream: Stream) -> None:
@@ -161,7 +162,8 @@ class ChainService:
         if not (ours and self._entry.deliver(source, message)):
             if not self._is_stray(message):
                 self._relay.deliver(source, message)
-            step_may_follow = isinstance(message, Ask | Transcribe | Void)  # their sender, the entry, ends the stream
+            # After these messages, the entry node closes the stream itself.
+            step_may_follow = isinstance(message, Ask | Transcribe | Void)
             if not step_may_follow:
                 self._close_unless_served(message.session)
 
@@ -172,7 +174,7 @@ class ChainService:
         )
 
     def _close_unless_served(self, session: SessionId) -> None:
-        """Flush and close a session's streams if neither the entry nor a hop uses them. Nothing else would."""
+        """Flush and close a session's streams if neither the entry nor a hop uses them, so that they do not leak."""
         if not (self._relay.serves(session) or self._entry.serves(session)):
             self._streams.close(session)
 

@@ -22,14 +22,15 @@ from meshd.models.dtypes import CHUNK_ROWS
 from meshd.models.sizes.offload import GPU_PASS_ROWS
 from meshd.vocabulary import MB, Hop, LayerRange, NodeId, Route, SessionId
 
-LOCAL_USER: Final = "user "  # begins the tenant of a caller without a key
-WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # sent and not yet acknowledged
-RESERVE_TOKENS: Final = 256  # a session's KV reservation grows by this much
-_MOST_BLOCKS: Final = 4  # of one chunk
-_CHUNK_S: Final = 6.0  # well below `reuse.prefix_lookup.LONGEST_S`
-_GPU_CHUNK_S: Final = 60.0  # only a GPU in software takes so long
-_CHUNK_BYTES: Final = 16 * MB  # of hidden states between two stages
-_WINDOW_BYTES: Final = 8 * _CHUNK_BYTES  # they all may wait in the daemon before the slowest stage or link
+LOCAL_USER: Final = "user "  # This prefix marks the tenant of a client without an API key.
+WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # At most this many prefill tokens are sent but not yet acknowledged.
+RESERVE_TOKENS: Final = 256  # A session's KV reservation grows by this many tokens at a time.
+_MOST_BLOCKS: Final = 4  # A single node's prefill chunk has at most this many blocks.
+_CHUNK_S: Final = 6.0  # A chunk must take much less time than `reuse.prefix_lookup.LONGEST_S`.
+_GPU_CHUNK_S: Final = 60.0  # Only a software-emulated GPU takes this long for a chunk.
+_CHUNK_BYTES: Final = 16 * MB  # This caps the hidden states that one chunk sends between two stages.
+# This caps the hidden states in flight, which may all queue up before the slowest stage or link.
+_WINDOW_BYTES: Final = 8 * _CHUNK_BYTES
 
 
 def window_rows_of(row_bytes: int) -> int:
@@ -38,7 +39,7 @@ def window_rows_of(row_bytes: int) -> int:
 
 
 def leading_rows(chunk_rows: int, stages: int) -> int:
-    """Return the prefill rows in flight that keep all stages busy. With no more, a leader can still pause at a new fork."""
+    """Return a prefill window that keeps all stages busy, but is small enough to pause for a new shared prefix."""
     return 2 * (stages + 1) * chunk_rows
 
 
@@ -58,10 +59,10 @@ def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_byt
 
 
 def lone_chunk_rows(block_rows: int, block_s: float) -> int:
-    """Return the prefill chunk size, in rows, for a model's only node, which computes a block in ``block_s``.
+    """Return the prefill chunk size, in tokens, for a model's only node, which takes ``block_s`` per block.
 
-    No other stage waits for its rows, and no standby for a pause between them. So it gets several blocks at once, for which a
-    model with experts reads its weights only once.
+    No other stage or standby is waiting, so a chunk can hold several blocks. A MoE model then reads its weights only
+    once for all of them.
     """
     blocks = int(_CHUNK_S / block_s) if block_s > 0.0 else 1
     return block_rows * min(max(blocks, 1), _MOST_BLOCKS)
@@ -69,10 +70,10 @@ def lone_chunk_rows(block_rows: int, block_s: float) -> int:
 
 @dataclass(slots=True)
 class SentStep:
-    """A step of ``rows`` rows that was sent at the time ``at``.
+    """A step of ``rows`` tokens that was sent at time ``at``.
 
-    It is acknowledged when the positions up to ``end`` are, which leaves out the guesses behind its first row.
-    ``overlapped``: it is speculative, or such a step was sent right behind it.
+    It counts as acknowledged once position ``end`` is, which excludes draft tokens after its first row. ``overlapped``
+    is True if it is speculative or directly followed by a speculative step.
     """
 
     seq: int
@@ -86,10 +87,10 @@ class SentStep:
 class Attempt:
     """One try of a request over one route.
 
-    ``unacked`` are the steps under way; ``swaps`` are what it replaced since the last token.
-
-    ``sent`` counts final ids only. The ``guesses`` under way follow them, each with its chance. ``windows``: every hop reported
-    that drafts do not change its results. ``pipelines``: they all take speculative steps.
+    ``unacked`` holds the steps in flight, and ``swaps`` the node replacements since the last token. ``sent`` counts
+    only committed tokens. The in-flight draft tokens (``guesses``) follow them, with their acceptance rates in
+    ``chances``. ``windows`` is True if every hop reported that drafts do not change its results, and ``pipelines`` if
+    all accept speculative steps.
     """
 
     number: int
@@ -97,16 +98,16 @@ class Attempt:
     sent: int
     began: float
     swaps: tuple[Swap, ...] = ()
-    replayed: int = 0  # rows that a newcomer has to compute first
+    replayed: int = 0  # A replacement hop must first recompute this many tokens.
     dead: bool = False
     windows: bool = False
     pipelines: bool = False
-    skipped: bool = False  # a hop has skipped a speculative step; no more go before the next final id
+    skipped: bool = False  # After a hop skips a speculative step, no more are sent until the next committed token.
     guesses: list[int] = field(default_factory=list)
     chances: list[float] = field(default_factory=list)
     unacked: list[SentStep] = field(default_factory=list)
-    answered: SentStep | None = None  # the step that was acknowledged last
-    first_trail: tuple[Trace, ...] = ()  # of the first reply that drew: it counts what the hops had to fill
+    answered: SentStep | None = None  # This is the most recently acknowledged step.
+    first_trail: tuple[Trace, ...] = ()  # The traces of the first reply with a token show how much each hop replayed.
     reports: dict[tuple[NodeId, LayerRange], Progress] = field(default_factory=dict)
 
     @property
@@ -130,7 +131,7 @@ class Attempt:
             self.reports.clear()
 
     def came_true(self, count: int) -> None:
-        """Count the first ``count`` draft tokens as final ids."""
+        """Commit the first ``count`` draft tokens, which were accepted."""
         self.sent += count
         del self.guesses[:count], self.chances[:count]
 
@@ -146,7 +147,7 @@ class Attempt:
         return last.seq if last and last.end > position else None
 
     def skip(self, seq: int) -> None:
-        """Take back a speculative step that a hop has dropped, and those behind it, which the hop cannot run."""
+        """Roll back a speculative step that a hop dropped, along with all later steps."""
         for sent in self.unacked:
             if sent.seq == seq and sent.overlapped:
                 self.take_back(sent.end - 1)
@@ -185,27 +186,30 @@ class StepBuilder:
         self.entry = entry
         self.digest = digest
         self.num_layers = num_layers
-        self.ids = [*request.prompt, *request.forced]  # the prompt and the answer so far
+        self.ids = [*request.prompt, *request.forced]  # These are the tokens of the prompt and the response so far.
         self.prompt_len = len(request.prompt)
-        self.answers = request.answers or ()  # where earlier answers lie in the prompt
+        self.answers = request.answers or ()  # These ranges locate earlier responses in the prompt.
         self.marks = request.marks
         self._instructions = request.instructions
-        self.chat = request.answers is not None and request.sticky  # the hops may cache the answer for a next turn
-        self.spans = request.pictures.spans  # where the pictures' rows lie
+        # In a chat, the hops may cache the response for the next turn.
+        self.chat = request.answers is not None and request.sticky
+        self.spans = request.pictures.spans  # These are the token ranges of the prompt's images.
         self._pictures = request.pictures
         self._max_tokens = request.max_tokens
         self.eos_ids = request.eos_ids
         self._sampling = request.sampling
         self._tenant = tenant_key(request.tenant)
         self._constraint = (request.constraint or Constraint()) if request.guided else None
-        self.scoring = request.score_prompt and not request.forced  # the prompt's own logprobs are wanted
-        self.scores: tuple[Choice, ...] = ()  # of the prompt, from position 1 on
-        self.guided: dict[Hop, int] = {}  # the exit that has the constraint, and how many ids of the answer it has
-        self.queues = False  # `Plan.queues`, from the next attempt on
-        self._rank = request.rank  # its place in the order for memory (wound-wait)
-        self._seq = 0  # numbers the steps
-        self._planned: Plan | None = None  # of the latest step
-        self._guessed = range(0)  # from the first position that was ever sent as a guess to the last
+        # This is True if the client wants the prompt's logprobs.
+        self.scoring = request.score_prompt and not request.forced
+        self.scores: tuple[Choice, ...] = ()  # The prompt's logprobs start at position 1.
+        # This maps the exit stage that has the constraint to the number of response tokens that it has received.
+        self.guided: dict[Hop, int] = {}
+        self.queues = False  # This becomes `Plan.queues` from the next attempt on.
+        self._rank = request.rank  # This is the request's wound-wait priority when memory is short.
+        self._seq = 0  # This is the sequence number of the latest step.
+        self._planned: Plan | None = None  # The latest step's plan is cached here.
+        self._guessed = range(0)  # This range spans all positions that were ever sent as draft tokens.
 
     @property
     def left(self) -> int:
@@ -214,22 +218,22 @@ class StepBuilder:
 
     @property
     def begun(self) -> bool:
-        """Whether the client has a part of the answer."""
+        """Whether at least one token has been generated."""
         return len(self.ids) > self.prompt_len
 
     @property
     def finished(self) -> str:
-        """Why the answer is complete: stop or length; empty while it is not."""
+        """The finish reason, "stop" or "length", or "" while the response is incomplete."""
         if self.begun and self.ids[-1] in self.eos_ids:
             return "stop"
         return "" if self.left > 0 else "length"
 
     def shorten(self, context: int) -> None:
-        """Cap the answer so that it fits in ``context`` tokens with the prompt; end it now if that is reached."""
+        """Cap the response so that it fits in ``context`` tokens with the prompt, which may finish it immediately."""
         self._max_tokens = min(self._max_tokens, max(context, len(self.ids)) - self.prompt_len)
 
     def open(self, attempt: int, hop: Hop, *, with_answer: bool) -> Open:
-        """Build the message that asks ``hop`` how much it has cached of the prompt, and of a resumed answer."""
+        """Build the message that asks ``hop`` how much it has cached of the prompt and any resumed response."""
         end = len(self.ids) if with_answer else self.prompt_len
         ids = pack_ids(self.ids[:end])
         answered = end - self.prompt_len
@@ -249,7 +253,7 @@ class StepBuilder:
         )
 
     def transcript(self, start: int) -> Transcript:
-        """The final tokens from ``start`` on."""
+        """Return the transcript of the committed tokens from ``start`` on."""
         return Transcript(
             self._tenant,
             self.prompt_len,
@@ -277,16 +281,16 @@ class StepBuilder:
         ]
 
     def score(self, reply: Reply) -> bool:
-        """Keep the reply's scores of the prompt. False if earlier ones were lost: then the reply must not count."""
+        """Store the reply's prompt logprobs. Return False if earlier ones are missing, so the reply must be ignored."""
         for choice in reply.choices:
             if choice.position == len(self.scores) + 1 < self.prompt_len:
                 self.scores += (choice,)
         return len(self.scores) >= min(reply.end, self.prompt_len - 1)
 
     def take(self, reply: Reply) -> list[Choice]:
-        """Append and return the reply's tokens that continue the answer.
+        """Append and return the reply's tokens that continue the response.
 
-        A token counts if all drafts before it were right, whatever was accepted since.
+        A token is valid if all drafts before it match the committed tokens.
         """
         drawn = {choice.position: choice for choice in reply.choices}
         taken = []
@@ -299,8 +303,11 @@ class StepBuilder:
         return taken
 
     def confirmed(self, reply: Reply) -> int:
-        """How many of the positions that the exit computed hold final ids. The last id never counts: its row has yet to
-        yield a token, even if the reply to its step was lost and a later one came."""
+        """Return how many of the positions that the exit stage computed hold committed tokens.
+
+        The last token never counts, because its successor is still needed, even if its reply was lost and a later one
+        arrived.
+        """
         return min(self._verified(reply), len(self.ids) - 1)
 
     def _verified(self, reply: Reply) -> int:
@@ -323,13 +330,17 @@ class StepBuilder:
         drafts: int = 0,
         draft_width: int = 0,
     ) -> Step:
-        """Build the next step: ids ``[start, start + n)``, then the guesses. Each row from the last known id on samples a
-        token. ``guess`` begins behind the known ids, and a speculative step (``n`` 0) starts within it."""
+        """Build the next step, with tokens ``[start, start + n)`` followed by draft tokens.
+
+        A token is sampled at every row from the last committed token on. ``guess`` begins after the committed tokens,
+        and a speculative step (``n`` = 0) starts inside it.
+        """
         self._seq += 1
         final = min(start, len(self.ids))
         ids = [*self.ids[start : start + n], *guess[start - final :]]
         emit = min(len(ids), 1 + len(guess)) if start + n >= len(self.ids) else 0
-        assumed = () if n else guess[: start - final + 1]  # the guesses up to its first row
+        # A speculative step assumes the draft tokens up to its first row.
+        assumed = () if n else guess[: start - final + 1]
         if guess:
             self._guessed = range(self._guessed.start or len(self.ids), max(self._guessed.stop, start + len(ids)))
         doubted = max(self._guessed.start, final - MAX_GUESS)
@@ -357,15 +368,15 @@ class StepBuilder:
         )
 
     def _history(self, assumed: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the ids that penalties count, without the answer's if a guide carries them.
+        """Return the tokens that sampling penalties apply to, omitting the response if a guide carries it.
 
-        The window is cut here, so that it holds at a released exit too.
+        The penalty window is applied here, so that it also works on older releases.
         """
         start = self._sampling.history_start(self.prompt_len, len(self.ids))
         return tuple(self.ids[start : self.prompt_len]) if self._constraint else (*self.ids[start:], *assumed)
 
     def _rows(self, ids: list[int], start: int) -> bytes:
-        """Return the first hop's input for ``ids`` at position ``start``: the packed ids, then any rows of pictures."""
+        """Return the first hop's input for ``ids`` at position ``start``: the packed ids, then any image embeddings."""
         return pack_ids(ids) + self._pictures.rows(start, start + len(ids)) if self._pictures else pack_ids(ids)
 
     def _guide(self, exit_hop: Hop, targets: tuple[int, ...]) -> Guide:
@@ -400,7 +411,7 @@ class StepBuilder:
 
 
 def scored_rows(alternatives: int | None) -> int:
-    """Return the number of rows per step when a prompt is scored. Their choices must fit the head of one reply."""
+    """Return the tokens per step for prompt scoring, whose logprobs must fit in the header of one reply."""
     return MAX_CHOICES if (alternatives or 0) <= 10 else MAX_CHOICES // 2
 
 

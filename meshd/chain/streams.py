@@ -1,15 +1,16 @@
-"""Transport of chain messages: one bidirectional stream per (session, peer), opened by the first sender.
+"""The transport for chain messages: one bidirectional stream per (session, peer), opened by the first sender.
 
-Owns the streams and their message order, and reads only a message's address. `send` never blocks: under backpressure, messages
-queue for the stream's writer task. A broken stream is dropped, so the next message redials. It is reported once per attempt
-with a message in flight or queued. A peer's link is watched while it carries a stream, so that a hiccup leaves it stuck no longer
-than it lasts.
+This module owns the streams and their message order, and inspects only a message's address. `send` never blocks: under
+backpressure, messages queue for the stream's writer task. A broken stream is dropped, so the next message redials. The
+failure is reported once for each attempt with a message in flight or queued. A link is monitored while it carries a
+stream, so that it recovers as soon as a brief outage ends.
 
-Large steps and fills use a separate stream on the bulk connection, and so does a small one that continues them. Otherwise the
-last rows of a prompt would overtake the others, and each stage would begin only when the one before had read it all.
+Large steps and fills use a separate stream on the bulk connection, and so does a small one that continues them.
+Otherwise a prompt's last tokens would overtake the rest, and each stage would start only after the previous one had
+finished its prefill.
 
-A message that cannot reach the entry directly is forwarded through ``via``. Loopback messages are queued, so a core is never
-re-entered while its effects run. Those caused by a peer's message are delivered right after it.
+A message that cannot reach the entry node directly is forwarded through ``via``. Loopback messages are queued, so a
+state machine is never re-entered while its effects run. Those caused by a peer's message are delivered right after it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from meshd.errors import BadFrame, LinkLost, MeshdError
 from meshd.links.interface import LinkReplaced, Links, Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
-BULK_ROWS: Final = 16  # messages with more rows use the bulk connection
+BULK_ROWS: Final = 16  # Messages with more token positions than this use the bulk connection.
 OUTBOX: Final = 128
 LOCAL: Final = 4096
 _WITH_ROWS: Final = (Step, Fill)
@@ -35,7 +36,7 @@ Deliver = Callable[[NodeId, ChainMessage], None]
 Report = Callable[[SessionId, NodeId, LossReason, int | None], None]
 Reconnected = Callable[[SessionId, NodeId], None]
 _Place = tuple[SessionId, NodeId, bool]
-_Rows = tuple[str, int, int]  # a message's kind and attempt, and a position
+_Rows = tuple[str, int, int]  # The items are a message's kind, its attempt, and a token position.
 
 
 class _Outbox:
@@ -44,9 +45,9 @@ class _Outbox:
     def __init__(self, stream: Stream | None = None) -> None:
         self.stream = stream
         self.put, self.take = trio.open_memory_channel[ChainMessage](OUTBOX)
-        self.waiting = 0  # messages that were put and are not yet sent
+        self.waiting = 0  # This counts the messages that are queued but not yet sent.
         self.attempt: int | None = None
-        self.sequel: _Rows | None = None  # where the rows begin that are expected to follow the last ones
+        self.sequel: _Rows | None = None  # This identifies the message that would continue the last bulk message.
 
     def offer(self, message: ChainMessage) -> bool:
         """Send ``message`` now if nothing goes before it and the stream has space."""
@@ -72,8 +73,8 @@ class SessionStreams:
         self._reconnected = reconnected
         self._outboxes: dict[_Place, _Outbox] = {}
         self._inbound: dict[SessionId, set[trio.CancelScope]] = {}
-        self._local: deque[ChainMessage] = deque()  # loopback queue
-        self._local_waits = trio.lowlevel.ParkingLot()  # `run` parks here while that is empty
+        self._local: deque[ChainMessage] = deque()  # This queue holds the messages that the node sends to itself.
+        self._local_waits = trio.lowlevel.ParkingLot()  # `run` waits here while the loopback queue is empty.
         self._delivering = False
         self._nursery: trio.Nursery | None = None
 
@@ -90,7 +91,7 @@ class SessionStreams:
             try:
                 await self._keep_delivering()
             finally:
-                self._nursery = None  # the node stops: nothing is sent any more
+                self._nursery = None  # The node is stopping, so no further streams are opened.
 
     async def _keep_delivering(self) -> None:
         while True:
@@ -149,11 +150,11 @@ class SessionStreams:
             finally:
                 self._forget_scope(session, scope)
                 if outbox is None:
-                    stream.cancel()  # nothing is ever sent on it from here
+                    stream.cancel()  # This node never sends on this stream.
                 else:
                     self._drop(place, outbox)
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ---
 
     def _is_bulk(self, to: NodeId, message: Step | Fill) -> bool:
         if message.n > BULK_ROWS:
@@ -180,7 +181,7 @@ class SessionStreams:
     def at_once(self, act: Callable[[], None]) -> None:
         """Call ``act``, then deliver its loopback messages without a task switch."""
         if self._delivering:
-            act()  # the outer call handles what this queues
+            act()  # The outer call delivers any messages that this queues.
             return
         self._delivering = True
         try:
@@ -228,7 +229,7 @@ class SessionStreams:
             self._break(place, outbox, why)
 
     async def _read(self, place: _Place, stream: Stream) -> None:
-        """Deliver what comes on ``stream`` until the peer ends it or gives it up; nothing more is sent on it then."""
+        """Deliver incoming messages until the peer closes or aborts ``stream``, and then stop sending on it."""
 
         def take(raw: Message) -> None:
             message = self._decode(raw, stream)
@@ -239,15 +240,16 @@ class SessionStreams:
         ended_by: MeshdError | None = None
         try:
             async with link.watch() if link else contextlib.nullcontext():
-                await stream.listen(take)  # a peer that ends a stream is done with its session
+                await stream.listen(take)  # A peer closes the stream when it has finished with the session.
         except MeshdError as error:
             ended_by = error
         outbox = self._outboxes.get(place)
-        if outbox is not None and outbox.stream is stream:  # else that one is newer, and may be in use at the peer
+        # Leave a newer stream's outbox alone, since the peer may be using it.
+        if outbox is not None and outbox.stream is stream:
             self._drop(place, outbox)
         if isinstance(ended_by, LinkReplaced):
             self._reconnected(place[0], place[1])
-        elif isinstance(ended_by, LinkLost):  # a peer that aborts only the stream reports failures in messages
+        elif isinstance(ended_by, LinkLost):  # A peer that aborts only the stream reports its failure in a message.
             self._lost(place[0], place[1], LossReason.RESET, None)
 
     def _decode(self, raw: Message, stream: Stream) -> ChainMessage | None:
@@ -276,9 +278,9 @@ class SessionStreams:
 
 
 def _sequel(message: Step | Fill) -> _Rows | None:
-    """Return the kind, attempt and position of the rows that would continue ``message``, or None.
+    """Return the kind, attempt and position of the message that would continue ``message``, or None.
 
-    Nothing follows a step that draws a token until that has come back.
+    A step that samples a token has no continuation until that token returns.
     """
     if isinstance(message, Step) and message.emit and message.end >= message.plan.prompt_len:
         return None
@@ -286,4 +288,4 @@ def _sequel(message: Step | Fill) -> _Rows | None:
 
 
 def _nothing() -> None:
-    """Do nothing, so that `at_once` delivers only what waits already."""
+    """Do nothing, so that `at_once` only delivers the messages that are already queued."""

@@ -12,7 +12,7 @@ from meshd.inference.schedule import Answers, Schedule, same_ids
 from meshd.links.codec import HexNodeId, Position
 from meshd.vocabulary import LayerRange, SessionId
 
-BLOCK_TOKENS: Final = 64  # a multiple of the prompt blocks of every engine
+BLOCK_TOKENS: Final = 64  # This is a multiple of every engine's prefill block size.
 MAX_TOKENS: Final = 1 << 20
 
 Tenant = Annotated[str, Meta(max_length=128)]
@@ -21,7 +21,7 @@ Tenant = Annotated[str, Meta(max_length=128)]
 class Transcript(Struct):
     """The tokens from which a session's KV state was computed.
 
-    ``ids`` (int32) are the prompt and the final tokens of the answer, from position ``start`` on, as far as they are known.
+    ``ids`` (int32) holds the known prompt and committed response tokens, from position ``start`` on.
     """
 
     tenant: Tenant = ""
@@ -29,12 +29,12 @@ class Transcript(Struct):
     ids: Annotated[bytes, Meta(max_length=4 * MAX_TOKENS)] = b""
     start: Position = 0
     foreign: HexNodeId | None = (
-        None  # a node of another arithmetic that computed some of the state, or passed on no schedule
+        None  # If set, this node computed some of the state with different numerics, or did not forward the schedule.
     )
-    answers: Answers = ()  # the earlier ones, within the prompt
-    chat: bool = False  # a next turn may begin with its answer
+    answers: Answers = ()  # These ranges locate earlier responses in the prompt.
+    chat: bool = False  # This is True if a later chat turn may reuse the response.
     marks: Marks = ()
-    instructions: Position = 0  # so many of the first tokens are a launched agent's instructions
+    instructions: Position = 0  # This many leading tokens are a launched agent's system prompt.
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4:
@@ -50,7 +50,7 @@ class Transcript(Struct):
 
     @property
     def answered(self) -> bool:
-        """Whether the transcript has tokens of the answer after its prompt."""
+        """Whether the transcript includes generated tokens after its prompt."""
         return self.end > self.prompt_len
 
     def since(self, position: int) -> Transcript:

@@ -1,14 +1,15 @@
-"""The KV cache on disk: the state of long conversations outlives memory and restarts. `disk.py` has the files.
+"""The on-disk KV cache, which lets long conversations survive eviction and restarts.
 
-A conversation is saved when its answer has ended and the node is idle, and only as far as it is not there yet. It is loaded like
-a copy from a peer, so the engine checks every piece. A span serves only the model, arithmetic, mesh key and API key that it was
-computed with. Recurrent layers add their state at the end of what is saved, and once shortly before it, where another question
-after the same instructions may begin. Every mark gets its window or recurrent state too.
+A conversation is saved incrementally, once its response has ended and the node is idle (`disk.py` has the file format).
+It is loaded like replicated state from a peer, so the engine checks every piece. A span is valid only for the model,
+numerics, mesh key and API key that it was computed with. Recurrent state is saved at the end and once shortly before
+it, where a different user message could follow the same system prompt. Every cache breakpoint gets its sliding window
+or recurrent state too.
 
-Unless the cache is given a size, it keeps only the instructions of launched agents. A transcript is then cut before it
-is queued, so no file learns of a later token.
+Unless a size is configured, only the system prompts of launched agents are kept. The transcript is then truncated
+before it is queued, so no later token reaches the disk.
 
-The cache measures itself. It reads its first file back, and stops for that model if computing is not much slower.
+The cache times a read of its first file, and disables itself for that model if recomputing is not much slower.
 """
 
 from __future__ import annotations
@@ -38,15 +39,16 @@ from meshd.inference.marks import marks_up_to
 from meshd.models.sizes.kv_budget import in_kv_type
 from meshd.vocabulary import MB, LayerRange, SessionId
 
-AUTO_BYTES: Final = 4000 * MB  # the size for instructions alone
-_AUTO_PART: Final = 10  # but no more than this part of the disk
-SPAN_BYTES: Final = 32 * MB  # is held beside the session while it is loaded
+AUTO_BYTES: Final = 4000 * MB  # This is the default cache size, used when only system prompts are kept.
+_AUTO_PART: Final = 10  # The default size is also capped at a tenth of the disk.
+# A file's contents are held in memory alongside the session while it loads, so files are kept small.
+SPAN_BYTES: Final = 32 * MB
 PIECE_BYTES: Final = 2 * MB
-GAIN: Final = 2.0  # loading must be so many times as fast as computing
+GAIN: Final = 2.0  # The cache is used only if loading is this many times as fast as recomputing.
 UNUSED_S: Final = 30 * 86400.0
-DAILY_WRITES: Final = 2  # times the cache's size
-PROPOSED_S: Final = 30.0  # of reading one prompt
-_QUESTION_TOKENS: Final = 256  # a question is taken to be no longer
+DAILY_WRITES: Final = 2  # Writes per day are limited to this multiple of the cache size.
+PROPOSED_S: Final = 30.0  # A prefill that takes this long triggers a suggestion to enable the cache.
+_QUESTION_TOKENS: Final = 256  # A user message is assumed to have at most this many tokens.
 _DAY_S: Final = 86400.0
 _TIDY_S: Final = 2.0
 _STALL_S: Final = 5.0
@@ -56,9 +58,10 @@ _MOST_WAITING: Final = 32
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Unsaved:
-    """A conversation that ``engine`` has just computed in ``layers``, and whose KV state is not yet on the disk.
+    """A conversation that ``engine`` has just computed in ``layers``, and that is not yet saved to disk.
 
-    ``reopen`` starts a session of that name from the state in memory, and returns its positions. ``idle``: no answer runs.
+    ``reopen`` opens a session with the given id from the state in memory, and returns its length. ``idle`` returns
+    whether no request is running.
     """
 
     engine: Engine
@@ -68,17 +71,17 @@ class Unsaved:
     idle: Callable[[], bool]
 
     def goes_on_in(self, later: Unsaved) -> bool:
-        """Whether ``later`` begins with this one's prompt and answer, so that saving it saves both."""
+        """Return whether ``later`` extends this conversation, so that saving it saves both."""
         is_same_stage = self.engine is later.engine and self.layers == later.layers
         return is_same_stage and self.transcript.shared(later.transcript) > self.transcript.end - BLOCK_TOKENS
 
 
 class DiskCache:
-    """The cache of one node, for all its models. Run it in a nursery.
+    """One node's on-disk KV cache for all its models. Run it in a nursery.
 
-    With ``most_bytes`` 0 it keeps nothing, and with None only the instructions of launched agents.
-    ``tenants`` returns those of the API keys that this node knows, and ``mesh`` the id of its mesh key.
-    ``is_deleted`` takes a model's digest and whether it is a rehearsal model: a deleted model's conversations end with it.
+    If ``most_bytes`` is 0 it keeps nothing, and if None only the system prompts of launched agents. ``tenants`` returns
+    the tenants of the known API keys, and ``mesh`` the id of the mesh key. ``is_deleted`` takes a model's digest and
+    whether it is a synthetic test model; a deleted model's conversations are removed.
     """
 
     def __init__(
@@ -97,14 +100,15 @@ class DiskCache:
         self._mesh = mesh
         self._is_deleted = is_deleted
         self._files: list[SpanFile] = []
-        self._waiting: list[Unsaved] = []  # the oldest first
-        self._unsaved_count = 0  # of those for which the queue had no place
+        self._waiting: list[Unsaved] = []  # The oldest conversation comes first.
+        self._unsaved_count = 0  # This counts the conversations dropped because the queue was full.
         self._noted = trio.Event()
-        self._saving: Engine | None = None  # it has a passing session of this cache
-        self._loading = trio.Lock()  # the pieces of a model name one session
-        self._disk = trio.CapacityLimiter(2)  # a stalled disk must not use up the shared threads
-        self._pays: dict[str, bool] = {}  # by arithmetic and model
-        self._too_few_bytes: dict[str, int] = {}  # likewise: a rest of the size in which no further file fitted
+        self._saving: Engine | None = None  # This engine has a temporary session open for saving.
+        self._loading = trio.Lock()  # Loads are serialised because all of a model's files share one session id.
+        self._disk = trio.CapacityLimiter(2)  # A stalled disk must not exhaust the shared thread pool.
+        self._pays: dict[str, bool] = {}  # This records, per model and numerics, whether loading beats recomputing.
+        # This records, with the same key, an amount of free space that proved too small for a file.
+        self._too_few_bytes: dict[str, int] = {}
         self._warnings: dict[str, str] = {}
         self._day_began, self._written_bytes = time.time(), 0
 
@@ -116,7 +120,7 @@ class DiskCache:
         """Maintain the cache and write finished conversations to the disk, until cancelled."""
         if not self._most_bytes and not self._folder.is_dir():
             return
-        with contextlib.suppress(OSError):  # a write will tell
+        with contextlib.suppress(OSError):  # The first write reports any disk error.
             self._files = await trio.to_thread.run_sync(disk.scan, self._folder, limiter=self._disk)
             if self._only_instructions:
                 self._most_bytes = await trio.to_thread.run_sync(_auto_bytes, self._folder, limiter=self._disk)
@@ -148,9 +152,9 @@ class DiskCache:
         return self._is_deleted(digest, arithmetic.partition(" ")[0] == _REHEARSAL_ARITH)
 
     def _may_keep(self, transcript: Transcript, keys: Collection[str]) -> bool:
-        """Whether this conversation may be stored on the disk.
+        """Return whether this conversation may be stored on disk.
 
-        A key's conversations end with it, so a node keeps only those of keys that it knows.
+        Conversations are deleted with their API key, so a node stores only those of keys that it knows.
         """
         if self._only_instructions and transcript.end > transcript.instructions:
             return False
@@ -188,11 +192,11 @@ class DiskCache:
     # --- loading ------------------------------------------------------------------------------------------------------
 
     def transcripts(self, engine: Engine) -> list[Transcript]:
-        """Return the conversations of which the disk has something for this engine."""
+        """Return the transcripts of the cache files that this engine can load."""
         return [file.span.transcript for file in self._files_of(engine)]
 
     def places(self, engine: Engine, wanted: Transcript) -> dict[LayerRange, int]:
-        """How many positions of ``wanted`` the disk has, by range."""
+        """Return how many positions of ``wanted`` are on disk, for each layer range."""
         ranges = {file.span.layers for file in self._files_of(engine)}
         chains = {layers: self._chain(engine, layers, wanted) for layers in ranges}
         return {layers: chain[-1][1] for layers, chain in chains.items() if chain}
@@ -209,9 +213,8 @@ class DiskCache:
     ) -> None:
         """Extend a session that has ``have`` positions with as much KV state as the disk has.
 
-        A failure leaves it where it is by then.
-
-        ``restore`` takes it from the copy of a session towards a position, and returns how far it is.
+        On failure, the session keeps what was loaded so far. ``restore`` takes a source session and a target position,
+        moves the loaded state into the session, and returns the position reached.
         """
         chain = self._chain(engine, layers, wanted, have)
         if not chain or chain[-1][1] - have < thresholds.APPEND_TOKENS // 4:
@@ -221,21 +224,23 @@ class DiskCache:
             async with self._loading:
                 try:
                     for file, end in chain:
-                        # What the file before has beyond its use belongs to another conversation.
+                        # Keep only ``have`` positions, since the rest of the previous file belongs to another
+                        # conversation.
                         await engine.begin_copy(
                             BeginCopy(session, file.span.layers, file.span.start, session, have, passing=True)
                         )
                         await self._read(engine, file, now, lambda: _go_on(stalled, alive))
                         have = end
                         if engine.info.snapshot_bytes and file is not chain[-1][0]:
-                            continue  # positions serve only together with the recurrent state
-                        if await restore(session, end) >= end:  # else the next file has the rest of a block
+                            continue  # The KV data is unusable until the recurrent state is loaded too.
+                        # Otherwise keep the partial block, which the next file completes.
+                        if await restore(session, end) >= end:
                             engine.end_copy(session, keep=False)
                 finally:
                     engine.end_copy(session, keep=False)
 
     async def _read(self, engine: Engine, file: SpanFile, now: float, advanced: Callable[[], None]) -> None:
-        """Store the pieces of a file in the engine's copy. A file that is damaged is removed. Raises MeshdError."""
+        """Load a file's pieces into the engine, and delete the file if it is damaged. Raises MeshdError."""
         pieces, at = file.pieces(), file.span.start
         try:
             await trio.to_thread.run_sync(file.touch, now, limiter=self._disk, abandon_on_cancel=True)
@@ -274,7 +279,7 @@ class DiskCache:
             )
 
     def _queue(self, unsaved: Unsaved) -> None:
-        """Queue a conversation in place of its earlier turns, whose marks it inherits."""
+        """Queue a conversation for saving. It replaces its earlier turns and inherits their cache breakpoints."""
         for earlier in [each for each in self._waiting if each.goes_on_in(unsaved)]:
             unsaved.transcript.mark(*earlier.transcript.marks)
             self._waiting.remove(earlier)
@@ -289,15 +294,16 @@ class DiskCache:
             )
 
     def give_way(self, engine: Engine) -> None:
-        """Interrupt a save for a session that is about to open, which may need its memory or its very state."""
+        """Interrupt a save, because a new session may need its memory or the state being saved."""
         if self._saving is engine:
             self._saving = None
             engine.drop(_session_of(engine))
 
     async def _save_if_new(self, unsaved: Unsaved) -> bool:
-        """Save what the disk lacks of a conversation. False if an answer came between."""
+        """Save the part of a conversation that is not on disk yet. Return False if a request interrupted it."""
         engine = unsaved.engine
-        if self._is_of_deleted_model(engine.info.spec.digest, self._arithmetic(engine)):  # it may still be in memory
+        # A deleted model may still be loaded.
+        if self._is_of_deleted_model(engine.info.spec.digest, self._arithmetic(engine)):
             return True
         stale = [file for file in self._files if file.span.digest == engine.info.spec.digest]
         await self._remove([file for file in stale if file.span.arithmetic != self._arithmetic(engine)])
@@ -312,7 +318,7 @@ class DiskCache:
             return False
         self._saving = engine
         try:
-            with contextlib.suppress(MeshdError):  # the engine has given the state up, or is gone
+            with contextlib.suppress(MeshdError):  # The engine may have evicted the state or exited.
                 end = min(await unsaved.reopen(_session_of(engine)), unsaved.transcript.end)
                 await self._save(unsaved, saved, end, now)
         except OSError as error:
@@ -327,7 +333,7 @@ class DiskCache:
         return f"{self._arithmetic(engine)} {engine.info.spec.digest}"
 
     def _lacking_marks(self, unsaved: Unsaved) -> list[int]:
-        """Return the marks of a conversation at which no session can begin from the disk."""
+        """Return the conversation's cache breakpoints that cannot yet be restored from disk."""
         files = self._files_of(unsaved.engine, unsaved.layers)
         transcript = unsaved.transcript
         chain = disk.chain_for(files, transcript)
@@ -347,16 +353,16 @@ class DiskCache:
                     await self._remove([file])
 
     async def _save(self, unsaved: Unsaved, saved: int, end: int, now: float) -> None:
-        """Write a conversation's KV state to the disk, span by span, until an answer needs the node.
+        """Write a conversation's KV state to disk, span by span, until a request needs the node.
 
-        The disk serves ``saved`` positions already.
+        The first ``saved`` positions can already be loaded from disk.
         """
         engine, layers = unsaved.engine, unsaved.layers
         kind = self._kind(engine)
         earlier = disk.chain_for(self._files_of(engine, layers), unsaved.transcript)
         if now >= self._day_began + _DAY_S:
             self._day_began, self._written_bytes = now, 0
-        # Its end must not displace its beginning.
+        # Limit the write, so that the conversation's end does not evict its beginning.
         free_bytes = self._most_bytes - sum(file.size_bytes for file, _ in earlier) - _snapshots_bytes(unsaved)
         if free_bytes <= 0 and not earlier:
             raise OSError(f"the recurrent layers of {engine.info.spec.name} alone need more than its size")
@@ -365,7 +371,8 @@ class DiskCache:
             start = first
             while start < last and free_bytes > too_few_bytes and unsaved.idle() and self._pays.get(kind, True):
                 file = await self._write(unsaved, start, last, min(SPAN_BYTES, free_bytes), now)
-                if start and file.size_bytes > free_bytes:  # or every turn would write it, only to evict it
+                # Remember that this did not fit, or every turn would write the file only to evict it.
+                if start and file.size_bytes > free_bytes:
                     self._too_few_bytes[kind] = free_bytes
                 start = file.span.end
                 free_bytes -= file.size_bytes
@@ -380,7 +387,7 @@ class DiskCache:
                     await self._write_snapshot(unsaved, position, now)
 
     async def _lacking_snapshots(self, unsaved: Unsaved, saved: int, end: int) -> list[int]:
-        """Return the positions up to ``end`` whose recurrent state is worth a file, the latest first."""
+        """Return the positions up to ``end`` at which recurrent state should be saved, latest first."""
         engine = unsaved.engine
         latest = partial(snapshot_position, engine, _session_of(engine), unsaved.layers)
         positions = {mark for mark in marks_up_to(unsaved.transcript.marks, end) if await latest(mark) == mark}
@@ -405,7 +412,8 @@ class DiskCache:
                 await trio.to_thread.run_sync(writer.add, made.piece, limiter=self._disk)
                 at = made.end
                 windowless = made.windowless
-                if writer.size_bytes + 2 * PIECE_BYTES > most_bytes:  # a file of whole blocks is loaded by itself
+                # End on a block boundary, so that the file can be restored on its own.
+                if writer.size_bytes + 2 * PIECE_BYTES > most_bytes:
                     end = min(end, at + -at % BLOCK_TOKENS)
             return await self._finish(writer, unsaved, start, at, now, windowless=windowless)
 
@@ -436,7 +444,7 @@ class DiskCache:
         return file
 
     async def _measure(self, unsaved: Unsaved, file: SpanFile) -> bool:
-        """Whether reading this file is much quicker than computing it. If not, it is removed."""
+        """Return whether reading this file is much faster than recomputing it, and delete the file if not."""
         began = trio.current_time()
         await trio.to_thread.run_sync(lambda: sum(map(len, file.pieces())), limiter=self._disk)
         reading_s = trio.current_time() - began
@@ -453,9 +461,10 @@ class DiskCache:
 
 
 async def _lacking_windows(unsaved: Unsaved, chain: list[tuple[SpanFile, int]], have: int) -> list[tuple[int, int]]:
-    """Return the stretches that are windowless in ``chain``, and not in the passing session of ``have`` positions.
+    """Return the position ranges whose sliding-window state is in memory but missing from ``chain``.
 
-    They lie before a mark, or before the place where this conversation parts from an earlier one.
+    ``have`` is the length of the temporary session. Each range ends at a cache breakpoint, or where this conversation
+    diverges from an earlier one.
     """
     engine = unsaved.engine
 
@@ -477,12 +486,12 @@ async def _lacking_windows(unsaved: Unsaved, chain: list[tuple[SpanFile, int]], 
 
 
 def _auto_bytes(folder: Path) -> int:
-    """Return the size of a cache that is given none. Raises OSError."""
+    """Return the default cache size in bytes. Raises OSError."""
     return min(AUTO_BYTES, shutil.disk_usage(folder if folder.exists() else folder.parent).total // _AUTO_PART)
 
 
 def _session_of(engine: Engine) -> SessionId:
-    """Return the session id that all of a model's pieces carry, so that those of different files make one copy."""
+    """Return the session id shared by all of a model's cache files, so that their pieces can be combined."""
     return SessionId(hashlib.sha256(f"disk {engine.info.spec.digest}".encode()).hexdigest()[:32])
 
 

@@ -1,10 +1,11 @@
-"""A hop's fetch of KV state from the nodes that have its layers.
+"""Fetches a hop's KV state from the nodes that have its layers cached.
 
-The parts arrive side by side, and go into the session span by span. So a fetch of any length needs little memory beside the
-session. Recurrent state serves only whole, and its parts must end at one position, so they come one after the other.
+The layer ranges (parts) are fetched in parallel and restored incrementally, so a fetch of any length needs little extra
+memory. Recurrent state is usable only when complete, and all its parts must end at the same position, so those are
+fetched sequentially.
 
-A fetch measures itself: it goes on only while positions arrive faster than this engine computes them. Recurrent state follows
-the positions, and may use up the time that they have saved.
+A fetch continues only while positions arrive faster than the local engine could compute them. Recurrent state comes
+last, and may use up the time saved so far.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from meshd.inference.engine import EngineInfo
 from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import MB, LayerRange, NodeId
 
-GRACE: Final = 0.25  # the share of the compute time that a lookup may lose
-STALL_S: Final = 5.0  # twice this is less than an entry waits
+GRACE: Final = 0.25  # A lookup may waste at most this fraction of the time that recomputing would take.
+STALL_S: Final = 5.0  # Twice this value must stay below the entry node's lookup timeout.
 SPAN_BYTES: Final = 8 * MB
 
 Parts = Sequence[tuple[LayerRange, StateAt]]
@@ -33,23 +34,27 @@ Bring = Callable[[LayerRange, StateAt], Awaitable[None]]
 
 
 class FetchFailure(NamedTuple):
-    """Why the part of a ``node`` did not come whole."""
+    """The reason why a fetch from ``node`` was incomplete."""
 
     node: NodeId
     reason: str
 
 
 def _can_come_together(parts: Parts, here: NodeId) -> bool:
-    """Whether all parts can be read at once. A peer serves one part of a fetch, and this node any whose states share no layer."""
+    """Return whether all parts can be fetched in parallel.
+
+    A peer serves one part at a time, and the local node any number whose layers do not overlap.
+    """
     pairs = combinations((place for _, place in parts), 2)
     at_one_node = [(one, other) for one, other in pairs if one.node == other.node]
     return all(one.node == here and not one.layers.overlaps(other.layers) for one, other in at_one_node)
 
 
 class SpanFetch:
-    """Paces the ``parts`` of one fetch of the positions ``[start, end)``. ``restore`` takes what has come into the session.
+    """Coordinates the ``parts`` (layer ranges) of one fetch of positions ``[start, end)``.
 
-    ``have`` is how far each part is, and ``end`` falls to that of a part which ends early. ``failure`` is the first one.
+    ``restore`` moves received state into the session. ``have`` is each part's progress, ``end`` is lowered if a part
+    ends early, and ``failure`` is the first failure.
     """
 
     def __init__(
@@ -82,11 +87,11 @@ class SpanFetch:
 
     @property
     def reached(self) -> int:
-        """The position that all parts have."""
+        """The position that all parts have reached."""
         return min(self.end, *self.have.values())
 
     async def run(self, bring: Bring) -> set[NodeId]:
-        """Have each part brought, and restore the session. Returns the peers that were too slow. Raises MeshdError."""
+        """Fetch each part with ``bring`` and restore the session. Return the peers that were too slow. Raises MeshdError."""
         if any(place.node != self._here for _, place in self._parts):
             self._due = self._race.deadline = trio.current_time() + self._grace_s
         with self._race:
@@ -106,7 +111,7 @@ class SpanFetch:
         return {node} - {self._here} if self.have[slowest] < self.end else set()
 
     def explain(self, offered: int, taken: int) -> FetchFailure | None:
-        """Return why a session has ``taken`` fewer positions than were ``offered``; None if it has them, but for rounding."""
+        """Return why fewer positions were ``taken`` than ``offered``, or None if only block rounding is responsible."""
         if self.failure and taken < offered:
             return self.failure
         if offered - taken < BLOCK_TOKENS:
@@ -120,14 +125,14 @@ class SpanFetch:
         self._under_way[part] = place.node
         try:
             await bring(part, place)
-        except MeshdError as error:  # the rest is computed
+        except MeshdError as error:  # The remaining positions are recomputed.
             self.failure = self.failure or FetchFailure(place.node, error.message)
         del self._under_way[part]
         self.end = min(self.end, self.have[part])
         self._wake()
 
     async def arrived(self, part: LayerRange, have: int) -> bool:
-        """Note that a part has ``have`` positions, and wait until it may go on. False if no more of it is needed."""
+        """Record that a part has ``have`` positions, and wait for slower parts. Return False if no more is needed."""
         self._due += (have - self.have[part]) * self._info.prompt_row_s(part)
         self.have[part] = have
         self._wake()
@@ -139,7 +144,10 @@ class SpanFetch:
         return have < self.end or bool(self._info.snapshot_bytes)
 
     async def _restore_span(self) -> None:
-        """Restore what all parts have. That stops the race: the pool may have to grow, as it would for a prefill."""
+        """Restore the positions that all parts have received.
+
+        The deadline is suspended meanwhile, because the KV pool may have to grow, as it would for a prefill.
+        """
         began = trio.current_time()
         position = self.reached
         self._restored = position

@@ -1,7 +1,7 @@
-"""Where a room has KV memory for a chat, so that each further node keeps more chats. Pure.
+"""Finds the nodes with free KV memory for a chat, so that cache capacity grows with the room.
 
-The planner chooses by speed alone. It would put every chat on the fastest node, or split each over all nodes, where a part's
-state takes the memory of the whole.
+The planner considers only speed. It would put every chat on the fastest node, or split each across all nodes, where the
+state of some layers takes as much memory as that of all. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from meshd.links.codec import Position, Size
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.vocabulary import ModelSpec, NodeId, Route
 
-MOST_SPLIT_SHARE: Final = 0.5  # of a node's memory; the rest is for chats that it holds alone
-_MOST_KEPT_SPLIT_SHARE: Final = 0.6  # beyond this a split chat is joined, while some node can still take it
+# A new chat is split only while a node's KV usage stays below this fraction, to leave space for unsplit chats.
+MOST_SPLIT_SHARE: Final = 0.5
+# Above this KV usage, a split chat moves to a single node while one still has space.
+_MOST_KEPT_SPLIT_SHARE: Final = 0.6
 
 
 class KvLoad(Struct, frozen=True):
-    """A node's KV memory: sessions and live chats have ``kept_bytes`` of the ``total_bytes``, which hold ``tokens``."""
+    """A node's KV memory usage. Sessions and active chats use ``kept_bytes`` of ``total_bytes``, which fit ``tokens``."""
 
     kept_bytes: Size
     total_bytes: Size
@@ -31,7 +33,7 @@ class KvLoad(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class KvSpace:
-    """The ``loads`` of the nodes that have told theirs, for a chat of ``tokens``. Any other node counts as empty."""
+    """Checks where a chat of ``tokens`` fits, given the nodes' reported ``loads``. Other nodes count as empty."""
 
     directory: Directory
     spec: ModelSpec
@@ -39,7 +41,7 @@ class KvSpace:
     tokens: int
 
     def holds(self, route: Route) -> bool:
-        """Whether no live chat gives way on ``route``."""
+        """Return whether the chat fits on ``route`` without evicting an active chat."""
         return self.full_nodes().isdisjoint(hop.node_id for hop in route)
 
     def keeps(self, route: Route, cached: int) -> bool:
@@ -52,7 +54,7 @@ class KvSpace:
         return any(self._share_with(node) > MOST_SPLIT_SHARE for node in self._with_parts(route))
 
     def full_nodes(self) -> set[NodeId]:
-        """Return the nodes at which a live chat would give way."""
+        """Return the nodes on which this chat would evict an active one."""
         return {node for node in self.loads if self._share_with(node) > 1.0}
 
     def _with_parts(self, route: Route) -> set[NodeId]:
@@ -60,7 +62,7 @@ class KvSpace:
         return {hop.node_id for hop, member in members if hop.layers != member.advert.offer.layers}
 
     def _share_with(self, node: NodeId, cached: int = 0) -> float:
-        """Return the part of a node's memory that is taken after this turn."""
+        """Return the fraction of a node's KV memory that would be in use after this turn."""
         load = self.loads.get(node)
         member = self.directory.get(node)
         if load is None or member is None or (layers := member.advert.offer.layers) is None:

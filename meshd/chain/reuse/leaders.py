@@ -16,11 +16,11 @@ from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.inference.schedule import ID_BYTES, same_ids
 from meshd.vocabulary import NodeId, Route
 
-_MOST_FOLLOWERS: Final = 256  # of one leader
+_MOST_FOLLOWERS: Final = 256  # This limit applies to each leader.
 
 
 def _block_hashes(request: GenerationRequest) -> bytes:
-    """Return a hash of an id's size for each whole block of the prompt. It covers the tenant, and all tokens before."""
+    """Return a short hash for each complete block of the prompt, covering the tenant and all tokens up to that block."""
     running = hashlib.sha256(f"{tenant_key(request.tenant)}{request.pinned}".encode())
     hashes = []
     for end in range(BLOCK_TOKENS, len(request.prompt) + 1, BLOCK_TOKENS):
@@ -30,7 +30,7 @@ def _block_hashes(request: GenerationRequest) -> bytes:
 
 
 class PrefillLeader(Protocol):
-    """A request that reads a prompt's beginning for a follower. ``latest`` is its report."""
+    """A request that prefills a shared prefix for a waiting request (a follower). ``latest`` is its progress."""
 
     latest: ReadSoFar
 
@@ -39,21 +39,24 @@ class PrefillLeader(Protocol):
         ...
 
     def release(self) -> None:
-        """Let it go on beyond the fork."""
+        """Let the leader continue its prefill past the shared prefix."""
         ...
 
 
 class LongPrefill:
-    """One request with a long prompt, as a leader and as a follower. ``on_forks`` is called when ``forks`` have changed."""
+    """A request with a long prompt, which can lead or follow a shared prefill.
+
+    ``on_forks`` is called whenever ``forks`` changes.
+    """
 
     def __init__(self, request: GenerationRequest) -> None:
         self.request = request
         self.blocks = _block_hashes(request)
-        self.forks: list[int] = []  # one for each follower
+        self.forks: list[int] = []  # Prefill pauses at these positions, one for each follower.
         self.on_forks: Callable[[], None] = lambda: None
         self.leader: PrefillLeader | None = None
-        self.followed = 0  # tokens that a leader has read for it
-        self.cached: int | None = None  # None until its session has begun
+        self.followed = 0  # A leader has prefilled this many tokens for this request.
+        self.cached: int | None = None  # The cached token count is None until the request's session starts.
         self.read = 0
         self.route: Route = ()
         self.heartbeat = 0
@@ -61,7 +64,7 @@ class LongPrefill:
         self.changed = trio.Event()
 
     def advance(self, read: int, cached: int | None, route: Route) -> None:
-        """Note how far the prompt is read. Once its own session has begun, its leader goes on."""
+        """Record prefill progress, and release this request's leader once its own session has started."""
         if (read, cached, route) != (self.read, self.cached, self.route):
             self.read = read
             self.cached = cached
@@ -98,12 +101,12 @@ class LongPrefill:
 
 
 def _fork_of(shared: int) -> int:
-    """Return the end of the block in which two prompts part. Some engines reuse a part of that block too."""
+    """Return the end of the block in which two prompts diverge. Some engines can reuse part of that block too."""
     return shared + BLOCK_TOKENS
 
 
 class LocalLeader:
-    """A leader at this entry. It pauses at the fork until `release`."""
+    """A shared-prefill leader on this entry node. It pauses at the end of the shared prefix until `release`."""
 
     def __init__(self, prefill: LongPrefill, shared: int) -> None:
         self._prefill = prefill
@@ -126,7 +129,7 @@ class LocalLeader:
 
 
 def best_leader(prefills: Iterable[LongPrefill], here: NodeId, ask: Follow, entry: NodeId) -> LocalLeader | None:
-    """Return the one of the ``prefills`` ``here`` that is yet to read the most of a prompt, which has come to ``entry``."""
+    """Return the unfinished local prefill that shares the longest prefix with a request from ``entry``, or None."""
     least = max(ask.least, thresholds.LOCATE_TOKENS)
     shared = {}
     for prefill in prefills:

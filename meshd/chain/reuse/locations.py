@@ -1,4 +1,4 @@
-"""Where in a room KV state may be, and the route that has the most of it. Pure."""
+"""Finds the nodes that may have cached KV state, and the route that has the most. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
 
 def states_of(answers: Mapping[NodeId, Located]) -> list[StateAt]:
-    """Return the places in these nodes' answers."""
+    """Return the KV state locations listed in the nodes' replies."""
     return [
         StateAt(node, part, have, part in answer.copied)
         for node, answer in answers.items()
@@ -22,7 +22,7 @@ def states_of(answers: Mapping[NodeId, Located]) -> list[StateAt]:
 
 
 def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Member]:
-    """The peers that may have state of ``layers`` in memory, the near ones first. A draining node still serves what it has."""
+    """Return the peers that may have KV state for ``layers`` in memory, nearest first, including draining ones."""
     return [
         member
         for member in sorted(directory.peers, key=lambda member: member.far_ms)

@@ -1,11 +1,12 @@
-"""The distributed prefix cache: a new hop starts from the state that this node or a peer has of its tokens.
+"""The distributed prefix cache: a new hop starts from matching KV state on this node or a peer.
 
-A hop looks in this order, and each source continues the one before:
+A hop searches these sources in order, and each extends the prefix found so far:
+
 1. its engine's prefix cache;
-2. its running sessions and its copies;
+2. its running sessions and the state replicated to it;
 3. its disk (`disk_cache.py`);
-4. what it has of them under other cuts, as when it outlives the other stages of a split;
-5. the other holders of its layers, if computing the rest would take at least `thresholds.FETCH_S` (`fetch.py`).
+4. local state with different shard boundaries, as when the other stages of a split route have failed;
+5. other replicas of its layers, if computing the rest would take at least `thresholds.FETCH_S` (`fetch.py`).
 """
 
 from __future__ import annotations
@@ -41,19 +42,21 @@ from meshd.inference.schedule import same_ids
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
-ANSWERS_S: Final = 0.25  # the usual wait for the peers' answers
-PATIENCE: Final = 0.05  # while no peer has anything, a late answer is worth this share of the compute time
-SLOW_S: Final = 60.0  # a peer from which a fetch was too slow is not asked for this long
+ANSWERS_S: Final = 0.25  # A lookup normally waits this long for the peers' replies.
+# Until a peer reports a hit, a lookup waits up to this fraction of the time that recomputing would take.
+PATIENCE: Final = 0.05
+SLOW_S: Final = 60.0  # After a fetch that was too slow, the peer is skipped for this long.
 MAX_ASKED: Final = 16
-MAX_TRIED: Final = 4  # local holdings, which the engine may have evicted
-MAX_SERVED: Final = 4  # fetches at once
-_PIECE_BYTES: Final = (128 << 10, 4 * MB)  # the first and the largest: a slow link shows early
+MAX_TRIED: Final = 4  # Several local matches are tried, because the engine may have evicted some.
+MAX_SERVED: Final = 4  # This node serves at most this many fetches at once.
+# Pieces grow from the first size to the second, so that a slow link is detected early.
+_PIECE_BYTES: Final = (128 << 10, 4 * MB)
 _SEND_S: Final = 20.0
-_CROWDED_S: Final = 45.0  # before a hop forgets a session that has no steps
+_CROWDED_S: Final = 45.0  # The wait for memory must end before the hop expires the idle session.
 _POLL_S: Final = 0.1
 
 _Send = Callable[[bytes], Awaitable[bool]]
-"""Takes a piece of KV state, and returns whether more is wanted."""
+"""A callback that takes a piece of KV state and returns whether more is wanted."""
 
 
 class StateLookup:
@@ -72,7 +75,7 @@ class StateLookup:
         settings: CopySettings,
         counters: Counter[str],
     ) -> None:
-        self.prompts = Catalog()  # of ended sessions, which the engine's prefix cache may have
+        self.prompts = Catalog()  # This indexes finished sessions, which may be in the engine's prefix cache.
         self._roster, self._links, self._hops, self._standby = roster, links, hops, standby
         self._limit, self._settings, self._counters = limit, settings, counters
         self._log = log
@@ -102,7 +105,7 @@ class StateLookup:
             return _with_parting(kept, same)
         own = self._own_parts(engine, layers, wanted)
         is_takeover = self._hops.hop(opening.session, layers) is not None
-        # A copy takes a session's memory while it is read, so a peer's state goes first, except in a takeover.
+        # Reading replicated state takes a session's worth of memory, so try peers first, except during a failover.
         found = [place for place in own if is_takeover or not place.copied]
         tried = cover(found, layers)
         kept = await self._fetch(engine, opening, wanted, tried, kept=kept, alive=alive)
@@ -114,7 +117,7 @@ class StateLookup:
         return _with_parting(kept, max([same, *(place.have for place in found)]))
 
     def _most_shared(self, engine: Engine, session: SessionId, wanted: Transcript) -> int:
-        """Return how far a prompt is the same as that of another session, whatever is left of its state."""
+        """Return the longest prefix that the prompt shares with any known session, even one whose state was evicted."""
         holdings = (*self._running(), *self._standby.catalog.values(), *self.prompts.values())
         known = [one.transcript for one in holdings if one.session != session]
         known += self._disk.transcripts(engine) if self._disk else []
@@ -123,9 +126,10 @@ class StateLookup:
     async def _wait_for_memory(
         self, engine: Engine, opening: Opening, wanted: Transcript, kept: Kept, alive: Callable[[], None]
     ) -> Kept:
-        """Open a new session again while it does not fit beside one that has its prompt, for as long as reading would take.
+        """Retry opening a session while there is no memory to copy its prefix from a running session.
 
-        Its first step would have to wait too, and then find nothing.
+        The wait lasts at most as long as a prefill would. Without it, the first step would wait for memory anyway and
+        then miss the cache.
         """
         wait_s = min(_CROWDED_S, kept.crowded * engine.info.prompt_row_s(engine.info.spec.whole))
         until = trio.current_time() + wait_s
@@ -155,11 +159,12 @@ class StateLookup:
             same = have
             if found in running and opening.cuts_anywhere:
                 same = min(same_ids(found.transcript.ids, wanted.ids), found.have(layers))
-            end = min(same, wanted.end - 1)  # the last row is computed, to draw a token
+            end = min(same, wanted.end - 1)  # The last token must be computed in order to sample the next one.
             if end <= kept.have:
                 break
             ask = structs.replace(_restoring(opening, wanted, found.session, kept.have, end), running=found in running)
-            # A resume takes the old session's state instead of copying it if its entry is dead, or if there is no space for both.
+            # A resume moves the old session's state instead of copying it if its entry node failed, or if both do not
+            # fit.
             resumes = adopt and ask.running and end > wanted.prompt_len
             for move in (self._hops.orphaned(found.session), True) if resumes else (False,):
                 with contextlib.suppress(Busy):
@@ -168,7 +173,7 @@ class StateLookup:
             else:
                 if ask.running and not kept.have:
                     kept = Kept(0, crowded=max(end, kept.crowded))
-        ended = ran.difference(self._hops)  # these have moved into the prefix cache meanwhile
+        ended = ran.difference(self._hops)  # These hops finished meanwhile, so their state is now in the prefix cache.
         if ended and not kept.have:
             again = await _from_cache(engine, opening)
             return again if again.have else kept
@@ -179,7 +184,7 @@ class StateLookup:
         return kept
 
     def _with_cuts(self, engine: Engine, opening: Opening) -> Opening:
-        """Return an opening that says whether every stage that a route may have can begin within a block."""
+        """Return ``opening`` with a flag that says whether every possible stage can resume in the middle of a block."""
         info = engine.info
         stages = self._roster.directory.holders(info.spec.digest)
         is_exact = info.row_exact and all(member.advert.offer.arith == info.arith for member in stages)
@@ -206,7 +211,7 @@ class StateLookup:
 
     async def _restore(self, engine: Engine, ask: Restore, kept: Kept, foreign: NodeId | None) -> Kept:
         hop = self._hops.hop(ask.session, ask.layers)
-        if hop is not None and not hop.takes_over:  # the entry stopped waiting and sent steps
+        if hop is not None and not hop.takes_over:  # The entry node stopped waiting and has already sent steps.
             return kept
         if ask.move:
             self._hops.retire(ask.source, ask.layers)
@@ -218,7 +223,7 @@ class StateLookup:
     async def locate(self, members: Iterable[Member], ask: Locate, limit_s: float) -> dict[NodeId, Located]:
         """Ask ``members`` which KV state they have.
 
-        Answers count if they come within ``limit_s``, and within `ANSWERS_S` of the first find.
+        Replies count if they arrive within ``limit_s``, and within `ANSWERS_S` of the first hit.
         """
         found: dict[NodeId, Located] = {}
         message = ask.message()
@@ -242,12 +247,12 @@ class StateLookup:
         return found
 
     def _own_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript) -> list[StateAt]:
-        """Return what this node has under other cuts."""
+        """Return this node's matching KV state that is stored under different shard boundaries."""
         own = self.places(engine, Locate(engine.info.spec.digest, wanted))
         return [place for place in states_of({self._roster.self_id: own}) if place.layers != layers]
 
     async def _peers_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int) -> list[StateAt]:
-        """Return what the other holders of ``layers`` have."""
+        """Return the matching KV state on the other replicas of ``layers``."""
         directory, info, now = self._roster.directory, engine.info, trio.current_time()
         self._slow_until = {node: until for node, until in self._slow_until.items() if now < until}
         peers = [
@@ -271,7 +276,7 @@ class StateLookup:
         kept: Kept,
         alive: Callable[[], None],
     ) -> Kept:
-        """Extend a session with the state of ``parts``, if that saves time. A failure leaves it where it is by then."""
+        """Extend a session with the state of ``parts`` if that saves time. On failure, it keeps what has arrived."""
         layers = opening.layers
         me = self._roster.self_id
         alive()
@@ -303,13 +308,13 @@ class StateLookup:
                 else self._pull(place.node, ask, take)
             )
 
-        # Places are told in whole blocks, but their nodes send all that is the same.
+        # Nodes report matches in whole blocks, but can also send the matching part of the next block.
         asked = min(wanted.end - 1, end + BLOCK_TOKENS - 1) if opening.cuts_anywhere else end
         fetch = SpanFetch(engine.info, parts, start, asked, here=me, restore=restore)
         try:
             await engine.begin_copy(BeginCopy(session, layers, first=start, passing=True))
             self._slow_until |= dict.fromkeys(await fetch.run(bring), trio.current_time() + SLOW_S)
-        except MeshdError as error:  # the engine has no space, or has died: the first step finds out
+        except MeshdError as error:  # The engine is full or has failed, which the first step will detect.
             fetch.failure = FetchFailure(me, error.message)
         finally:
             failure = fetch.explain(end, kept.have)
@@ -319,7 +324,7 @@ class StateLookup:
         if failure:
             self._log.emit(
                 "fetch_failed",
-                level="warning" if fetch.failure else "info",  # caches evict all the time
+                level="warning" if fetch.failure else "info",  # Evictions are routine and do not merit a warning.
                 session=opening.session,
                 peer=failure.node,
                 tokens=end - kept.have,
@@ -341,7 +346,7 @@ class StateLookup:
     def places(self, engine: Engine, ask: Locate) -> Located:
         """Return how many positions of a transcript this node has cached, by layer range.
 
-        Only state of its own arithmetic counts, except for a resume.
+        State computed with different numerics counts only for a resumed response.
         """
         if ask.digest != engine.info.spec.digest or not self._reuses(ask.transcript):
             return Located([])
@@ -375,7 +380,7 @@ class StateLookup:
         opening = self._with_cuts(engine, ask.transcript.opening(ask.session, ask.layers, 0))
         kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
         kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
-        if kept.foreign is None:  # it is taken for this node's arithmetic
+        if kept.foreign is None:  # The receiver assumes that the state has this node's numerics.
             await self._send_state(engine, ask, min(kept.have, ask.end), send, most_bytes)
 
     async def _send_state(self, engine: Engine, ask: FetchState, end: int, send: _Send, most_bytes: int) -> None:
@@ -400,7 +405,7 @@ class StateLookup:
 
 
 def _most_positions(holdings: Iterable[Holding], engine: Engine, wanted: Transcript) -> Counter[LayerRange]:
-    """Return the most positions of ``wanted`` that one of the holdings has, for each of their ranges in an engine."""
+    """Return the longest cached prefix of ``wanted`` among ``holdings``, for each layer range that the engine covers."""
     most: Counter[LayerRange] = Counter()
     for one in holdings:
         usable = one.usable(wanted, engine.info.arith)
@@ -411,7 +416,7 @@ def _most_positions(holdings: Iterable[Holding], engine: Engine, wanted: Transcr
 
 
 def _with_parting(kept: Kept, same: int) -> Kept:
-    """Note that an earlier prompt was the ``same`` up to there, if so much of that is read again that it is worth a mark."""
+    """Suggest a cache breakpoint at ``same``, the end of a shared prefix, if much of that prefix must be recomputed."""
     return structs.replace(kept, parted_at=same) if same - kept.have >= thresholds.MARK_TOKENS else kept
 
 

@@ -1,8 +1,9 @@
-"""The messages of prompt reuse. Pure.
+"""The messages of the distributed prefix cache.
 
-* `Locate`, answered with `Located`: which state does a node have of this transcript?
-* `FetchState`, answered with one `StatePiece` after another, on the bulk connection. It goes only to nodes with the same layout.
-* `Follow`, answered with one `ReadSoFar` after another: does another entry read this prompt's beginning now?
+* `Locate` asks which state a node has for a transcript. The reply is `Located`.
+* `FetchState` requests that state from a node with the same KV layout. It arrives as `StatePiece` messages on the bulk
+  connection.
+* `Follow` asks whether another entry node is prefilling the same prefix. The replies are `ReadSoFar` progress reports.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ class Locate(Packed, frozen=True):
 
 
 class Located(Packed, frozen=True):
-    """The answer to `Locate`: layer ranges, each with the number of positions that the node has cached.
+    """The reply to `Locate`: layer ranges, each with the number of positions that the node has cached.
 
-    For the ``copied`` ones, that is only a standby's copy. Released nodes tell neither this nor their ``load``.
+    ``copied`` lists the ranges that the node has only as a standby. Older releases report neither that nor ``load``.
     """
 
     KIND = "copy.located"
@@ -68,20 +69,21 @@ class StatePiece(Packed, frozen=True):
 
 
 class Follow(Packed, frozen=True):
-    """Asks an entry for a leader that has at least ``least`` tokens of a prompt. It sends a `ReadSoFar` now and then."""
+    """Asks an entry node for progress reports on a prefill that shares at least ``least`` tokens with a prompt."""
 
     KIND = "chain.follow"
 
-    blocks: Annotated[bytes, Meta(max_length=ID_BYTES * MAX_TOKENS // BLOCK_TOKENS)]  # see `leaders.py`
+    # These are the hashes of the prompt's blocks (see `leaders.py`).
+    blocks: Annotated[bytes, Meta(max_length=ID_BYTES * MAX_TOKENS // BLOCK_TOKENS)]
     rank: int
     least: Position
 
 
 class ReadSoFar(Packed, frozen=True):
-    """A leader's report: ``route`` has ``read`` of the ``shared`` tokens.
+    """A shared prefill's progress report: ``route`` has processed ``read`` of the ``shared`` tokens.
 
-    ``ready``: the follower should begin now. It has no route then if the leader has found these tokens in a cache.
-    ``heartbeat`` changes while the leader is not stalled, as during a slow chunk, a fetch or a wait for memory.
+    ``ready`` tells the follower to start; ``route`` is empty if the leader found the tokens in a cache. ``heartbeat``
+    keeps changing unless the leader stalls, even during a slow chunk, a fetch or a wait for memory.
     """
 
     KIND = "chain.read"

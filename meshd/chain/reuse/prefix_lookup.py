@@ -1,6 +1,6 @@
-"""A session's question to the hops of its first route: how much of the prompt has each cached? Pure.
+"""Collects how much of a prompt each hop of a request's first route has cached.
 
-All are asked at once, and the prefill begins behind what they have in common.
+All hops are queried in parallel, and prefill starts after the prefix that they all have. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from meshd.chain.recovery import Swap
 from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
-OPEN_S: Final = 0.25  # a later answer counts as a cache miss
-LONGEST_S: Final = 15.0  # more than any chunk takes
-_PATIENCE: Final = 0.5  # share of the prefill time to wait for a busy engine
+OPEN_S: Final = 0.25  # A lookup waits at least this long. Replies after the timeout count as cache misses.
+LONGEST_S: Final = 15.0  # The longest timeout exceeds the duration of any prefill chunk.
+_PATIENCE: Final = 0.5  # A lookup waits this fraction of the expected prefill time for a busy engine.
 
 Place = tuple[NodeId, LayerRange]
 
@@ -25,7 +25,7 @@ class PrefixLookup:
     def __init__(self, route: Route, now: float, prompt_s: float) -> None:
         self.wait_s = min(LONGEST_S, max(OPEN_S, _PATIENCE * prompt_s))
         self.until = now + self.wait_s
-        self.inexact: list[Swap] = []  # hops that took state from another arithmetic
+        self.inexact: list[Swap] = []  # These hops reused state that was computed with different numerics.
         self._kept: dict[Place, int | None] = dict.fromkeys(((hop.node_id, hop.layers) for hop in route), None)
 
     def reroute(self, route: Route, lost: Collection[NodeId], now: float) -> list[Hop]:
@@ -36,11 +36,11 @@ class PrefixLookup:
         return [hop for hop in route if (hop.node_id, hop.layers) not in asked]
 
     def prolong(self, now: float) -> None:
-        """Begin the wait for the answers again."""
+        """Restart the timeout for the replies."""
         self.until = now + self.wait_s
 
     def leave_out(self, node: NodeId) -> bool:
-        """Expect no answer of a node; return True if all others have answered. Its hop is filled like a replacement."""
+        """Stop waiting for ``node``, and return whether all others have replied. Its hop catches up as after a failover."""
         self._kept = {place: kept for place, kept in self._kept.items() if place[0] != node}
         return None not in self._kept.values()
 
@@ -62,10 +62,11 @@ class PrefixLookup:
         return min(kept or 0 for kept in self._kept.values())
 
     def start(self, most_ahead: int) -> int:
-        """Return the position at which the prefill goes on.
+        """Return the position at which prefill continues.
 
-        One that was cut short has left each hop ahead of the next, in all by up to ``most_ahead``. It goes on where the first hop
-        is, and the others are filled from the boundary logs: a sliding window or a recurrent state could not go back so far.
+        An interrupted prefill leaves each hop ahead of the next, by up to ``most_ahead`` in total. It resumes at the
+        first hop's position and the others catch up from the boundary logs, because sliding-window and recurrent state
+        cannot be rewound that far.
         """
         kept = [tokens or 0 for tokens in self._kept.values()]
         was_cut_short = kept == sorted(kept, reverse=True) and kept[-1] > 0 and kept[0] - kept[-1] <= most_ahead

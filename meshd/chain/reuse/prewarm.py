@@ -1,8 +1,8 @@
-"""Cache warming: while a person reads an answer, the room prefills it as the next turn will show it.
+"""Cache warming: while the user reads a response, the room prefills it as the next turn will render it.
 
-Templates take reasoning out of history and rewrite tool calls, so the state of the answer as it was generated may be of no use.
-Warming is an ordinary request for one token. It has the last rank, and gives way at once to any request at this entry. What it
-has read by then is kept.
+Chat templates strip reasoning from the history and rewrite tool calls, so the KV state from generation may not be
+reusable. Warming is an ordinary one-token request with the lowest priority. Any other request on this entry node
+cancels it, and the work done so far is kept.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from meshd.errors import MeshdError
 
 log = logging.getLogger(__name__)
 
-PAUSE_S: Final = 0.2  # a program that asks again at once finds the room free
+PAUSE_S: Final = 0.2  # Warming is delayed so that a client's immediate follow-up request finds the room idle.
 LAST_RANK: Final = (1 << 62) - 1
 
 
@@ -59,7 +59,7 @@ class Prewarmer:
                 request = None if self._busy() else await next_turn()
                 if request is not None and has_time(self._roster.directory, request):
                     await self._read(replace(request, rank=LAST_RANK))
-            except MeshdError as error:  # the next turn reads it, and reports what is wrong
+            except MeshdError as error:  # The next turn repeats the prefill and reports any error.
                 log.debug("the next turn is not prepared: %s", error.message)
-            except Exception:  # a mistake here must not end the requests
+            except Exception:  # A bug here must not terminate running requests.
                 log.exception("preparing the next turn")

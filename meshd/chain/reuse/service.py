@@ -32,9 +32,9 @@ from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
 
 
 class ReuseService:
-    """Prompt reuse for one model. It implements `chain.relay.relay.StateSource`.
+    """Distributed prefix caching for one model. It implements `chain.relay.relay.StateSource`.
 
-    State travels in the format of ``copies``, so a node without them reuses only its engine's prefix cache.
+    Transfers use the KV replication format, so a node without replication uses only its engine's prefix cache.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class ReuseService:
             roster.changed.subscribe(lambda directory: self._lookup.prompts.expire(trio.current_time(), directory))
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a ``copy.*`` stream. Lookups have that prefix too, as released nodes send them."""
+        """Serve a ``copy.*`` stream. Lookups use that prefix too, for compatibility with older releases."""
         if message.kind == Locate.KIND:
             async with self._copies.serving(peer, stream):
                 await stream.send(self._located(Locate.read_untrusted(message)).message())
@@ -84,9 +84,9 @@ class ReuseService:
             await self._copies.serve(peer, message, stream)
 
     def _located(self, ask: Locate) -> Located:
-        """Return the layer ranges that have state of a transcript here, each with its number of positions, and the load.
+        """Return this node's cached positions of a transcript by layer range, and its KV memory usage.
 
-        An engine whose state cannot be copied counts too: a chat's next turn comes to it.
+        Engines that cannot export state are included, because the chat's next turn can be routed to them.
         """
         answers = [self._lookup.places(engine, ask) for engine in self._served.engines]
         places = [place for answer in answers for place in answer.places]
@@ -111,9 +111,9 @@ class ReuseService:
         return holding.have(layers) if holding else 0
 
     def _prompt_to_find(self, session: SessionId, layers: LayerRange) -> Transcript:
-        """Return the prompt to look up for a hop that has no KV state; empty if it is not known.
+        """Return the prompt to look up for a hop that has no KV state, or an empty transcript if it is unknown.
 
-        With the answer it would match state of another arithmetic.
+        Generated tokens are left out, because with them the lookup would also match state with different numerics.
         """
         hop = self._hops.hop(session, layers)
         engine = self._served.engine_for(hop.stage.generation) if hop else None
@@ -157,7 +157,7 @@ class ReuseService:
         route, have = route_over(self._roster.directory, spec.digest, found, spec.whole)
         if not have or (not wanted.answered and any(hop.from_disk for hop in route)):
             return RoomState((), 0, loads)
-        # A node joins its parts beside the old ones. Without the memory for that, they stay apart.
+        # Merging a node's hops temporarily needs extra memory, so they stay separate on full nodes.
         full = KvSpace(directory, spec, loads, wanted.end + RESERVE_TOKENS).full_nodes()
         return RoomState(merged(route, {hop.node_id for hop in route} - full), have, loads)
 

@@ -1,11 +1,13 @@
-"""Shared prefill: requests that begin alike at the same time have that beginning read once.
+"""Shared prefill: concurrent requests with a common prefix compute that prefix only once.
 
-A *follower* waits at its entry until a *leader* has read what they have in common. Then it takes the leader's route, whose hops
-begin it from the leader's state (`lookup.py`). Meanwhile the leader pauses at that *fork*, because a sliding window or a
-recurrent state cannot go far back. The hops compare the tokens themselves, so a mistake here costs only time.
+A *follower* waits on its entry node until a *leader* has prefilled the prefix. It then takes the leader's route, whose
+hops start it from the leader's state (`lookup.py`). Meanwhile the leader pauses where the prompts diverge (the *fork*),
+because sliding-window and recurrent state cannot be rewound far. The hops compare the tokens themselves, so a mistake
+here only costs time.
 
-A leader has begun, or has an earlier rank, so no requests wait in a circle. If it ends early, its followers choose again, and the
-first of them goes on where it stopped. A leader may be at another entry of the site, which learns only hashes of the prompt.
+A leader has either started or has a higher priority, so waits cannot form a cycle. If it ends early, its followers
+choose again, and the first of them continues where it stopped. A leader may be on another entry node at the same site,
+which sees only hashes of the prompt.
 """
 
 from __future__ import annotations
@@ -29,10 +31,10 @@ from meshd.inference.schedule import ID_BYTES
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import NodeId, NodeStatus, Route
 
-_ASK_S: Final = 0.25  # a later answer of another entry counts as none
+_ASK_S: Final = 0.25  # Replies from other entry nodes are ignored after this long.
 _MOST_ASKED: Final = 16
-_REPORT_S: Final = 1.0  # between two reports to another entry, at most
-_SILENT_S: Final = 3.0  # an entry without a report for so long is given up
+_REPORT_S: Final = 1.0  # Progress is reported to a remote follower at least this often.
+_SILENT_S: Final = 3.0  # A remote leader that sends no report for this long is abandoned.
 
 
 class _RemoteLeader:
@@ -55,7 +57,7 @@ class _RemoteLeader:
 
 
 class SharedPrefills:
-    """The long prompts of one entry. Finds leaders for them, and among them for other entries."""
+    """Tracks one entry node's long prefills, and matches local and remote requests that share a prefix."""
 
     def __init__(self, roster: Roster, links: Links) -> None:
         self._roster = roster
@@ -64,7 +66,7 @@ class SharedPrefills:
 
     @contextmanager
     def reading(self, request: GenerationRequest) -> Iterator[LongPrefill]:
-        """Let other requests follow this one."""
+        """Register a request's prefill, so that other requests can share it."""
         prefill = LongPrefill(request)
         self._prefills.append(prefill)
         try:
@@ -76,9 +78,9 @@ class SharedPrefills:
     async def follow(
         self, prefill: LongPrefill, digest: str, warm: WarmRoute, on_progress: Callable[[int, Route], None]
     ) -> WarmRoute:
-        """Wait while other requests read the prompt's beginning, and return where it is then; else ``warm``.
+        """Wait while other requests prefill a shared prefix, and return the route that has it, or else ``warm``.
 
-        The wait ends at the request's deadline, and when a leader has stalled for half of its ``stall_s``.
+        The wait ends at the request's deadline, or when a leader stalls for half of the request's ``stall_s``.
         """
         request = prefill.request
         ask = Follow(

@@ -20,10 +20,10 @@ _MOST_UNFINISHED: Final = 256
 
 
 class WarmRoute(NamedTuple):
-    """A route whose stages have the state of a request's first ``cached`` tokens.
+    """A route whose stages have KV state for a request's first ``cached`` tokens.
 
-    ``if_idle``: many may begin with these tokens, so a busy route is not worth it. Another one can fetch them. ``loads``
-    are those of the room's KV memory.
+    ``if_idle`` marks a prefix that many requests may share. The route is then skipped if busy, since another can fetch
+    the state. ``loads`` holds each node's KV memory usage.
     """
 
     hops: Route
@@ -40,8 +40,9 @@ class WarmRoutes:
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
-        self._latest: Route = ()  # of the latest long prompt
-        self._unfinished: OrderedDict[int, Route] = OrderedDict()  # by `_retry_key`, the oldest first
+        self._latest: Route = ()  # This is the route of the most recent long prompt.
+        # Routes of interrupted prefills are keyed by `_retry_key`, oldest first.
+        self._unfinished: OrderedDict[int, Route] = OrderedDict()
         self.states: StateSource | None = None
 
     def is_worth_sharing(self, spec: ModelSpec, request: GenerationRequest) -> bool:
@@ -58,7 +59,7 @@ class WarmRoutes:
         return reuses_prompts and is_plain and len(request.prompt) >= thresholds.LOCATE_TOKENS
 
     async def locate(self, spec: ModelSpec, request: GenerationRequest) -> WarmRoute:
-        """Find the route with cached KV state for a resumed answer, a long prompt, or a next turn that has a choice."""
+        """Find the route with cached KV state for a resumed response, a long prompt, or a chat's next turn."""
         ids = [*request.prompt, *request.forced]
         answers = request.answers or ()
         held = sum(len(one.advert.offer.layers or ()) for one in self._roster.directory.holders(spec.digest))
@@ -75,7 +76,7 @@ class WarmRoutes:
         return WarmRoute(hops, cached, if_idle=is_first_turn, loads=loads)
 
     def note_choice(self, request: GenerationRequest, route: Route) -> None:
-        """Note the route that a request has got. Its stages go before standbys that have as much of a later one."""
+        """Remember a long prompt's route, so that later lookups prefer its stages to standbys with equal state."""
         if len(request.prompt) >= thresholds.LOCATE_TOKENS:
             self._latest = route
 

@@ -1,1 +1,4 @@
-"""Route selection: finds candidate routes in the directory, and picks one with a bandit over measured speeds. Pure."""
+"""Route selection: finds candidate routes, and picks one with a multi-armed bandit over measured speeds.
+
+Start with `planner.py` for the interface, and then read `bandit.py`, which implements it.
+"""

@@ -32,8 +32,8 @@ from meshd.errors import BadRoute, StageUnavailable
 from meshd.status.coverage import missing
 from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
-# --- route signatures -------------------------------------------------------------------------------------------------
-# How a route is written: for people by labels, for statistics by node ids.
+# --- route signatures ---
+# Routes are identified by node names for display, and by node ids in statistics.
 
 
 def label(directory: Directory, digest: str, hops: Route) -> str:
@@ -51,7 +51,7 @@ def arm_key(digest: str, hops: Route) -> str:
 
 
 def _team_key(digest: str, hops: Route) -> str:
-    """Return a statistics key shared by all routes over the same nodes, since a split's cuts move with measurements."""
+    """Return a statistics key shared by all routes over the same nodes, whatever their shard boundaries."""
     return f"{digest}|" + "+".join(sorted(hop.node_id for hop in hops))
 
 
@@ -65,7 +65,7 @@ _MAX_PAIRS: Final = 4096
 
 
 class Penalties:
-    """Which nodes recently lost which others: pairs (reporter, node), with the time at which each penalty ends."""
+    """Temporary routing penalties for failed links, as (reporter, node) pairs with expiry times."""
 
     def __init__(self) -> None:
         self._until: dict[tuple[NodeId, NodeId], float] = {}
@@ -97,8 +97,8 @@ class Penalties:
         return frozenset(node for (_, node), until in self._until.items() if now < until)
 
 
-# --- pinned routes ----------------------------------------------------------------------------------------------------
-# A route that the caller prescribes, node by node.
+# --- pinned routes ---
+# A pinned route is one whose nodes the client specifies.
 
 
 def pinned_route(directory: Directory, digest: str, num_layers: int, pinned: tuple[NodeId, ...]) -> Route:
@@ -138,8 +138,8 @@ def _why_not(member: Member) -> str:
     return member.admission or ("its admission is pending" if member.admitted is None else "it was not admitted")
 
 
-# --- the routing table ------------------------------------------------------------------------------------------------
-# The rows of ``/v1/routing``: what the bandit knows, for people and scripts.
+# --- the routing table ---
+# These functions format the bandit's statistics as the rows of ``/v1/routing``.
 
 
 def candidate_rows(
@@ -177,9 +177,12 @@ def _row(directory: Directory, digest: str, candidate: Candidate, share: float, 
 # --- the planner ------------------------------------------------------------------------------------------------------
 
 CANDIDATES: Final = 8
-_QUIET_ALPHA: Final = 16.0  # with no load to spread, nearly every request takes the fastest route
-_SPLIT_TRIALS: Final = 4.5  # samples before a split is judged: the first has a cold draft model, and texts differ
-_DOUBT: Final = 0.1  # prior factor per doubtful hop: listed, but rarely the best
+# An idle room has no load to spread, so this high exponent sends nearly every request to the fastest route.
+_QUIET_ALPHA: Final = 16.0
+# A split route is judged after this many samples, since the first has a cold draft model and texts vary.
+_SPLIT_TRIALS: Final = 4.5
+# Each unhealthy hop scales a route's prior speed by this factor, so the route is listed but rarely best.
+_DOUBT: Final = 0.1
 
 
 @dataclass(slots=True)
@@ -192,15 +195,14 @@ class _ModelRouting:
     found: list[Route] = field(default_factory=list)
     begun: Counter[Route] = field(default_factory=Counter)
     turns: RoundRobin = field(default_factory=RoundRobin)
-    split: Split | None = None  # the last one that was worth trying
+    split: Split | None = None  # This is the most recent split route that was worth trying.
 
 
 class BanditPlanner:
     """The `Planner` that chooses routes as a multi-armed bandit, by their measured speed.
 
-    One per daemon, for all models of the room.
-
-    With ``round_robin``, proven routes get their shares in turn instead of at random.
+    Each daemon has one, for all models. With ``round_robin``, measured routes are picked by weighted round-robin
+    instead of at random.
     """
 
     def __init__(
@@ -224,7 +226,7 @@ class BanditPlanner:
         self._round_robin = round_robin
         self._rng = Random(seed)  # noqa: S311 - spreads load, guards nothing
         self._stats = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
-        # Without the prompt and without other answers, so that unlike requests can be compared.
+        # These statistics cover only uncontended decoding, so that different requests are comparable.
         self._decoding = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
         self.hearsay = Hearsay(half_life_s)
         self._penalties = Penalties()
@@ -236,7 +238,7 @@ class BanditPlanner:
 
     @property
     def running(self) -> Mapping[NodeId, int]:
-        """The number of this entry's requests at each node that has some."""
+        """The number of this entry node's running requests on each node. Idle nodes are omitted."""
         return self._outstanding
 
     def choose(
@@ -286,8 +288,8 @@ class BanditPlanner:
     ) -> Route | None:
         """Return replacement hops over exactly ``layers`` without the nodes in ``avoid``, or None.
 
-        The order is: undoubted before doubtful, same ``arith`` before other, near before far, few hops before many, fast
-        before slow.
+        In order of priority, it prefers healthy nodes, the same numerics (``arith``), nearby nodes, fewer hops and
+        higher speed.
         """
         self._last_now = now
         lost = self._penalties.touched(now)
@@ -307,7 +309,7 @@ class BanditPlanner:
         self._penalties.report(node, reporter, now)
 
     def pardon(self, node: NodeId) -> None:
-        """Lift the penalties of a node that is back from a hiccup."""
+        """Remove the penalties of a node that has returned from a brief network outage."""
         self._penalties.lift(node)
 
     def begin(self, route: PlannedRoute, now: float) -> None:
@@ -338,7 +340,7 @@ class BanditPlanner:
             else:
                 self._outstanding.pop(hop.node_id, None)
         if any(hop.from_disk for hop in route.hops):
-            return  # its nodes and layers may be those of a route in memory
+            return  # A route over spares could share its statistics key with an in-memory route.
         planned = arm_key(route.digest, route.hops)
         produced = arm_key(route.digest, ran) if ran else planned
         if failed or produced != planned:
@@ -352,7 +354,7 @@ class BanditPlanner:
                 self._decoding.record(key, tokens=tokens - 1, seconds=seconds - ttft_s, epoch=epoch, now=now)
                 self._routing_of(route.digest).paces.record(paces or {}, now)
 
-    # --- what is shown and kept ---------------------------------------------------------------------------------------
+    # --- reporting and persistence ---
 
     def table(self, directory: Directory, names: Mapping[str, str], *, now: float | None = None) -> dict[str, Any]:
         """The body of ``/v1/routing``. ``names``: model names by digest. ``now`` defaults to the last call's."""
@@ -361,7 +363,7 @@ class BanditPlanner:
         return {"config": dict(self._config), "models": models}
 
     def report(self, now: float) -> list[RouteSample]:
-        """Return this entry's own measurements, for the `hearsay` of others."""
+        """Return this entry node's own route measurements, for sharing with peers."""
         return report_of(self._stats.measured(), now)
 
     def dump(self, now: float) -> dict[str, Any]:
@@ -372,7 +374,7 @@ class BanditPlanner:
         """Load the route statistics that an earlier run saved, and mark them as stale."""
         self._stats.load(data, now)
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ---
 
     def _routing_of(self, digest: str) -> _ModelRouting:
         return self._models.setdefault(digest, _ModelRouting(Paces(self._config["half_life_s"])))
@@ -412,7 +414,7 @@ class BanditPlanner:
     def _clean(
         self, directory: Directory, digest: str, num_layers: int, holders: Iterable[Holder], now: float
     ) -> list[Candidate]:
-        """Return the candidate routes without a doubtful hop, in descending order of prior speed."""
+        """Return the candidate routes whose hops are all healthy, in descending order of prior speed."""
         clean = [h for h in holders if not h.doubtful]
         model = self._routing_of(digest)
         facts = (
@@ -462,7 +464,8 @@ class BanditPlanner:
             return None
         clean = {holder.node_id for holder in holders if not holder.doubtful}
         free = clean if is_quiet else clean - self._busy_nodes(directory, model.split, work)
-        site = directory.site_of(lanes[0].hops[0].node_id)  # stages in two sites would lose more than they gain
+        # Splitting across sites would cost more in latency than it gains.
+        site = directory.site_of(lanes[0].hops[0].node_id)
         idle = [directory.members[node] for node in sorted(free) if directory.site_of(node) == site]
         team = list(filter(can_split, idle))
         paces = model.paces.known(now)
@@ -490,9 +493,10 @@ class BanditPlanner:
         return candidates[index].hops, mode
 
     def _busy_nodes(self, directory: Directory, last: Split | None, work: RequestShape) -> set[NodeId]:
-        """Return the nodes that a long prompt leaves to other requests.
+        """Return the busy nodes that a long prompt's split route should avoid.
 
-        A much shorter one that has just spread over the ``last`` split does not count, such as an agent's request for a title.
+        A much shorter request running on the ``last`` split, such as an agent's request for a title, does not make its
+        nodes busy.
         """
         entries = {member.node_id for member in directory.peers if member.health.in_flight}
         computing = {node for node, member in directory.members.items() if entries and member.health.queue_depth}
@@ -557,7 +561,7 @@ class BanditPlanner:
             shown.append(self._split_candidate(directory, digest, split, holders, now))
         if len(shown) < CANDIDATES:
             taken = {candidate.hops for candidate in shown}
-            # Its own randomness: reading the table must not change which route a seeded planner draws next.
+            # Use a separate generator, so that reading the table does not affect a seeded planner's next choice.
             others = routes(holders, num_layers, Random(0))  # noqa: S311 - orders equals
             if not shown:
                 fallback = self._fallback(holders, num_layers, Random(0), now)  # noqa: S311 - orders equals
@@ -582,21 +586,21 @@ def _unavailable(directory: Directory, digest: str, gaps: list[LayerRange]) -> S
 
 
 def _doubt(member: Member, penalised: bool) -> float:
-    """Return how doubtful a member is as a hop; the higher, the later it is tried.
+    """Return a member's health penalty as a hop. Members with higher values are tried later.
 
-    A jammed node answers late, a lost one perhaps not at all; one that gossip cannot reach either is the last to try.
+    A jammed node responds late, and a lost one may not respond at all. A node that gossip suspects is tried last.
     """
     if member.state is NodeStatus.SUSPECT:
         return 2 * GONE
     if penalised:
         return GONE
-    if member.health.yielding:  # its owner comes before the speed of a jammed replica
+    if member.health.yielding:  # Prefer even a jammed replica to a device that its owner is using.
         return 2 * SLOW
     return SLOW if member.last_resort else 0.0
 
 
 def _after_losses(holder: Holder, lost: Collection[NodeId]) -> float:
-    """Return a holder's doubt, including recent losses."""
+    """Return a node's health penalty, raised if it was recently reported lost."""
     return max(holder.doubt, GONE if holder.node_id in lost else 0.0)
 
 

@@ -21,15 +21,16 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 ENUMERATED: Final = 64
 SPREAD: Final = 16
 SLOW: Final = 1.0
-GONE: Final = 1000.0  # more than any route of slow hops
-_STEPS: Final = 50_000  # looked at in one search, about 20 ms
+GONE: Final = 1000.0  # This penalty outweighs any number of slow hops on a route.
+_STEPS: Final = 50_000  # One search visits about this many edges, which takes about 20 ms.
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
     """A node that may serve layers.
 
-    ``doubt`` is 0, `SLOW` (jammed) or `GONE` (suspect or penalised). Doubtful holders are a last resort, slow before gone.
+    ``doubt`` is its health penalty: 0, `SLOW` (jammed) or `GONE` (suspect or penalised). Nodes with a penalty are a
+    last resort.
     """
 
     node_id: NodeId
@@ -38,7 +39,7 @@ class Holder:
     arith: str = ""
     layer_ms: float = 1.0
     doubt: float = 0.0
-    far_ms: float = 0.0  # see `Member`
+    far_ms: float = 0.0  # This is the latency to a node at another site (see `Member`).
 
     @property
     def doubtful(self) -> bool:
@@ -114,11 +115,11 @@ class _Graph:
         return min(holder.layers.end, self.layers.end)
 
     def count(self) -> int:
-        """How many routes there are."""
+        """Return the number of complete routes."""
         return self._ways[self.layers.start]
 
     def all(self) -> list[Route]:
-        """Every route; only called when they are few."""
+        """Return every route. Call this only if there are few."""
         found: list[Route] = []
         partial: list[tuple[int, Route]] = [(self.layers.start, ())]
         while partial:
@@ -202,21 +203,22 @@ def _ordered(found: list[Route], layer_ms: dict[NodeId, float]) -> list[Route]:
     return ordered
 
 
-# --- the prior --------------------------------------------------------------------------------------------------------
-# An unmeasured hop's speed follows from the member's claim (``layer_ms_1``), health and claim ratio. A route's prior is that of
-# its slowest hop, the bottleneck under load. Unknown, non-positive or non-finite claims count as `UNKNOWN_LAYER_MS`.
+# --- prior speeds ---
+# An unmeasured hop's speed is estimated from the member's advertised ``layer_ms_1``, its load, and its ratio of
+# measured to advertised speed. A route's prior is that of its slowest hop, the bottleneck under load. Missing or
+# invalid values count as `UNKNOWN_LAYER_MS`.
 
-UNKNOWN_LAYER_MS: Final = 5.0  # a slow laptop's decode row; only has to lie among the values that devices really claim
+UNKNOWN_LAYER_MS: Final = 5.0  # This is a slow laptop's decode time per layer. It only needs to be plausible.
 _FASTEST_LAYER_MS: Final = 1e-4
-_CLAIM_RATIO: Final = (0.01, 4.0)  # a single odd measurement moves a prior by no more than this
+# The ratio of measured to advertised speed is clamped to this range, to limit the effect of outliers.
+_CLAIM_RATIO: Final = (0.01, 4.0)
 
 
 def layer_ms(member: Member, own_outstanding: int = 0, *, own: bool = False) -> float:
-    """Milliseconds one decode row spends in one layer of this member, the load by other entries included.
+    """Return a member's decode time per layer in milliseconds, including the load from other entry nodes.
 
-    The ``own_outstanding`` requests of this entry that run there are part of the queue that the member reports; they are
-    accounted for elsewhere. So are all that the member reports as in flight if it is this entry itself (``own``): it counts
-    what it owns, wherever that runs.
+    This entry node's ``own_outstanding`` requests are subtracted from the member's queue, because they are accounted
+    for elsewhere. If the member is this node (``own``), its in-flight count is ignored for the same reason.
     """
     others = max(0, member.health.queue_depth - own_outstanding) + (0 if own else member.health.in_flight)
     return idle_layer_ms(member) * (1 + others)

@@ -1,6 +1,7 @@
-"""Routes in a room of several sites: a token crosses between them only where that makes the answer faster. Pure.
+"""Multi-site routing: a route crosses between sites only if that makes the request faster.
 
-Every crossing delays every token, so the bandit does not learn it by trying: the measured round trips say it in advance.
+Every crossing delays every token, so its cost is predicted from measured round-trip times rather than explored by the
+bandit. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,14 +14,16 @@ from meshd.chain.routing.candidates import Holder, cover, routes
 from meshd.directory import Directory
 from meshd.vocabulary import LayerRange, NodeId, Route
 
-_SITES: Final = 4  # the nearest ones, in which routes are searched
-_SAME_WAY: Final = 0.8  # of another route's crossings: round trips to one site differ by as much
+_SITES: Final = 4  # Single-site routes are searched in this many of the nearest sites.
+# Cross-site latency counts as lower only below this fraction of another route's, since round-trip times vary.
+_SAME_WAY: Final = 0.8
 
 
 def routes_by_site(directory: Directory, holders: Sequence[Holder], num_layers: int, rng: Random) -> list[Route]:
-    """Return the candidate routes of a room with sites.
+    """Return the candidate routes of a multi-site room.
 
-    In a large room `routes` gives only a sample. So those inside one site, and that with the fewest far hops, are added.
+    In a large room, `routes` returns only a sample, so this adds single-site routes and the route with the least remote
+    latency.
     """
     found = routes(holders, num_layers, rng)
     sites: dict[str | None, list[Holder]] = {}
@@ -37,9 +40,9 @@ def routes_by_site(directory: Directory, holders: Sequence[Holder], num_layers: 
 def worth_crossing(
     directory: Directory, found: Sequence[Route], holders: Sequence[Holder], running: Mapping[NodeId, int]
 ) -> Sequence[Route]:
-    """Return the routes that are faster than every route with clearly less delay between sites.
+    """Return the routes that are faster than every route with clearly lower cross-site latency.
 
-    Speeds are estimated from the adverts and the ``running`` requests.
+    Speeds are estimated from advertised values and the ``running`` requests.
     """
     if not any(holder.far_ms for holder in holders):
         return found

@@ -1,6 +1,6 @@
-"""Names the dead or departed devices that held a model's missing layers, for errors, the room's list and the doctor.
+"""Identifies the offline devices that held a model's missing layers, for errors, the model list and the doctor.
 
-Gossip remembers a dead or departed member, with its last advert, for a quarter of an hour. After that no device is named.
+Gossip remembers a failed or departed member and its last advertisement for 15 minutes. After that, no device is named.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from meshd.errors import NO_REPLICA, StageUnavailable
 from meshd.status.documents import GoneReport
 from meshd.vocabulary import LayerRange, NodeStatus
 
-_NAMED: Final = 3  # further devices are only counted
+_NAMED: Final = 3  # A message names this many devices and only counts the rest.
 
 
 @dataclass(frozen=True, slots=True)
 class GoneHolder:
-    """A device that has died or left. ``gone_s``: since its last packet; None if only others had heard it."""
+    """A device that has failed or left. ``gone_s`` is the time since its last packet, or None if none arrived here."""
 
     name: str
     host: str
@@ -37,7 +37,7 @@ class GoneHolder:
 
 
 def gone_holders(directory: Directory, digest: str, missing: Sequence[LayerRange]) -> list[GoneHolder]:
-    """Return the gone devices that held some of the ``missing`` layers of a model, the last to go first."""
+    """Return the offline devices that held some of a model's ``missing`` layers, most recently seen first."""
     found = []
     has_lost_home = any(map(_is_silent_gateway, directory.peers))
     for member in directory.focused(digest).peers:
@@ -74,7 +74,7 @@ def remedy(gone: Sequence[GoneHolder]) -> str:
 
 
 def gone_report(gone: Sequence[GoneHolder]) -> GoneReport | UnsetType:
-    """The field ``gone`` of a model's documents, which is absent if no device is to be named."""
+    """Return the ``gone`` field of a model's JSON status, which is unset if there are no offline devices."""
     if not gone:
         return UNSET
     return GoneReport([each.name for each in gone], gone_words(gone), remedy(gone))
@@ -87,7 +87,7 @@ def black_hole_of_model(directory: Directory, digest: str) -> str:
 
 
 def explained(error: StageUnavailable, directory: Directory, digest: str) -> StageUnavailable:
-    """Return ``error`` with its cause and remedy, unless it has a cause. A key that may only ask learns no address."""
+    """Return ``error`` with a cause and remedy added, unless it has one. Addresses are omitted, since guests see it."""
     if error.has_cause:
         return error
     gone = gone_holders(directory, digest, error.missing)

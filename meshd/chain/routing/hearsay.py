@@ -1,10 +1,11 @@
-"""Shared route statistics: the speeds that other entries report, used where this entry has no current measurement. Pure.
+"""Shared route statistics: speeds reported by peers, used where this node has no current measurement.
 
-An entry reports only its own measurements, and each report replaces its previous one. So merging is idempotent, the order of
-reporters does not matter, and no sample returns as an echo. A liar is bounded:
-1. A route's speed is the median over reporters, who have one vote each whatever weight they claim.
-2. A current measurement of our own overrules all reports. An outdated one keeps them within a factor of `MAX_FACTOR`.
-3. Reports about a route count for `CREDIT` requests. Then the route is scouted as if there were none.
+An entry node reports only its own measurements, and each report replaces its previous one. Merging is therefore
+idempotent and order-independent, and no sample is counted twice. The effect of a false report is bounded:
+
+1. A route's speed is the median over reporters, each of which has one vote regardless of its claimed weight.
+2. A current local measurement overrides all reports. An outdated one clamps them to within a factor of `MAX_FACTOR`.
+3. Reports about a route are used for `CREDIT` requests. After that, the route is explored as if there were none.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ from meshd.vocabulary import NodeId
 
 CREDIT: Final = 32
 MAX_FACTOR: Final = 4.0
-MAX_WEIGHT: Final = 4.0  # a sample expires after three half-lives at most
+MAX_WEIGHT: Final = 4.0  # With this cap, a sample expires after at most three half-lives.
 MAX_REPORTERS: Final = 32
-MAX_SAMPLES: Final = 64  # in one report
+MAX_SAMPLES: Final = 64  # One report carries at most this many routes.
 ROUTE_BYTES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
 class RouteSample:
-    """One entry's measurement of a route (a `route_hash`). ``weight`` is its decayed count of answers as of ``age_s`` ago."""
+    """One node's measurement of a route (a `route_hash`). ``weight`` is its decayed sample count as of ``age_s`` ago."""
 
     route: bytes
     tps: float
@@ -37,12 +38,12 @@ class RouteSample:
 
 
 def route_hash(key: str) -> bytes:
-    """Return the short form of an arm's key."""
+    """Return a short hash of a route's statistics key."""
     return hashlib.sha256(key.encode()).digest()[:ROUTE_BYTES]
 
 
 def report_of(arms: Iterable[tuple[str, Arm]], now: float) -> list[RouteSample]:
-    """Return the samples of the most recently used arms."""
+    """Return the measurements of the most recently used routes."""
     latest = sorted(arms, key=lambda pair: -pair[1].at)[:MAX_SAMPLES]
     return [RouteSample(route_hash(key), arm.tps, arm.mass, max(0.0, now - arm.at)) for key, arm in latest if arm.tps]
 
@@ -76,7 +77,7 @@ class Hearsay:
         return replace(own, tps=tps, status="proven", reporters=len(votes))
 
     def spend(self, keys: Iterable[str]) -> None:
-        """Count a request whose choice relied on the reports about these arms."""
+        """Count a request whose route choice relied on peers' reports about these routes."""
         for key in keys:
             self._spent[key] = self._spent.pop(key, 0) + 1
             if len(self._spent) > MAX_ARMS:

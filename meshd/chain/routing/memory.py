@@ -26,7 +26,7 @@ async def remember_routes(planner: Planner, state: Path) -> None:
     try:
         while True:
             await trio.sleep(EVERY_S)
-            # In a thread: a busy memory card syncs for seconds, and the room suspects a node that stands still so long.
+            # Save in a thread, because a busy SD card can block for seconds, and peers would then suspect this node.
             await trio.to_thread.run_sync(_save, path, _text(planner))
     finally:
         _save(path, _text(planner))

@@ -17,14 +17,14 @@ from meshd.vocabulary import Advert, GpuMemory, LayerRange, NodeId
 
 HOPS: Final = 20
 OVERCLAIM: Final = 1 / 3
-MIN_TOKENS: Final = 8  # in a shorter answer the prompt's own pass weighs too much
+MIN_TOKENS: Final = 8  # Shorter responses are ignored, because prefill dominates their timing.
 MAX_NODES: Final = 1024
 Run = tuple[int, int]
-_LEAST: Final = 0.01  # a ratio of zero would make a layer take for ever
+_LEAST: Final = 0.01  # The ratio has a floor, since zero would imply an infinite time per layer.
 
 
 def as_delivered(member: Member) -> Advert:
-    """The member's advert, with the measured speed in place of one that it overclaims."""
+    """Return the member's advertisement, with the measured speed substituted if it overstates its speed."""
     ratio, capability = member.claim_ratio, member.advert.capability
     if ratio is None or ratio >= OVERCLAIM or not capability.layer_ms_1 > 0.0:
         return member.advert
@@ -39,7 +39,7 @@ def as_delivered(member: Member) -> Advert:
 
 
 class Overclaims:
-    """Recent speed ratios per node. ``run`` identifies an engine by epoch and generation; generations restart each run."""
+    """Recent ratios of measured to advertised speed per node. ``run`` identifies an engine by epoch and generation."""
 
     def __init__(self) -> None:
         self._seen: dict[NodeId, tuple[Run, deque[float]]] = {}

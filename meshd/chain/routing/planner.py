@@ -13,7 +13,7 @@ from meshd.vocabulary import LayerRange, NodeId, Route
 
 @dataclass(frozen=True, slots=True)
 class PlannedRoute:
-    """A route and why it was chosen (``routing`` in an answer). Its outcome is recorded under the model's ``digest``."""
+    """A route and why it was chosen (``routing`` in a response). Its outcome is recorded under the model's ``digest``."""
 
     hops: Route
     mode: str
@@ -26,7 +26,7 @@ class Planner(Protocol):
 
     @property
     def running(self) -> Mapping[NodeId, int]:
-        """The number of this entry's requests at each node that has some."""
+        """The number of this entry node's running requests on each node. Idle nodes are omitted."""
         ...
 
     def choose(
@@ -53,9 +53,10 @@ class Planner(Protocol):
         now: float,
         spares: bool = False,
     ) -> Route | None:
-        """Return hops over exactly ``layers`` without ``avoid``, or None. Penalised nodes rank last, same ``arith`` first.
+        """Return hops over exactly ``layers`` without the nodes in ``avoid``, or None.
 
-        With ``spares``, those run the layers that no other node has.
+        Penalised nodes rank last, and nodes with the same numerics (``arith``) first. With ``spares``, spares run the
+        layers that no replica has.
         """
         ...
 
@@ -64,7 +65,7 @@ class Planner(Protocol):
         ...
 
     def pardon(self, node: NodeId) -> None:
-        """Lift the penalties of a node that is back from a hiccup."""
+        """Remove the penalties of a node that has returned from a brief network outage."""
         ...
 
     def begin(self, route: PlannedRoute, now: float) -> None:
@@ -83,8 +84,11 @@ class Planner(Protocol):
         ttft_s: float = 0.0,
         paces: Mapping[NodeId, Pace] | None = None,
     ) -> None:
-        """Record the outcome. ``ran`` is the route that produced the tokens, and the first of them took ``ttft_s``.
-        ``paces`` are those that its nodes showed."""
+        """Record a request's outcome.
+
+        ``ran`` is the route that produced the tokens, ``ttft_s`` the time to first token, and ``paces`` the nodes'
+        measured times per layer.
+        """
         ...
 
     def table(self, directory: Directory, names: Mapping[str, str], *, now: float) -> dict[str, Any]:

@@ -1,18 +1,18 @@
-"""The explore/exploit policy: picks the next request's route in cold, scout or exploit mode.
+"""The explore/exploit policy, which picks the next request's route in cold, scout or exploit mode.
 
-Pure arithmetic over candidates that already carry everything known about them. `draw_of` returns their probabilities and
-`Draw.pick` takes one; the table of ``/v1/routing`` shows the same numbers that a request is drawn by.
+`draw_of` computes the candidates' probabilities, which ``/v1/routing`` also shows, and `Draw.pick` samples one:
 
-* nothing sampled: the best prior (``cold``);
-* with probability ``explore_share``, if anything is unproven: the least measured, prior breaks ties (``scout``);
-* else by ``speed ** alpha`` over the proven, or over the stale while nothing is proven (``exploit``).
+* ``cold``: if no route is measured, take the best prior.
+* ``scout``: with probability ``explore_share``, take the least measured of the routes without a current measurement.
+  The prior breaks ties.
+* ``exploit``: otherwise weight by ``speed ** alpha``, over current measurements or, without any, over stale ones.
 
-Before any of that, a route is left out while an equal one has less running (`_least_running`): short answers measure nothing,
-and a route that is never measured must not get every request. Equal routes with nothing running take turns.
+A route is first excluded if an equally fast one is less loaded (`_least_running`). Short responses yield no
+measurement, and a route that is never measured must not get every request. Equal idle routes take turns.
 
-A candidate's own outstanding requests divide its speed, and a busy route is left out while another would serve the request
-faster: drawing by speed alone leaves a third of two equal lanes idle. When every measured route is busy and an unmeasured
-one is idle and promises as much, that one is scouted at once.
+A candidate's speed is divided among its outstanding requests, and a busy route is excluded while another would be
+faster, because sampling by speed alone leaves two equal replicas idle a third of the time. If every measured route is
+busy, an idle unmeasured one with as good a prior is explored immediately.
 """
 
 from __future__ import annotations
@@ -25,16 +25,17 @@ from typing import Final
 from meshd.chain.routing.stats import ArmView
 from meshd.vocabulary import Route
 
-EQUAL: Final = 0.8  # of another's speed: measurements of equal routes differ by as much
-CLAIMED_EQUAL: Final = 0.5  # while one of the two is not measured: claims are rougher
+EQUAL: Final = 0.8  # Measurements are noisy, so a route with this fraction of another's speed counts as equally fast.
+# This looser ratio applies if either route is unmeasured, since advertised speeds are rougher.
+CLAIMED_EQUAL: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
     """A candidate route with its advertised speed (``prior_tps``), its measurements (``arm``) and its load.
 
-    ``outstanding`` counts the requests at its busiest hop, and ``running`` those at all hops. ``begun``: how many requests
-    began on it.
+    ``outstanding`` counts the requests on its busiest hop, ``running`` those on all hops, and ``begun`` those started
+    on it so far.
     """
 
     hops: Route
@@ -57,9 +58,10 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class Draw:
-    """The probabilities with which the next request's route is drawn.
+    """The probability distribution from which the next request's route is sampled.
 
-    ``scouted`` is taken with probability ``explore``, else one by ``weights`` (which sum to 1 unless explore is 1).
+    Candidate ``scouted`` is taken with probability ``explore``. Otherwise one is sampled by ``weights``, which sum to 1
+    unless ``explore`` is 1.
     """
 
     mode: str
@@ -75,14 +77,14 @@ class Draw:
         return shares
 
     def pick(self, rng: Random) -> tuple[int, str]:
-        """The candidate's index and the mode it was taken in."""
+        """Sample a candidate, and return its index and the selection mode."""
         if self.scouted is not None and rng.random() < self.explore:
             return self.scouted, "scout"
         return rng.choices(range(len(self.weights)), self.weights)[0], self.mode
 
 
 class RoundRobin:
-    """Smooth weighted round-robin: a few requests already have the shares that random draws reach only on average."""
+    """Smooth weighted round-robin, which matches the target weights after only a few requests."""
 
     def __init__(self) -> None:
         self._owed: dict[Route, float] = {}
@@ -109,7 +111,7 @@ def draw_of(candidates: Sequence[Candidate], *, explore_share: float, alpha: flo
     scouted = _least_measured(candidates, unproven) if unproven else None
     explore = explore_share if scouted is not None else 0.0
     usable = proven or measured
-    if not usable:  # all that are measured have more running
+    if not usable:  # Every measured route is busier than an unmeasured one.
         return Draw("scout", scouted, 1.0, (0.0,) * len(candidates))
     if all(candidates[i].outstanding for i in usable):
         promised = max(candidates[i].prior for i in usable)
@@ -145,7 +147,7 @@ def _least_measured(candidates: Sequence[Candidate], among: Sequence[int]) -> in
 def _by_speed(candidates: Sequence[Candidate], usable: Sequence[int], alpha: float) -> tuple[float, ...]:
     fastest = max(candidates[i].speed for i in usable)
     worth = [i for i in usable if candidates[i].outstanding == 0 or candidates[i].speed >= fastest]
-    # Relative to the fastest before the power: no overflow, whatever alpha.
+    # Normalise by the fastest speed first, so that no exponent can cause an overflow.
     weights = {i: (candidates[i].speed / fastest) ** alpha for i in worth} if fastest > 0.0 else {}
     total = sum(weights.values())
     return tuple(weights.get(i, 0.0) / total if total > 0.0 else 1.0 / len(candidates) for i in range(len(candidates)))

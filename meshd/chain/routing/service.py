@@ -32,7 +32,7 @@ _AT_ONCE: Final = 8
 
 _Route = Annotated[bytes, Meta(min_length=ROUTE_BYTES, max_length=ROUTE_BYTES)]
 _Speed = Annotated[float, Meta(ge=1e-9, le=1e9)]
-_Run = tuple[NodeId, int]  # with its epoch
+_Run = tuple[NodeId, int]  # A node and its epoch identify one run of its daemon.
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class RouteShareService:
         stream.cancel()
 
     async def run(self, judged: Callable[[], Directory]) -> None:
-        """Fetch the route statistics of peers until cancelled. ``judged`` returns the room with admission's verdicts.
+        """Fetch peers' route statistics until cancelled. ``judged`` returns the directory with verification results.
 
         The roster is published at least once a second, which serves as the timer.
         """

@@ -1,4 +1,4 @@
-"""How much faster one answer gets when several devices share it. Pure. Times are seconds, or any one unit."""
+"""Estimates the speedup of one request from pipelining it across devices. Times may be in any consistent unit."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 MOST_STAGES: Final = 8
-HOP_S: Final = 0.002  # what a daemon adds to a step
-USUAL_CHANCE: Final = 0.7  # that a small model of the same family guesses a token of prose
+HOP_S: Final = 0.002  # Each daemon on a route adds this much overhead to a step.
+USUAL_CHANCE: Final = 0.7  # This is the typical acceptance rate on prose for a small draft model of the same family.
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,9 +20,9 @@ class Speedup:
 
 
 def token_s(stage_s: Sequence[float], links_s: float, chance: float, guess_s: float = 0.0) -> float:
-    """Return the expected time per token of a pipeline with draft tokens.
+    """Return the expected time per token of a pipeline with speculative decoding.
 
-    A token that was guessed right takes the slowest stage's time, and any other a whole pass.
+    An accepted draft token takes the slowest stage's time, and any other token a full pass.
     """
     pass_s = sum(stage_s) + links_s
     return chance * min(pass_s, max(*stage_s, guess_s)) + (1 - chance) * pass_s
@@ -43,9 +43,6 @@ def _stage_s(team: Sequence[float]) -> float:
 
 
 def _best_token_s(team: Sequence[float], hop_s: float) -> float:
-    """Return the shortest time per token that these devices reach together.
-
-    A device that would slow the answer down is left out.
-    """
+    """Return the shortest time per token that these devices reach together, excluding any that would slow the rest."""
     counts = range(2, len(team) + 1)
     return min([team[0], *(token_s([_stage_s(team[:n])] * n, n * hop_s, USUAL_CHANCE) for n in counts)])

@@ -1,9 +1,9 @@
-"""Split routes: nodes that hold the same layers divide them, and serve one answer as its stages. Pure.
+"""Split routes: replicas of the same layers partition them, and serve one request as a pipeline.
 
-That pays where the stages can compute at the same time, which is on the chunks of a long prompt and on guessed tokens
-(`chain/drafts/pipeline.py`). Otherwise they only take turns, and the links make the answer slower. So the time of a request
-is estimated for the fastest node alone and for each split: from what the nodes claim, until they were measured side by
-side. Times are seconds.
+This helps when the stages can compute in parallel, which they can on the chunks of a long prompt and on draft tokens
+(`chain/drafts/pipeline.py`). Otherwise they only take turns, and the links add latency. A request's time is therefore
+estimated both for the fastest node alone and for each split, from advertised speeds until the nodes have been measured
+together. This module is pure, and times are in seconds.
 """
 
 from __future__ import annotations
@@ -20,39 +20,42 @@ from meshd.directory import Directory, Member
 from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, Stride, boundaries_of
 
 USUAL_ANSWER_TOKENS: Final = 128
-LEAST_GAIN: Final = 1.1  # claims are rough
+LEAST_GAIN: Final = 1.1  # A split must promise at least this speedup, because advertised speeds are rough.
 LEAST_SAVING_S: Final = 0.25
 _LONG_ANSWER_TOKENS: Final = 1024
 _LONG_PROMPT_TOKENS: Final = 1024
-_LEAST_GAIN_OF_A_CHANGE: Final = 1.03  # caches hold the state of particular cuts
+# Moving the shard boundaries must give this speedup, because cached state is tied to them.
+_LEAST_GAIN_OF_A_CHANGE: Final = 1.03
 _NEWEST: Final = 0.5
-_ALIKE: Final = 1.2  # the figures of equal devices differ by as much
-_CLAIMS_ALIKE: Final = 1.5  # and their claims, which come from a few milliseconds
-_ONE_CLAIM_ALIKE: Final = 2.0  # if their other claims agree
-_HEAD_GUESSES: Final = 2  # that a draft head mostly adds for each step in flight
+_ALIKE: Final = 1.2  # Measurements of identical devices differ by up to this factor.
+# Advertised speeds come from a benchmark of a few milliseconds, so they differ by up to this factor.
+_CLAIMS_ALIKE: Final = 1.5
+_ONE_CLAIM_ALIKE: Final = 2.0  # Advertised prefill speeds may differ by this factor if the decode speeds agree.
+_HEAD_GUESSES: Final = 2  # An MTP head typically drafts this many tokens per step in flight.
 
 HeadGain = Callable[[Sequence[float], float, float, float], float]
-"""What a draft head gains, from the seconds of each stage and of the links, a guess's chance, and its seconds."""
+"""A function that estimates an MTP head's speedup from stage times, link time, acceptance rate and draft time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Guessing:
-    """The acceptance rate of the entry's draft model, its seconds per draft token, and the ``nodes`` that can run it.
+    """The draft model's acceptance rate, its seconds per draft token, and the ``nodes`` that can run it.
 
-    With ``head_gain``, the model's own head guesses instead, in the last stage.
+    If ``head_gain`` is set, the model's MTP head drafts instead, on the last stage.
     """
 
     chance: float = 0.0
     guess_s: float = 0.0
-    nodes: tuple[NodeId, ...] = ()  # the preferred one first
+    nodes: tuple[NodeId, ...] = ()  # The preferred node comes first.
     head_gain: HeadGain | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class RequestShape:
-    """A request's size for planning a split: ``prompt_len`` positions, prefilled in chunks of ``chunk_rows``.
+    """A request's size for planning a split: ``prompt_len`` tokens, prefilled in chunks of ``chunk_rows``.
 
-    The model may be cut as ``stride`` says, and its head costs a token as much as ``head_layers`` layers.
+    ``stride`` gives the allowed shard boundaries, and the output head costs as much per token as ``head_layers``
+    layers.
     """
 
     prompt_len: int
@@ -60,12 +63,12 @@ class RequestShape:
     chunk_rows: int
     stride: Stride = 1
     head_layers: float = 0.0
-    guessing: Guessing = Guessing()  # it is frozen
-    cached: int = 0  # positions that some route has
+    guessing: Guessing = Guessing()  # The default is immutable, so it can be shared.
+    cached: int = 0  # Some route has this many prompt tokens cached.
 
     @property
     def is_long(self) -> bool:
-        """Whether so much is to be read that every idle node should help, also in a busy or a divided room."""
+        """Whether the prefill is long enough to use every idle node, even if the room is busy or the model is sharded."""
         return self.prompt_len - self.cached >= _LONG_PROMPT_TOKENS
 
 
@@ -73,7 +76,7 @@ class RequestShape:
 class Split:
     """A split route that is expected to be ``gain`` times as fast as the route that it replaces.
 
-    ``for_prompt``: most of the gain is in the prefill of its ``prompt_len`` positions.
+    ``for_prompt`` is True if most of the gain comes from prefilling the ``prompt_len`` tokens.
     """
 
     hops: Route
@@ -84,17 +87,17 @@ class Split:
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """A node's seconds per layer, for one row of prefill and for one decoded token. 0: not known."""
+    """A node's seconds per layer for one prefill token and for one decode token, or 0 where unknown."""
 
     row_s: float = 0.0
     token_s: float = 0.0
 
 
 class Paces:
-    """The times per layer that were measured for nodes while they shared an answer as its stages.
+    """The nodes' times per layer, measured while they served a request together.
 
-    A node alone is not recorded, because a pace also depends on the length of the text. A node that is left out is no
-    longer measured, so it is forgotten after ``keep_s``.
+    Single-node requests are not recorded, because the times also depend on the sequence length. An excluded node is no
+    longer measured, so records expire after ``keep_s``.
     """
 
     def __init__(self, keep_s: float) -> None:
@@ -120,21 +123,18 @@ def _blend(old: float, new: float) -> float:
 class _Replica:
     member: Member
     pace: Pace
-    has_read: bool  # its prefill was measured
+    has_read: bool  # This is True if the prefill speed was measured.
 
     @classmethod
     def of(cls, member: Member, measured: Pace) -> _Replica:
-        """Return a member with its measured pace.
-
-        What was not measured follows from the other figure, in the ratio that the node claims.
-        """
+        """Return a member with its measured speeds. A missing one is derived from the other by the advertised ratio."""
         claim = member.advert.capability
         rows_a_token = 64 * claim.layer_ms_1 / (claim.layer_ms_64 or claim.layer_ms_1)
         each_s = measured.token_s or measured.row_s * rows_a_token or idle_layer_ms(member) / 1000
         return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s), has_read=bool(measured.row_s))
 
     def beside(self, fastest: _Replica) -> _Replica:
-        """Return this replica with its times set to those of ``fastest`` where close, so that noise does not move a cut."""
+        """Return this replica with its times snapped to those of ``fastest`` if close, so noise moves no shard boundary."""
         decodes_alike = _snapped(self.pace.token_s, fastest.pace.token_s, _CLAIMS_ALIKE) == fastest.pace.token_s
         claims_alike = _ONE_CLAIM_ALIKE if decodes_alike else _CLAIMS_ALIKE
         row_s = _snapped(self.pace.row_s, fastest.pace.row_s, _ALIKE if self.has_read else claims_alike)
@@ -155,12 +155,12 @@ def head_layers(spec: ModelSpec) -> float:
 
 
 def serves_parts(member: Member) -> bool:
-    """Whether the member computes a part of its layers for the cost of that part, and knows its speed."""
+    """Return whether the member can run a subset of its layers at proportional cost, and advertises its speed."""
     return member.advert.offer.split_tokens > 0 and member.advert.capability.layer_ms_1 > 0
 
 
 def can_split(member: Member) -> bool:
-    """Whether the member holds the whole model, and `serves_parts` of it."""
+    """Return whether the member holds the whole model and can run a subset of its layers."""
     offer = member.advert.offer
     return serves_parts(member) and offer.layers == LayerRange(0, max(1, offer.num_layers))
 
@@ -170,12 +170,11 @@ def best_split(
 ) -> Split | None:
     """Return the fastest split route over ``members``, or None if none gains enough.
 
-    All members must pass `can_split`. The ``last`` split stays while it is nearly as good.
-
-    The stages share the fastest node's arithmetic, so the tokens are those that it would give alone.
+    All members must pass `can_split`. The ``last`` split is kept while it is nearly as good. All stages have the
+    fastest node's numerics, so the tokens match what it would generate alone.
     """
     team = [_Replica.of(member, (paces or {}).get(member.node_id, Pace())) for member in members]
-    plain = replace(work, guessing=Guessing())  # quicker to estimate
+    plain = replace(work, guessing=Guessing())  # Ignoring drafts makes the estimate cheaper.
     team.sort(key=lambda each: (sum(_alone(each, plain)), each.member.node_id))
     team = [
         each.beside(team[0]) for each in team if each.member.advert.offer.arith == team[0].member.advert.offer.arith
@@ -200,9 +199,10 @@ def best_split(
 def divided_split(
     directory: Directory, idle: Sequence[Member], usual: Route, work: RequestShape, paces: Mapping[NodeId, Pace]
 ) -> Split | None:
-    """Return the split of ``idle`` nodes with any ranges that reads fastest, or None if it gains little on the ``usual`` route.
+    """Return the fastest-prefilling split of a sharded model, or None if it barely beats the ``usual`` route.
 
-    So two replicas of each half of a model read as four stages. They have the arithmetic of the usual route.
+    For example, two ``idle`` replicas of each half of a model prefill as four stages. All stages have the usual route's
+    numerics.
     """
     stages = [directory.members[hop.node_id] for hop in usual]
     if not all(member.advert.capability.layer_ms_1 > 0 for member in stages):
@@ -228,10 +228,10 @@ def divided_split(
 
 
 def _cut_within_ranges(team: Sequence[_Replica], num_layers: int, stride: Stride) -> Route:
-    """Return the route whose slowest stage reads fastest, with the nodes in the order of their ranges; () if there is none."""
+    """Return the route with the fastest prefill bottleneck, with nodes in layer order, or () if there is none."""
     boundaries = boundaries_of(num_layers, stride)
     held = [(layers, each) for each in team if (layers := each.member.advert.offer.layers)]
-    best: dict[int, tuple[float, Route]] = {0: (0.0, ())}  # by the layer that a route reaches
+    best: dict[int, tuple[float, Route]] = {0: (0.0, ())}  # The key is the layer at which a partial route ends.
     for layers, each in sorted(held, key=lambda pair: pair[0].start + pair[0].end):
         for start, (before_s, hops) in [item for item in best.items() if item[0] in layers]:
             for end in (end for end in boundaries if start < end <= layers.end):
@@ -242,7 +242,7 @@ def _cut_within_ranges(team: Sequence[_Replica], num_layers: int, stride: Stride
 
 
 def _if_faster(hops: Route, new: tuple[float, float], old: tuple[float, float], work: RequestShape) -> Split | None:
-    """Return ``hops`` as a split if its `_times` gain enough on the ``old`` ones."""
+    """Return ``hops`` as a split if its ``new`` prefill and decode times beat the ``old`` ones by enough."""
     if sum(old) < max(LEAST_GAIN * sum(new), sum(new) + LEAST_SAVING_S):
         return None
     for_prompt = old[0] - new[0] > old[1] - new[1]
@@ -255,7 +255,8 @@ def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
     The second ignores the output head, which only a prompt's last row passes.
     """
     stages = list(team)
-    if len(team) > 1 and _drafter_of(team, work) == team[0].member.node_id:  # see `draft_peers.ranked_places`
+    # The first stage is a poor place for the draft model (see `draft_peers.ranked_places`).
+    if len(team) > 1 and _drafter_of(team, work) == team[0].member.node_id:
         stages.insert(max(1, len(team) - 2), stages.pop(0))
     more_s = _guesses_s(stages, work)
     more_s[-1] += stages[-1].pace.token_s * work.head_layers
@@ -289,7 +290,7 @@ def _guesses_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
 
 
 def _head_guess_s(last: _Replica, work: RequestShape) -> float:
-    """Return the seconds of a draft head's guess, which passes one more layer and the output head."""
+    """Return the seconds per MTP draft token, which passes through one extra layer and the output head."""
     return last.pace.token_s * (1 + work.head_layers)
 
 
@@ -306,10 +307,10 @@ def outgrown(directory: Directory, route: Route, prompt_len: int, max_tokens: in
 
 
 def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
-    """Whether every node of a split has enough KV memory for the request.
+    """Return whether every node of a split has enough KV memory for the request.
 
-    A part's state takes the memory of the whole, and a standby takes over at once only if it can hold two parts. A released
-    node must hold all, because it never finishes a prefill whose hops are merged.
+    Each part's state takes as much memory as the whole model's, and instant failover needs a standby to hold two parts.
+    An older release must hold all parts, because it never finishes a prefill whose hops are merged.
     """
     tokens = prompt_len + min(max_tokens, _LONG_ANSWER_TOKENS)
     offers = (member.advert.offer for member in team)
@@ -328,7 +329,7 @@ def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[f
     chunk_s = [each.pace.row_s * len(hop.layers) * work.prompt_len / chunks for each, hop in stages]
     step_s = [each.pace.token_s * len(hop.layers) for each, hop in stages]
     step_s[-1] += team[-1].pace.token_s * work.head_layers
-    if head_gain := work.guessing.head_gain:  # a lone node gains too
+    if head_gain := work.guessing.head_gain:  # An MTP head also speeds up a single node.
         gain = head_gain(step_s, links_s, work.guessing.chance, _head_guess_s(team[-1], work))
         each_s = (sum(step_s) + links_s) / gain
     else:

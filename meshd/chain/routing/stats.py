@@ -1,12 +1,11 @@
-"""Route statistics: one bandit arm per route, keyed by node ids and ranges.
+"""Route statistics: one bandit arm per route, keyed by node ids and layer ranges.
 
-Owns the measurements and the topology epoch they belong to. Units: ``tps`` is end-to-end tokens/s of a finished answer,
-``mass`` the number of samples, each halved every ``half_life_s``. Invariants: an arm's ``tps`` survives decay and epoch
-changes (it is shown and used until something better is known); only its standing changes. Bounded by `MAX_ARMS` and
-`IDLE_S`. Time comes in as an argument; dumps carry ages, because monotonic clocks do not survive a restart.
+``tps`` is the end-to-end tokens/s of finished requests, and ``mass`` is the sample count, halved every ``half_life_s``.
+An arm's ``tps`` survives decay and topology changes, and is used until it is measured again; only its status changes.
+Storage is bounded by `MAX_ARMS` and `IDLE_S`. Dumps store ages, because monotonic clocks do not survive a restart.
 
-Source of the update rule: a mean over the time-decayed mass, in which a new sample counts for at least a quarter. A plain
-mean over ten minutes would follow a device that has just slowed down after hundreds of requests only.
+The speed is a mean weighted by the decayed mass, in which a new sample counts for at least a quarter. A plain
+ten-minute mean would need hundreds of requests to notice that a device has slowed down.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from typing import Any, Final
 IDLE_S: Final = 86_400.0
 MAX_ARMS: Final = 512
 PROVEN_MASS: Final = 0.5
-_MEMORY: Final = 3.0  # samples that a new one is averaged with, at most
+_MEMORY: Final = 3.0  # The existing average weighs at most this many samples against a new one.
 _NO_EPOCH: Final = -1
 
 
@@ -45,9 +44,9 @@ class ArmView:
     tps: float | None
     mass: float
     samples: int
-    success: float  # 1: never failed
+    success: float  # A value of 1 means that the route has never failed.
     status: str
-    reporters: int = 0  # other entries that ``tps`` comes from; 0 if it was measured here
+    reporters: int = 0  # This counts the peers whose reports gave ``tps``, and is 0 for a local measurement.
 
 
 class ArmStats:
@@ -59,7 +58,7 @@ class ArmStats:
         self._arms: dict[str, Arm] = {}
 
     def record(self, key: str, *, tokens: int, seconds: float, epoch: int, now: float) -> bool:
-        """Record a finished answer. False if it is too short to measure speed."""
+        """Record a finished request. Return False if it was too short to measure speed."""
         if tokens < self._min_sample_tokens or not math.isfinite(seconds) or seconds <= 0.0:
             return False
         arm = self._touch(key, now)
@@ -67,7 +66,7 @@ class ArmStats:
         if arm.tps is None or arm.mass == 0.0:
             arm.tps = speed
         else:
-            # What was measured in another topology counts as one sample at most.
+            # Measurements from an earlier topology count as at most one sample.
             weight = min(arm.mass, 1.0 if arm.epoch != epoch else _MEMORY)
             arm.tps += (speed - arm.tps) / (1.0 + weight)
         arm.mass += 1.0
@@ -95,7 +94,7 @@ class ArmStats:
         return ArmView(arm.tps, mass, arm.samples, success, status)
 
     def measured(self) -> list[tuple[str, Arm]]:
-        """Return the arms measured in this run. The age of a loaded one leaves out the time that the node was off."""
+        """Return the routes measured since start-up. Loaded ones are excluded, because their age omits the downtime."""
         return [(key, arm) for key, arm in self._arms.items() if arm.epoch != _NO_EPOCH]
 
     def dump(self, now: float) -> dict[str, Any]:
@@ -113,10 +112,7 @@ class ArmStats:
         }
 
     def load(self, data: object, now: float) -> None:
-        """Load saved route statistics, and mark them as stale.
-
-        A damaged entry is left out: statistics are never worth a failed start.
-        """
+        """Load saved route statistics and mark them as stale. Damaged entries are skipped so that start-up cannot fail."""
         entries: Iterable[tuple[object, object]] = data.items() if isinstance(data, Mapping) else ()
         for key, entry in entries:
             if not isinstance(key, str) or not isinstance(entry, Mapping):
@@ -155,9 +151,9 @@ class ArmStats:
 
 
 class Topology:
-    """The topology epoch of one model. It advances when an admitted holder joins, leaves or changes range.
+    """The topology epoch of one model, which advances when a verified replica joins, leaves or changes its layers.
 
-    Load and suspicion do not advance it: a suspect either refutes or dies, and only its death counts.
+    Load and suspicion do not advance it. A suspected node counts only once it is declared failed.
     """
 
     def __init__(self) -> None:
@@ -165,7 +161,7 @@ class Topology:
         self._seen: frozenset[object] | None = None
 
     def observe(self, holders: Iterable[object]) -> int:
-        """Return the epoch, which advances if the holders have changed. ``holders``: one hashable fact per proven holder."""
+        """Return the epoch, advancing it if ``holders`` (one hashable value per verified replica) has changed."""
         seen = frozenset(holders)
         if self._seen is not None and seen != self._seen:
             self.epoch += 1

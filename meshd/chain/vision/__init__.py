@@ -1,6 +1,6 @@
-"""Encodes pictures into embeddings (rows) that a language model takes as input.
+"""Encodes images into the embeddings that a language model takes as input.
 
-An entry hands a picture to a node that holds the first layer (`service.py`). That node reads the file in one process
-(`decoder.py`) and runs the model's projector in another (`encoder.py`). From then on the rows are a part of the prompt
-(`inference/pictures.py`).
+Start with `service.py`, in which an entry node sends an image to a node that holds the first layer. That node decodes
+the file in one process (`decoder.py`) and runs the model's projector in another (`encoder.py`). The embeddings then
+become part of the prompt (`inference/pictures.py`).
 """

@@ -1,4 +1,4 @@
-"""A node's cache of pictures, so that a later turn need not encode them again. Pure. Times are monotonic seconds."""
+"""A node's image cache, so that later turns need not encode an image again. Times are monotonic seconds."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from meshd.chain.vision.messages import Look
 from meshd.inference.pictures import PictureLayout
 from meshd.inference.text.messages import Pixels
 
-_ID_BYTES: Final = 40  # of one in a tuple
+_ID_BYTES: Final = 40  # One token id in a Python tuple takes this much memory.
 
 
 @dataclass(frozen=True, slots=True)
 class KnownPicture:
-    """A cached picture: its layout, and perhaps its embeddings (``rows``) or its not yet encoded ``pixels``."""
+    """A cached image: its token layout, and optionally its embeddings (``rows``) or decoded ``pixels``."""
 
     layout: PictureLayout
     rows: bytes = b""
@@ -27,11 +27,11 @@ class KnownPicture:
 
 
 class PictureCache:
-    """Pictures by projector, tenant and hash, each for ``keep_s`` after its last use."""
+    """An LRU cache of images, keyed by projector, tenant and hash. Entries expire ``keep_s`` after their last use."""
 
     def __init__(self, keep_s: float) -> None:
         self._keep_s = keep_s
-        self._entries: OrderedDict[tuple[str, str, str], tuple[KnownPicture, float]] = OrderedDict()  # in LRU order
+        self._entries: OrderedDict[tuple[str, str, str], tuple[KnownPicture, float]] = OrderedDict()
 
     def get(self, look: Look, now: float) -> KnownPicture | None:
         self.expire(now)
@@ -42,9 +42,9 @@ class PictureCache:
         return found[0]
 
     def put(self, look: Look, picture: KnownPicture, now: float, budget_bytes: int) -> None:
-        """Store a picture, and evict the oldest ones beyond ``budget_bytes``.
+        """Store an image, and evict the oldest ones beyond ``budget_bytes``.
 
-        Pixels give way before rows, which cost far more to make again.
+        Pixels are evicted before embeddings, which are far more expensive to recompute.
         """
         key = look.projector, look.tenant, look.sha256
         self._entries.pop(key, None)

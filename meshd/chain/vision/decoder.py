@@ -1,7 +1,7 @@
-"""The process that reads picture files: ``python -m meshd.chain.vision.decoder FD``.
+"""The process that decodes image files: ``python -m meshd.chain.vision.decoder FD``.
 
-A file is untrusted, so this process does nothing else, has little memory, and is killed if it takes too long. The size in a
-file's header is checked before any pixel is unpacked, against the memory that the node can spare.
+Files are untrusted, so this process does nothing else, has limited memory, and is killed if it takes too long. Before
+decoding any pixels, it checks the size in the header against the memory that the node can spare.
 """
 
 from __future__ import annotations
@@ -22,14 +22,16 @@ if TYPE_CHECKING:
 
 FORMATS: Final = ("PNG", "JPEG", "WEBP", "AVIF", "GIF", "BMP")
 MAX_PIXELS: Final = 64_000_000
-MAX_JPEG_PIXELS: Final = 256_000_000  # the sensors of phones have up to 200 million
-MAX_ASPECT: Final = 200  # a side of a thinner strip would be scaled to nothing
-KEPT_PIXELS: Final = 2048 * 2048  # no projector looks at more
+MAX_JPEG_PIXELS: Final = 256_000_000  # Phone cameras have up to 200 megapixels.
+MAX_ASPECT: Final = 200  # With a larger aspect ratio, the short side would be scaled to zero.
+KEPT_PIXELS: Final = 2048 * 2048  # Images are downscaled to this size, since no projector uses more pixels.
 MOST_MEMORY_BYTES: Final = 1280 << 20
 NEEDS_MEMORY: Final = "memory"
-_PROCESS_BYTES: Final = 32 << 20  # Python and Pillow
-_PIXEL_BYTES: Final = {"JPEG": 4, "MPO": 4, "WEBP": 18, "AVIF": 18}  # at the peak; the last two take four copies
-_METADATA_BYTES: Final = 16 << 20  # of a PNG; Photoshop writes megabytes of a file's history into it
+_PROCESS_BYTES: Final = 32 << 20  # Python and Pillow themselves use this much memory.
+# These are the peak bytes per pixel. WebP and AVIF decoding makes four copies.
+_PIXEL_BYTES: Final = {"JPEG": 4, "MPO": 4, "WEBP": 18, "AVIF": 18}
+# The limit on PNG metadata is generous because Photoshop stores megabytes of edit history there.
+_METADATA_BYTES: Final = 16 << 20
 _OTHER_FORMATS: Final = {
     "HEIC": rb"(?s).{4}ftyp(hei|mif1)",
     "TIFF": rb"II\*\0|MM\0\*",
@@ -46,9 +48,9 @@ _TURNS: Final = dict[object, str](
 
 
 def decode(data: bytes, memory_bytes: int = MOST_MEMORY_BYTES) -> messages.Pixels:
-    """Decode a picture file into upright, opaque pixels, at most `KEPT_PIXELS` of them.
+    """Decode an image file into at most `KEPT_PIXELS` upright, opaque pixels.
 
-    Raises CallerError. Its ``param`` is `NEEDS_MEMORY` if this process would take more than ``memory_bytes``.
+    Raises CallerError, whose ``param`` is `NEEDS_MEMORY` if decoding would take more than ``memory_bytes``.
     """
     from PIL import Image, UnidentifiedImageError  # noqa: PLC0415  # see `_load`
 
@@ -56,7 +58,7 @@ def decode(data: bytes, memory_bytes: int = MOST_MEMORY_BYTES) -> messages.Pixel
         image = _opened(data)
         full_size = image.size
         _check_size(image)
-        image.draft(None, _kept(*image.size))  # a JPEG is then unpacked at a half, a quarter or an eighth
+        image.draft(None, _kept(*image.size))  # This lets a JPEG be decoded at 1/2, 1/4 or 1/8 scale.
         _check_memory(image, full_size, len(data), min(memory_bytes, MOST_MEMORY_BYTES))
         image.load()
         orientation = _orientation(image)
@@ -79,17 +81,17 @@ def decode(data: bytes, memory_bytes: int = MOST_MEMORY_BYTES) -> messages.Pixel
 
 
 def _opened(data: bytes) -> PillowImage:
-    """Open a picture, reading only its header. Like a viewer, this ignores wrong checksums in a PNG's metadata."""
+    """Open an image, reading only its header. Like image viewers, this ignores bad checksums in PNG metadata."""
     from PIL import AvifImagePlugin, Image, ImageFile, PngImagePlugin  # noqa: PLC0415  # see `_load`
 
-    Image.MAX_IMAGE_PIXELS = None  # `_check_size` has a better message
+    Image.MAX_IMAGE_PIXELS = None  # `_check_size` enforces the limit with a clearer error.
     PngImagePlugin.MAX_TEXT_CHUNK = PngImagePlugin.MAX_TEXT_MEMORY = _METADATA_BYTES
-    AvifImagePlugin.DEFAULT_MAX_THREADS = 1  # the stacks of more would count against this process's memory
+    AvifImagePlugin.DEFAULT_MAX_THREADS = 1  # More thread stacks would count against the memory limit.
     ImageFile.LOAD_TRUNCATED_IMAGES = True
     try:
         return Image.open(io.BytesIO(data), formats=FORMATS)
     finally:
-        ImageFile.LOAD_TRUNCATED_IMAGES = False  # pixels that are cut off stay an error
+        ImageFile.LOAD_TRUNCATED_IMAGES = False  # Truncated pixel data must still be an error.
 
 
 def _background(image: PillowImage) -> str:
@@ -107,10 +109,7 @@ def _background(image: PillowImage) -> str:
 
 
 def _orientation(image: PillowImage) -> object:
-    """Return the picture's EXIF orientation, or None.
-
-    Like a viewer, this minds no fault in the other tags, and takes a picture as it is if none can be read.
-    """
+    """Return the image's EXIF orientation, or None if it is missing or unreadable. Errors in other tags are ignored."""
     try:
         return image.getexif().get(_ORIENTATION)
     except (SyntaxError, ValueError, struct.error):
@@ -118,7 +117,7 @@ def _orientation(image: PillowImage) -> object:
 
 
 def _grey_of_8_bits(image: PillowImage) -> PillowImage:
-    """Convert a 16-bit grey picture to 8 bits. Pillow would clip 16 bits instead of scaling them."""
+    """Convert a 16-bit greyscale image to 8 bits. Pillow would clip the values instead of scaling them."""
     levels = [level >> 8 for level in range(1 << 16)]
     if (transparent := image.info.pop("transparency", None)) is not None:
         levels[transparent] = 255
@@ -132,7 +131,7 @@ def _check_memory(image: PillowImage, full_size: tuple[int, int], file_bytes: in
     each = _PIXEL_BYTES.get(image.format or "", 8 if image.has_transparency_data or image.mode.startswith("I") else 5)
     scaling = 4 * math.isqrt(pixels * kept) + 12 * kept
     needed = _PROCESS_BYTES + 2 * file_bytes + each * pixels + scaling
-    if image.info.get("progressive"):  # such a JPEG is held whole, whatever size is drawn from it
+    if image.info.get("progressive"):  # A progressive JPEG is buffered at full size, whatever the output size.
         needed += 2 * len(image.getbands()) * math.prod(full_size)
     if needed > memory_bytes:
         raise CallerError(

@@ -1,6 +1,6 @@
 """The process that runs a model's projector: ``python -m meshd.chain.vision.encoder FD FOLDER THREADS``.
 
-A picture takes seconds or minutes. So it is not encoded by the engine's worker, and this process has a lower priority.
+Encoding an image takes seconds or minutes, so it runs outside the engine's worker and at a lower priority.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshd.inference.text.worker.serve import Answerer, serve
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.projector import Projector
 
-_MEMORY_BYTES: Final = 2 << 30  # beside the weights
+_MEMORY_BYTES: Final = 2 << 30  # This limit is in addition to the projector's weights.
 
 
 def _load(folder: str, threads: str) -> Answerer:

@@ -1,7 +1,7 @@
-"""The messages with which an entry has a picture encoded. Pure.
+"""The messages with which an entry node asks a peer to encode an image.
 
-The entry opens a stream with `Look`. If the other node does not know the picture, it says `Unknown` and gets the `PictureFile`.
-It says `Working` every second, and at last `Seen` or `BadPicture`.
+The entry node opens a stream with `Look`. If the peer has not cached the image, it replies `Unknown` and receives the
+`PictureFile`. It then sends `Working` every second, and finally `Seen` or `BadPicture`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ BEAT_S: Final = 1.0
 
 
 class Look(Packed, frozen=True):
-    """Asks for the layout of the picture with the hash ``sha256``, and perhaps for its ``rows``."""
+    """Requests the token layout of the image with hash ``sha256``, and also its embeddings if ``rows`` is set."""
 
     KIND = "vision.look"
 
@@ -29,13 +29,13 @@ class Look(Packed, frozen=True):
 
 
 class Unknown(Packed, frozen=True):
-    """The answer of a node that does not know the picture, and asks for its file."""
+    """The reply of a node that has not cached the image and needs its file."""
 
     KIND = "vision.unknown"
 
 
 class PictureFile(Packed, frozen=True):
-    """The picture as the caller sent it."""
+    """The image file as the client sent it."""
 
     KIND = "vision.file"
 
@@ -43,13 +43,13 @@ class PictureFile(Packed, frozen=True):
 
 
 class Working(Packed, frozen=True):
-    """Tells the entry that the picture is being encoded, or waits for that."""
+    """A keepalive that tells the entry node that the image is queued or being encoded."""
 
     KIND = "vision.working"
 
 
 class Seen(Packed, frozen=True):
-    """The answer with a picture's layout and rows. ``rows`` are float32, tile after tile; empty unless they were asked for."""
+    """The reply with an image's token layout. If requested, ``rows`` holds its float32 embeddings, tile by tile."""
 
     KIND = "vision.seen"
 
@@ -58,7 +58,7 @@ class Seen(Packed, frozen=True):
 
 
 class BadPicture(Packed, frozen=True):
-    """Reports a fault of the picture itself, with which no other node would do better."""
+    """Reports that the image itself is invalid, so retrying on another node would not help."""
 
     KIND = "vision.unreadable"
 

@@ -1,11 +1,11 @@
-"""The vision service of one model: has pictures encoded for this node's requests, and encodes those of other entries.
+"""One model's vision service, which encodes images for local and remote requests.
 
-Every entry asks the nodes that offer a projector in the same order, so a later turn finds its picture's rows whichever entry
-takes it. If one dies, freezes or is busy, the next is asked. If none is left, those that may only have a hiccup
-are waited for. Implements `inference.pictures.Vision`.
+Every entry node tries the nodes with a projector in the same order, so a later turn finds its cached embeddings
+whichever entry node receives it. If a node fails, hangs or is busy, the next is tried. If none is left, the request
+waits for nodes that may be in a brief network outage. This module implements `inference.pictures.Vision`.
 
-Errors: CallerError for a picture that cannot be read, UnsupportedParameter if no node can run the projector, Busy, and
-StageUnavailable while no node with the first layer answers.
+It raises CallerError for an unreadable image, UnsupportedParameter if no node can run the projector, Busy if the nodes
+are overloaded, and StageUnavailable if no node with the first layer responds.
 """
 
 from __future__ import annotations
@@ -47,17 +47,18 @@ from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId
 
 DECODE_S: Final = 30.0
-ENCODE_S: Final = 1800.0  # a large projector on a small board
-SILENT_S: Final = 3.0  # of a node that is asked
+ENCODE_S: Final = 1800.0  # The timeout allows for a large projector on a single-board computer.
+SILENT_S: Final = 3.0  # A peer that is silent for this long during encoding counts as lost.
 MAX_JOBS: Final = 16
-_TRANSFER_S: Final = 60.0 + MAX_PICTURE_BYTES / (256 << 10)  # of one message, while its node answers pings
+# One message may take this long to transfer, provided that the peer still answers pings.
+_TRANSFER_S: Final = 60.0 + MAX_PICTURE_BYTES / (256 << 10)
 _EXPIRE_S: Final = 60.0
 
 _T = TypeVar("_T")
 
 
 class _Job:
-    """The task of decoding and encoding one picture in this node's subprocesses."""
+    """The task of decoding and encoding one image in this node's subprocesses."""
 
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
@@ -66,9 +67,9 @@ class _Job:
 
 
 class VisionService:
-    """Encodes the pictures of one model's requests, here or at a peer.
+    """Encodes the images in one model's requests, locally or on a peer.
 
-    ``threads`` 0 means all cores. Pictures are remembered for ``keep_s``.
+    If ``threads`` is 0, all cores are used. Images are cached for ``keep_s``.
     """
 
     def __init__(
@@ -87,10 +88,10 @@ class VisionService:
         self._cache = PictureCache(keep_s)
         self._nursery: trio.Nursery | None = None
         self._children: dict[str, TextChild] = {}
-        self._queue = FairQueue(MAX_JOBS, "images", owner=_sha256(b""))  # tenants are known here by their hash
+        self._queue = FairQueue(MAX_JOBS, "images", owner=_sha256(b""))  # Tenants are identified here by their hash.
 
     async def run(self) -> None:
-        """Run the jobs that encode pictures, until cancelled."""
+        """Run image encoding jobs until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -134,7 +135,7 @@ class VisionService:
         return known
 
     async def _ask_each(self, look: Look, data: bytes, failures: dict[NodeId, MeshdError]) -> KnownPicture | None:
-        """Return the answer of the first node that gives one. The errors of the others go into ``failures``."""
+        """Try each node in turn and return the first result. Errors are recorded in ``failures``."""
         for node, projector in encoders(self._roster.directory, self._local.spec.digest, look.sha256).items():
             if projector != look.projector:
                 continue
@@ -159,9 +160,9 @@ class VisionService:
         return StageUnavailable([LayerRange(0, 1)], why=f"the nodes with the first layer encode images ({why})")
 
     async def _ask(self, node: NodeId, look: Look, data: bytes) -> KnownPicture:
-        """Ask another node for a picture's layout or rows.
+        """Ask a peer for an image's layout or embeddings.
 
-        A large message takes long on a weak radio, so the link's pings tell whether the node is still there.
+        A large message is slow over weak Wi-Fi, so the peer's liveness is judged by the link's pings.
         """
         link, began = await self._links.get(node), trio.current_time()
         outcome: KnownPicture | MeshdError = LinkLost(f"silent for {SILENT_S:g} s")
@@ -204,7 +205,7 @@ class VisionService:
     # --- as a node with the projector ---------------------------------------------------------------------------------
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a ``vision.*`` stream. Raises the error to end it with."""
+        """Serve a ``vision.*`` stream. A raised error aborts the stream."""
         look = Look.read_untrusted(message)
         known, data = self._cache.get(look, trio.current_time()), b""
         if known is None or (look.rows and not known.rows and known.pixels is None):
@@ -223,9 +224,10 @@ class VisionService:
     async def _encode_here(
         self, look: Look, data: bytes, known: KnownPicture | None = None, asker: Stream | None = None
     ) -> KnownPicture:
-        """Compute a picture's layout or rows on this node.
+        """Compute an image's layout or embeddings on this node.
 
-        A job runs in the service's nursery: one that has begun is finished for a retry, even if its caller has left.
+        The job runs in the service's nursery. Once started, it finishes even if the client disconnects, so that a retry
+        can use the result.
         """
         known = known or self._cache.get(look, trio.current_time())
         if known is not None and (known.rows or not look.rows):
@@ -257,9 +259,10 @@ class VisionService:
             job.done.set()
 
     async def _decode(self, data: bytes) -> wire.Pixels:
-        """Decode a picture file in the decoder's process.
+        """Decode an image file in the decoder process.
 
-        The decoder has no share of the plan. It takes what is idle, and if that is too little, the encoder's share too.
+        The memory plan reserves nothing for the decoder. It uses idle memory, and stops the encoder to use its memory
+        if that is not enough.
         """
         idle_bytes = self._idle_bytes()
         try:
@@ -310,7 +313,7 @@ class VisionService:
             self._children[module] = TextChild(self._nursery, f"meshd.chain.vision.{module}", arguments, self._log_line)
         return await self._children[module].call(wire.pack(request), shape, limit_s)
 
-    # --- both ---------------------------------------------------------------------------------------------------------
+    # --- shared helpers ---
 
     @property
     def _local(self) -> LocalModel:
@@ -328,8 +331,10 @@ class VisionService:
 
 
 def encoders(directory: Directory, digest: str, sha256: str) -> dict[NodeId, str]:
-    """The nodes that offer a projector, with its hash, in the order in which they are asked for this picture. Faster devices come
-    first, and those of a like speed share the pictures by rendezvous hashing."""
+    """Return the nodes that offer a projector, mapped to its hash, in the order to try them for this image.
+
+    Faster devices come first, and devices of similar speed share the images by rendezvous hashing.
+    """
     members = [each for each in directory.replicas(LayerRange(0, 1), digest) if each.advert.offer.projector]
     fastest = min((each.advert.capability.layer_ms_64 for each in members), default=0.0) or math.inf
     members.sort(
