@@ -208,7 +208,7 @@ def _cover(
     return None
 
 
-# --- failure detection ---
+# --- failure detection ------------------------------------------------------------------------------------------------
 # A node is tried at most twice per token or prefill chunk (once if silent or full), so two failed replicas cannot
 # alternate for ever. Its record is cleared by a new epoch or engine generation, or when it returns from a brief outage
 # (`entry/hiccups.py`).

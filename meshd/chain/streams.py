@@ -154,7 +154,7 @@ class SessionStreams:
                 else:
                     self._drop(place, outbox)
 
-    # --- internals ---
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _is_bulk(self, to: NodeId, message: Step | Fill) -> bool:
         if message.n > BULK_ROWS:

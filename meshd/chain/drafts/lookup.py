@@ -130,7 +130,7 @@ class LookupDrafts:
     def close(self) -> None:
         self._on_close()
 
-    # --- drafting ---
+    # --- drafting -----------------------------------------------------------------------------------------------------
 
     def _behind(self, ids: Sequence[int], ahead: Sequence[int]) -> tuple[_Match | None, int]:
         """Return the match that continues ``ids`` and ``ahead``, and how many of its draft tokens are in flight."""
@@ -165,7 +165,7 @@ class LookupDrafts:
     def _rate(self, match: _Match, more: int = 0) -> _HitRate:
         return self._rates[match.resumed][bisect_right(_LENGTHS, match.length + more) - 1]
 
-    # --- tracking the response ---
+    # --- tracking the response ----------------------------------------------------------------------------------------
 
     def _follow(self, ids: Sequence[int]) -> None:
         """Process newly committed tokens. Retokenized variants are requested only once the response starts copying."""

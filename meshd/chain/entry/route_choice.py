@@ -1,12 +1,13 @@
-"""The route on which a request begins. Later changes of route are the session's own (`recovery.py`).
+"""Chooses the route on which a request starts. The session handles later changes (`recovery.py`).
 
-A route that has the request's state goes before the planner's choice, and one with free KV memory before one at which
-another chat would give way. A request without a live route waits up to a second if the missing layers are about to be proven.
-One with a deadline waits until then while nodes load them. Any waits for nodes that may only have a hiccup.
+A route that has the request's KV state is preferred to the planner's choice, and a route with free KV memory to one
+that would evict another chat. Without a live route, a request waits up to a second if the missing layers are about to
+be verified, and until its deadline (if it has one) while nodes load them. Every request waits for nodes that may be in
+a brief network outage.
 
-That is not the wait for a model (`meshd.hosting.room_list.readiness`), which is over by then. This one loads nothing, and asks
-for more than coverage: nodes that this very request can use, such as its pinned ones. A request with ``kv: stateless`` comes here
-again for every token, so also after a death in mid-answer.
+This comes after the wait for the model to load (`meshd.hosting.room_list.readiness`). It loads nothing, and needs nodes
+that this particular request can use, such as its pinned ones. A request with ``kv: stateless`` chooses a route for
+every token, including after a node failure.
 """
 
 from __future__ import annotations
@@ -43,9 +44,11 @@ from meshd.inference.served import ServedModel
 from meshd.models.dtypes import chunk_rows_of
 from meshd.vocabulary import ModelSpec, Route
 
-_MOST_SLOWING: Final = 2.0  # for free memory: an evicted chat costs about as much again
-_ADMISSION_SHARE: Final = 0.3  # The rest of the time to a deadline is left for running from spares.
-SETTLE_S: Final = 15.0  # an election takes 2 to 4 s, on a busy device several times that
+# A route with free KV memory may be this many times slower, since an eviction roughly doubles the cost anyway.
+_MOST_SLOWING: Final = 2.0
+# A request spends at most this fraction of its remaining time waiting for verification, and then uses spares.
+_ADMISSION_SHARE: Final = 0.3
+SETTLE_S: Final = 15.0  # Layer placement takes 2 to 4 s, and several times longer on a busy device.
 
 
 class RouteWait:
@@ -54,8 +57,9 @@ class RouteWait:
     def __init__(self, began: float, deadline_s: float | None) -> None:
         self._began = began
         self._deadline_s = deadline_s
-        self.waits_for_load = False  # missing layers were seen loading: wait for their proof too
-        self.settles_by = began + SETTLE_S  # until then a node without layers may begin to load some
+        # Once the missing layers were seen loading, the request also waits for their verification.
+        self.waits_for_load = False
+        self.settles_by = began + SETTLE_S  # Until this time, a node without layers may still start loading some.
         self.hope = Hope()
 
     def left_s(self) -> float | None:
@@ -70,7 +74,7 @@ class RouteWait:
         return ADMISSION_WAIT_S if left_s is None else min(ADMISSION_WAIT_S, _ADMISSION_SHARE * left_s)
 
     def saw_layers_arrive(self, progress: float, now: float) -> None:
-        """Extend the wait, because the missing layers are on their way. ``progress`` is 1 once only their proof is missing."""
+        """Extend the wait because the missing layers are loading. ``progress`` is 1 when only verification remains."""
         self.waits_for_load |= progress < 1.0
         self.settles_by = now + SETTLE_S
 
@@ -108,7 +112,8 @@ class RouteChooser:
     def _best(self, spec: ModelSpec, request: GenerationRequest, warm: WarmRoute, now: float) -> PlannedRoute:
         """Return the best route for a request now.
 
-        A resume and a retry go where their state is. So does a chat's next turn, unless the planner's choice is faster.
+        A resumed or retried request uses the route that has its KV state. So does a chat's next turn, unless the
+        planner's choice is faster.
         """
         directory = self._roster.directory
         last_try = self.warm.take_last_try(spec, request)
@@ -127,7 +132,8 @@ class RouteChooser:
             return chosen
         chosen = self._with_space(spec, request, space, chosen, now)
         running = self._planner.running
-        reserved = replace(space, tokens=len(request.prompt) + RESERVE_TOKENS)  # a move that does not fit loses all
+        # Require the full reservation, because a move that does not fit loses the cached state.
+        reserved = replace(space, tokens=len(request.prompt) + RESERVE_TOKENS)
         has_better_place = reserved.holds(chosen.hops) and not space.is_wasted_by(chosen.hops)
         is_outgrown = not may_stay and has_better_place and not holds_the_only_state(directory, warm.hops)
         if is_outgrown or (warm.if_idle and is_busy(directory, warm.hops, running)):
@@ -148,7 +154,8 @@ class RouteChooser:
             return fastest
         arith = directory.members[fastest.hops[0].node_id].advert.offer.arith
         unwell = {node for node, member in directory.members.items() if member.last_resort or member.health.yielding}
-        avoid = space.full_nodes() | unwell | (directory.members.keys() - space.loads.keys())  # these have not answered
+        # Nodes that have not reported their KV usage are avoided too.
+        avoid = space.full_nodes() | unwell | (directory.members.keys() - space.loads.keys())
         free = self._planner.replace(directory, spec.digest, spec.whole, avoid=avoid, arith=arith, now=now)
         work = len(request.prompt), request.max_tokens, self._planner.running
         if free and expected_s(directory, free, *work) <= _MOST_SLOWING * expected_s(directory, fastest.hops, *work):
@@ -156,10 +163,11 @@ class RouteChooser:
         return fastest
 
     def _if_usable(self, spec: ModelSpec, begun: Route) -> PlannedRoute | None:
-        """Return a route that has state of the request, if it is still usable."""
+        """Return the route ``begun``, which has KV state for the request, or None if it is no longer usable."""
         if not begun or (begun[0].layers.start, begun[-1].layers.end) != (0, spec.num_layers):
             return None
-        if any(one.layers.end != other.layers.start for one, other in pairwise(begun)):  # a peer may have named it
+        # Check for gaps, since the route may have come from a peer.
+        if any(one.layers.end != other.layers.start for one, other in pairwise(begun)):
             return None
         directory = self._roster.directory
         for hop in begun:
@@ -212,7 +220,7 @@ class RouteChooser:
     def _wait_or_raise(
         self, spec: ModelSpec, wait: RouteWait, gap: StageUnavailable, now: float, *, proven_by: float
     ) -> None:
-        """Return if the missing layers are worth waiting for, else raise why not."""
+        """Return normally if the missing layers are worth waiting for, and otherwise raise the request's error."""
         left_s = wait.left_s()
         replicas = DirectoryReplicas(self._planner, self._roster.current, spec.digest)
         pending = any(replicas.pending(layers) for layers in gap.missing)

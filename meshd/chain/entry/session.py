@@ -140,7 +140,7 @@ class Session:
         self._hedge_timer = HedgeTimer(now)
         self._timings = HopTimings()
 
-    # --- properties ---
+    # --- properties ---------------------------------------------------------------------------------------------------
 
     @property
     def route(self) -> Route:
@@ -210,7 +210,7 @@ class Session:
         """Return the measured time per layer of each node on the current route."""
         return self._timings.paces(self.route, head_layers)
 
-    # --- events ---
+    # --- events -------------------------------------------------------------------------------------------------------
 
     def start(self, now: float) -> list[Effect]:
         """Start the request, by querying all hops' prefix caches if that is worthwhile, or else sending the first steps."""
@@ -480,7 +480,7 @@ class Session:
         transcripts = self._caches.finish_chat(self._current) if is_exact else []
         return [*transcripts, *self._contacts.end_all(self._attempts.number)]
 
-    # --- prefix cache lookup ---
+    # --- prefix cache lookup ------------------------------------------------------------------------------------------
 
     def _ask_caches(self, hops: Iterable[Hop], now: float) -> list[Effect]:
         number = self._attempts.next_number()
@@ -573,7 +573,7 @@ class Session:
         step = self._steps.step(number, found.route, self._window.acked, 0, PREPARE_S)
         return [*self._contact(found.route, now), Send(found.route[0].node_id, step)]
 
-    # --- node failures ---
+    # --- node failures ------------------------------------------------------------------------------------------------
 
     def _lose(self, nodes: set[NodeId], why: LossReason, reporter: NodeId, now: float) -> list[Effect]:
         """Mark all attempts through ``nodes`` dead; fail over if needed."""

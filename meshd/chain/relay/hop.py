@@ -1,24 +1,24 @@
-"""The state machine of one hop: what a node does for one layer range of one session. Pure.
+"""The state machine of one hop: a node's work on one layer range of one session.
 
-Owns the order of work (one computation at a time, steps in order), the requests for missing rows, and the newest attempt. It is
-independent of the route beyond the next hop, text, clocks and sockets. It never changes a route or abandons a session: a hop that
-cannot continue only sends `Lost` to the entry.
+It orders the work (one computation at a time, steps in sequence), requests missing rows, and tracks the newest attempt.
+It is independent of text, clocks, sockets and the route beyond the next hop. It never changes a route or abandons a
+session: a hop that cannot continue only sends `Lost` to the entry node.
 
 Invariants:
 
-* A step is ignored unless its (attempt, seq) exceeds the last one's. A later attempt supersedes all queued work, because the
-  entry re-sends what it still needs.
-* Prompt rows that come again are not computed again: their results are in the boundary log. So a hop's work during a hiccup, or
-  while the next one is replaced, is not lost.
-* A step that starts beyond the held rows blocks the queue while a `Need` fetches the gap from its sender. Later steps wait too,
-  so prompt chunks in flight are not sent twice.
-* A `Need` from downstream is answered from the boundary log, whatever its attempt. So a replacement can be filled while the old
-  route runs. A short log is first filled from upstream, recursively up to the entry's ids.
-* ``have`` is out of date by at most one eviction, which the engine's NeedRows corrects. Draft rows count only after a step
-  confirms them (`HeldSteps`).
-* A speculative step runs only on the very guesses that it names, and never fetches rows: boundary logs may hold other guesses.
-  The exit knows which token it drew, so it runs no step that begins with another.
-* Nothing here waits for the guesses that follow a reply (`Step.first_drafts`), so their loss costs only time.
+* A step is ignored unless its (attempt, seq) exceeds the last one's. A later attempt supersedes all queued work,
+  because the entry node resends what it still needs.
+* Repeated prompt rows are served from the boundary log (the hop's saved outputs). So work done during a brief outage,
+  or while the next hop is replaced, is not lost.
+* A step that starts beyond the held rows blocks the queue while a `Need` fetches the gap from its sender. Later steps
+  wait too, so prompt chunks in flight are not sent twice.
+* A `Need` from downstream is served from the boundary log, whatever its attempt, so a replacement can catch up while
+  the old route runs. A short log is first refilled from upstream, recursively up to the entry node's token ids.
+* ``have`` is out of date by at most one eviction, which the engine's NeedRows corrects. Draft rows count only after a
+  step confirms them (`HeldSteps`).
+* A speculative step runs only on top of exactly the drafts that it lists. It never fetches rows, because boundary logs
+  may hold other drafts. The exit stage skips any such step that does not start with the token that it sampled.
+* Nothing waits for the drafts that follow a reply (`Step.first_drafts`), so losing them only costs time.
 
 Times are monotonic seconds.
 """
@@ -75,7 +75,7 @@ class HeldSteps:
     def __init__(self) -> None:
         self.have = 0
         self.sure = 0
-        self._guess: tuple[int, ...] = ()  # ids of the last step's guesses; they end at ``have``
+        self._guess: tuple[int, ...] = ()  # These are the last step's draft tokens, which end at position ``have``.
 
     def reaches(self, step: Step) -> bool:
         """True if all rows before the step's start are held and correct. Discards wrong ones."""
@@ -94,9 +94,9 @@ class HeldSteps:
         return same and self.sure <= step.start <= self.have
 
     def confirmed(self, ids: bytes) -> int:
-        """Return how many of the held positions agree with the final ``ids`` (int32).
+        """Return how many of the held positions match the committed ``ids`` (int32).
 
-        No step follows an answer's last window to confirm it.
+        This is needed because no later step confirms the last draft tokens of a response.
         """
         drafts = self._guess[len(self._guess) - (self.have - self.sure) :]
         return self.sure + same_ids(struct.pack(f"<{len(drafts)}i", *drafts), ids[4 * self.sure :])
@@ -107,7 +107,7 @@ class HeldSteps:
         self.sure = step.end - len(step.guess)
 
     def filled(self, end: int) -> None:
-        """Record a computed fill: its rows are final, and later rows are gone."""
+        """Record that missing rows were recomputed up to ``end``. They are committed, and later rows are discarded."""
         self.have = self.sure = end
         self._guess = ()
 
@@ -120,17 +120,20 @@ class HeldSteps:
 
 # --- one session ------------------------------------------------------------------------------------------------------
 
-MAX_QUEUE: Final = 64  # steps that wait at one hop
-MAX_OWED: Final = 8  # needs from downstream that wait for a fill from upstream
-FILL_ROWS: Final = 256  # rows in one Fill
-NEED_ROWS: Final = 16 * FILL_ROWS  # per Need: its fills are sent at once and must fit the send queue
-NEED_BYTES: Final = 32 << 20  # of one Need, and of the fills that wait when the next is sent; one fill may have more
-_SLOW_BYTES_PER_S: Final = 2 << 20  # of poor Wi-Fi: a Need is not repeated while its first fill may be under way there
-NEED_AGAIN_S: Final = 1.0  # first retry of an unanswered Need; exponential backoff
+MAX_QUEUE: Final = 64
+MAX_OWED: Final = 8  # At most this many downstream `Need` requests can wait for rows from upstream.
+FILL_ROWS: Final = 256  # One `Fill` message carries at most this many token positions.
+# One `Need` asks for at most this many rows, since they are all sent at once and must fit the send queue.
+NEED_ROWS: Final = 16 * FILL_ROWS
+# This caps both the size of one `Need` and the backlog at which the next is sent. A single `Fill` may exceed it.
+NEED_BYTES: Final = 32 << 20
+# The first retry timeout of a `Need` assumes this bandwidth, which is that of poor Wi-Fi.
+_SLOW_BYTES_PER_S: Final = 2 << 20
+NEED_AGAIN_S: Final = 1.0  # An unanswered `Need` is first retried after this delay, and then with exponential backoff.
 
 
 def fill_pieces(need: Need, spans: Spans) -> list[tuple[int, int]]:
-    """The start and length of each fill. They end on a fixed grid, because a block that is cut would round differently."""
+    """Return the start and length of each `Fill`. They are grid-aligned, since a split block would round differently."""
     grid = range(need.have - need.have % FILL_ROWS + FILL_ROWS, need.upto, FILL_ROWS)
     edges = {need.have, *(min(cut_after(spans, edge), need.upto) for edge in grid), need.upto}
     return [(start, end - start) for start, end in pairwise(sorted(edges))]
@@ -152,9 +155,10 @@ class _Queued(Struct, frozen=True):
 
 @dataclass(slots=True)
 class _Want:
-    """The progress of a request to the previous hop or the entry for missing rows.
+    """The progress of a request to the previous hop or the entry node for missing rows.
 
-    The next fill must start at ``next``. Rows before ``asked`` were requested. ``since``: time of the last fill or first request.
+    The next `Fill` must start at ``next``, and rows before ``asked`` have been requested. ``since`` is the time of the
+    last `Fill`, or of the first request.
     """
 
     key: tuple[int, int]
@@ -178,44 +182,52 @@ class HopSession:
         """
         self.session = step.session
         self.layers = step.layers
-        self.stage = step.plan.route[0]  # tells which of this node's engines computes it
+        self.stage = step.plan.route[0]  # This identifies the local engine that runs the hop.
         self.entry = step.plan.entry
-        self.upstream = source  # fallback path for replies
-        self.attempt = -1  # the newest one seen
-        self.windows = False  # reported to the entry as `Trace.windows`
-        self.row_bytes = 0  # of the model's hidden state, at most
-        self.others = 0  # and as `Trace.others`
-        self.transcript = Transcript()  # the session's ids, under which its state is cached
-        self.standbys: Route = ()  # where its copies are; the entry learns of each change
-        self.copy_ends = 0  # how many positions a `TakeOver` may find, until that was tried
-        self._announced: Route = ()  # the standbys that the entry was last told of
-        self._restoring: int | None = None  # the ticket of a `TakeOver`
-        self._copied = 0  # positions restored from a copy since the last reply
-        self._guide: Guide | None = None  # at the exit: the latest one, whole
+        self.upstream = source  # Replies go through this node if the entry node is unreachable.
+        self.attempt = -1  # This is the newest attempt seen.
+        self.windows = False  # This is True if the engine is batch-invariant (`Trace.windows`).
+        self.row_bytes = 0  # This is the maximum size of one token's hidden state.
+        self.others = 0  # This counts the node's other sessions (`Trace.others`).
+        self.transcript = Transcript()  # The session's tokens are the key under which its state is cached.
+        self.standbys: Route = ()  # These nodes hold the replicated KV cache. Changes are reported to the entry node.
+        # This many positions may be restorable from a replicated KV cache. It is reset after one try.
+        self.copy_ends = 0
+        self._announced: Route = ()  # These standbys were last reported to the entry node.
+        self._restoring: int | None = None  # This is the ticket of the pending `TakeOver`, if any.
+        self._copied = 0  # This counts the positions restored from a replicated KV cache since the last reply.
+        self._guide: Guide | None = None  # The exit stage keeps the latest complete sampling guide here.
         self._self = self_id
-        self._held = HeldSteps()  # the positions that the engine has computed
-        self._stepped_from = math.inf  # the first position that it has computed in a step, rather than found cached
-        self._origin = step.plan.origin  # the layers of the hop before; None if the entry sends the ids
-        self._next: NodeId | None = None  # the node of the next hop; None at the exit
-        self._last = (-1, -1)  # the attempt and number of the newest step with rows that has arrived
-        self._voided = (-1, -1)  # speculative steps up to this one are dropped
-        self._drawn: tuple[int, int] | None = None  # at the exit: the position and id that continue its last step
-        self._latest = step  # the latest step with rows
-        self._queue: deque[_Queued] = deque()  # steps that wait for their turn
-        self._fills: deque[Fill] = deque()  # missing rows that have arrived and are computed first
-        self._running: tuple[int, _Queued | Fill] | None = None  # what the engine computes, with its ticket
-        self._guessing: tuple[int, _Queued] | None = None  # the ticket of a run for further guesses, and their step
-        self._filling: Fill | None = None  # the missing rows in that run, which a step may have before its own
-        self._want: _Want | None = None  # rows that are awaited from upstream
-        self._owed: list[tuple[Need, NodeId]] = []  # rows that others need and that are not here yet
-        self._reads: dict[int, tuple[Need, NodeId]] = {}  # running reads of the boundary log, by ticket
+        self._held = HeldSteps()  # This tracks the positions that the engine has computed.
+        # This is the first position that was computed by a step rather than taken from the cache.
+        self._stepped_from = math.inf
+        self._origin = step.plan.origin  # These are the previous hop's layers, or None for the first hop.
+        self._next: NodeId | None = None  # This is the next hop's node, or None on the exit stage.
+        self._last = (-1, -1)  # This is the (attempt, seq) of the newest non-empty step received.
+        self._voided = (-1, -1)  # Speculative steps up to this (attempt, seq) are dropped.
+        # The exit stage keeps the position and id of its last sampled token here.
+        self._drawn: tuple[int, int] | None = None
+        self._latest = step  # This is the latest non-empty step.
+        self._queue: deque[_Queued] = deque()  # These steps are waiting to run.
+        self._fills: deque[Fill] = deque()  # Missing rows that have arrived are computed before queued steps.
+        # This is the ticket and the work item that the engine is computing.
+        self._running: tuple[int, _Queued | Fill] | None = None
+        # This is the ticket of a pending MTP drafting run, and the step that requested it.
+        self._guessing: tuple[int, _Queued] | None = None
+        # The current engine run includes these missing rows, possibly followed by a step's own.
+        self._filling: Fill | None = None
+        self._want: _Want | None = None  # This is the outstanding request for rows from upstream.
+        # These downstream requests are waiting for rows that this hop does not have yet.
+        self._owed: list[tuple[Need, NodeId]] = []
+        self._reads: dict[int, tuple[Need, NodeId]] = {}  # Pending reads of the boundary log are keyed by ticket.
         self._tickets = tickets
-        self._filled = 0  # rows computed again since the last reply
-        self._reported_loss: tuple[int, NodeId] | None = None  # the attempt and node of the last `Lost`
+        self._filled = 0  # This counts the tokens replayed since the last reply.
+        # The attempt and node of the last `Lost` are kept to avoid duplicate reports.
+        self._reported_loss: tuple[int, NodeId] | None = None
 
     @property
     def have(self) -> int:
-        """How many positions this hop's engine holds, guesses included."""
+        """The number of positions that this hop's engine holds, including draft tokens."""
         return self._held.have
 
     @property
@@ -235,7 +247,7 @@ class HopSession:
 
     @property
     def reserved(self) -> int:
-        """The tokens that its latest step asked the engine to reserve."""
+        """The number of KV cache tokens that the latest step asked the engine to reserve."""
         return self._latest.reserve_tokens
 
     @property
@@ -245,12 +257,12 @@ class HopSession:
 
     @property
     def computing(self) -> bool:
-        """True while the engine has a run of this hop."""
+        """Whether the engine is working on a call from this hop."""
         return self._running is not None or self._restoring is not None
 
     @property
     def takes_over(self) -> bool:
-        """True while it waits for a `TakeOver`."""
+        """Whether the hop is waiting for its replicated KV cache to be restored (`TakeOver`)."""
         return self._restoring is not None
 
     @property
@@ -268,7 +280,8 @@ class HopSession:
             return []
         if step.guide is not None and len(step.plan.route) == 1:
             guide = step.guide
-            if step.speculative:  # it names the ids up to its first row anyway
+            # A speculative step already carries the ids up to its first row, so its guide omits them.
+            if step.speculative:
                 guide = structs.replace(guide, ids=(*step.recent, *step.guess[: step.start - step.final + 1]))
             self._guide = guide.after(self._guide)
             if self._guide is None:
@@ -289,7 +302,7 @@ class HopSession:
         return self._go(now)
 
     def void(self, void: Void, now: float, *, abort: bool) -> list[Effect]:
-        """Drop the speculative steps that follow a wrong guess; with ``abort``, also one that the engine has."""
+        """Drop the speculative steps that follow a rejected draft. With ``abort``, also cancel a running one."""
         self._voided = max(self._voided, (void.attempt, void.seq))
         self._queue = deque(item for item in self._queue if not self._is_void(item.step))
         step = self._running_step
@@ -300,7 +313,7 @@ class HopSession:
         return [aborted, *self._settle_owed(now), *self._go(now)]
 
     def begun(self, have: int) -> None:
-        """Record that the engine began this session with ``have`` final positions of its prompt, before any step."""
+        """Record that the engine opened this session with ``have`` cached prompt positions."""
         self._held.filled(have)
 
     def fill(self, fill: Fill, now: float) -> list[Effect]:
@@ -309,7 +322,7 @@ class HopSession:
         if want is None or (fill.attempt, fill.seq) != want.key or fill.start != want.next:
             return []
         want.next = fill.end
-        # Adapt the timeout, or a slow link would carry the rest repeatedly.
+        # Adapt the timeout, so that a slow link does not cause repeated retransmissions.
         want.wait_s = max(NEED_AGAIN_S, 2.0 * (now - want.since))
         want.since, want.again_at = now, now + want.wait_s
         self._fills.append(fill)
@@ -321,7 +334,7 @@ class HopSession:
 
     @property
     def prefill_rows(self) -> int:
-        """The rows of a prompt that this hop has in the engine now."""
+        """The number of prompt tokens that the engine is currently computing for this hop."""
         running = self._running_step
         return running.n if running and running.start < running.plan.prompt_len else 0
 
@@ -338,7 +351,7 @@ class HopSession:
             phase = Phase.SENT if key <= self._last else Phase.UNSEEN
         return Progress(self.session, attempt, seq, self.layers, phase, self.have)
 
-    # --- the engine's answers -----------------------------------------------------------------------------------------
+    # --- engine results -----------------------------------------------------------------------------------------------
 
     def computed(self, ticket: int, ran: Ran, now: float) -> list[Effect]:
         """Handle the finished run of ``ticket``: pass its result on, and start what can run next."""
@@ -360,13 +373,13 @@ class HopSession:
     def _done(self, item: _Queued, ran: Ran, now: float) -> list[Effect]:
         """Pass a step's result on, and start what can run next."""
         effects: list[Effect] = []
-        if self._queue and self._queue[0] is item:  # else: superseded while it ran
+        if self._queue and self._queue[0] is item:  # Otherwise the step was superseded while it ran.
             self._queue.popleft()
             effects = [*self._pass_on(item, ran, now), *self._guess_on(item, ran)]
         return [*effects, *self._settle_owed(now), *self._go(now)]
 
     def guessed(self, ticket: int, ran: Ran) -> list[Effect]:
-        """Send the draft head's further guesses to the entry. It goes on guessing unless a step has come."""
+        """Send the MTP head's additional draft tokens to the entry node, and keep drafting unless a step has arrived."""
         if self._guessing is None or self._guessing[0] != ticket or not ran.drafts:
             return []
         _, item = self._guessing
@@ -375,7 +388,7 @@ class HopSession:
         return [Send(self.entry, reply, item.source), *([] if self.computing else self._guess_on(item, ran))]
 
     def _guess_on(self, item: _Queued, ran: Ran) -> list[Effect]:
-        """Ask the draft head for the next guesses that a step wants beyond those of ``ran``, if the engine has one."""
+        """Ask the engine's MTP head, if any, for the draft tokens that the step requested beyond those in ``ran``."""
         step, plan = item.step, item.step.plan
         drafts = min(step.drafts, len(ran.drafts) + step.draft_width)
         self._guessing = None
@@ -389,9 +402,9 @@ class HopSession:
         return [Compute(self.session, self.layers, ticket, run)]
 
     def restored(self, ticket: int, have: int, now: float) -> list[Effect]:
-        """Continue after the engine has restored ``have`` positions from the session's copy; 0 means that it failed.
+        """Continue after the engine restored ``have`` positions from the replicated KV cache (0 on failure).
 
-        A `Need` fills the rest.
+        The remaining positions are requested from upstream.
         """
         if ticket != self._restoring:
             return []
@@ -440,8 +453,8 @@ class HopSession:
         return [self._lost(attempt, why, detail, passing=passing)]
 
     def preempted(self) -> list[Effect]:
-        """Tell the entry that this hop's state goes to an earlier session."""
-        if self.attempt < 0:  # it was only being prepared
+        """Report to the entry node that a higher-priority session has preempted this hop."""
+        if self.attempt < 0:  # The hop was only being prepared, so no attempt depends on it.
             return []
         return [self._lost(self.attempt, LossReason.FULL, "preempted by an earlier request", passing=True)]
 
@@ -471,7 +484,7 @@ class HopSession:
         if len(self._owed) < MAX_OWED:
             self._owed.append((need, source))
         if self.computing:
-            return []  # its outcome shows where the log really ends
+            return []  # Wait for the running computation, whose result shows where the log really ends.
         self._held.lost(have)
         return self._settle_owed(now)
 
@@ -490,12 +503,10 @@ class HopSession:
         self._stepped_from = math.inf
         return [*self._settle_owed(now), *self._go(now)]
 
-    # --- the world ----------------------------------------------------------------------------------------------------
+    # --- links and timers ---------------------------------------------------------------------------------------------
 
     def unreachable(self, node: NodeId, why: LossReason, attempt: int | None = None) -> list[Effect]:
-        """Handle a link to ``node`` that broke or could not be made (``attempt``: while a step of that attempt was being
-        sent).
-        """
+        """Handle a failed link to ``node``. ``attempt`` is set if it failed while sending a step of that attempt."""
         mark = self.attempt if attempt is None else attempt
         if node != self._next or mark < self.attempt or self._reported_loss == (mark, node):
             return []
@@ -503,11 +514,11 @@ class HopSession:
         return self._next_lost(node, mark, why)
 
     def reconnected(self, node: NodeId) -> list[Effect]:
-        """Handle a replaced connection to ``node``: the entry sends again what may be lost with it."""
+        """Report a replaced connection to ``node``, so that the entry node resends any lost messages."""
         return self._next_lost(node, self.attempt, LossReason.RESET, passing=True)
 
     def _next_lost(self, node: NodeId, attempt: int, why: LossReason, *, passing: bool = False) -> list[Effect]:
-        """Report ``node`` to the entry, if the next hop is there."""
+        """Report ``node`` as lost to the entry node, if it runs the next hop."""
         if node != self._next:
             return []
         lost = Lost(self.session, attempt, node, self._latest.plan.route[1].layers, why, passing=passing)
@@ -530,7 +541,7 @@ class HopSession:
         return self._want.again_at if self._want else math.inf
 
     def supersede(self, attempt: int) -> None:
-        """Drop the work that waits for earlier attempts. What is computed stays."""
+        """Drop the queued work of earlier attempts, but keep the computed state."""
         self.attempt = attempt
         self._announced = ()
         self._queue.clear()
@@ -539,7 +550,7 @@ class HopSession:
         self._want = None
         self._filled = 0
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _adopt(self, item: _Queued) -> None:
         """Take the upstream and next hop from a step with rows."""
@@ -581,7 +592,7 @@ class HopSession:
         return effects
 
     def _is_repeated(self, step: Step) -> bool:
-        """Whether this hop has computed a step's rows of the prompt before, and need draw no token from them."""
+        """Return whether this hop has already computed the step's prompt tokens, and need not sample from them."""
         draws = len(step.plan.route) == 1 and step.emit > 0
         is_held = self._stepped_from <= step.start and step.end <= min(self.final, step.plan.prompt_len)
         return is_held and not draws
@@ -593,7 +604,7 @@ class HopSession:
         return ReadLog(self.session, self.layers, ticket, item.step.start, item.step.end)
 
     def _joins_step(self, fill: Fill) -> bool:
-        """Whether a fill goes into one run with the step that waits for it. From the disk, each run reads all weights."""
+        """Return whether to batch missing rows with the waiting step. On a spare, every run reads all weights from disk."""
         if not (self.stage.from_disk and self._queue) or self._fills:
             return False
         step = self._queue[0].step
@@ -691,7 +702,7 @@ class HopSession:
         hold_ms = (now - item.arrived) * 1000.0
         trace = Trace(ran.compute_ms, hold_ms, self._filled, self.windows, self._copied, standbys, self.others)
         trail = (*step.trail, trace)
-        if step.emit:  # the entry reads the counts from the reply that brings a token
+        if step.emit:  # Reset the counts only now, because the entry node reads them from replies that carry a token.
             self._filled = self._copied = 0
         if len(step.plan.route) == 1:
             reply = Reply(
@@ -751,7 +762,7 @@ class HopSession:
 
     def _ask_upstream(self, want: _Want, now: float) -> list[Effect]:
         want.again_at = now + want.wait_s
-        if want.next >= want.upto:  # the rows turned out to be held in the meantime
+        if want.next >= want.upto:  # The missing rows have become available in the meantime.
             self._want = None
             return self._go(now)
         fills = max(1, NEED_BYTES // max(1, FILL_ROWS * self.row_bytes))
@@ -775,6 +786,7 @@ class HopSession:
         self._owed = [(need, source) for need, source in self._owed if need.upto > self.have]
         if self._owed and self._want is None:
             need = self._owed[0][0]
-            self._held.lost(self._held.sure)  # fills must not build on drafts
+            # Discard unconfirmed drafts, because replayed rows must not build on them.
+            self._held.lost(self._held.sure)
             effects += self._want_rows((need.attempt, need.seq), self.upstream, self._origin, need.upto, now)
         return effects

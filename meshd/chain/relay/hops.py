@@ -1,21 +1,22 @@
-"""The hop table of a node: dispatches messages, refuses steps and expires sessions. Pure.
+"""A node's table of hops: dispatches messages, rejects invalid steps and expires sessions.
 
-Owns every `HopSession` and validates steps (model digest, range, engine generation, addressee). A session ends on the entry's
-`End`, after 60 s of silence, or 30 s after its entry was seen to die. Ended ids are kept as tombstones, so a late message cannot
-revive a session. Times are monotonic seconds.
+It owns every `HopSession` and validates steps (model digest, layer range, engine generation, addressee). A session ends
+on the entry node's `End`, after 60 s of silence, or 30 s after its entry node failed. Ended ids are kept as tombstones,
+so a late message cannot revive a session. This module is pure, and times are monotonic seconds.
 
-A session is *abandoned* if its entry died or was silent for `QUIET_S`. A live entry sends a step or an `Ask` more often.
-Abandoned sessions are evicted on demand:
+A session is *abandoned* if its entry node failed or was silent for `QUIET_S`; a live one sends a step or an `Ask` more
+often. Abandoned sessions are evicted on demand:
 
-1. A new request, which may be a retry, ends the sessions of dead entries, and the engine caches their prompts. Sessions
-   whose transcript has a part of the answer stay for a resume.
-2. When slots or engine memory run out, the session that was silent longest goes first.
+1. A new request, which may be a retry, ends the sessions of failed entry nodes, and the engine caches their prompts.
+   Sessions whose transcript includes generated tokens are kept for a resume.
+2. When slots or engine memory run out, the session that has been silent longest is evicted first.
 
-Live sessions share memory by *wound-wait* (Rosenkrantz et al., 1978), in the order of their ranks (`request_limit.py`). A session
-that the engine refuses preempts the last of those after it, which loses its state here and is computed again later. If only
-earlier ones hold memory, it is sent to look for another replica, and then waits here. Nobody after it begins meanwhile. A session
-thus waits only for earlier ones, at every hop alike, so the first always goes on: there is no deadlock and no livelock. Slots are
-preempted in the same order. Sessions without a rank come from released nodes: they neither wait, preempt nor are preempted.
+Live sessions share memory by *wound-wait* (Rosenkrantz et al., 1978), with their ranks as priorities
+(`request_limit.py`). A session that runs out of memory preempts the lowest-priority session below it, whose state is
+recomputed later. If only higher-priority sessions hold memory, it first tries other replicas and then queues here, and
+no lower-priority session starts meanwhile. All hops use the same order, so the top session always makes progress,
+without deadlock or livelock. Slots are preempted in the same order. Sessions from older releases have no rank, and
+never wait, preempt or get preempted.
 """
 
 from __future__ import annotations
@@ -66,9 +67,9 @@ class HeldLayers(Struct, frozen=True):
     digest: str
     layers: LayerRange
     generation: int
-    windows: bool = False  # rows computed together equal rows computed one by one
-    kv_tokens: int = 0  # `EngineInfo.kv_tokens`
-    row_bytes: int = 0  # of the hidden state, at most
+    windows: bool = False  # This is True if results do not depend on how tokens are batched.
+    kv_tokens: int = 0  # This is the KV cache capacity (`EngineInfo.kv_tokens`).
+    row_bytes: int = 0  # This is the maximum size of one token's hidden state.
 
 
 class LoggedRows(Struct, frozen=True):
@@ -94,10 +95,10 @@ class Kept(Struct, frozen=True):
     """The outcome of opening a session: the engine began it with ``have`` cached positions."""
 
     have: int
-    foreign: NodeId | None = None  # a node of another arithmetic that computed some of them
-    parted_at: int = 0  # an earlier prompt was the same up to there, but left no checkpoint
-    crowded: int = 0  # positions of a running session that it lacked the memory to take
-    lost: str = ""  # as in `Reuse`
+    foreign: NodeId | None = None  # If set, this node computed some of the positions with different numerics.
+    parted_at: int = 0  # An earlier prompt matched up to this position, but left no checkpoint there.
+    crowded: int = 0  # A running session had this many matching positions, but there was no memory to copy them.
+    lost: str = ""  # This is the reason for a cache miss, as in `Reuse`.
 
 
 Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
@@ -115,7 +116,8 @@ class _SessionHops:
         self.hear(now)
         self.transcript = Transcript()
         self.hops: dict[LayerRange, HopSession] = {}
-        self.begun: dict[LayerRange, int] = {}  # cached prompt positions, until the first step
+        # This holds each range's cached prefix length until its first step arrives.
+        self.begun: dict[LayerRange, int] = {}
 
     def hear(self, now: float) -> None:
         """Postpone the session's expiry, because a message came."""
@@ -133,30 +135,31 @@ class _SessionHops:
         return any(self.begun.values()) or any(hop.have for hop in self.hops.values())
 
     def computed(self) -> Computed | None:
-        """Return the tokens and positions that the engine may keep in its prefix cache; None: the requested prompt."""
+        """Return the tokens and positions that the engine may keep in its prefix cache, or None for just the prompt."""
         known = self.transcript
         if known.foreign:
             return Computed()
         has_read_prompt = all(0 < known.prompt_len <= min(known.end, hop.final) for hop in self.hops.values())
-        if not self.hops or not (known.chat or has_read_prompt):  # a hop that took over was never given the prompt
+        # After a failover, the hop may never have received the prompt's tokens.
+        if not self.hops or not (known.chat or has_read_prompt):
             return None
         final = tuple((layers, hop.reusable) for layers, hop in self.hops.items())
         return Computed(known.tenant, known.ids, known.prompt_len, known.answers, final)
 
 
 def _rest_spares(state: _SessionHops, step: Step) -> None:
-    """Stop the work of the spares that a new attempt goes without. It would only take this node's time."""
+    """Drop the queued work of spares that the new attempt no longer uses."""
     for hop in state.hops.values():
         if step.n and hop.stage.from_disk and 0 <= hop.attempt < step.attempt and hop.stage not in step.plan.route:
             hop.supersede(step.attempt)
 
 
 class HopTable:
-    """The table of all sessions' hops at this node.
+    """The table of all sessions' hops on this node.
 
-    ``held``, ``spares`` (by generation) and ``computing`` (sessions with a step in an engine, running or waiting) are set
-    by the engines' owner before each message, ``engine_tick`` before each `Ask`. Beyond either limit new sessions are
-    refused; those that run go on.
+    Before each message, the caller sets ``held``, ``spares`` (keyed by generation) and ``computing`` (the number of
+    sessions with a step in an engine). It sets ``engine_tick`` before each `Ask`. Beyond either limit, new sessions are
+    refused and running ones continue.
     """
 
     def __init__(self, self_id: NodeId, *, max_sessions: int = 256, max_computing: int = 256) -> None:
@@ -165,9 +168,10 @@ class HopTable:
         self.spares: Mapping[int, HeldLayers] = {}
         self.engine_tick = 0
         self.computing = 0
-        # The positions of a session that a takeover may find.
+        # This callback returns how many positions a failover could restore from the replicated KV cache.
         self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: 0
-        # Called with the tokens of a session that does not fit even alone. True if more memory is on its way.
+        # This callback requests memory for a session of the given length that does not fit even alone. It returns True
+        # if memory will be freed.
         self.reclaim: Callable[[int], bool] = lambda _tokens: False
         self.has_other_kv_type: Callable[[NodeId], bool] = lambda _node: False
         self.ended: Signal[[HopSession]] = Signal()
@@ -176,7 +180,8 @@ class HopTable:
         self._tickets = itertools.count(1)
         self._sessions: dict[SessionId, _SessionHops] = {}
         self._ended: OrderedDict[SessionId, int] = OrderedDict()
-        self._expected: dict[tuple[SessionId, NodeId], Transcript] = {}  # by session and entry, the oldest first
+        # Transcripts that precede their first step are keyed by session and entry node, oldest first.
+        self._expected: dict[tuple[SessionId, NodeId], Transcript] = {}
         self._queue = MemoryQueue()
 
     def __len__(self) -> int:
@@ -191,12 +196,12 @@ class HopTable:
         return state.hops.get(layers) if state else None
 
     def has_begun(self, session: SessionId) -> bool:
-        """Whether some hop of the session counts on state in an engine."""
+        """Return whether any hop of the session relies on state in an engine."""
         state = self._sessions.get(session)
         return state is not None and bool(state.hops or state.begun)
 
     def orphaned(self, session: SessionId) -> bool:
-        """Whether the session is here and its entry was seen to die."""
+        """Return whether the session exists here and its entry node has failed."""
         return session in self._sessions and self._sessions[session].orphaned
 
     @property
@@ -232,7 +237,8 @@ class HopTable:
                 hop = state.hops.get(message.origin) if state and message.origin else None
                 effects = hop.need(message, source) if hop else []
             case Void() if state is not None and source == state.entry:
-                for hop in state.hops.values():  # a run that waits for memory is not the engine's to withdraw
+                # Abort only if no run is queued for memory, since the engine cannot cancel those.
+                for hop in state.hops.values():
                     effects += hop.void(message, now, abort=not self._queue)
             case Transcribe() if state is not None and source == state.entry:
                 state.transcript.extend(message.tokens)
@@ -247,7 +253,8 @@ class HopTable:
 
     def settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
         """Handle the outcome of a `Begin`, `Compute` or `ReadLog`."""
-        if isinstance(job, Compute) and job.run.only_guesses:  # if the engine has failed, the next step finds out
+        # Drafting errors are ignored, since the next step detects a failed engine.
+        if isinstance(job, Compute) and job.run.only_guesses:
             hop = self.hop(job.session, job.layers)
             return hop.guessed(job.ticket, outcome) if hop and isinstance(outcome, Ran) else []
         if not isinstance(job, Compute) or job is not self._queue.trying:
@@ -300,9 +307,9 @@ class HopTable:
         return [effect for hop in state.hops.values() for effect in hop.reconnected(node)] if state else []
 
     def retire(self, session: SessionId, layers: LayerRange) -> None:
-        """End a hop whose KV state a resumed request or another hop takes over.
+        """End a hop whose KV state is taken over by a resumed request or another hop.
 
-        A step that is still on its way must not have it computed again.
+        Steps that are still in flight are ignored, so that they do not recompute the state.
         """
         state = self._sessions.get(session)
         if state is not None and (hop := state.hops.pop(layers, None)):
@@ -337,7 +344,7 @@ class HopTable:
             default=math.inf,
         )
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _expect(self, told: Transcribe, entry: NodeId) -> None:
         """Keep the transcript of a session that is about to come here from another node, until its first step."""
@@ -415,7 +422,8 @@ class HopTable:
             state.queues = step.plan.queues
             self._retire_overlapped(state, step)
             _rest_spares(state, step)
-        if state.transcript.answers and not step.plan.answers:  # a released node has computed its rows
+        # An older release computed these rows, so their numerics may differ.
+        if state.transcript.answers and not step.plan.answers:
             state.transcript.foreign = state.transcript.foreign or source
         held = self._held_for(step.plan.route[0])
         hop.windows = held is not None and held.windows
@@ -435,9 +443,9 @@ class HopTable:
                 self.retire(step.session, layers)
 
     def _other_kv_type(self, step: Step, source: NodeId) -> Hop | None:
-        """Return a hop before or after this one whose node has another KV type, at the first step of an attempt.
+        """On an attempt's first step, return an upstream or downstream hop with a different KV cache type.
 
-        Only an entry that knows no KV types plans such a route. It replaces that hop like any lost one.
+        Only an entry node that predates KV types plans such a route. It replaces that hop as if it had failed.
         """
         known = self.hop(step.session, step.layers)
         if known is not None and step.attempt <= known.attempt:
@@ -446,7 +454,7 @@ class HopTable:
         return next((hop for hop in (*before, *step.plan.route[1:]) if self.has_other_kv_type(hop.node_id)), None)
 
     def _change_engine(self, state: _SessionHops, step: Step) -> list[Effect]:
-        """End the hop of a step whose layers pass from this node's disk to its memory, or back. The next begins from a copy."""
+        """End a hop whose layers move between this node's disk and memory engines. Its successor restores replicated state."""
         hop = state.hops.get(step.layers)
         stage = step.plan.route[0]
         if hop is None or not step.n or step.attempt <= hop.attempt:
@@ -461,7 +469,7 @@ class HopTable:
         return self.spares.get(hop.generation) if hop.from_disk else self.held
 
     def _misfit(self, hop: Hop, digest: str) -> str:
-        """Why this node cannot be ``hop`` of any session; "" if it can."""
+        """Return why this node cannot serve ``hop``, or "" if it can."""
         held = self._held_for(hop)
         if held is None:
             return "this node holds no layers"
@@ -478,7 +486,7 @@ class HopTable:
     def _too_long(self, step: Step) -> str:
         """Return why the session exceeds this node's KV cache even alone, or "" if it may fit.
 
-        A part of the layers can hold more, and what was granted stays when the budget shrinks.
+        A subset of the layers can hold more tokens, and existing reservations remain valid when the budget shrinks.
         """
         held = self._held_for(step.plan.route[0])
         hop = self.hop(step.session, step.layers)
@@ -513,7 +521,7 @@ class HopTable:
             effects += self._forget(going)
         return effects
 
-    # --- when memory is short -----------------------------------------------------------------------------------------
+    # --- memory pressure ----------------------------------------------------------------------------------------------
 
     def _no_memory(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
         """Handle a run refused for lack of memory: evict an abandoned or lower-priority session and retry, or let it wait."""
@@ -563,7 +571,7 @@ class HopTable:
         return None
 
     def _preempt(self, session: SessionId) -> list[Effect]:
-        """End a session's hops and tell its entry. The caller has the engine forget it."""
+        """End a session's hops and notify its entry node. The caller must free the engine's state."""
         state, effects = self._sessions[session], list[Effect]()
         self.computing -= state.computing
         for hop in state.hops.values():
@@ -584,7 +592,7 @@ class HopTable:
     def _longest_silent(
         self, now: float, *, beside: _SessionHops | None = None, computing: bool = False
     ) -> list[SessionId]:
-        """The abandoned session that was silent longest, if there is one; ``computing``: of those with a step in the engine."""
+        """Return the longest-silent abandoned session, if any. With ``computing``, it must have a step in the engine."""
         silent = [
             (state.heard_at, session)
             for session, state in self._sessions.items()
@@ -604,7 +612,7 @@ class HopTable:
         return effects
 
     def _answer(self, ask: Ask, state: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
-        if state is None or not state.hops:  # one UNSEEN covers all of this node's ranges
+        if state is None or not state.hops:  # One UNSEEN reply covers all of this node's layer ranges.
             layers = self.held.layers if self.held else LayerRange(0, 1)
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return
@@ -614,7 +622,8 @@ class HopTable:
         for hop in state.hops.values():
             progress = structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick, backlog=backlog)
             if hop.layers in waiting:
-                # That is no stall, even if the engine idles: the earlier sessions have their own time limits.
+                # Waiting for memory is not a stall even if the engine is idle, since the sessions ahead have their own
+                # timeouts.
                 progress = structs.replace(progress, phase=Phase.QUEUED, tick=self.engine_tick + self._queue.turns)
             yield Send(source, progress)
 

@@ -32,7 +32,7 @@ from meshd.errors import BadRoute, StageUnavailable
 from meshd.status.coverage import missing
 from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
-# --- route signatures ---
+# --- route signatures -------------------------------------------------------------------------------------------------
 # Routes are identified by node names for display, and by node ids in statistics.
 
 
@@ -97,7 +97,7 @@ class Penalties:
         return frozenset(node for (_, node), until in self._until.items() if now < until)
 
 
-# --- pinned routes ---
+# --- pinned routes ----------------------------------------------------------------------------------------------------
 # A pinned route is one whose nodes the client specifies.
 
 
@@ -138,7 +138,7 @@ def _why_not(member: Member) -> str:
     return member.admission or ("its admission is pending" if member.admitted is None else "it was not admitted")
 
 
-# --- the routing table ---
+# --- the routing table ------------------------------------------------------------------------------------------------
 # These functions format the bandit's statistics as the rows of ``/v1/routing``.
 
 
@@ -354,7 +354,7 @@ class BanditPlanner:
                 self._decoding.record(key, tokens=tokens - 1, seconds=seconds - ttft_s, epoch=epoch, now=now)
                 self._routing_of(route.digest).paces.record(paces or {}, now)
 
-    # --- reporting and persistence ---
+    # --- reporting and persistence ------------------------------------------------------------------------------------
 
     def table(self, directory: Directory, names: Mapping[str, str], *, now: float | None = None) -> dict[str, Any]:
         """The body of ``/v1/routing``. ``names``: model names by digest. ``now`` defaults to the last call's."""
@@ -374,7 +374,7 @@ class BanditPlanner:
         """Load the route statistics that an earlier run saved, and mark them as stale."""
         self._stats.load(data, now)
 
-    # --- internals ---
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _routing_of(self, digest: str) -> _ModelRouting:
         return self._models.setdefault(digest, _ModelRouting(Paces(self._config["half_life_s"])))

@@ -203,7 +203,7 @@ def _ordered(found: list[Route], layer_ms: dict[NodeId, float]) -> list[Route]:
     return ordered
 
 
-# --- prior speeds ---
+# --- prior speeds -----------------------------------------------------------------------------------------------------
 # An unmeasured hop's speed is estimated from the member's advertised ``layer_ms_1``, its load, and its ratio of
 # measured to advertised speed. A route's prior is that of its slowest hop, the bottleneck under load. Missing or
 # invalid values count as `UNKNOWN_LAYER_MS`.

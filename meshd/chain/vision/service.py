@@ -313,7 +313,7 @@ class VisionService:
             self._children[module] = TextChild(self._nursery, f"meshd.chain.vision.{module}", arguments, self._log_line)
         return await self._children[module].call(wire.pack(request), shape, limit_s)
 
-    # --- shared helpers ---
+    # --- shared helpers -----------------------------------------------------------------------------------------------
 
     @property
     def _local(self) -> LocalModel:
