@@ -1,8 +1,8 @@
-"""Claims and holds: leases on taking a range and on staying on one.
+"""Claims and holds: leases for taking a layer range and for keeping one.
 
-A claim decides which node fills a gap that several see. Its owner renews it, and it expires ``claim_valid_s`` after it was last
-heard. It is void if progress stalls for ``stalled_s``, or its owner is suspect or has a newer run. Routing never counts claims as
-held layers.
+When several nodes see the same unserved layers, claims decide which of them loads the layers. The owner renews its
+claim, which expires ``claim_valid_s`` after it was last received. A claim is void if its progress stalls for
+``stalled_s``, or if its owner is suspect or has restarted. Routing never treats claimed layers as available.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from meshd.vocabulary import LayerRange, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A node's announcement that it is about to take a range.
+    """A node's announcement that it is about to load a layer range.
 
-    ``layers`` None withdraws. ``moving``: the owner leaves another range for it. ``progress`` 0 until loading begins.
+    Setting ``layers`` to None withdraws the claim. ``moving`` means that the node gives up another range for this one.
+    ``progress`` is 0 until loading begins.
     """
 
     node_id: NodeId
@@ -45,12 +46,12 @@ class ClaimBook:
         self._heard: dict[NodeId, _Heard] = {}
 
     def receive(self, claim: Claim, now: float) -> None:
-        """Store a claim from its owner. One of an older run changes nothing."""
+        """Store a node's claim, unless it is from an older epoch or engine generation."""
         known = self._heard.get(claim.node_id)
         if known is not None and (claim.epoch, claim.generation) < (known.claim.epoch, known.claim.generation):
             return
         if claim.layers is None:
-            # Kept, so that an older rumour of the same run still on its way does not bring the claim back.
+            # The withdrawal is stored, so that a delayed older gossip update cannot restore the claim.
             self._heard[claim.node_id] = _Heard(claim, now, now)
             return
         same = known is not None and known.claim.layers == claim.layers and known.claim.epoch == claim.epoch
@@ -76,10 +77,10 @@ class ClaimBook:
         ]
 
 
-# --- holds ------------------------------------------------------------------------------------------------------------
-# Before leaving layers, a node asks admitted replicas that cover them to stay for ``hold_s``. A replica grants the hold only if
-# it has the layers and is neither leaving nor asking. If both ask, the lower id wins and the other withdraws. A move needs every
-# answer, so two replicas of a range cannot both leave, even if messages are lost or late.
+# Before it unloads layers, a node asks admitted replicas of those layers for a hold: a promise to keep them for
+# ``hold_s``. A replica grants it only if it has the layers and is neither unloading them nor requesting a hold itself.
+# If both ask, the lower id wins and the other withdraws. A move needs every hold, so two replicas never both unload a
+# range, even if messages are lost or late.
 
 _MAX_GRANTS = 64
 
@@ -103,7 +104,7 @@ class Grants:
         return any(now < until for until in self._until.values())
 
     def end_used(self, replicas: Mapping[NodeId, LayerRange]) -> None:
-        """End the holds of nodes that serve other layers by now. Whoever leaves these next needs a hold of its own."""
+        """Release the holds of nodes that have finished moving. The next node to unload those layers needs its own hold."""
         for asker, layers in list(self._until):
             if asker in replicas and not replicas[asker].overlaps(layers):
                 del self._until[asker, layers]
@@ -120,7 +121,7 @@ class Grants:
 def whom_to_ask(
     leaves: Sequence[LayerRange], replicas: Mapping[NodeId, LayerRange]
 ) -> list[tuple[NodeId, LayerRange]] | None:
-    """Return admitted replicas that cover ``leaves``, each with its part, or None."""
+    """Return the replicas to ask for holds on ``leaves``, each with its subrange, or None if some layer has none."""
     asked: list[tuple[NodeId, LayerRange]] = []
     for part in leaves:
         at = part.start

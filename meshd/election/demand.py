@@ -1,7 +1,7 @@
-"""Tracks one model's demand and keep-alive at one node, and how long it is protected from eviction. Pure.
+"""Tracks one model's demand, keep-alive and eviction protection on one node.
 
-No clocks are compared. When a use of a model begins or ends, the entry gives it a number above all others in the room (a Lamport
-clock). The numbers order the models by their last use, and every node starts its keep-alive timer when it sees a new one.
+Nodes never compare wall clocks. When a use of a model begins or ends, the entry node assigns it a Lamport timestamp.
+The timestamps order models by last use, and every node restarts its keep-alive timer when it sees a new one.
 """
 
 from __future__ import annotations
@@ -12,35 +12,41 @@ from typing import Final
 
 from meshd.vocabulary import MAX_USED, Demand, Residence
 
-BUSY_S: Final = 3.0  # a model stays busy between close requests, so they change no advert
-BRIEF_S: Final = 0.2  # so long while another model waits, beyond its clients' usual pause
+# A model stays busy this long after a request, so that back-to-back requests do not change the advertisement.
+BUSY_S: Final = 3.0
+# While another model is waiting, a model stays busy only this long beyond its clients' usual gap between requests.
+BRIEF_S: Final = 0.2
 RECENT_S: Final = 60.0
-OVERDUE_S: Final = 2.0  # a short answer of another model ends before its memory is asked for
-SWITCH_S: Final = 3.0  # what a change of model costs beside the load, at most
+# A waiting request becomes overdue after this long, which lets another model finish a short response before it is
+# evicted.
+OVERDUE_S: Final = 2.0
+SWITCH_S: Final = 3.0  # This is the maximum overhead of switching models, excluding the load itself.
 LONGEST_TURN_S: Final = 120.0
 
 
 class ModelUsage:
-    """Tracks how much a model is wanted at this node.
+    """Tracks the demand for one model on this node.
 
-    ``demand``, ``used`` and ``keep_s`` are what this node advertises, as of the last `update`.
+    ``demand``, ``used`` and ``keep_s`` are the values to advertise, as of the last `update`.
     """
 
     def __init__(self, now: float) -> None:
         self.running = 0
-        self.waiting: list[float] = []  # since when each request has waited for the model to load
+        # These are the start times of the requests that are waiting for the model to load.
+        self.waiting: list[float] = []
         self.demand, self.used = Demand.KEPT, 0
         self.keep_s: float | None = None
         self.ended_at = -math.inf
         self._asked_s: float | None = None
-        self._newest = Residence()  # the last use in the room
+        self._newest = Residence()  # This is the model's most recent use anywhere in the room.
         self._idle_since = now
         self._busy_until = self._numbered_at = -math.inf
-        self._pause_s = 0.0  # between its last two requests, if it stayed busy in between
-        self._by_client = False  # its last use was a request, so the time since then is a client's pause
+        self._pause_s = 0.0  # This is the gap between the last two requests, if the model stayed busy in between.
+        # The last use was a client request, so the time since then counts as a gap between requests.
+        self._by_client = False
         self._expiry_ordered = False
-        self.asked = False  # somebody told the room to serve it, and it is not covered yet
-        self.dormant = False  # it is only listed, and nobody has used it since
+        self.asked = False  # A user asked the room to serve the model, and it is not fully loaded yet.
+        self.dormant = False  # The model is listed, but has not been used since.
 
     @property
     def expires(self) -> bool:
@@ -56,7 +62,7 @@ class ModelUsage:
         self.ended(keep_s, now)
 
     def ask(self) -> None:
-        """Record that the model was just asked for: it waits for memory as a request does."""
+        """Record that a user asked the room to serve the model. It then has the priority of a waiting request."""
         self.asked, self.dormant = True, False
 
     def served(self, now: float) -> None:
@@ -69,13 +75,13 @@ class ModelUsage:
         self.asked, self.dormant = False, True
 
     def began(self, now: float) -> None:
-        """Record that a request has come."""
+        """Record the start of a request."""
         if not self.running:
             self._pause_s = now - self.ended_at if self._by_client and now < self._busy_until else 0.0
         self.running += 1
 
     def finished(self, keep_s: float | None, now: float) -> None:
-        """Record that a request that `began` is over."""
+        """Record the end of a request that was registered with `began`."""
         self.running -= 1
         self.ended(keep_s, now)
 
@@ -92,15 +98,16 @@ class ModelUsage:
         self._by_client = True
 
     def left_s(self, default_s: float, now: float) -> float:
-        """Seconds until the keep-alive is over."""
+        """Return the seconds until the keep-alive expires."""
         if self._busy(now):
             return default_s if self._asked_s is None else self._asked_s
         return self._idle_since + (default_s if self._newest.keep_s is None else self._newest.keep_s) - now
 
     def update(self, others: Iterable[Residence], clock: int, default_s: float, now: float, *, rival: bool) -> None:
-        """Work out the demand to advertise now.
+        """Recompute the demand to advertise.
 
-        ``others``: this model at the peers. ``clock``: the highest ``used`` of any model. ``rival``: another one waits.
+        ``others`` is this model's state on the peers. ``clock`` is the highest ``used`` timestamp of any model.
+        ``rival`` means that another model is waiting to load.
         """
         if rival:
             self._busy_until = min(self._busy_until, self.ended_at + 1.25 * self._pause_s + BRIEF_S)
@@ -109,7 +116,8 @@ class ModelUsage:
             active is Demand.BUSY and self.demand is not active,
             active is None and self.demand >= Demand.BUSY,
         )
-        # A rival ends all recent uses at once. Those that have only just got their numbers keep them, and so their order.
+        # A waiting model ends all busy periods at once. Models with a fresh timestamp keep it, which preserves their
+        # LRU order.
         if begins or (ends and (now - self._numbered_at >= BUSY_S or not rival or self.keep_s != self._asked_s)):
             self.used, self.keep_s = min(max(clock, self._newest.used) + 1, MAX_USED), self._asked_s
             self._numbered_at = now
@@ -135,11 +143,12 @@ class ModelUsage:
 
 
 class ModelTurn:
-    """The period for which a newly loaded model is protected from eviction.
+    """The period (a *turn*) for which a newly loaded model is protected from eviction.
 
-    The turn lasts as long as the change of model took, so at most half of the time goes to loading. It ends early when the model
-    falls idle, unless another one waited during its load: only then do several clients compete. One that comes later may
-    be the same client's next, as its entry can admit the stages before this node does.
+    A turn lasts as long as the model switch took, so at most half of the time is spent loading. It ends early when the
+    model becomes idle, unless another model was waiting during the load, which shows that several clients compete. A
+    later request may just be the same client's next one, because its entry node can admit the stages before this node
+    does.
     """
 
     def __init__(self) -> None:
@@ -154,21 +163,24 @@ class ModelTurn:
         return self._loading_since is not None
 
     def loading(self, now: float, *, begun: bool) -> None:
-        """Record that layers are on their way. ``begun``: they are on the disk, where the next load will find them too."""
+        """Record that layers are being fetched or loaded.
+
+        ``begun`` means that they are on disk. Download time is not counted, because the next load will not need it.
+        """
         if not begun or self._loading_since is None:
             self._loading_since = now
 
     def incomplete(self, *, rival: bool) -> None:
-        """Record that some node still loads layers of the model. ``rival``: another model waits."""
+        """Record that some node is still loading the model. ``rival`` means that another model is waiting."""
         self._had_rival = rival
 
     def whole(self, now: float, *, rival: bool) -> None:
-        """Start the protection from eviction, now that the model can answer. ``rival``: another model waits."""
+        """Start the eviction protection now that the model is fully loaded. ``rival`` means that another model is waiting."""
         if self._loading_since is not None:
             self._ends = now + min(now - self._loading_since + SWITCH_S, LONGEST_TURN_S)
             self._loading_since = None
             self._contested = rival and self._had_rival
 
     def protects(self, demand: Demand, now: float) -> bool:
-        """Whether the model's turn still keeps its layers in memory. ``demand`` is the room's for this model."""
+        """Return whether the model is still protected from eviction, given the room's ``demand`` for it."""
         return now < self._ends and (self._contested or demand >= Demand.BUSY)

@@ -11,17 +11,17 @@ from meshd.vocabulary import LayerRange, NodeId
 
 @dataclass(frozen=True, slots=True)
 class SendClaim:
-    """Spread this claim as a rumour."""
+    """An effect that gossips a claim on a layer range."""
 
     claim: Claim
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Fetch, load and prove this range; report `progressed`, then `loaded` or `failed`. ``beside``: keep serving the old.
+    """An effect that fetches, loads and verifies a layer range. Report `progressed`, then `loaded` or `failed`.
 
-    A range inside the one that is held is only a smaller offer of the same worker: it takes the old one's place at once, and no
-    `Drop` follows.
+    If ``beside`` is set, the old range keeps serving meanwhile. A subrange of the current range only narrows what the
+    same worker advertises. It takes effect immediately, and no `Drop` follows.
     """
 
     layers: LayerRange
@@ -31,7 +31,10 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """Stop serving this range: hand its sessions over, unload, report `dropped`. ``for_good``: no other takes its place."""
+    """An effect that hands over a layer range's sessions and unloads it. Report `dropped` afterwards.
+
+    ``for_good`` means that no other range replaces it.
+    """
 
     layers: LayerRange
     for_good: bool = False
@@ -39,7 +42,7 @@ class Drop:
 
 @dataclass(frozen=True, slots=True)
 class AskHold:
-    """Send a hold request to a peer; an unreachable peer counts as not answering."""
+    """An effect that asks a peer to keep some layers loaded. An unreachable peer is handled as a timeout."""
 
     peer: NodeId
     request: HoldRequest
@@ -47,7 +50,7 @@ class AskHold:
 
 @dataclass(frozen=True, slots=True)
 class AnswerHold:
-    """Send a peer the answer to its hold request."""
+    """An effect that replies to a peer's hold request."""
 
     peer: NodeId
     answer: HoldAnswer

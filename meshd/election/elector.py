@@ -1,22 +1,25 @@
-"""The election state machine of one node: decides when to claim, load, request holds and drop. Sans-I/O.
+"""The sans-I/O election state machine of one node, which decides when to claim, load and drop layers.
 
-The planner says what this node should hold, and the elector gets there safely. The inputs are `room`, `receive` (claims and
-holds), the daemon's reports (`progressed`, `loaded`, `failed`, `dropped`) and `tick`, due at `deadline`. All return effects.
-Times are monotonic seconds.
+The planner decides which layers this node should have, and the elector makes the transition safely. Its inputs are
+`room`, `receive` (claims and holds), the daemon's reports (`progressed`, `loaded`, `failed`, `dropped`) and `tick`,
+which is due at `deadline`. All return effects. Times are monotonic seconds.
 
-`task.py` has the phases. A range goes from claimed (gossiped for ``claim_s``) to loading to held. A move also starts with a
-claim, and then:
-1. If both ranges fit at once: load the new one, get a hold from a replica, drop the old one.
-2. If they do not: get the hold, drop, load. If the load fails, reload the old range.
-3. If the new range is inside the old one: get the hold, then "load", which only shrinks the offer. Nothing is dropped.
+A range goes from claimed (gossiped for ``claim_s``) to loading to held; `task.py` lists the phases. A *hold* is another
+replica's promise to keep serving some layers. A move to another range also starts with a claim, and then:
 
-The plan may divide a model anew while it cannot answer. A node follows that only where it must (`_must_leave`), and rather closes
-the gap by a move that loads beside its old range.
+1. If both ranges fit in memory: load the new one, get a hold, and drop the old one.
+2. If they do not: get the hold, drop, and load. If the load fails, reload the old range.
+3. If the new range is inside the old one: get the hold, then "load", which only narrows the advertised range.
 
-Layers that make way for another model get a hold, unless their whole model leaves. Then they drain: the advert withdraws them,
-so that entries send no new answers, and they are dropped once the running ones have ended. Until then they can return at no cost.
-Layers leave in the same way when the device's owner needs the memory, and stay away for as long as other nodes serve the model.
-So they do when the device is away from its room, unless they are the whole model.
+The planner may repartition a model while it is incomplete. A node follows the new plan only if it must (`_must_leave`),
+and prefers to fill the gap with a move that keeps its old range serving during the load.
+
+Layers that are evicted for another model need a hold, unless their whole model is evicted. They then drain: the node
+stops advertising them, so that no new requests arrive, and drops them when the running requests finish. Until then, the
+eviction can be cancelled at no cost.
+
+Layers drain in the same way when the device's owner needs the memory, and stay unloaded while other nodes serve the
+model. The same applies while the device is remote from its room, unless it holds the whole model.
 """
 
 from __future__ import annotations
@@ -46,11 +49,12 @@ from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
 
 NEVER: Final = float("inf")
 _ASK_TRIES: Final = 3
-_POLL_S: Final = 0.1  # while it waits for memory, or for answers to end
-YIELD: Final = "yield"  # the ``why`` of layers that are given up for the owner's programs
-ASIDE: Final = "aside"  # the ``why`` of a device that takes no layers while it is away
+_POLL_S: Final = 0.1  # This is the polling interval while waiting for memory or for requests to finish.
+YIELD: Final = "yield"  # This ``why`` value means that the layers were unloaded for the owner's other programs.
+ASIDE: Final = "aside"  # This ``why`` value means that the device takes no layers because it is remote.
 _YIELD_POLL_S: Final = 1.0
-_YIELD_DRAIN_S: Final = 10.0  # answers that have not moved by then fail over, if that changes no token
+# Requests that have not migrated after this long fail over, provided that their output stays identical.
+_YIELD_DRAIN_S: Final = 10.0
 
 
 class ReplicaState(Enum):
@@ -60,14 +64,14 @@ class ReplicaState(Enum):
     CLAIMED = auto()
     LOADING = auto()
     SERVING = auto()
-    MOVING = auto()  # it serves, and is on its way to other layers
-    LEAVING = auto()  # it serves only the answers that have begun, and then frees the memory
+    MOVING = auto()  # The node is serving while it moves to another layer range.
+    LEAVING = auto()  # The node finishes its running requests and then frees the memory.
 
 
 class Elector:
-    """The state machine that decides when one node claims, loads and drops layers of one model.
+    """The state machine that decides when one node claims, loads and drops the layers of one model.
 
-    ``pinned`` never moves; ``resume`` is what this node held before it restarted.
+    ``pinned`` is a fixed range that never moves. ``resume`` is the range that this node held before it restarted.
     """
 
     def __init__(
@@ -84,31 +88,34 @@ class Elector:
         worker_bytes: int = 0,
     ) -> None:
         self.me = me
-        self.held: LayerRange | None = None  # the layers that this node serves
-        self.decision = Decision(None, "settling")  # the latest one, with its reason
+        self.held: LayerRange | None = None  # This node currently serves these layers.
+        self.decision = Decision(None, "settling")  # This is the latest placement decision, with its reason.
         self._spec, self._sizes, self._settings = spec, Sizes(spec, settings.stride, worker_bytes), settings
-        self.retry_at = now  # after a load that failed, the room should plan without this node until then
+        self.retry_at = now  # After a failed load, the room should plan without this node until this time.
         self._footprint = Footprint(spec, settings.stride, worker_bytes)
-        self._around, self._planned = ALONE, (EMPTY, EMPTY)  # the latter: the last layout, and its plan
+        # ``_planned`` caches the last layout and the plan computed from it.
+        self._around, self._planned = ALONE, (EMPTY, EMPTY)
         self._rng, self._epoch = rng, epoch
         self._pinned, self._resume = pinned, resume
-        # Those of other nodes, and the holds that this node has promised.
+        # These track the other nodes' claims and the holds that this node has granted.
         self._claims, self._grants = ClaimBook(settings), Grants(settings.hold_s)
         self._watch = ViewHistory(me, spec.digest, settings)
-        # Nothing is decided before, so that the room can be heard.
+        # The first decision waits until this time, so that gossip can discover the room.
         self._settled_at = now if pinned else now + settings.settle_s
-        self._consider_at = self._settled_at  # when the next decision is due
-        self._cool_at = now  # no move begins before
-        self._stands_in = False  # see `best_move`
-        self._task: ReplicaTask | None = None  # None at rest
-        self._left: LayerRange | None = None  # what a move gave up, to return to
-        self._loaded: LayerRange | None = None  # what the serving engine has in memory: more than it offers, at times
-        self._was_whole = False  # the room has had every layer since this node took its range
-        self._next_ask = 0  # numbers the requests for holds
+        self._consider_at = self._settled_at  # The next decision is due at this time.
+        self._cool_at = now  # The cooldown between moves ends at this time.
+        self._stands_in = False  # This node gave up other layers to fill a gap (see `best_move`).
+        self._task: ReplicaTask | None = None  # This is None while no change is in progress.
+        # The current move dropped this range, which is restored if the new one fails to load.
+        self._left: LayerRange | None = None
+        # The serving engine has this range in memory, which may be wider than the advertised range.
+        self._loaded: LayerRange | None = None
+        self._was_whole = False  # The room has served all layers at some point since this node took its range.
+        self._next_ask = 0  # This counter generates the ids of hold requests.
 
     @property
     def taking(self) -> tuple[LayerRange, TaskPhase, float] | None:
-        """The range being taken, its phase and progress; None at rest."""
+        """The layer range, phase and progress of the current task, or None if there is no task."""
         return (self._task.layers, self._task.phase, self._task.progress) if self._task else None
 
     @property
@@ -150,14 +157,15 @@ class Elector:
 
     @property
     def is_local_only(self) -> bool:
-        """Whether this node's layers serve only its own requests: it is away, and the others serve every layer."""
+        """Whether this node's layers serve only local requests, because it is remote and its peers cover the model."""
         return self._around.standalone and not missing(self._watch.served(), self._spec.whole)
 
-    # --- what happens -------------------------------------------------------------------------------------------------
+    # --- Inputs ---
 
     def room(self, view: RoomView, now: float) -> list[Effect]:
         """Update the view. A join, leave or range change schedules an early decision."""
-        if view.leaving & self._watch.present:  # probably a restart: it comes back to the same layers
+        # A graceful leave is probably a restart, after which the peer resumes the same layers.
+        if view.leaving & self._watch.present:
             self._cool_at = max(self._cool_at, now + self._settings.restart_s)
             self._stands_in = False
         if (view.surroundings.wanted_back, view.surroundings.aside) != (self._around.wanted_back, self._around.aside):
@@ -202,7 +210,7 @@ class Elector:
         return self._announce(task, now)
 
     def loaded(self, layers: LayerRange, now: float) -> list[Effect]:
-        """Handle a loaded and verified range. Drop it if it is no longer wanted: nothing else would."""
+        """Handle a loaded and verified range. An unwanted range is dropped here, or it would stay in memory."""
         task = self._task
         if task is None or not task.loads(layers):
             return [] if layers == self.held else [Drop(layers)]
@@ -237,12 +245,13 @@ class Elector:
         return self._give_up(now, 0.0) if task.release else self._load(task, beside=False, now=now)
 
     def lost(self, layers: LayerRange, now: float) -> list[Effect]:
-        """Handle the death of the serving engine.
+        """Handle a crash of the serving engine.
 
-        A range already loaded beside it takes over. A load in progress is abandoned, because the lost range reloads sooner.
+        If a new range is already loaded, it takes over. A load in progress is abandoned, because the lost range reloads
+        sooner.
         """
         if layers != self.held:
-            return []  # given up by now
+            return []  # The range has already been dropped.
         task, effects = self._task, list[Effect]()
         if task is not None and task.phase in {TaskPhase.ASKING, TaskPhase.WAITING} and self._loads_first(task):
             effects = self._hold(task, now)
@@ -257,7 +266,7 @@ class Elector:
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def deadline(self) -> float:
-        """When `tick` is due."""
+        """Return when `tick` is next due."""
         if self._task is None:
             return self._consider_at
         return min(self._task.due, self._task.renew_at)
@@ -282,7 +291,7 @@ class Elector:
             return self._ask(task, task.move.leaves, now)
         return self._not_promised(task, now)
 
-    # --- deciding -----------------------------------------------------------------------------------------------------
+    # --- Decisions ---
 
     def _consider(self, now: float) -> list[Effect]:
         self._consider_at = now + self._settings.move_every_s * self._rng.uniform(0.75, 1.25)
@@ -291,7 +300,8 @@ class Elector:
         was_aside = self.decision.why == ASIDE
         if self._around.wanted_back or self._around.aside or was_aside:
             self._consider_at = now + _YIELD_POLL_S
-        if self.held is None and (self._around.aside or was_aside):  # once back, its advert must show memory first
+        # A device that is no longer remote must advertise its memory again before it claims layers.
+        if self.held is None and (self._around.aside or was_aside):
             self.decision = Decision(None, ASIDE if self._around.aside else "settling")
             return []
         if self._may_yield(now):
@@ -317,10 +327,10 @@ class Elector:
         return part.layers if part else None
 
     def _must_leave(self, now: float) -> bool:
-        """Whether the plan takes this node's layers away, or gives it others for a reason that is worth a reload.
+        """Return whether the plan removes this node's layers, or changes them for a reason that justifies a reload.
 
-        Longer conversations are such a reason only until the model has been whole. The plan cannot know that, and it also
-        takes a node that is merely suspect or unproven for one that does not serve.
+        A longer context justifies a reload only until the model has been fully loaded once. The planner does not know
+        that history, and it also treats suspect or unverified nodes as not serving.
         """
         planned = self._planned_layers(now)
         if planned is None or self.held is None:
@@ -337,7 +347,7 @@ class Elector:
         return 0 in counts(expected, self._sizes.num_layers) and not self.held.covers(planned)
 
     def _gives_way(self, goal: Layout) -> bool:
-        """Whether this node's layers should go: staying replicas cover them, or a waiting model needs their memory."""
+        """Return whether to unload the layers, because other replicas cover them or a waiting model needs the memory."""
         assert self.held is not None, "only holders leave"  # noqa: S101 - checked by the callers
         planned = {(part.node, part.layers) for part in goal.parts if part.digest == self._spec.digest}
         staying = [layers for node, layers in self._watch.replicas().items() if (node, layers) in planned]
@@ -348,7 +358,7 @@ class Elector:
         return is_surplus or (another_waits and self._footprint.size_bytes(self.held) > self._usable_bytes(goal))
 
     def _leave(self, held: LayerRange, now: float) -> list[Effect]:
-        """Begin to give the layers up, unless they can go on serving while this node closes the gap by itself."""
+        """Start releasing the layers, unless this node can fill the gap alone while it keeps serving them."""
         move = self._best_move(now)
         if move is not None and move.beside and move.why == "gap":
             expected = [move.layers, *(other.layers for other in self._others(now) if other.layers)]
@@ -358,9 +368,10 @@ class Elector:
         return []
 
     def _may_yield(self, now: float) -> bool:
-        """Whether the device is away or its owner needs the memory, and the model can answer without this node.
+        """Return whether this node should yield its layers.
 
-        Yielded layers are not reloaded just because a peer is suspect.
+        It does so if the device is remote or its owner needs the memory, and the peers cover the model. Yielded layers
+        are not reloaded just because a peer is suspect.
         """
         steps_back = self._around.wanted_back or self._around.aside
         if not steps_back or (self.held and self._grants.forbids((self.held,), now)):
@@ -395,13 +406,14 @@ class Elector:
         if move is None or self._grants.forbids(move.leaves, now):
             return []
         if move.why != "gap" and whom_to_ask(self._needed(move, now), self._watch.replicas()) is None:
-            return []  # no admitted replica could grant a hold, so the claim would fail repeatedly
+            return []  # No admitted replica could grant a hold, so the claim would fail repeatedly.
         return self._claim(move.layers, move.why, move, now)
 
     def _free_choice(self, now: float) -> Decision:
         if self._pinned is not None:
             return Decision(self._pinned, "pinned")
-        # Where memory is shared, the old range may take what is planned for other models. There the plan knows of it.
+        # With shared memory, resuming could take memory that is planned for other models, so the planner handles the
+        # old range.
         if self._resume is not None and not self.shares and self._useful(self._resume, self._others(now)):
             return self._within_disk(Decision(self._resume, "resume"))
         return self._within_disk(self._seat(None, now))
@@ -427,7 +439,7 @@ class Elector:
         return Decision(best, "resume") if best else choice
 
     def _plan(self, mine: LayerRange | None, now: float) -> tuple[Layout, Layout]:
-        """Return the room's layout with this node holding ``mine``, and the layout that the planner makes of it."""
+        """Return the current layout, assuming that this node holds ``mine``, and the planner's target layout."""
         devices = [*self._others(now), self._watch.device(mine)]
         layout = self._around.layout.resolved(self._footprint, devices, self._watch.exclusive)
         if layout != self._planned[0]:
@@ -437,7 +449,7 @@ class Elector:
     def _seat(self, mine: LayerRange | None, now: float) -> Decision:
         """Return the layers that the plan assigns to this node, with the reason.
 
-        New layers count only once the parts that make way for them are withdrawn.
+        New layers are returned only after the layers that are evicted for them are no longer advertised.
         """
         layout, goal = self._plan(mine, now)
         part = goal.part(self.me, self._spec.digest)
@@ -481,7 +493,7 @@ class Elector:
         return self._request_waits() and self.demand < Demand.BUSY
 
     def _takes_whole_anyway(self) -> bool:
-        """True if this node takes the whole model whatever the others hold, so that there is nothing to listen for."""
+        """Return whether this node loads the whole model regardless of its peers, and so need not wait for their claims."""
         if self.shares or self.held is not None:
             return False
         whole = self._spec.whole
@@ -522,19 +534,19 @@ class Elector:
         return self._watch.others(claims, started=started, moving=self.held is not None, now=now)
 
     def _partners(self, now: float) -> list[RoomDevice]:
-        """Return the peers to take into account when judging a move.
+        """Return the peers to consider when evaluating a move.
 
-        A free peer chooses first, and counts once it has claimed: it may close the gap alone.
-
-        But one that shares its memory claims nothing until the plan covers the model, and no plan moves an exclusive holder.
+        A peer without layers counts only once it has made a claim, because it chooses first and may fill the gap alone.
+        If this node serves a single model, peers that share memory among models always count: they claim nothing until
+        the plan covers the model, and the plan never moves a single-model node.
         """
         exclusive = self._watch.exclusive
         return [d for d in self._others(now) if d.layers or (self.me in exclusive and d.node_id not in exclusive)]
 
     def _recheck(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Load a claim that has stood long enough and still wins; claim anew or withdraw if it does not."""
+        """Re-evaluate a claim after its waiting period: load the layers if it still wins, or else change or withdraw it."""
         if self._watch.mine is None:
-            return self._give_up(now, self._settings.retry_s)  # this node began to drain since
+            return self._give_up(now, self._settings.retry_s)  # This node has started draining since it made the claim.
         if task.move is not None and self.held is not None:
             move = self._still(task, now)
             if move is None or self._grants.forbids(move.leaves, now):
@@ -551,22 +563,24 @@ class Elector:
             choice = Decision(task.layers, task.why)
         if choice.layers is None:
             return self._give_up(now, self._settings.retry_s)
-        # With a node joining every second, the choice might never settle. One range too many is harmless.
+        # Changing the claim is time-limited, or a stream of joining nodes could delay it forever. An extra replica is
+        # harmless.
         patient = now - task.began < 3 * self._settings.claim_s
         occupied = self.shares and self._footprint.size_bytes(choice.layers) > self._around.vacant_bytes
         if choice.layers != task.layers and (patient or occupied):
             task.layers, task.why, task.due = choice.layers, choice.why, now + self._stand_s()
             return self._announce(task, now)
-        if occupied:  # the layers that make way still drain
+        if occupied:  # The evicted layers are still draining.
             task.due = now + _POLL_S
             return []
         task.layers = choice.layers
         return self._load(task, beside=False, now=now)
 
     def _all_follow_one_plan(self, claimed: LayerRange, now: float) -> bool:
-        """Whether this node's claim and every peer's range are those that the planner gives an empty room.
+        """Return whether this node's claim and all peers' ranges match the plan for an empty room.
 
-        The claim then stands. A new plan around the first claims may cut the rest another way than `planning.forecast` said.
+        If so, the claim is kept. Replanning around the first claims could give other shard boundaries than
+        `planning.forecast` predicted.
         """
         if self.shares or self._resume is not None or not self._is_obtainable(claimed):
             return False
@@ -576,7 +590,7 @@ class Elector:
         planned = {part.node: part.layers for part in goal.parts if part.digest == self._spec.digest}
         return all(device.layers in (None, planned.get(device.node_id)) for device in devices)
 
-    # --- doing --------------------------------------------------------------------------------------------------------
+    # --- Actions ---
 
     def _claim(self, layers: LayerRange, why: str, move: Move | None, now: float) -> list[Effect]:
         wait_s = self._settings.claim_s + self._watch.allowance_s if move else self._stand_s()
@@ -597,7 +611,7 @@ class Elector:
         return [*self._announce(task, now), Load(task.layers, beside, task.why)]
 
     def _in_place(self, task: ReplicaTask) -> bool:
-        """True if the move only shrinks the offer. Its `Load` loads nothing and releases the rest."""
+        """Return whether the move only narrows the advertised range, so that nothing has to be loaded."""
         return task.move is not None and self.held is not None and self.held.covers(task.layers)
 
     def _is_loaded(self, layers: LayerRange) -> bool:
@@ -622,9 +636,9 @@ class Elector:
         if move.beside:
             return move.leaves
         replicas = counts((d.layers for d in self._others(now) if d.layers), self._sizes.num_layers)
-        # 1. Layers without another replica are in the new range too, or there would be no move. Reloading them costs nothing: the
-        #    room cannot answer anyway.
-        # 2. All others need a hold from a node that already serves them.
+        # Layers without another replica must also be in the new range, or there would be no move. Reloading them costs
+        # nothing, because the room cannot serve the model anyway. All other layers need a hold from a node that already
+        # serves them.
         sole = 0 in replicas[self.held.start : self.held.end]
         return move.leaves if sole else (self.held,)
 
@@ -658,7 +672,7 @@ class Elector:
         return [AnswerHold(asker, HoldAnswer(request.ask_id, granted)), *effects]
 
     def _promised(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """All holds were granted: release the old range."""
+        """Release the old range, now that all holds have been granted."""
         assert self.held is not None, "only holders leave"  # noqa: S101 - the phases' invariant
         old = self.held
         if task.release:
@@ -667,7 +681,7 @@ class Elector:
             return []
         if self._loads_first(task):
             return [Drop(old), *self._hold(task, now)]
-        if self._still(task, now) is None:  # the room has changed while the others were asked
+        if self._still(task, now) is None:  # The room changed while the hold requests were in flight.
             return self._give_up(now, self._rng.uniform(0.5, 2.0))
         if self._in_place(task):
             return self._load(task, beside=True, now=now)
@@ -692,9 +706,9 @@ class Elector:
         return []
 
     def _release(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Begin to give up this node's layers, if the plan still says so.
+        """Start releasing this node's layers, if the plan still requires it.
 
-        Where the model is to go on answering, get holds first.
+        If the model is to remain available, holds are requested first.
         """
         if self._watch.mine is None or not self.shares or not self._must_leave(now):
             return self._give_up(now, self._settings.move_every_s)
@@ -707,7 +721,7 @@ class Elector:
         return self._not_promised(task, now) if asked is None else self._ask_for(task, asked, now)
 
     def _drain(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Drop the layers once no answers run through them, or keep them if they are wanted again."""
+        """Drop the layers once no request uses them, or cancel the drain if they are needed again."""
         if task.why == YIELD:
             if not self._may_yield(now):
                 return self._give_up(now, _YIELD_POLL_S)
@@ -725,9 +739,10 @@ class Elector:
         return [Drop(task.layers, for_good=True)]
 
     def _is_wanted_again(self, now: float) -> bool:
-        """Whether to keep the layers that are draining.
+        """Return whether to cancel the drain and keep the layers.
 
-        They stay if they are planned here again, or have made the model whole before this node got others.
+        They are kept if the plan assigns them here again, or if they complete the model before this node has loaded its
+        new range.
         """
         if self._seat(None, now).layers == self.held:
             return True
@@ -735,7 +750,7 @@ class Elector:
         return goal.part(self.me, self._spec.digest) is not None and self._answers() and not self._gives_way(goal)
 
     def _hold(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Mark the range as held. The claim expires after all peers have seen the advert."""
+        """Mark the range as held. The claim expires after all peers have seen the new advertisement."""
         if not self._is_loaded(task.layers):
             self._loaded = task.layers
         self.held, self._task, self._left, self._resume = task.layers, None, None, None
@@ -743,7 +758,7 @@ class Elector:
         self._cool_at = now + self._settings.cool_down_s
         self._stands_in = task.why == "gap" and task.move is not None and bool(task.move.leaves)
         self._consider_at = now + self._settings.move_every_s * self._rng.uniform(0.5, 1.0)
-        if not self._answers():  # the gap may have opened during the load
+        if not self._answers():  # Other layers may have become unserved during the load, so decide again soon.
             self._consider_at = now + self._settings.claim_s
         return []
 

@@ -1,4 +1,7 @@
-"""The messages of the election: before a node leaves layers, it asks their replicas to stay. Claims travel in adverts."""
+"""The election messages, with which a node asks other replicas to keep the layers that it wants to unload.
+
+Claims need no message, because they are part of the advertisement.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from meshd.vocabulary import LayerRange
 
 
 class HoldRequest(Payload, frozen=True):
-    """Asks a replica to stay on ``layers``. ``ask_id`` is the sender's counter."""
+    """Asks a replica to keep ``layers`` loaded. ``ask_id`` is the sender's request id."""
 
     KIND = "election.hold"
 
@@ -18,7 +21,7 @@ class HoldRequest(Payload, frozen=True):
 
 
 class HoldAnswer(Payload, frozen=True):
-    """The answer to the `HoldRequest` with that ``ask_id``."""
+    """The response to the `HoldRequest` with the same ``ask_id``."""
 
     KIND = "election.hold"
 

@@ -1,7 +1,7 @@
-"""The room as one model's elector sees it. Pure.
+"""The view of the room on which one model's elector bases its decisions.
 
-It tracks two durations that adverts lack: how long a free node has claimed nothing, and how long a load has stalled. Past its
-limit, each is ignored.
+It tracks two durations that are not advertised: how long a node without layers has made no claim, and how long a load
+has stalled. Such a node or load is ignored after a timeout.
 """
 
 from __future__ import annotations
@@ -20,20 +20,24 @@ from meshd.vocabulary import Advert, LayerRange, Loading, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """The state of the other models and of the device, as input to one model's election.
+    """The state of the device and of the other models, as input to one model's election.
 
-    The default is a room without other models.
+    The defaults describe a room with no other models.
 
-    ``vacant_bytes``: the memory that other models do not occupy here at this moment. ``busy``: answers run through its layers.
-    ``wanted_back``: the owner's programs need the memory. ``aside``: see `planning.away.stands_aside`.
-    ``standalone`` replaces ``aside`` on a device that has the whole model, and so keeps it for its own requests.
+    - ``vacant_bytes`` is the memory on this node that other models do not currently occupy.
+    - ``busy`` means that requests are using this model's layers.
+    - ``wanted_back`` means that the owner's programs need the memory.
+    - ``aside`` means that the device is remote and takes no layers (`planning.away.stands_aside`).
+    - ``standalone`` replaces ``aside`` if the device has the whole model, which it keeps for its own requests.
     """
 
     layout: Layout = EMPTY
     vacant_bytes: int = 0
     busy: bool = False
     wanted_back: bool = False
-    confined_to: tuple[LayerRange, ...] = ()  # its disk is read-only or full of last copies, and has these layers
+    # If set, only these stored layers can be loaded, because the disk is read-only or full of files that exist nowhere
+    # else.
+    confined_to: tuple[LayerRange, ...] = ()
     aside: bool = False
     standalone: bool = False
 
@@ -43,9 +47,9 @@ ALONE: Final = Surroundings()
 
 @dataclass(frozen=True, slots=True)
 class RoomView:
-    """The adverts of all alive or suspect nodes, including this one, and the locally admitted and suspect ids.
+    """The advertisements of all alive or suspect nodes (including this one), and their local status.
 
-    ``leaving``: the nodes that drain or have left on purpose.
+    ``leaving`` holds the nodes that are draining or have left gracefully.
     """
 
     adverts: tuple[Advert, ...]
@@ -53,7 +57,8 @@ class RoomView:
     suspects: frozenset[NodeId] = frozenset()
     leaving: frozenset[NodeId] = frozenset()
     surroundings: Surroundings = ALONE
-    allowance_s: float = 0.0  # for the furthest member: its objection to a claim takes that much longer
+    # Claims wait this much longer, so that an objection from the most distant member can arrive.
+    allowance_s: float = 0.0
 
 
 class ViewHistory:
@@ -104,7 +109,7 @@ class ViewHistory:
 
     @property
     def alike(self) -> bool:
-        """Whether every peer with layers has this node's arithmetic."""
+        """Whether all nodes with layers use the same arithmetic (``arith``)."""
         ariths = {a.offer.arith for a in (*self._adverts.values(), self.mine) if a and a.offer.layers is not None}
         return len(ariths) <= 1
 

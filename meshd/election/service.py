@@ -1,7 +1,8 @@
-"""The election service: feeds the elector, performs its effects, and persists the last range.
+"""The election service feeds the elector, performs its effects, and persists the last layer range.
 
-Owns the timer, hold requests over links, and the translation between adverts and claims. A claim travels in its owner's advert
-(`loading`, stage ``claimed``). Adverts are signed and gossiped to all nodes, so claims need no message of their own.
+It owns the timer, sends hold requests over links, and converts between advertisements and claims. A claim is part of
+its owner's advertisement (`loading`, stage ``claimed``), which is signed and gossiped, so claims need no separate
+message.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from meshd.status.model import AWAY, NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
 
 ANSWER_S: Final = 5.0
-POLL_S: Final = 0.5  # claims are renewed and stalls noticed at least so often
+POLL_S: Final = 0.5  # Claims are renewed and stalls are detected at least this often.
 _RESIDENCY_WORDS: Final = {
     "request": "a request waits",
     "room": "there is room",
@@ -49,9 +50,10 @@ _YIELDED: Final = Reason(
 
 @dataclass(frozen=True, slots=True)
 class LastRange:
-    """The layers that a node held last.
+    """The layer range that a node last held.
 
-    ``loaded``: the node has not given the layers up. If it reads that at its start, it was stopped while it served them.
+    ``loaded`` means that the node had not released the layers. At startup, it shows that the node was stopped while
+    serving them.
     """
 
     layers: LayerRange
@@ -156,7 +158,7 @@ class ElectionService:
         await stream.send(answer.message())
         await stream.end()
 
-    # --- what the supervisor reports --------------------------------------------------------------------------------------
+    # --- Engine supervisor callbacks ---
 
     def progressed(self, progress: float) -> None:
         self._carry(self.elector.progressed(progress, trio.current_time()))
@@ -176,7 +178,7 @@ class ElectionService:
         self._log.emit("failed", level="error", reason=reason)
         self._carry(self.elector.lost(layers, trio.current_time()))
 
-    # --- in and out ---------------------------------------------------------------------------------------------------
+    # --- Elector inputs and effects ---
 
     def _show_room(self) -> None:
         """Pass the current members and their claims to the elector, and carry out its effects."""
@@ -221,7 +223,7 @@ class ElectionService:
                 case AnswerHold(_, answer):
                     self._answers[answer.ask_id] = answer
         if self.elector.taking is None:
-            self._show_claim(None)  # what was claimed is held now, or given up
+            self._show_claim(None)  # The claimed range is now either loaded or abandoned.
         self._show_state()
         self._remember_held()
         self._sleep.deadline = min(self._sleep.deadline, self.elector.deadline())
@@ -244,7 +246,7 @@ class ElectionService:
             self._changed_range.set()
 
     async def _write_ranges(self) -> None:
-        """Write ranges in a thread: fsync may wait behind a whole model, and a stalled node becomes suspect."""
+        """Save range changes in a thread. An fsync may queue behind a whole model, and a stalled node becomes suspect."""
         while True:
             await self._changed_range.wait()
             self._changed_range = trio.Event()
@@ -256,10 +258,11 @@ class ElectionService:
             with trio.move_on_after(ANSWER_S):
                 if (answer := await ask_peer(self._links, peer, question)) is not None:
                     given = HoldAnswer.read_untrusted(answer)
-                    self._show_room()  # what was a gap when the question went out may be filled
+                    # Refresh the view, because a gap may have been filled since the request was sent.
+                    self._show_room()
                     self._carry(self.elector.receive(given, peer, trio.current_time()))
         except MeshdError:
-            pass  # no answer: the elector's timeout handles it
+            pass  # The elector's timeout handles a missing response.
 
     def _set_claim(self, claim: Claim) -> None:
         self._show_claim(Loading(claim.layers, "claimed", claim.progress) if claim.layers is not None else None)
@@ -275,7 +278,7 @@ class ElectionService:
 
 
 def leaving(directory: Directory) -> frozenset[NodeId]:
-    """Return the nodes that drain or have left on purpose."""
+    """Return the nodes that are draining or have left gracefully."""
     return frozenset(
         key
         for key, member in directory.members.items()
@@ -297,7 +300,7 @@ def taking_part(directory: Directory) -> list[Member]:
 
 
 def claim_of(advert: Advert) -> Claim:
-    """The claim that an advert carries; one without layers withdraws."""
+    """Extract the claim from an advertisement. A claim without layers is a withdrawal."""
     loading = advert.offer.loading
     return Claim(
         advert.node_id,

@@ -1,4 +1,4 @@
-"""The one thing that an elector does at a time: take a range, move to another, or give one up. Pure."""
+"""The elector's current task: loading a layer range, moving to another, or releasing one."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from meshd.vocabulary import LayerRange
 class TaskPhase(StrEnum):
     """The phases of taking, changing or giving up a layer range, each of which waits for one event."""
 
-    CLAIMED = auto()  # for others to object
-    LOADING = auto()  # for the new range
-    ASKING = auto()  # for replicas to grant holds
-    WAITING = auto()  # to ask again: the new range is loaded, but a hold was not granted
-    DRAINING = auto()  # for the running answers to end
-    DROPPING = auto()  # for the old range to be unloaded
-    RESTORING = auto()  # for the old range again, because the new one failed to load
+    CLAIMED = auto()  # The node waits for competing claims.
+    LOADING = auto()  # The new range is loading.
+    ASKING = auto()  # The node waits for replicas to grant holds.
+    WAITING = auto()  # The new range is loaded but a hold was not granted, so the node waits to retry.
+    DRAINING = auto()  # The node waits for running requests to finish.
+    DROPPING = auto()  # The old range is being unloaded.
+    RESTORING = auto()  # The old range is being reloaded, because the new one failed to load.
 
 
 TRANSITIONS: Final[dict[TaskPhase, set[TaskPhase]]] = {
@@ -36,7 +36,7 @@ TRANSITIONS: Final[dict[TaskPhase, set[TaskPhase]]] = {
 
 @dataclass(slots=True)
 class ReplicaTask:
-    """The range that is being taken, or given up (``release``). ``due`` ends the phase."""
+    """A task that loads a layer range, or unloads it if ``release`` is set. ``due`` is the current phase's deadline."""
 
     layers: LayerRange
     why: str

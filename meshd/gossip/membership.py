@@ -1,7 +1,7 @@
-"""The SWIM membership table: turns evidence into member states and events.
+"""The SWIM membership table, which turns evidence into member states and events.
 
-Owns every change of a belief, with its suspicion, rumour, tombstone and event. Verifies each new statement's signature once,
-whatever its source.
+Every state change goes through it, along with the resulting suspicion timer, gossip update, tombstone and event. It
+verifies each new statement's signature once, whatever the source.
 """
 
 from __future__ import annotations
@@ -38,22 +38,23 @@ class MemberTable:
         self._joined = joined
         self._fell_silent = fell_silent
         self._accused = accused
-        self._newest: dict[bytes, Record] = {}  # by encoded statement: a fast path, as most rumours are duplicates
-        self.forged = 0  # statements whose signature did not hold
+        # Indexing records by encoded statement gives a fast path, since most gossip updates are duplicates.
+        self._newest: dict[bytes, Record] = {}
+        self.forged = 0  # This counts the statements with an invalid signature.
 
     # --- statements
 
     def learn_untrusted(self, word: SignedAdvert, now: float, *, via: str = "gossip") -> Record | None:
         """Merge a node's statement from any sender and return its record. Raises BadDatagram.
 
-        An unreadable advert is ignored. The statement still counts, because it is signed.
+        A malformed advertisement is ignored, but its statement still applies because it is signed.
         """
         record = self._newest.get(word.statement)
         if record is not None and (word.advert is None or not record.wants_advert):
             return record
         said, body, signature = statement_untrusted(word.statement)
         if said.node_id == self._room.node_id:
-            return None  # our own id: not a peer
+            return None  # This node keeps no record of itself.
         record = self._room.records.get(said.node_id)
         known = record.belief.statement if record is not None else None
         if record is not None and known is not None and known.version >= said.version:
@@ -101,7 +102,7 @@ class MemberTable:
             self._room.rumours.add(record.node_id, "word", pack_word(word))
             self._announce(record)
 
-    # --- accusations
+    # --- suspicions
 
     def accuse(self, record: Record, now: float) -> None:
         """Record and spread our own suspicion of a live member."""
@@ -110,7 +111,7 @@ class MemberTable:
             self._merge_accusation(record, Accusation(record.node_id, b.epoch, b.incarnation, self._room.node_id), now)
 
     def heard_accusation(self, accusation: Accusation, now: float) -> None:
-        """Merge another node's suspicion or verdict."""
+        """Merge another node's report that a member is suspect or dead."""
         record = self._room.records.get(accusation.subject)
         if record is None or self._room.settings.detector == "window" or self._old_news(record, accusation):
             return
@@ -120,7 +121,7 @@ class MemberTable:
             self._accused(record)
 
     def _old_news(self, record: Record, accusation: Accusation) -> bool:
-        """True if the accusation is known, fully confirmed or implausible. Most are."""
+        """Return whether a suspicion can be ignored, as most can: it is known, fully confirmed or implausible."""
         b = record.belief
         if not can_have_said(accusation.incarnation, b.statement.incarnation if b.statement is not None else 0):
             return True
@@ -145,7 +146,7 @@ class MemberTable:
         self._settle(record, before, now)
 
     def _spread_accusation(self, record: Record, before: Belief, accusation: Accusation) -> None:
-        """Gossip an accusation. A verdict replaces earlier rumours; suspicions spread until fully confirmed."""
+        """Gossip a suspect or dead report. Dead reports replace queued updates; suspicions spread until fully confirmed."""
         room, after = self._room, record.belief
         if (accusation.epoch, accusation.incarnation) != (after.epoch, after.incarnation):
             return
@@ -159,7 +160,7 @@ class MemberTable:
     # --- beacons
 
     def sighted(self, record: Record, heard: bool, now: float) -> None:
-        """Record whether a member's beacon is heard. Its tombstone starts when the beacon ends."""
+        """Record whether a member's beacons are received. Its tombstone timer starts only when they stop."""
         before, record.sighted = record.beacon_only, heard
         if record.beacon_only != before:
             self._room.timers.set(("forget", record.node_id), now + self._room.settings.tombstone_s)
@@ -191,7 +192,7 @@ class MemberTable:
         self._room.effects.append(Changed())
 
     def give_time(self, by_s: float) -> None:
-        """Extend all suspicions by a time in which no answer could reach us."""
+        """Extend all suspicion timeouts by a period in which this node could not receive replies."""
         for record in self._room.records.values():
             if record.suspicion is not None:
                 record.suspicion.started += by_s
@@ -203,7 +204,7 @@ class MemberTable:
             record.doubted = True
             self._room.rumours.drop(record.node_id)
 
-    # --- consequences
+    # --- state transitions
 
     def _settle(self, record: Record, before: Belief, now: float) -> None:
         room, after = self._room, record.belief
@@ -228,7 +229,9 @@ class MemberTable:
                 self._joined(record, now)
         elif before.live:
             room.ring.remove(record.node_id)
-            if not room.live_peers:  # this node was cut off, most likely, and must not bring its verdicts back
+            # With no peers left, this node was probably isolated. It must not gossip its dead reports after it
+            # reconnects.
+            if not room.live_peers:
                 room.rumours.drop_label("dead")
             room.timers.set(("forget", record.node_id), now + room.settings.tombstone_s)
         self._announce(record)
@@ -267,7 +270,7 @@ class MemberTable:
         return record is not None and record.belief.rank is Rank.ALIVE
 
     def _announce(self, record: Record) -> None:
-        """Emit one event for each change of run or rank, once the advert (and so the name) of that run is known."""
+        """Emit one event per restart or state change, once the member's advertisement (and so its name) is known."""
         advert, b = record.advert, record.belief
         if advert is None:
             return

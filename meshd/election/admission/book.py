@@ -21,10 +21,12 @@ from typing import Final
 from meshd.election.admission.qspec import sitting_s
 from meshd.vocabulary import Advert, LayerRange, NodeId
 
-PROBE_S: Final = 20.0  # grace after the expected compute time; beyond it the probe's task must have died
-OVERDUE_S: Final = 0.5  # only a slow or hung device takes longer
+# This grace period is added to the expected compute time. After it, the probe's task is presumed dead.
+PROBE_S: Final = 20.0
+# The next probe starts after this delay even if one is still running, which happens only with a slow or hung device.
+OVERDUE_S: Final = 0.5
 MAX_OUT: Final = 8
-_FAILED_S: Final = (5.0, 300.0)  # first and longest pause after a failed probe
+_FAILED_S: Final = (5.0, 300.0)  # These are the initial and maximum retry delays.
 _UNAVAILABLE_S: Final = (0.5, 30.0)
 _QUARANTINE_S: Final = 60.0
 NEVER: Final = float("inf")
@@ -64,7 +66,8 @@ class VerdictBook:
     def __init__(self, me: NodeId, *, enabled: bool = True) -> None:
         self._me, self._enabled = me, enabled
         self._entries: dict[Subject, _Entry] = {}
-        self._out: dict[Subject, tuple[float, float]] = {}  # start time and deadline
+        # This holds the start time and deadline of each probe in flight.
+        self._out: dict[Subject, tuple[float, float]] = {}
 
     def observe(self, adverts: Iterable[Advert], now: float) -> None:
         """Set the current (alive or suspect) peers. Forget vanished subjects and their probes in flight."""
@@ -79,9 +82,9 @@ class VerdictBook:
                 del self._out[subject]
 
     def verdict(self, advert: Advert) -> tuple[bool | None, str]:
-        """Return whether a peer is admitted and why, as ``admitted`` and ``admission`` of the peer list.
+        """Return whether a peer is admitted, and the reason.
 
-        None: not yet probed, not routed to.
+        The verdict is None if the peer has not been probed yet, in which case no requests are routed to it.
         """
         subject = subject_of(advert)
         if subject is None:
@@ -104,7 +107,7 @@ class VerdictBook:
         chosen = min(due, key=lambda s: (self._entries[s].admitted is not None, self._entries[s].due, s))
         # A probe that never returns must not be repeated immediately.
         until = self._entries[chosen].due = now + self._entries[chosen].patience_s
-        self._out.pop(chosen, None)  # the newest is the last
+        self._out.pop(chosen, None)  # Reinserting the key keeps the dict ordered by start time.
         self._out[chosen] = now, until
         return chosen
 
@@ -148,7 +151,7 @@ class VerdictBook:
         return True
 
     def retry(self) -> None:
-        """Make the probes due that could not run so far, as their obstacle has gone."""
+        """Immediately retry the probes that could not run, now that the cause has been resolved."""
         for subject, entry in self._entries.items():
             if entry.misses and subject not in self._out:
                 entry.due = 0.0
@@ -164,7 +167,7 @@ class VerdictBook:
         return max(due, self._free_at())
 
     def _free_at(self) -> float:
-        """When one more probe may go out."""
+        """Return the earliest time at which another probe may start."""
         out = list(self._out.values())
         full = sorted(until for _, until in out)[-MAX_OUT] if len(out) >= MAX_OUT else 0.0
         return max(full, out[-1][0] + OVERDUE_S) if out else 0.0

@@ -1,16 +1,20 @@
-"""Where a node's qspec comes from. No peer is judged without one, except for the rehearsal model, whose results are computed.
+"""Obtains a model's qspec, the reference outputs that admission probes are compared with.
 
-1. It is normally stored with the model: `meshd pull` records it, and a fetch from neighbours includes it.
-2. If it is missing, it is requested from neighbours. They hold the mesh key, so only its shape and model are checked.
-3. If they have none and none is recording it, this node does (`trial_run.py`), provided that the engine and the whole model
-   are here. A pull for an answer leaves a large model's qspec to that.
+No peer can be verified without one, except for the synthetic test model, whose outputs are computed.
 
-These steps are repeated while it is missing. Meanwhile the advert and the node's warnings say what prevents the trial run.
+1. The qspec is normally stored with the model: `meshd pull` records it, and a fetch from peers includes it.
+2. If it is missing, it is requested from peers. They hold the mesh key, so only its shape and model are checked.
+3. If no peer has it or is recording it, this node records it (`trial_run.py`), provided that it has the engine and the
+   whole model. An on-demand pull of a large model defers recording to this step.
 
-A *dated* qspec (`models/formats/qspec.py`) may reject honest nodes. It is replaced in the same two ways, at once if its prompts
-lack a begin token that the model needs, and else when a probe fails. Until then it is used.
+These steps repeat while the qspec is missing. Meanwhile, the node's advertisement and warnings report what prevents the
+trial run.
 
-Errors: ModelNotFound, ModelRefused, naming what is missing and where to get it.
+An outdated qspec (``dated`` in `models/formats/qspec.py`) may reject correct nodes. It is replaced by steps 2 and 3:
+immediately if its prompts lack a BOS token that the model needs, and otherwise when a probe fails. It stays in use
+until then.
+
+Raises ModelNotFound or ModelRefused, naming what is missing and where to get it.
 """
 
 from __future__ import annotations
@@ -37,7 +41,9 @@ from meshd.vocabulary import LayerRange, ModelSpec, NoTrial, stored_name
 
 ASK_AGAIN_S: Final = 5.0
 RECHECK_S: Final = 10.0
-TRIAL_STALL_S: Final = 900.0  # without progress; a trial run gets little time while its device answers
+# A trial run counts as stalled after this long without progress. It gets little CPU time while its device serves
+# requests.
+TRIAL_STALL_S: Final = 900.0
 _POLL_S: Final = 0.25
 
 
@@ -53,7 +59,7 @@ class _Known:
 class Expectations:
     """Finds, fetches or records the reference outputs for probes (`admission.prober.ExpectationSource`).
 
-    ``bring_qspec`` puts a neighbour's qspec beside the stored model. ``peers_trial`` returns the share that is done of another
+    ``bring_qspec`` downloads a peer's qspec into the store. ``peers_trial`` returns the progress (0..1) of another
     node's trial run, or None.
     """
 
@@ -69,10 +75,11 @@ class Expectations:
         self._served = served
         self._bring_qspec = bring_qspec
         self._log = log
-        self._known: _Known | None = None  # one model is served at a time
+        self._known: _Known | None = None  # One cached qspec suffices, because an instance serves one model at a time.
         self._peers_trial = peers_trial
         self._trial = TrialRun(store, served, log, self._publish_obstacle)
-        self._peer_progress: tuple[float | None, float] = (None, 0.0)  # the share, and when it was first seen
+        # This is a peer's latest trial run progress, and the time at which that value was first seen.
+        self._peer_progress: tuple[float | None, float] = (None, 0.0)
         self._digest = ""
         self._was_needed = trio.Event()
         self._is_missing = True
@@ -90,7 +97,8 @@ class Expectations:
         self._was_needed.set()
         known = self._known
         if known is None or known.file.digest != digest or await in_store_thread(known.file.is_replaced):
-            async with self._finding:  # so that no caller learns of a lack before the trial run has begun
+            # The lock ensures that no caller sees the qspec as missing before the trial run has started.
+            async with self._finding:
                 try:
                     known = await self._find(digest)
                     self._known = known
@@ -108,19 +116,20 @@ class Expectations:
 
     @property
     def refusal(self) -> str:
-        """Why the model has failed this node's trial run; "" if it has not."""
+        """The reason why the model failed this node's trial run, or an empty string."""
         return self._trial.refusal
 
     @property
     def warnings(self) -> list[str]:
-        """Why the model cannot be proven now, for ``/status``."""
+        """The reasons why the model cannot currently be verified, for ``/status``."""
         obstacle = self._obstacle()
         return [obstacle[1]] if obstacle else []
 
     async def await_trial(self, progress: Callable[[float], None] = lambda _share: None) -> bool:
-        """Wait while the qspec is missing, and a trial run that makes it advances. ``progress`` gets its share.
+        """Wait for the trial run that records the missing qspec, as long as it makes progress.
 
-        Returns whether a trial run has ended meanwhile, with or without a result.
+        ``progress`` is called with the completed fraction. Return whether a trial run ended during the wait,
+        successfully or not.
         """
         stalls_at = trio.current_time() + TRIAL_STALL_S
         furthest = -1.0
@@ -136,7 +145,7 @@ class Expectations:
         return self._trial_share() is None
 
     def ask_again(self) -> None:
-        """Let the next call ask the neighbours at once."""
+        """Clear the backoff, so that the next lookup queries the peers immediately."""
         self._ask_from.clear()
 
     def gate(self, layers: LayerRange) -> float:
@@ -144,13 +153,13 @@ class Expectations:
         return (self._known.expected.gate(layers) if self._known else None) or 0.0
 
     def doubt(self) -> None:
-        """Take note that the qspec may be at fault. If it is dated, it is replaced in the background."""
+        """Handle a failure that the qspec may have caused, by replacing the qspec in the background if it is outdated."""
         if self._known is not None and self._known.file.dated:
             with contextlib.suppress(trio.WouldBlock):
                 self._renew.send_nowait(self._known.file.digest)
 
     def forget(self) -> None:
-        """Look for the qspec afresh at the next call."""
+        """Discard the cached qspec, so that the next call looks it up again."""
         self._known = None
         self._trial.forget()
 
@@ -169,12 +178,12 @@ class Expectations:
         while True:
             await trio.sleep(RECHECK_S)
             if self._trial_share() is None:
-                with contextlib.suppress(MeshdError, OSError):  # `warnings` has the cause
+                with contextlib.suppress(MeshdError, OSError):  # The `warnings` property reports the cause.
                     await self(self._digest)
             self._publish_obstacle()
 
     def _obstacle(self) -> tuple[NoTrial, str] | None:
-        """Return why the qspec is missing, as a code and a warning; None if it is here or on its way."""
+        """Return why the qspec is missing, as a code and a warning, or None if it is present or being recorded."""
         if not self._is_missing or self._served.spec is None:
             return None
         name = stored_name(self._served.spec.name)
@@ -185,7 +194,7 @@ class Expectations:
             return code, f"{name} is not verified, and its trial run will be retried: {failure.message}"
         error = self._fetch_error
         is_coming = self._trial.is_possible or self._trial_share() is not None
-        was_proven = self._known is not None  # and its files were deleted since
+        was_proven = self._known is not None  # A qspec was loaded earlier, and its files have since been deleted.
         if error is None or is_coming or was_proven:
             return None
         if isinstance(error, StoreFull):
@@ -266,7 +275,7 @@ class Expectations:
             raise ModelRefused(f"{stored.name} has no qspec here ('meshd qspec {stored.name}' records it)")
         file = QspecFile(stored.qspec, stored.manifest.spec)
         if not file.dated:
-            with contextlib.suppress(OSError):  # a verdict has no effect beside a qspec
+            with contextlib.suppress(OSError):  # A saved trial run failure is obsolete once a qspec exists.
                 trial_verdict.clear(stored.path)
         lacks_begin_token = file.dated and read_json(stored.path / "tokenizer_config.json").get("add_bos_token") is True
         return _Known(file, _expected(file), lacks_begin_token)

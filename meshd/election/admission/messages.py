@@ -1,6 +1,6 @@
-"""The messages of admission: probes and spot checks. Each stream carries one request and one answer. Pure.
+"""The admission messages: probes and spot checks. Each stream carries one request and one response.
 
-Both name the digest, the layers and the engine generation, so neither is mistaken for that of another engine.
+Both include the model digest, layers and engine generation, so they cannot be attributed to the wrong engine.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ class _OfEngine(Payload, frozen=True):
 
 
 class ProbeRequest(_OfEngine, frozen=True):
-    """Asks a node to compute a probe.
+    """A request to run an admission probe.
 
-    Prompts of ``lengths`` rows each, one after the other in ``rows``; the first one is for warming up.
+    ``rows`` holds the concatenated inputs of all prompts, and ``lengths`` their token counts. The first prompt is a
+    warm-up.
     """
 
     KIND = "probe"
@@ -60,9 +61,9 @@ class ProbeRequest(_OfEngine, frozen=True):
 
 
 class ProbeAnswer(_OfEngine, frozen=True):
-    """A probe's answer: the last four output rows of each prompt after the warm-up.
+    """The response to a probe: the last four hidden states of each prompt except the warm-up.
 
-    Layers that end the model also return greedy token ids.
+    The model's final stage also returns the greedy token ids.
     """
 
     KIND = "probed"
@@ -88,7 +89,7 @@ class ProbeAnswer(_OfEngine, frozen=True):
 
 
 class SpotRows(_OfEngine, frozen=True):
-    """A spot check: ``n`` rows of positions 0..n that enter ``layers``, without a session."""
+    """A spot check request: the inputs to ``layers`` for the first ``n`` positions, to run without a session."""
 
     KIND = "probe.rows"
 
@@ -100,7 +101,7 @@ class SpotRows(_OfEngine, frozen=True):
 
 
 class SpotAnswer(SpotRows, frozen=True):
-    """The answer to a spot check: the hidden states that ``layers`` computed."""
+    """The response to a spot check: the hidden states that ``layers`` computed."""
 
     KIND = "probe.ran"
 

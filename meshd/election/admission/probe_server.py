@@ -24,19 +24,21 @@ from meshd.inference.tolerance import COMPARED, STEPS
 from meshd.links.interface import Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
-# --- running a probe --------------------------------------------------------------------------------------------------
-# 1. The first prompt warms up two sessions and leaves its KV cache in them. One session is then dropped.
-# 2. The other prompts run concurrently, as real sessions do. One reuses the remaining session from position 0 and the rest
-#    get new ones, which exposes any stale state. Each is a prefill of all but three rows, then three cached steps.
-# 3. If the layers end the model, the last four positions run again with greedy sampling. Layers whose state cannot be
+# A probe runs in three phases:
+# 1. The first prompt warms up two sessions and fills their KV caches. One session is then dropped.
+# 2. The other prompts run concurrently, as real sessions do. One reuses the remaining session from position 0 and the
+#    rest get new ones, which exposes any stale state. Each prefills all but three tokens, and then runs three decode
+#    steps.
+# 3. On the model's final stage, the last four positions run again with greedy sampling. Layers whose state cannot be
 #    rewound (convolutions, linear attention) also get the earlier positions again.
 #
-# An embedder has no sessions and draws nothing. It answers with the pooled rows of each prompt's four longest beginnings.
+# An embedding model has no sessions and does not sample. It returns the pooled embeddings of each prompt's four longest
+# prefixes.
 #
-# Errors: the engine's own; Conflict if the request names a different engine.
+# Engine errors propagate, and Conflict is raised if the request names a different engine.
 
 _numbers: Final = count()
-_PROBES: Final = "probes"  # as a tenant, so that they wait for nobody's batches
+_PROBES: Final = "probes"  # Probes are a separate tenant, so that they do not queue behind a client's batches.
 
 Outcome = tuple[bytes, tuple[int, ...]]
 
@@ -142,7 +144,7 @@ class _Paper:
             ran = await compute(
                 self._engine, self._step(session, rows, ProbeStep(start, COMPARED, COMPARED), Sampling())
             )
-        except NeedRows as short:  # the state cannot be rewound: resend the missing rows
+        except NeedRows as short:  # The layer state cannot be rewound, so resend the earlier positions.
             start = min(start, short.have)
             ran = await compute(
                 self._engine, self._step(session, rows, ProbeStep(start, n - start, COMPARED), Sampling())
@@ -171,7 +173,7 @@ ANSWER_S: Final = 15.0
 
 
 class ProbeServer:
-    """Answers streams of the kinds ``probe`` and ``probe.rows``. ``engine`` is the stage while it can be run."""
+    """Serves ``probe`` and ``probe.rows`` streams. ``engine`` returns the local engine, or None if it is not ready."""
 
     def __init__(self, engine: Callable[[], Engine | None]) -> None:
         self._engine = engine

@@ -27,10 +27,11 @@ from meshd.vocabulary import NodeId
 _log = logging.getLogger(__name__)
 
 ANSWER_S: Final = 4.0
-"""A probe is a few small forward passes. A slower device gets more time by its advertised layer_ms."""
+"""The base timeout for a probe's few small forward passes. Slower devices get more, based on their advertised speed."""
 
 _RETRY_S: Final = 1.0
-_SLOW_BYTES_PER_S: Final = 512 << 10  # of Wi-Fi that several probes share: those of the widest models have megabytes
+# The timeout assumes Wi-Fi that several probes share. A probe of the widest models is several megabytes.
+_SLOW_BYTES_PER_S: Final = 512 << 10
 
 ExpectationSource = Callable[[str], Awaitable[Expected]]
 """Returns the reference outputs for a model digest. Raises MeshdError if there are none."""
@@ -53,7 +54,7 @@ class Prober:
         on_verdict: Callable[[], None],
         on_event: OnEvent,
     ) -> None:
-        """Set up a prober for one model. ``digest`` is the model this node serves or enters ("": none yet)."""
+        """Set up a prober. ``digest`` returns the digest of this node's model, or an empty string if it has none yet."""
         self._book = book
         self._links = links
         self._directory = directory
@@ -95,7 +96,7 @@ class Prober:
 
     async def run(self) -> None:
         """Probe until cancelled."""
-        async with trio.open_nursery() as probes:  # the book limits concurrency
+        async with trio.open_nursery() as probes:  # `VerdictBook` limits the number of concurrent probes.
             while True:
                 self._news = trio.Event()
                 now = trio.current_time()
@@ -111,12 +112,12 @@ class Prober:
 
     async def _probe(self, subject: Subject) -> None:
         await self._bring_verdict(subject)
-        self.wake()  # the next may go out
+        self.wake()  # The next probe can start now.
 
     async def _bring_verdict(self, subject: Subject) -> None:
         member = self._directory().get(subject.node_id)
         if member is None or subject_of(member.advert) != subject:
-            return  # the subject just left or changed; the book will notice
+            return  # The peer has just left or changed its engine. `VerdictBook.observe` will drop the probe.
         try:
             expected = await self._expectations(subject.digest)
         except MeshdError as error:
@@ -127,7 +128,7 @@ class Prober:
             return
         try:
             verdict = await self._examine(subject, member, expected)
-        except (BadFrame, BadTensor) as error:  # a malformed answer fails the probe
+        except (BadFrame, BadTensor) as error:  # A malformed response fails the probe.
             verdict = Judgement(False, error.message)
         except MeshdError as error:
             self._missed(subject, error.message)
@@ -146,7 +147,7 @@ class Prober:
             self._log_verdict("quarantine", subject, verdict.reason)
 
     async def _examine(self, subject: Subject, member: Member, expected: Expected) -> Judgement:
-        """Send a probe and judge it. Raises MeshdError when there is no answer to judge."""
+        """Send a probe and evaluate the response. Raises MeshdError if there is no response."""
         dtype, limit_s = member.advert.offer.dtype, _limit_s(member)
         cases = await trio.to_thread.run_sync(expected.cases, subject.layers, dtype, self._rng)
         limit_s += sum(len(case.rows) for case in cases) // _SLOW_BYTES_PER_S
@@ -201,7 +202,7 @@ def request_for(subject: Subject, cases: list[Case]) -> ProbeRequest:
 
 
 def judged(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: str, kv_type: str) -> Judgement:
-    """Judge an answer to ``cases``. The first case is only a warm-up."""
+    """Compare a probe response with the expected outputs of ``cases``, skipping the first (warm-up) case."""
     asked = cases[1:]
     if len(answer.rows) != len(asked):
         return Judgement(False, "the response covers the wrong number of prompts")

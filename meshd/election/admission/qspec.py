@@ -1,24 +1,25 @@
-"""Golden-output tests for admission: probe cases, row encoding and tolerances. Pure.
+"""Golden-output tests for admission: probe cases, hidden state encoding and tolerances.
 
-A golden prompt has its ids, greedy ids and margins at every position. A probe of layers ``[a, b)`` feeds it as a prefill of all
-but three positions and three cached steps, in a slot that another session has just used, and compares the last four rows at ``b``
-with the recorded ones. Rows are compared in float32 after decoding.
+A golden prompt records its token ids, and the greedy id and logit margin at every position. A probe of layers ``[a,
+b)`` prefills all but three positions and decodes the rest, in a slot that another session has just used. It compares
+the last four rows (hidden states) at ``b`` with the recorded ones, in float32.
 
-Why rows and not the greedy id: the id alone passes a stage that skips a layer for 22 of 30 layers of SmolLM2-135M. Why cached
-steps: a stage that keeps a stale cache or counts positions wrongly gets a fresh prefill right. Ids are compared only where the
-recorded margin between the best two logits is above `MARGIN`: honest bf16 flips closer ones. The recorder of a quantised model
-sets those margins to zero that its noise could bridge. A dated qspec has had no such care, so there only most ids must be right.
+Rows are compared because the greedy id alone misses a skipped layer for 22 of the 30 layers of SmolLM2-135M. Decode
+steps are included because a stage with a stale KV cache or wrong positions still gets a fresh prefill right. Ids are
+compared only where the margin between the top two logits exceeds `MARGIN`, since correct bf16 arithmetic flips closer
+ones. For a quantised model, the recorder zeroes the margins that quantisation noise could overcome. An outdated qspec
+lacks that adjustment, so it requires only most ids to match.
 
-Why medians over rows: correct rounding occasionally puts one row far off. The cause is a large activation that rounds differently
-(6.5 % on a prompt of SmolLM2-135M) or a near tie in an MoE router. A gate on the worst row would refuse honest stages. The median
-of all cached rows is compared. No prompt or position may be far beyond the gate either (`WORST`, by its lower median). This
-catches faults limited to some prompts or to the prefill row.
+The tolerance (``gate``) applies to the median error of all decoded rows, because correct rounding occasionally puts one
+row far off. The cause is a large activation that rounds differently (6.5 % on one SmolLM2-135M prompt) or a near tie in
+an MoE router. In addition, the lower median of each prompt and each position must stay within `WORST` times the
+tolerance. This catches faults that affect only some prompts or the prefill row.
 
-Measured on SmolLM2-135M against fp32, ranges of 1 to 30 layers: honest bf16 0.3-2.1 % and int8 0.8-3.8 %; any one layer left out,
-doubled or swapped 11 % or more, positions that shift after the prefill 6.3 %, a stale slot 35 %. With 32 untrained experts of
-GPT-OSS in 8 layers a third of the honest rows is off by more than the gate: such a probe fails now and then and is retried. The
-gates for fp16 and fp32 follow from their precision and are not measured. A quantised model has a gate of its own for each range:
-see `inference/tolerance.py`.
+Measured on SmolLM2-135M against fp32, for ranges of 1 to 30 layers, the error is 0.3-2.1 % for correct bf16 and 0.8-3.8
+% for int8. It is 11 % or more if one layer is skipped, repeated or swapped, 6.3 % if positions shift after prefill, and
+35 % for a stale slot. With 32 untrained GPT-OSS experts in 8 layers, a third of the correct rows exceed the tolerance,
+so such a probe occasionally fails and is retried. The fp16 and fp32 tolerances are derived from their precision, not
+measured. A quantised model has its own tolerance for each range (`inference/tolerance.py`).
 """
 
 from __future__ import annotations
@@ -40,16 +41,17 @@ from meshd.models.dtypes import DTYPES, WIRE_BYTES
 from meshd.vocabulary import LayerRange
 
 MARGIN: Final = 1.0
-EXACT: Final = "hash"  # the rehearsal engine's dtype: rows are digests and equal or wrong
-_FORWARDS: Final = 20  # passes per probe on a device that runs the prompts one by one
-_LONGEST_S: Final = 240.0  # upper bound, whatever speed a node claims
+EXACT: Final = "hash"  # This is the synthetic test model's dtype. Its outputs are hashes, which must match exactly.
+_FORWARDS: Final = 20  # A probe takes this many forward passes on a device that does not batch the prompts.
+_LONGEST_S: Final = 240.0  # This caps the allowed time, however slow a node claims to be.
 
 
 @dataclass(frozen=True, slots=True)
 class GoldenPrompt:
-    """A recorded prompt with the ids that must follow it.
+    """A recorded prompt with its expected next tokens.
 
-    ``argmax[p]`` is the greedy id after position p, ``margin[p]`` the distance of the best two fp32 logits there.
+    ``argmax[p]`` is the greedy token id after position p, and ``margin[p]`` is the gap between the top two fp32 logits
+    there.
     """
 
     ids: tuple[int, ...]
@@ -60,7 +62,7 @@ class GoldenPrompt:
 
 @dataclass(frozen=True, slots=True)
 class ProbeStep:
-    """One step of a probe: rows ``[start, start + n)`` go in, the last ``emit`` come back."""
+    """One probe step, which runs positions ``[start, start + n)`` and returns the last ``emit`` hidden states."""
 
     start: int
     n: int
@@ -69,9 +71,10 @@ class ProbeStep:
 
 @dataclass(frozen=True, slots=True)
 class PromptOutcome:
-    """One prompt's outcome. ``got``: the four rows as they came, ``want``: as recorded (fp32; digests for `EXACT`).
+    """The actual and expected outputs of one probe prompt.
 
-    ``greedy``: the ids after the four positions, where the probed range ends the model.
+    ``got`` holds the four received hidden states, and ``want`` the recorded ones (fp32, or hashes for `EXACT`).
+    ``greedy`` holds the token ids after those positions, if the probed range includes the last layer.
     """
 
     prompt: GoldenPrompt
@@ -82,7 +85,7 @@ class PromptOutcome:
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """A probe's result. ``reason`` is for the peer list; ``error`` is the median relative error of the cached rows."""
+    """A probe's result. ``reason`` is shown in the peer list; ``error`` is the median relative error of the decode steps."""
 
     passed: bool
     reason: str
@@ -124,7 +127,7 @@ def judge(
             equal and not wrong_id,
             "" if equal and not wrong_id else wrong_id or "its outputs differ from the reference outputs",
         )
-    table: list[list[float]] = []  # by prompt, then by row
+    table: list[list[float]] = []  # The relative errors are indexed by prompt, then by position.
     for answer in answers:
         got = decode_untrusted(answer.got, COMPARED, hidden_size, wire_dtype)
         if not all_finite(got):
@@ -176,16 +179,15 @@ def agree(a: bytes, b: bytes, n: int, hidden_size: int, *, dtype: str, wire_dtyp
     return relative_error(left, right) <= 2 * max(gate, DTYPES.get(dtype, DTYPES["bf16"]).tolerance)
 
 
-# --- rows -------------------------------------------------------------------------------------------------------------
-# Rows are converted without numpy: the daemon has none, and a probe is small.
+# Rows (hidden states) are converted without numpy, because the daemon does not load it and a probe is small.
 #
-# ``fp32`` is what the qspec holds; ``bf16`` and ``fp16`` are what stages send. Little-endian, row-major. Whole buffers go through
-# C loops (`array`, `struct`, one long integer), never one value at a time in Python: four prompts of sixteen rows of 4,096 values
-# take milliseconds. Errors: BadTensor for sizes that do not match, values that the dtype cannot hold.
+# The qspec stores ``fp32``, and stages send ``bf16`` or ``fp16``, all little-endian and row-major. Whole buffers go
+# through C loops (`array`, `struct`, one long integer), so four prompts of sixteen rows of 4,096 values take
+# milliseconds. BadTensor is raised for a size mismatch or a value that the dtype cannot represent.
 
 
 def decode_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> array[float]:
-    """Decode a peer's rows into ``n * hidden_size`` floats. They may be anything a float can be; see `all_finite`."""
+    """Decode a peer's hidden states into ``n * hidden_size`` floats, which may be NaN or infinite (see `all_finite`)."""
     values = n * hidden_size
     size = WIRE_BYTES.get(dtype)
     if size is None:
@@ -251,21 +253,20 @@ def _floats(body: bytes) -> array[float]:
     return floats
 
 
-# --- what a stage is compared with ------------------------------------------------------------------------------------
-# Each `Case` comes from a recorded qspec, or is computed for the rehearsal model. Input rows are in the stage's dtype. The caller
-# supplies the qspec's content. These calls block for milliseconds: run them in a thread.
+# Each `Case` comes from a recorded qspec, or is computed for the synthetic test model. Input rows are in the stage's
+# dtype. The caller supplies the qspec's content. These calls block for milliseconds, so run them in a thread.
 
-_HASH_MARGIN: Final = 8.0  # a digest's head leaves no doubt
+_HASH_MARGIN: Final = 8.0  # The synthetic test model has no near ties, so its logit margin is always decisive.
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One prompt for one range: ``rows`` go in, ``want`` are the last four rows that must come out."""
+    """A test case for one prompt and layer range: the input ``rows`` and the last four expected outputs (``want``)."""
 
     prompt: GoldenPrompt
     rows: bytes
     want: bytes
-    gate: float | None = None  # tolerance; None: the dtype's
+    gate: float | None = None  # This is the error tolerance. None selects the dtype's default.
 
 
 class Expected(Protocol):
@@ -278,8 +279,10 @@ class Expected(Protocol):
     def num_layers(self) -> int: ...
 
     def cases(self, layers: LayerRange, dtype: str, rng: Random, count: int = PROMPTS) -> list[Case]:
-        """Return random cases; the first is a warm-up. Raises BadTensor for a dtype that cannot be probed, ModelRefused for a
-        qspec that cannot be read."""
+        """Return random test cases, of which the first is a warm-up.
+
+        Raises BadTensor if the dtype cannot be probed, or ModelRefused if the qspec cannot be read.
+        """
         ...
 
 
@@ -311,7 +314,7 @@ class RecordedModel:
         return [self._case(i, layers, DTYPES[dtype].wire) for i in choose_prompts(self._golden, rng, count + 1)]
 
     def gate(self, layers: LayerRange) -> float | None:
-        """The tolerance for ``layers``; None: the dtype's."""
+        """Return the error tolerance for ``layers``, or None to use the dtype's default."""
         return self._noise.gate(layers) if self._noise else None
 
     def _case(self, index: int, layers: LayerRange, wire: str) -> Case:
@@ -325,7 +328,7 @@ class RecordedModel:
 
 
 class RehearsalModel:
-    """The rehearsal model's reference outputs, computed from (L, seed)."""
+    """The reference outputs of the synthetic test model, computed from its layer count and seed."""
 
     def __init__(self, num_layers: int, seed: int) -> None:
         self._model = HashArithmetic(num_layers, seed)

@@ -1,16 +1,17 @@
-"""Self-check: a node probes its own engine before it advertises any layers.
+"""The self-check: a node probes its own engine before it advertises any layers.
 
-The probe is the one that neighbours send, and runs between "loaded" and "ready". A device with broken arithmetic or damaged
-weights therefore takes no traffic.
+It runs the same probe that peers send, between "loaded" and "ready". A device with faulty arithmetic or corrupt weights
+therefore gets no traffic.
 
-While the qspec is still being recorded, the node waits for it. Only the device that records it answers meanwhile, if it holds
-all layers: it is probed when the qspec is there, and no other node uses it before. If there is no qspec and nobody can make one,
-the engine is used unproven and that is logged. It is probed as soon as a qspec arrives, and no other node uses it before.
+If the qspec is still being recorded, the node waits for it. The exception is the recording device, which may serve
+requests meanwhile if it holds all layers. If there is no qspec and no node can record one, the engine is used
+unverified, and this is logged. In both cases the engine is probed as soon as a qspec is available, and no other node
+uses it until then.
 
-A stored model's weights are checked at every load. So a deterministic engine that has passed once is not probed again at the
-next start (`inference/passed_checks.py`); its neighbours still probe it.
+A stored model's weights are checked at every load, so a deterministic engine that has passed once skips the self-check
+on later starts (`inference/passed_checks.py`). Its peers still probe it.
 
-Errors: EngineFailed with the cause. The engine is then closed.
+A failed check closes the engine and raises EngineFailed with the cause.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.supervisor import Loader
 from meshd.vocabulary import Q8, LayerRange, NodeId
 
-EXPECTATION_S: Final = 15.0  # a qspec may have to come from a neighbour
-ANSWER_S: Final = 60.0  # for one step, added to the engine's measured compute time for all
-RETRY_S: Final = 10.0  # a late probe may find the engine full, or still no qspec
+EXPECTATION_S: Final = 15.0  # The qspec may have to be fetched from a peer.
+ANSWER_S: Final = 60.0  # Each step gets this timeout, plus the estimated compute time of the whole probe.
+RETRY_S: Final = 10.0  # A deferred probe is retried if the engine is full or the qspec is still missing.
 _MOST_LATE: Final = 8
 
 Progress = Callable[[str, float], None]
@@ -54,9 +55,10 @@ class TrialState(Protocol):
 
 
 class LateProofs:
-    """Probes the engines that answer before the trial run has ended, and closes those that fail. Run it in a nursery.
+    """Probes the engines that began serving before a qspec existed, and closes those that fail.
 
-    The next load of their layers then fails with the same cause. ``report`` gets the layers, and that cause or "".
+    Run it in a nursery. After a failure, the next load of those layers fails for the same reason. ``report`` receives
+    the layers and the reason, which is empty on success.
     """
 
     def __init__(self, report: Callable[[LayerRange, str], None]) -> None:
@@ -64,7 +66,7 @@ class LateProofs:
         self._add, self._added = trio.open_memory_channel[tuple[Engine, Callable[[], Awaitable[str]]]](_MOST_LATE)
 
     async def add(self, engine: Engine, find_fault: Callable[[], Awaitable[str]]) -> None:
-        """Take an engine. ``find_fault`` returns what is wrong with it, or "". It raises MeshdError to be called again."""
+        """Queue an engine for checking. ``find_fault`` returns a failure reason or "", and is retried on MeshdError."""
         await self._add.send((engine, find_fault))
 
     async def run(self) -> None:
@@ -84,10 +86,12 @@ class LateProofs:
 
 
 class ProvingLoader:
-    """A `Loader` whose engines have passed a probe. ``enabled`` False (``--no-admit``): the probe is skipped.
-    ``passed`` remembers probes; give it only where the weights are checked. ``on_failure`` is called if one fails.
-    ``transfer_s`` is what the bytes of a missing qspec may take to come. Without ``trial`` and ``later``, no qspec is waited
-    for."""
+    """A `Loader` that runs the self-check on each engine, unless ``enabled`` is False (``--no-admit``).
+
+    ``passed`` caches successful probes, and must be given only if the weights are verified at each load. ``on_failure``
+    is called when a probe fails. ``transfer_s`` is the extra time allowed for downloading a qspec. Without ``trial``
+    and ``later``, the loader does not wait for a qspec to be recorded.
+    """
 
     def __init__(
         self,
@@ -132,7 +136,7 @@ class ProvingLoader:
         return engine
 
     async def _find_fault(self, engine: Engine, progress: Progress, *, may_defer: bool) -> str:
-        """Return what is wrong with an engine; "" if it may be used. Raises MeshdError if it does not answer."""
+        """Return why an engine failed the self-check, or "" if it may be used. Raises MeshdError if it does not respond."""
         info = engine.info
         passed = self._passed if info.deterministic else None
         check = "probe", info.spec.digest, str(info.layers), info.dtype, info.arith, info.version, info.build
@@ -156,7 +160,7 @@ class ProvingLoader:
             expected = await self._expected(info.spec.digest)
         if isinstance(expected, str):
             if not may_defer:
-                raise ModelNotFound(expected)  # so it is tried again
+                raise ModelNotFound(expected)  # Raising makes `LateProofs` retry the check.
             self._log(f"layers {info.layers} are not verified: {expected}")
             await self._prove_later(engine)
             return ""

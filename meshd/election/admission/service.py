@@ -1,6 +1,6 @@
-"""The admission service: proves this node's own stage, probes the stages of its peers, and answers their probes.
+"""The admission service verifies this node's own stage, probes its peers' stages, and serves their probes.
 
-It gives the roster its verdicts, and probes whenever the roster changes.
+It supplies the roster's admission verdicts, and probes whenever the roster changes.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from meshd.vocabulary import LayerRange, NodeId, Route, slowest_s
 
 
 class AdmissionService:
-    """Proves this node's layers of one model, and probes those of its peers.
+    """Verifies one model's layers on this node and on its peers.
 
-    Run it in a nursery. ``enabled`` is ``--admit``.
+    Run it in a nursery. ``enabled`` is the value of ``--admit``.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class AdmissionService:
     ) -> None:
         node_id = roster.self_id
         self._node_id, self._enabled, self._log, self._served = node_id, enabled, log, served
-        self._rng = random.SystemRandom()  # the choice of prompts must be unpredictable
+        self._rng = random.SystemRandom()  # The choice of prompts must be unpredictable.
         self._roster = roster
         self._has_model = trio.Event()
         self._was_on_trial = False
@@ -110,7 +110,7 @@ class AdmissionService:
         self._prober.wake()
 
     async def _seek_qspec(self) -> None:
-        """Begin the trial run that a pull has left to this node, whether it will hold layers or not."""
+        """Start the trial run if the pull deferred it, whether or not this node will hold layers."""
         await self._has_model.wait()
         if (spec := self._served.spec) is not None and is_slow_to_record(spec):
             with contextlib.suppress(MeshdError):
@@ -123,7 +123,7 @@ class AdmissionService:
             self._log.emit("qspec", text=f"layers {layers} are verified")
 
     def _on_event(self, event: Event) -> None:
-        if event["ev"] == "bad_rows":  # rows that no honest stage makes
+        if event["ev"] == "bad_rows":  # The peer sent hidden states that a correct stage cannot produce.
             self._prober.quarantine(event["peer"], event["reason"])
         elif event["ev"] == "quarantine":
             self._expectations.doubt()
@@ -134,7 +134,7 @@ class AdmissionService:
             self._spots.consider(ids[: spot_rows(spec.hidden_size)], route)
 
     def forget_qspec(self) -> None:
-        """The stored qspec was discarded: fetch or record another when one is needed."""
+        """Forget a qspec that was deleted from the store, so that a new one is fetched or recorded on demand."""
         self._expectations.forget()
 
     def proving(self, load: Loader) -> ProvingLoader:
@@ -160,7 +160,7 @@ class AdmissionService:
 
     @property
     def warnings(self) -> list[str]:
-        """Why the model cannot be proven now, for ``/status``."""
+        """The reasons why the model cannot currently be verified, for ``/status``."""
         return self._expectations.warnings
 
     @property

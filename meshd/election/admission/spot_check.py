@@ -44,10 +44,10 @@ def spot_rows(hidden_size: int) -> int:
 
 
 class SpotChecker:
-    """Has other replicas recompute a few real prefills, and compares their rows.
+    """Recomputes a sample of real prefills on other replicas, and compares the hidden states.
 
-    ``quarantine(node, reason)`` and ``doubt(node)`` (probe it again) act on what was found. ``gate`` is the error that the
-    model's own noise allows for some layers. Run it in a nursery.
+    It calls ``quarantine`` for an outvoted node, and ``doubt`` to re-probe a node after an inconclusive result.
+    ``gate`` returns the model's error tolerance for a layer range. Run it in a nursery.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class SpotChecker:
             try:
                 await self._check(ids, route)
             except MeshdError:
-                continue  # gossip and routing handle unreachable nodes
+                continue  # Gossip and routing handle unreachable nodes.
             except Exception:  # noqa: BLE001  # a check must not end the node; it is logged whole
                 _log.exception("a spot check failed")
 
@@ -120,7 +120,7 @@ class SpotChecker:
                 await self._doubt(node)
 
     def _others(self, hop: Hop) -> list[Member]:
-        """Further replicas of a hop's layers."""
+        """Return the other replicas of a hop's layers."""
         directory = self._directory()
         member = directory.get(hop.node_id)
         if member is None:
@@ -128,7 +128,7 @@ class SpotChecker:
         return [m for m in directory.replicas(hop.layers, member.advert.offer.digest) if m.node_id != hop.node_id]
 
     def _agree(self, hop: Hop, rows: list[bytes], n: int) -> int | None:
-        """Return the index of the outlier of three, or 1 if two disagree. None: all agree, or undecidable."""
+        """Return the index of the outlier among three results, or 1 if two results differ. Otherwise return None."""
         member = self._directory().get(hop.node_id)
         engine = self._engine()
         if member is None:

@@ -1,11 +1,11 @@
-"""The trial run in a node: it records a missing qspec in a child process.
+"""The trial run, which records a model's missing qspec (reference outputs) in a child process.
 
-A node that can answer alone loads its layers first, and then gives that process only the time that answers leave. Otherwise
-somebody waits for it.
-The advert shows its progress (`Offer.trial`), so that the other nodes wait for its result and record none themselves.
+A node that can serve the whole model loads it first, and then runs the recorder at background priority. Otherwise the
+recorder runs at normal priority, because serving waits for it. The node advertises the progress (`Offer.trial`), so
+that peers wait for the result instead of recording their own.
 
-If the model is at fault, that verdict is saved (`trial_verdict.py`). Any other failure is retried for as long as the qspec is
-missing. Between retries the advert shows no trial run, so that another node can take over.
+If the model is at fault, that verdict is saved (`trial_verdict.py`). Any other failure is retried while the qspec is
+missing. Between retries no trial run is advertised, so that another node can take over.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _POLL_S: Final = 0.25
 
 
 class _Priority(Enum):
-    """What the recorder gets of the device."""
+    """The scheduling priority of the recorder process."""
 
     NORMAL = auto()
     BACKGROUND = auto()
@@ -72,17 +72,17 @@ class TrialRun:
 
     @property
     def is_possible(self) -> bool:
-        """Whether the whole model and its engine were here at the last `refresh`."""
+        """Whether this node had the whole model and its engine at the last `refresh`."""
         return self._candidate is not None
 
     @property
     def refusal(self) -> str:
-        """Why the model itself has failed the trial run, or ""."""
+        """The reason why the model itself failed the trial run, or an empty string."""
         return self._candidate.refusal if self._candidate else ""
 
     @property
     def failure(self) -> MeshdError | None:
-        """The error that the trial run is retried after, until a retry gets further."""
+        """The last retryable error. It is cleared when a retry gets further than the earlier attempts."""
         return self._candidate.failure if self._candidate else None
 
     async def refresh(self, digest: str) -> None:
@@ -105,7 +105,7 @@ class TrialRun:
             self._served.note_trial(0.0)
 
     async def cancel(self) -> None:
-        """End the recording and delete its draft, because the qspec has come from elsewhere."""
+        """Stop the recording and delete its temporary file, because the qspec was obtained elsewhere."""
         if self._candidate is not None:
             await trio.to_thread.run_sync(self._store.finish_qspec_draft, self._candidate.model.manifest.spec)
         self._scope.cancel()
@@ -115,19 +115,20 @@ class TrialRun:
         self._candidate = None
 
     async def run(self) -> None:
-        """Record what `begin` asks for, until cancelled."""
+        """Run the recordings that `begin` queues, until cancelled."""
         async for candidate in self._orders:
             try:
                 with self._scope:
                     await self._attempt(candidate)
-                    if candidate.failure and candidate.attempts == 1:  # peers keep waiting during the first retry
+                    # The trial run stays advertised during the first retry, so peers keep waiting.
+                    if candidate.failure and candidate.attempts == 1:
                         await trio.sleep_until(candidate.retry_at)
                         await self._attempt(candidate)
             finally:
                 self._served.note_trial(None)
 
     def _read_candidate(self, digest: str) -> _Candidate | None:
-        with contextlib.suppress(MeshdError, OSError):  # damaged files are repaired and reported elsewhere
+        with contextlib.suppress(MeshdError, OSError):  # Corrupt files are repaired and reported elsewhere.
             stored = self._store.by_digest(digest)
             if stored and engine_of(stored.spec.dtype).installed and stored.open().held() == (stored.spec.whole,):
                 stamp = trial_verdict.stamp_of(stored)
@@ -135,7 +136,7 @@ class TrialRun:
         return None
 
     async def _save_verdict(self, candidate: _Candidate) -> None:
-        with contextlib.suppress(OSError, MeshdError):  # each `refresh` tries again
+        with contextlib.suppress(OSError, MeshdError):  # Each `refresh` retries the save.
             await in_store_thread(trial_verdict.save, candidate.model.path, candidate.stamp, candidate.refusal)
 
     async def _attempt(self, candidate: _Candidate) -> None:
@@ -173,7 +174,7 @@ class TrialRun:
             candidate.failure = error
 
     async def _record(self, model: StoredModel) -> None:
-        """Run the recorder. It goes on with the draft that an interrupted one has left. Raises MeshdError."""
+        """Run the recorder, resuming from the temporary file of any interrupted run. Raises MeshdError."""
         holding = contextlib.ExitStack()
         try:
             draft = await trio.to_thread.run_sync(holding.enter_context, self._store.qspec_draft(model.manifest.spec))
@@ -182,7 +183,7 @@ class TrialRun:
                 pass
             if not done.status or _blames_model(done):
                 await trio.to_thread.run_sync(self._store.finish_qspec_draft, model.manifest.spec)
-        except OSError as error:  # such as for lack of memory or descriptors
+        except OSError as error:  # For example, the system may be out of memory or file descriptors.
             raise LocalError(error.strerror or str(error)) from error
         finally:
             with trio.CancelScope(shield=True):
@@ -195,7 +196,10 @@ class TrialRun:
             raise LocalError(f"the trial run has ended with {done.status}: {done.last_words}")
 
     async def _run_at_one_priority(self, command: list[str]) -> JobResult | None:
-        """Run the recorder, but end it with None if it needs the other priority: only root could raise that of a process."""
+        """Run the recorder at the current priority. If the priority changes, terminate it and return None.
+
+        The process has to be restarted because only root can raise the priority of a running process.
+        """
         while (priority := self._priority()) is _Priority.PAUSED:
             await trio.sleep(_POLL_S)
         flags = ["--background"] if priority is _Priority.BACKGROUND else []
@@ -211,17 +215,17 @@ class TrialRun:
             try:
                 done = await run_job([*command, *flags], on_line=self._on_line, says_on_stdout=True)
             except OSError as error:
-                done = error  # raised outside of the nursery, which would wrap it
+                done = error  # The error is raised outside the nursery, which would wrap it in an exception group.
             nursery.cancel_scope.cancel()
         if isinstance(done, OSError):
             raise done
         return done
 
     def _priority(self) -> _Priority:
-        """Return the recorder's present priority.
+        """Return the priority at which the recorder should run now.
 
-        It steps back for a load too: the node then times its layers, and the room plans by that speed. Even so it slows the load
-        by half, as both wait for the disk and for fresh memory.
+        It also yields during a model load, because the node benchmarks its layers then and placement depends on the
+        result. Even at low priority it slows the load by half, since both compete for the disk and for free memory.
         """
         spec = self._served.spec
         stage = self._served.stage
@@ -243,9 +247,9 @@ class TrialRun:
 
 
 def _blames_model(done: JobResult) -> bool:
-    """Return whether the recorder has refused the model.
+    """Return whether the recorder failed because it rejected the model.
 
-    A Python that fails to start has the same exit status, as does a process that is killed on Windows.
+    The exit status is not enough, because a Python startup failure and a killed process on Windows give the same one.
     """
     last_line = JobLine.read(done.said.strip().rpartition("\n")[2])
     gives_reason = bool(last_line.text) and not last_line.stage

@@ -1,8 +1,8 @@
-"""The wire format of an advert: what a node tells the others about itself.
+"""The wire format of an advertisement, in which a node describes itself to its peers.
 
-An advert is a msgpack map with short keys that always fits one datagram. Epoch and incarnation are in the signed statement,
-which names the advert by hash, so a refutation need not repeat it. Unknown keys are ignored; missing ones take defaults.
-Addresses come best first, and those that do not fit are dropped.
+An advertisement is a msgpack map with short keys that always fits in one datagram. The epoch and incarnation are in the
+signed statement, which refers to the advertisement by hash, so a refutation need not resend it. Unknown keys are
+ignored and missing keys take defaults. Addresses are in order of preference, and those that do not fit are dropped.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ from meshd.vocabulary import (
     is_node_name,
 )
 
-ADVERT_BYTES: Final = 820  # with its statement and a datagram's head this stays below the payload limit
+ADVERT_BYTES: Final = 820  # This leaves space in the payload for the signed statement and the datagram header.
 _MAX_UNIX_TIME: Final = (1 << 32) - 1
 MAX_ADDRESSES: Final = 16
 MAX_BLACK_HOLES: Final = 3
-_MAX_GPUS: Final = 8  # the memory of further ones counts as RAM
-_MORE_BYTES: Final = 4096  # further offers, inflated
+_MAX_GPUS: Final = 8  # The memory of any additional GPUs is counted as RAM.
+_MORE_BYTES: Final = 4096  # This limits the decompressed size of the offers after the first.
 
 _Word = Annotated[str, Meta(max_length=32)]
 _Label = Annotated[str, Meta(max_length=64)]
@@ -53,7 +53,7 @@ _Text = Annotated[str, Meta(max_length=256)]
 
 
 class _Address(Struct, array_like=True):
-    host: Any  # the bytes of an IP address, or a name
+    host: Any  # The host is a packed IP address or a host name.
     port: Short
 
 
@@ -69,11 +69,11 @@ class _Capability(Struct, array_like=True):
     capacity_mb: Count = 0
     layer_us_1: Count = 0
     layer_us_64: Count = 0
-    unused: Any = ()  # keeps its place: released nodes read a list here
+    unused: Any = ()  # This placeholder remains because older releases expect a list here.
 
 
 class _Memories(Struct, array_like=True):
-    """A device's RAM speed, GPU memory and disk space: the capability fields that released nodes lack."""
+    """The capability fields that older releases lack: memory bandwidth, GPU memory and disk space."""
 
     ram_mb_per_s: Count = 0
     gpus: Annotated[tuple[GpuMemory, ...], Meta(max_length=_MAX_GPUS)] = ()
@@ -81,7 +81,7 @@ class _Memories(Struct, array_like=True):
 
 
 class _Concealed(Struct, array_like=True):
-    """The real values of the `_Advert` fields that must be hidden from released nodes."""
+    """The real values of the `_Advert` fields that must be hidden from older releases."""
 
     layers: LayerRange | None
     loading: _Loading | None
@@ -96,12 +96,12 @@ class _Advert(Struct, omit_defaults=True):
     http: _Address | None = field(name="h", default=None)
     https: _Address | None = field(
         name="I", default=None
-    )  # in its place: released nodes would send keys there in clear
+    )  # An HTTPS address has its own key, because older releases would send API keys to ``http`` unencrypted.
     https_host: _Text = field(name="In", default="")
     version: _Label = field(name="v", default="")
     wire: Short = field(name="w", default=0)
     model: _Text = field(name="m", default="")
-    digest: Any = field(name="d", default="")  # bytes where it is hexadecimal
+    digest: Any = field(name="d", default="")  # A hexadecimal digest is packed as bytes.
     dtype: _Word = field(name="t", default="")
     arith: _Label = field(name="x", default="")
     num_layers: Annotated[int, Meta(ge=0, le=MAX_LAYERS)] = field(name="L", default=0)
@@ -112,9 +112,10 @@ class _Advert(Struct, omit_defaults=True):
     entry: bool = field(name="e", default=False)
     draining: bool = field(name="D", default=False)
     former: PackedId | None = field(name="f", default=None)
-    more: bytes = field(name="o", default=b"")  # further offers, deflated: they repeat each other's words
+    # The offers after the first are deflate-compressed, since they share many strings.
+    more: bytes = field(name="o", default=b"")
     layout: _Word = field(name="k", default="")
-    guides: bool = field(name="G", default=False)  # capability version 1, as released nodes say and read it
+    guides: bool = field(name="G", default=False)  # Older releases use this flag to signal capability version 1.
     capability_version: Short = field(name="V", default=0)
     residence: Residence | None = field(name="R", default=None)
     age_s: Number | None = field(name="A", default=None)
@@ -144,11 +145,11 @@ class _Advert(Struct, omit_defaults=True):
     black_holes: Annotated[tuple[PackedId, ...], Meta(max_length=MAX_BLACK_HOLES)] = field(name="bh", default=())
 
 
-_More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
+_More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # These entries set only the fields of an offer.
 
 
 def encode_advert(advert: Advert) -> bytes:
-    """Encode an advert, dropping addresses, spares and then offers from the end until it fits. Raises ValueError if it cannot."""
+    """Encode an advertisement, dropping addresses, spares and then offers until it fits. Raises ValueError if it cannot."""
     blob = _pack_advert(advert, len(advert.offers))
     if len(blob) > ADVERT_BYTES:
         blob = _pack_advert(_without_spares(advert), offers_that_fit(advert))
@@ -158,7 +159,7 @@ def encode_advert(advert: Advert) -> bytes:
 
 
 def offers_that_fit(advert: Advert) -> int:
-    """Return how many of an advert's model offers fit its size limit, and so reach the peers."""
+    """Return how many model offers fit within the advertisement's size limit."""
     count = len(advert.offers)
     while count > 1 and len(_pack_advert(_without_spares(advert), count)) > ADVERT_BYTES:
         count -= 1
@@ -197,14 +198,14 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         black_holes=tuple(map(bytes.fromhex, advert.black_holes)),
     )
     packed = _conceal(packed, advert.offer)
-    # As a dict: a struct with this many fields always takes the long map header.
+    # Packing a dict saves bytes, because a struct with this many fields always gets the long map header.
     while len(blob := pack(to_builtins(packed, builtin_types=(bytes,)))) > ADVERT_BYTES and len(addresses) > 1:
         addresses.pop()
     return blob
 
 
 def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int) -> Advert:
-    """Decode an advert under the identity that its statement names. Raises BadDatagram."""
+    """Decode an advertisement, using the identity from its signed statement. Raises BadDatagram."""
     read = _reveal(unpack_capped(blob, _Advert, ADVERT_BYTES))
     if not is_node_name(read.name):
         raise BadDatagram(f"{read.name!r} is not a node name")
@@ -250,7 +251,7 @@ def _conceal(packed: _Advert, offer: Offer) -> _Advert:
 
 
 def _without_layers(packed: _Advert) -> _Advert:
-    """Return the offer of an entry without memory, so that no peer of any version plans with it or routes to it."""
+    """Strip the layers and memory from an offer, so that no peer of any release plans with it or routes to it."""
     residence = packed.residence
     return structs.replace(
         packed,

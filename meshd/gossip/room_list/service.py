@@ -1,4 +1,4 @@
-"""The list service: keeps this node's table on the disk and in step with its peers, and collects their reports."""
+"""The model list service persists the list, synchronises it with peers and collects their reports."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from meshd.vocabulary import NodeId, NodeStatus
 
 FILE: Final = "room-models"
 JOINED_FILE: Final = "room-joined"
-"""`meshd join` has given this device the key of another room, and the node is to note that."""
+"""The marker file by which `meshd join` tells the node that its new key belongs to another room."""
 POLL_S: Final = 0.5
 MAX_OLDER_NODES: Final = 64
 _WORDS: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing.DELETED: "is deleted from"}
@@ -59,24 +59,25 @@ _WORDS: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing
 class OwnPart(Struct):
     """This node's local state for the model list, such as its stopped models, which is saved but not replicated."""
 
-    stopped: dict[str, int] = {}  # the models that were unloaded here, each with the ``asked`` that it had then
-    joined: list[str] = []  # those that were added here, if this node does not follow the list otherwise
-    digests: dict[str, str] = {}  # the store as last seen, so that a pull is noticed even if no node ran
-    nonces: dict[str, str] | None = None  # of that reading, see `RegistryEntry`. Older versions store none
-    pulled: dict[str, int] = {}  # for names of the store, see `ListTable.note_pull`
-    ran_here: dict[str, int] = {}  # the models that were run on this node only, each as if it had this ``ran``
-    author: str = ""  # its name as a member, which is new in each room. Older versions store none
-    keys: tuple[str, ...] = (KEYLESS,)  # `ListTable.keys` as last seen
-    keys_held: list[str] = []  # the ids of all keys that this device has had with this list
-    rekeyed: bool = False  # its keys have changed, and it has met nobody since
+    stopped: dict[str, int] = {}  # This maps each locally unloaded model to its ``asked`` timestamp at the time.
+    joined: list[str] = []  # These models were added locally, on a node that does not otherwise follow the list.
+    digests: dict[str, str] = {}  # This snapshot of the store lets the node detect pulls made while it was not running.
+    # These are the `RegistryEntry` nonces from the same snapshot. Older releases do not save them.
+    nonces: dict[str, str] | None = None
+    pulled: dict[str, int] = {}  # This maps each stored model to its pull timestamp (`ListTable.note_pull`).
+    ran_here: dict[str, int] = {}  # This holds a local ``ran`` timestamp for each model that was run only on this node.
+    author: str = ""  # This is the node's author id, which is regenerated for each room. Older releases do not save it.
+    keys: tuple[str, ...] = (KEYLESS,)  # This is the last known value of `ListTable.keys`.
+    keys_held: list[str] = []  # These are the ids of all mesh keys that this device has used with this list.
+    rekeyed: bool = False  # The mesh keys have changed since the last sync with a peer.
     key_history: KeyHistory = msgspec.field(default_factory=KeyHistory)
-    told: dict[NodeId, Told] = {}  # by older node
-    deferred: list[str] = []  # the names whose deletion waits for a store that is away
-    kv_setting: KvChoice | None = None  # ``--kv-type``, as of the start at which it was new
-    kv_models: str = ""  # ``--model`` at that start
+    told: dict[NodeId, Told] = {}  # This is the state last sent to each node of an older release.
+    deferred: list[str] = []  # These models will be deleted when the store's disk is available again.
+    kv_setting: KvChoice | None = None  # This is ``--kv-type``, timestamped at the first startup that used the value.
+    kv_models: str = ""  # This is the value of ``--model`` when ``kv_setting`` was recorded.
 
     def note_kv_setting(self, given: Setting | None, models: str) -> Setting | None:
-        """Record ``--kv-type``, and return it with the stamp of its first start. So a restart undoes no later choice."""
+        """Record ``--kv-type`` and return it with its original timestamp, so a restart cannot override a later change."""
         known = self.kv_setting.setting if self.kv_setting else None
         if given and known and (given.value, models) == (known.value, self.kv_models):
             return known
@@ -103,16 +104,16 @@ class OwnPart(Struct):
         self.stopped = {name: asked for name, asked in self.stopped.items() if name in listed}
 
     def note_run(self, name: str, *, after: Iterable[int]) -> None:
-        """Record that a model is run on this node only, with a stamp above all local runs and the list's runs (``after``)."""
+        """Record that a model is run only on this node, with a timestamp later than all local runs and all of ``after``."""
         self.ran_here[name] = 1 + max([0, *self.ran_here.values(), *after])
 
     def forget_runs_but(self, names: Container[str]) -> None:
         self.ran_here = {name: ran for name, ran in self.ran_here.items() if name in names}
 
     def note_store(self, digests: Mapping[str, str], nonces: Mapping[str, str], pulls: Mapping[str, int]) -> None:
-        """Record the digests and nonces of the models that are in the store now.
+        """Record the digests and nonces of the models that are currently in the store.
 
-        ``pulls``: the stamps of the names that were pulled since the last reading.
+        ``pulls`` holds the timestamps of the models that were pulled since the previous snapshot.
         """
         self.digests = dict(digests)
         self.nonces = dict(nonces)
@@ -120,7 +121,7 @@ class OwnPart(Struct):
 
 
 class SavedList(Struct, frozen=True):
-    """The room's list as it is saved in the state folder."""
+    """The model list as it is saved in the state folder."""
 
     records: ListRecords = ()
     own: OwnPart = msgspec.field(default_factory=OwnPart)
@@ -146,7 +147,11 @@ def write(state: Path, saved: SavedList) -> None:
 
 
 def stop_offline(state: Path, typed: str, *, in_room: bool) -> str | None:
-    """While no node runs: unload a listed model here, or take it off the list. Return its name, or None. Raises StateError."""
+    """Stop a listed model by editing the saved list while the daemon is not running.
+
+    With ``in_room`` the model is unlisted, and otherwise it is only stopped locally. Return its name, or None if it is
+    not listed. Raises StateError.
+    """
     saved = read(state)
     listed = {record.model.name: record for record in saved.records if record.listed}
     if (name := find_model(typed, listed)) is None:
@@ -176,11 +181,10 @@ def wall_us() -> int:
 
 
 class ListService:
-    """Keeps the room's list (``table``) and this node's part (``own``) saved, and the list in step with the peers.
+    """Persists the model list (``table``) and the local state (``own``), and synchronises the list with peers.
 
-    `publish` makes a change take effect at once; `run` catches up on the rest.
-
-    ``heard`` is emitted when a peer has changed the table, and ``deleted`` for a deletion that names this node.
+    `publish` applies a change immediately, and `run` handles all others in the background. The signal ``heard`` is
+    emitted when a peer changes the table, and ``deleted`` when a deletion applies to this node.
     """
 
     def __init__(
@@ -193,27 +197,29 @@ class ListService:
         self.heard: Signal[[]] = Signal()
         self.saver = Saver(log, "the model list")
         self._report = NodeReport()
-        self._reports: dict[NodeId, tuple[int, NodeReport]] = {}  # with the epoch
+        self._reports: dict[NodeId, tuple[int, NodeReport]] = {}  # Each report is stored with its sender's epoch.
         try:
             saved = read(state)
         except StateError as error:
             log.emit("list", level="warning", text=f"{error.message}; taking it from the other nodes")
             saved = SavedList()
         self.own = saved.own
-        has_joined = (state / JOINED_FILE).exists()  # then a list that names no keys is from before these
+        # After a join, a saved list without key ids predates the current keys.
+        has_joined = (state / JOINED_FILE).exists()
         self.table = _restore(saved, roster.self_id, _key_ids(None if has_joined else ring))
         self.table.merge_settings(with_kv_choices(saved.settings, saved.kv_types))
         self.own.author = self.table.author
         if not self.own.key_history.proven:
             self.own.key_history.begin(self.table.keys[0])
         self.rekey(ring)
-        if self._has_joined():  # by the keys that it had already, as far as the list knows
+        if self._has_joined():  # The device has joined another room, although the list has seen no change of keys.
             self._move()
-        self._saved = None if saved.records else self._to_save()  # a node that has no list needs no file
+        # A node with an empty list does not need to write a file.
+        self._saved = None if saved.records else self._to_save()
 
     async def run(self) -> None:
-        """Keep the list saved and in step with the peers, until cancelled."""
-        await self._save()  # a change of keys must not be forgotten
+        """Periodically save the list and synchronise it with peers, until cancelled."""
+        await self._save()  # Persist any key change from startup immediately.
         while True:
             await trio.sleep(POLL_S)
             await self._save()
@@ -233,16 +239,19 @@ class ListService:
         self.own.keys_held = [*former, *keys][-MAX_KEY_IDS:]
 
     def welcome(self) -> None:
-        """Reissue the list's records that were made under earlier mesh keys, before a new device joins.
+        """Reissue the records that were created under earlier mesh keys, before a new device joins.
 
-        What was listed under earlier keys is this room's, and holds against what it brings.
+        This marks them as belonging to this room, so that they win over the new device's records.
         """
         for record in self.table.listed():
             if record.room not in self.table.keys:
                 self.table.restate(record)
 
     def is_to_give_up(self, record: ListRecord) -> bool:
-        """Whether this device must delete a model's files: the order was given in its room, and knew of its copy."""
+        """Return whether this device must delete a model's files.
+
+        The deletion must have been issued in this device's room, by a node that knew of this device's latest pull.
+        """
         me = member_id(self.table.author)
         pulled = self.own.pulled.get(record.model.stored_name, 0)
         return any(order.room in self.own.keys_held and order.members.get(me, -1) >= pulled for order in record.orders)
@@ -254,7 +263,7 @@ class ListService:
         self._log_change(old, self.table.get(model.name))
 
     async def publish(self) -> list[str]:
-        """Write the table and send it to all peers. Return the names of those that did not take it."""
+        """Save the table and push it to all peers. Return the names of those that did not acknowledge it."""
         await self._save()
         return await self._peers.spread()
 
@@ -273,7 +282,7 @@ class ListService:
                 found.append((peer, report if epoch == peer.advert.epoch else None))
         return found
 
-    # --- see `Replicated` ---------------------------------------------------------------------------------------------
+    # The methods below implement the `Replicated` protocol.
 
     def version(self) -> int | None:
         if not (self._report.serial or self.table.records() or self.table.settings):
@@ -299,7 +308,8 @@ class ListService:
         members = self._meet(peer, sync)
         if sync.members:
             settings = with_kv_choices(sync.settings, sync.kv_types)
-            self._merge(sync.table, members, settings if members else {})  # none of a peer from another room
+            # Settings from a peer of another room are ignored.
+            self._merge(sync.table, members, settings if members else {})
             translated = None
         else:
             self._merge(older_nodes.from_older(self.table, sync.records, peer, self.own.told), members, {})
@@ -314,10 +324,11 @@ class ListService:
         return translated
 
     def _meet(self, peer: NodeId, sync: ListSync) -> Mapping[str, int]:
-        """Detect at a sync whether this device has changed rooms, and return the peer's members that belong to this room.
+        """Detect whether this device has changed rooms, and return the peer's members that belong to this room.
 
-        Keys alone do not tell a rotation from a move to another room. The first peer does: in the same room, the two have a
-        member in common, and the new keys turn out to be the room's. An older node cannot say that, so its word is taken.
+        Keys alone cannot distinguish a rotation from a move, so the first sync decides. After a rotation, the two nodes
+        have a member in common and the new keys are verified. An older peer cannot verify keys, so they are assumed to
+        be the room's.
         """
         members = sync.members or {member_id(peer): 0}
         history = self.own.key_history
@@ -384,7 +395,7 @@ class ListService:
         current = self._to_save()
         if current != self._saved:
             self._saved = current
-            own = msgspec.json.decode(current[1], type=OwnPart)  # a copy, for the thread
+            own = msgspec.json.decode(current[1], type=OwnPart)  # The writer thread gets its own copy.
             settings = self.table.settings
             saved = SavedList(self.table.records(), own, self.table.members, kv_choices_of(settings), settings)
             await self.saver.save(partial(write, self._state, saved))
@@ -399,14 +410,14 @@ def _key_ids(ring: KeyRing | None) -> tuple[str, ...]:
 
 
 def _restore(saved: SavedList, self_id: NodeId, keys: tuple[str, ...]) -> ListTable:
-    """The table as it was saved. ``keys`` are for a list that names none."""
+    """Rebuild the table from its saved form. ``keys`` is used if the saved list has no key ids."""
     if saved.own.author:
         table = ListTable(NodeId(saved.own.author), saved.own.keys)
         table.meet(saved.members)
         table.merge(saved.records)
     elif saved == SavedList():
         table = ListTable(_new_author(), keys)
-    else:  # the others know it by its node id
+    else:  # An older release saved this list, so peers know its author by node id.
         table = ListTable(self_id, keys)
         older_nodes.migrate(table, saved.records)
         saved.own.told = {self_id: Told.of(table)}

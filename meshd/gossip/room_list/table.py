@@ -1,12 +1,12 @@
-"""The room's list of models as one node knows it. Pure: ``wall`` is this node's wall clock in microseconds.
+"""One node's replica of the model list. ``wall`` is this node's wall clock in microseconds.
 
-Each name is a multi-value register (Shapiro et al., 2011). A change supersedes those that its author knew, as its version
-vector tells. Of changes that were made apart, one is the name's record and the others stay as its rivals. So tables converge in
-any order of merging. A removed model stays as a tombstone, so a node that was away cannot bring it back.
+Each name is a multi-value register (Shapiro et al., 2011). A change supersedes the changes in its version vector. Among
+concurrent changes, one wins and the others are kept as its ``rivals``, so tables converge in any merge order. A removed
+model remains as a tombstone, so a node that was offline cannot resurrect it.
 
-Among rivals a deletion always loses, because it cannot be undone. So does what another room has taken off its list. Otherwise
-the later stamp wins. Stamps come from a hybrid logical clock (Kulkarni et al., 2014): a change is later than all that its
-author had seen, whatever its clock says.
+A deletion always loses to a concurrent change, because it cannot be undone. Unlisting by another room also loses.
+Otherwise the later timestamp wins. Timestamps come from a hybrid logical clock (Kulkarni et al., 2014), so a change is
+later than everything that its author had seen, even with clock skew.
 """
 
 from __future__ import annotations
@@ -36,14 +36,12 @@ from meshd.vocabulary import F16, KV_TYPES, NodeId
 
 
 class ListTable:
-    """The room's list of models: a mergeable record for each name.
+    """The model list, as one mergeable record per name.
 
-    ``version`` grows with each change that peers and the disk should get.
-
-    ``author`` signs this node's changes. ``keys`` are the ids of its mesh keys, that in use first. ``members`` has all who have
-    shared this list, each with the stamp of its last pull.
-
-    ``settings`` are by digest, and apart from the records, since they also hold for models that are not listed.
+    ``version`` increases with each change that must be saved and replicated. ``author`` identifies this node's changes.
+    ``keys`` holds the ids of its mesh keys, the active one first. ``members`` maps every node that has shared this list
+    to the timestamp of its last pull. ``settings`` is keyed by digest and kept separately, because settings also apply
+    to unlisted models.
     """
 
     def __init__(self, author: NodeId, keys: tuple[str, ...] = (KEYLESS,)) -> None:
@@ -68,9 +66,9 @@ class ListTable:
         return sorted(self.listed(), key=self.precedence)
 
     def precedence(self, record: ListRecord) -> tuple[bool, int]:
-        """Return the sort key that chooses the default model.
+        """Return the sort key that puts the default model, the most recently run one, first.
 
-        The least is the default: the model that was run last. What a device ran before it joined comes after the room's.
+        Models that a device ran before it joined sort after the room's own.
         """
         return record.room not in self.keys, -record.ran
 
@@ -87,7 +85,7 @@ class ListTable:
         return self.settings.get(digest, ModelSettings())
 
     def kv_type(self, digest: str) -> str:
-        """The KV type that the room has chosen for a model. One that only later versions have reads as f16, as in `KvChoice`."""
+        """Return the room's KV cache type for a model. An unknown type from a newer release is treated as f16."""
         chosen = self.settings_of(digest).kv_type.value
         return chosen if chosen in KV_TYPES else F16
 
@@ -100,11 +98,10 @@ class ListTable:
         return max(sharing, key=rank, default=None)
 
     def chosen(self, places: int, takes: Callable[[ListRecord], bool]) -> list[ListRecord]:
-        """Return the models that a node serves: up to ``places`` that ``takes`` accepts, the most recently wanted ones.
+        """Return the models that a node should serve, in list order.
 
-        They are in the order of the list.
-
-        Of several names for one model the first is served.
+        These are the ``places`` most recently requested models that pass the filter ``takes``. If a model has several
+        names, the first is used.
         """
         first: dict[str, ListRecord] = {}
         wanted: dict[str, int] = {}
@@ -115,14 +112,13 @@ class ListTable:
         last = sorted(wanted, key=lambda digest: (-wanted[digest], digest))[: max(places, 0)]
         return [record for digest, record in first.items() if digest in last]
 
-    # --- changes that are made here -----------------------------------------------------------------------------------
+    # --- Local changes ---
 
     def put(self, model: ListEntry, listing: Listing, wall: int, members: dict[str, int] | None = None) -> None:
         """Record which model a name refers to, and whether it is listed, unlisted or deleted.
 
-        Raises Conflict if the list is full.
-
-        The files that it meant before are given up by ``members``; by default, by all.
+        If the name referred to other files before, ``members`` (by default, all members) delete them. Raises Conflict
+        if the list is full.
         """
         stamp = self._stamp(wall)
         old = self._records.get(model.name)
@@ -153,9 +149,10 @@ class ListTable:
         return replace(record, author=self.author, room=self.keys[0], knew=knew)
 
     def ask(self, name: str, wall: int, *, run: bool = False, from_disk: bool = False) -> None:
-        """Tell the room to serve a model. This alone never brings back one that was removed meanwhile.
+        """Ask the room to serve a model. This never restores a model that was concurrently removed.
 
-        ``run``: somebody chose it, so it becomes the default. Else only a request needs it. ``from_disk``: see `ListRecord`.
+        ``run`` means that a user selected the model, which makes it the default. ``from_disk`` records consent to run
+        layers from disk.
         """
         record = replace(self._records[name], asked=self._stamp(wall))
         if from_disk:
@@ -167,12 +164,12 @@ class ListTable:
         self.merge([replace(self._records[name], used=self._stamp(wall))])
 
     def new_setting(self, value: str, wall: int) -> Setting:
-        """Return a choice of ``value`` that is later than all that this table knows."""
+        """Return a setting with ``value`` and a timestamp later than that of any known setting."""
         seen = max((setting.stamp for record in self.settings.values() for setting in record.each()), default=0)
         return Setting(min(max(seen + 1, wall), MAX_STAMP), value)
 
     def note_pull(self, wall: int) -> int:
-        """Note that a model came into this device's store. Return the stamp by which a deletion shows that it knew of that."""
+        """Record a pull on this device and return its timestamp. Only deletions that have seen the timestamp apply to it."""
         me = member_id(self.author)
         stamp = min(max(self.members.get(me, 0) + 1, wall), MAX_STAMP)
         self.meet({me: stamp})
@@ -181,14 +178,15 @@ class ListTable:
     def rekey(self, keys: tuple[str, ...]) -> None:
         """Replace the ids of the mesh keys by which the table recognises its own room's records."""
         self.keys = keys
-        # Else what two devices did before they had a key would seem to be of one room.
+        # Give keyless changes a per-device room id. Otherwise those of unrelated devices would appear to come from one
+        # room.
         self._amend(lambda change: replace(change, room=member_id(self.author)) if change.room == KEYLESS else change)
 
     def move(self, author: NodeId) -> None:
         """Adapt the table after this device has moved to another room.
 
-        It is a new member there, names nobody of the former one, and passes no order on. Its settings yield to the
-        choices of that room.
+        The device gets a new author id, forgets the old room's members and stops propagating its file deletions. The
+        new room's settings override this table's.
         """
         self.author = author
         self.members = {member_id(author): 0}
@@ -205,7 +203,7 @@ class ListTable:
         seen = max((max(each.stamp, each.asked, each.used) for each in changes), default=0)
         return min(max(seen + 1, wall), MAX_STAMP)
 
-    # --- what others say ----------------------------------------------------------------------------------------------
+    # --- Merging from peers ---
 
     def meet(self, members: Mapping[str, int]) -> None:
         """Merge a peer's members into those that this table knows."""
@@ -214,7 +212,7 @@ class ListTable:
         self.version += self.members != before
 
     def merge_settings(self, settings: Mapping[str, ModelSettings]) -> None:
-        """Keep the later choice of each setting of each digest. Of too many records, the oldest are left out."""
+        """Merge settings, keeping the newer value of each. Beyond `MAX_RECORDS`, the oldest records are dropped."""
         before = self.settings
         joined = before | {digest: record.joined(self.settings_of(digest)) for digest, record in settings.items()}
         self.settings = dict(sorted(joined.items(), key=lambda entry: (max(entry[1].each()), entry[0]))[-MAX_RECORDS:])
@@ -249,7 +247,8 @@ def _joined(ours: ListRecord, theirs: ListRecord) -> ListRecord:
     """Merge two records of one model name into the winning change, with the concurrent changes as its rivals."""
     changes: dict[tuple[int, bytes], ListRecord] = {}
     for change in (ours, *ours.rivals, theirs, *theirs.rivals):
-        twin = changes.get(rank(change), change)  # they differ where an older node has passed one on
+        # Two copies of one change differ if an older node relayed one and dropped its newer fields.
+        twin = changes.get(rank(change), change)
         knew = latest(twin.knew, change.knew, most=MAX_AUTHORS)
         members = latest(twin.members, change.members, most=MAX_MEMBERS)
         changes[rank(change)] = replace(_word(change), room=max(twin.room, change.room), knew=knew, members=members)
@@ -271,7 +270,7 @@ def _joined(ours: ListRecord, theirs: ListRecord) -> ListRecord:
 
 
 def rank(record: ListRecord) -> tuple[int, bytes]:
-    """Return the sort key that orders all records, also those of a cloned node. Every version of meshd has the same."""
+    """Return a key that totally orders records, even those of cloned nodes. All releases use the same order."""
     return record.stamp, pack(_word(record))
 
 
@@ -281,12 +280,12 @@ def _word(record: ListRecord) -> ListRecord:
 
 
 def knowledge(record: ListRecord) -> dict[str, int]:
-    """The version vector of all changes to a name that a record and its rivals stand for."""
+    """Return the combined version vector of a record and its concurrent changes."""
     return latest(record.knew, *(rival.knew for rival in record.rivals), most=MAX_AUTHORS)
 
 
 def latest(*vectors: Mapping[str, int], most: int) -> dict[str, int]:
-    """Join version vectors. Of too many entries the oldest are left out."""
+    """Merge version vectors, keeping only the ``most`` newest entries."""
     joined: dict[str, int] = {}
     for vector in vectors:
         for member, stamp in vector.items():
