@@ -396,10 +396,8 @@ class Offer:
     # If a node has several offers, these two fields override `Advert.capability` and `Advert.entry`.
     own_capability: Capability | None = None
     own_entry: bool = False
-    private: bool = (
-        # Nodes without a model must not adopt this one, because the model list manages it or it is for this node only.
-        False
-    )
+    # Nodes without a model must not adopt this one, because the model list manages it or it is for this node only.
+    private: bool = False
     # This is the longest session that fits in the KV cache. It is 0 for older releases, which do not report it.
     kv_tokens: int = 0
     # This is the token capacity across all sessions. It is set only if the node can serve any subrange of its layers as
@@ -411,10 +409,8 @@ class Offer:
     # This is set only while some layer lacks a replica and the node would accept spares.
     spare_disk: SpareDisk | None = None
     no_spare: str = ""  # This is a `NoSpare` value, or an unknown value from a newer release.
-    stored: tuple[
-        LayerRange, ...
-        # The ``stored`` ranges are on disk, and become spares if no node loads them (`hosting/spares/pooled_models.py`).
-    ] = ()
+    # These ranges are on disk, and become spares if no node loads them (`hosting/spares/pooled_models.py`).
+    stored: tuple[LayerRange, ...] = ()
     # Layers that fit in no node's memory run from disk, because the user agreed or because devices have left.
     overflows: bool = False
     # The model has a sharded and an unsharded form, and this is the sharded one. Older releases use the other.
@@ -571,10 +567,8 @@ class Health:
     battery_pct: int | None = None
     on_ac: bool | None = None
     temp_c: float | None = None
-    yielding: bool = (
-        # The node is yielding to its owner's programs. It then also sets ``jammed``, which every release understands.
-        False
-    )
+    # The node is yielding to its owner's programs. It then also sets ``jammed``, which every release understands.
+    yielding: bool = False
     jammed: bool = False
     # This is the KV replication lag: the number of token positions that the standbys still lack.
     copies_behind: int = 0

@@ -94,9 +94,8 @@ class _Advert(Struct, omit_defaults=True):
     name: _Label = field(name="n", default="")
     addresses: list[_Address] | None = field(name="a", default=None)
     http: _Address | None = field(name="h", default=None)
-    https: _Address | None = field(
-        name="I", default=None
-    )  # An HTTPS address has its own key, because older releases would send API keys to ``http`` unencrypted.
+    # An HTTPS address has its own field, because older releases would send API keys to ``http`` unencrypted.
+    https: _Address | None = field(name="I", default=None)
     https_host: _Text = field(name="In", default="")
     version: _Label = field(name="v", default="")
     wire: Short = field(name="w", default=0)

@@ -1,23 +1,23 @@
-"""The wire format of gossip datagrams: probes, and the rumours piggybacked on them.
+"""The wire format of gossip datagrams: probes, and the gossip updates piggybacked on them.
 
-A datagram is a msgpack map with integer keys, at most `PAYLOAD_BYTES`. The caller seals it.
+A datagram is a msgpack map with integer keys, at most `PAYLOAD_BYTES`. The caller encrypts it.
 
 ======  =========  ==========================================================================
 key     in         meaning
 ======  =========  ==========================================================================
 0       all        wire version of the sender
 1       all        kind
-2       all        sequence number of the ping it is or answers; 0 = none
+2       all        sequence number of the ping, echoed in replies; 0 = none
 3       all        digest of the sender's newest statement
-4       any        rumours (statements, adverts, accusations, jams)
-5       any        health records: the sender's first, then the freshest it knows of others
+4       any        gossip updates (statements, advertisements, suspicions, jammed flags)
+5       any        health records: the sender's first, then the newest ones of other nodes
 6       relayed    the target of a PING_REQ, RELAYED or NACK (16 bytes)
-7       PULL       ids whose newest statement and advert the sender wants
-8       PING       the round of the ring its sender is in
+7       PULL       ids whose newest statement and advertisement the sender wants
+8       PING       the sender's round in the probe ring
 ======  =========  ==========================================================================
 
-Unknown keys, kinds and rumours are ignored and missing keys have defaults, so versions N and N-1 talk. Of a datagram of a
-version further away only the version is read.
+Unknown keys, kinds and updates are ignored and missing keys have defaults, so versions N and N-1 interoperate. If the
+versions differ by more, only the version number is decoded.
 """
 
 from __future__ import annotations

@@ -103,9 +103,8 @@ class ListRecord(Struct, frozen=True):
     used: Stamp = 0  # This is the approximate time of the last request.
     ran: Stamp = 0  # A user last selected the model at this time, for example with `meshd run`.
     room: _Word = ""  # This is the id of the author's mesh key, or empty if unknown.
-    knew: Annotated[
-        dict[_Word, Stamp], Meta(max_length=MAX_AUTHORS)
-    ] = {}  # ``knew`` is the version vector: the timestamp of each author's last change to this name.
+    # This is the version vector: the timestamp of each author's last change to this name.
+    knew: Annotated[dict[_Word, Stamp], Meta(max_length=MAX_AUTHORS)] = {}
     # These members must remove the deleted or replaced files. This is a snapshot of `ListTable.members`.
     members: Members = {}
     # These concurrent changes lost the conflict resolution to this one.
