@@ -29,7 +29,7 @@ from meshd.models.dtypes import SAFETENSORS
 from meshd.system import device
 from meshd.vocabulary import HTTP_PORT, KV_TYPES, MESH_PORT, Endpoint, LayerRange
 
-_OTHER_NAMES: Final = {  # This maps other servers' setting names to ours, for "did you mean" suggestions.
+_FOREIGN_SETTING_NAMES: Final = {  # This maps other servers' setting names to ours, for "did you mean" suggestions.
     "port": "http",
     "host": "http",
     "bind": "http",
@@ -42,7 +42,7 @@ _OTHER_NAMES: Final = {  # This maps other servers' setting names to ours, for "
 _log = logging.getLogger(__name__)
 
 
-def is_there(path: Path, flag: str) -> bool:
+def file_exists(path: Path, flag: str) -> bool:
     """Return whether the file exists. Raises LocalError naming the flag if it is inaccessible."""
     try:
         path.stat()
@@ -392,7 +392,7 @@ def flag_of(key: str) -> str:
 def _did_you_mean(given: str, known: Iterable[str], *, show: Callable[[str], str] = str) -> str:
     """Suggest the closest setting, as `user_text.did_you_mean` does, but also for other servers' setting names."""
     name = user_text.plain(given).lstrip("-").replace("-", "_").lower()
-    return user_text.did_you_mean(_OTHER_NAMES.get(name, name), known, show=show)
+    return user_text.did_you_mean(_FOREIGN_SETTING_NAMES.get(name, name), known, show=show)
 
 
 def _flags(argv: Sequence[str]) -> list[str]:
@@ -437,7 +437,7 @@ _HELP_GROUPS: Final = {
     "memory and queues": "kv_type kv_reserve max_sessions max_queue prefix_cache_mb prefix_cache_ttl cache_disk_mb",
     "log": "event_log log_level log_time",
 }
-_RARE: Final = (  # The help lists these aliases and fine-tuning settings by name only.
+_RARE_SETTINGS: Final = (  # The help lists these aliases and fine-tuning settings by name only.
     "exact",
     "fast",
     "kv",
@@ -471,7 +471,7 @@ def _help_line(key: str) -> str:
 
 
 def _parser() -> argparse.ArgumentParser:
-    rare = f"Rarely needed, and explained in docs/configuration.md: {', '.join(map(flag_of, _RARE))}."
+    rare = f"Rarely needed, and explained in docs/configuration.md: {', '.join(map(flag_of, _RARE_SETTINGS))}."
     parser = _Parser(
         prog="meshd start",
         usage="meshd start [FLAGS]",
@@ -485,7 +485,7 @@ def _parser() -> argparse.ArgumentParser:
     titles = {key: title for title, keys in _HELP_GROUPS.items() for key in keys.split()}
     for key in dict.fromkeys((*titles, *_FIELDS)):
         option, group = _FIELDS[key], groups[titles.get(key, "tuning")]
-        text = argparse.SUPPRESS if key in _RARE else _help_line(key)
+        text = argparse.SUPPRESS if key in _RARE_SETTINGS else _help_line(key)
         if key in _SWITCHES:
             group.add_argument(flag_of(key), dest=key, action=argparse.BooleanOptionalAction, help=text)
         else:
@@ -530,7 +530,7 @@ def _from_file(path: Path, *, required: bool) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for given, raw in table.items():
         line = f" (line {number})" if (number := user_text.line_of(text, given)) else ""
-        key, value = _meant(given, raw)
+        key, value = _resolve_file_key(given, raw)
         if key is None and isinstance(raw, dict):
             raise UsageError(f"{path}: settings belong to no section; remove the line [{given}]")
         if key is None:
@@ -554,7 +554,7 @@ def _relative_to_settings(file: Path, settings: Path) -> Path:
     return file if is_only_in_cwd else beside
 
 
-def _meant(given: str, raw: Any) -> tuple[str | None, Any]:
+def _resolve_file_key(given: str, raw: Any) -> tuple[str | None, Any]:
     """Return the field (None if unknown) and value for a key of the file. ``no-mdns`` negates ``mdns``."""
     key = user_text.find_key(given, _FIELDS)
     if key is None and isinstance(raw, bool):
@@ -592,14 +592,14 @@ def as_given(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Co
     early = _config({**env, **given})
     path = early.config or early.state / "meshd.toml"
     file = _from_file(path, required=early.config is not None)
-    return _config({**_in_one_word(file), **_in_one_word(env), **_in_one_word(given)})
+    return _config({**_fold_aliases(file), **_fold_aliases(env), **_fold_aliases(given)})
 
 
 def _config(values: Mapping[str, Any]) -> Config:
     return Config(**{_FIELDS[key].name: value for key, value in values.items()})
 
 
-def _in_one_word(given: dict[str, Any]) -> dict[str, Any]:
+def _fold_aliases(given: dict[str, Any]) -> dict[str, Any]:
     """Fold the aliases ``exact`` and ``fast`` into ``deterministic``."""
     said = [given[word] == on for word, on in (("exact", True), ("fast", False)) if word in given]
     return {**given, "deterministic": all(said)} if said else given
@@ -615,7 +615,7 @@ def _check_tls(config: Config) -> None:
 
 def settled(config: Config) -> Config:
     """Fill in derived defaults and reject conflicting settings."""
-    keyed = is_there(config.mesh_key_path, "--mesh-key" if config.mesh_key is not None else "--state-dir")
+    keyed = file_exists(config.mesh_key_path, "--mesh-key" if config.mesh_key is not None else "--state-dir")
     if config.mesh_key is not None and not keyed:
         raise LocalError(f"--mesh-key: no file {config.mesh_key}; make one with `meshd key new`")
     host = "0.0.0.0" if keyed else "127.0.0.1"

@@ -47,7 +47,7 @@ def _endpoint(default_port: int) -> Callable[[str], Endpoint]:
     def parse(text: str) -> Endpoint:
         if "://" in text:
             raise ValueError(f"{text!r} is a URL; give HOST:PORT")
-        return _named(Endpoint.parse(text, default_port))
+        return _idna_encoded(Endpoint.parse(text, default_port))
 
     return parse
 
@@ -64,7 +64,7 @@ def listen_address(default_port: int) -> Callable[[str], Endpoint]:
     return parse
 
 
-def _named(endpoint: Endpoint) -> Endpoint:
+def _idna_encoded(endpoint: Endpoint) -> Endpoint:
     """Return the endpoint with its host IDNA-encoded, as resolvers and HTTP headers expect."""
     try:
         return replace(endpoint, host=endpoint.host.encode("idna").decode())
@@ -86,7 +86,7 @@ def outside_address(text: str, default_port: int) -> Endpoint:
     """Parse the address at which members reach a node from the internet."""
     if "/" in text:
         raise ValueError(f"{text!r} is a URL; give HOST or HOST:PORT")
-    endpoint = _named(Endpoint.parse(text, default_port))
+    endpoint = _idna_encoded(Endpoint.parse(text, default_port))
     if endpoint.is_any or endpoint.is_loopback or not endpoint.port or "%" in endpoint.host:
         raise ValueError(f"{text!r} cannot be reached from outside; give the router's public address, or a name for it")
     return endpoint
@@ -98,7 +98,7 @@ def mesh_addresses(text: str) -> tuple[Endpoint, ...]:
     for part in filter(None, (p.strip() for p in text.split(","))):
         if "://" in part:
             raise ValueError(f"{part!r} is a URL; give the mesh address, HOST:{MESH_PORT} by default")
-        endpoint = _named(Endpoint.parse(part, MESH_PORT))
+        endpoint = _idna_encoded(Endpoint.parse(part, MESH_PORT))
         if endpoint.port == HTTP_PORT:
             raise ValueError(f"{part!r} is the HTTP port; give the mesh port, {endpoint.host}:{MESH_PORT} by default")
         found.append(endpoint)

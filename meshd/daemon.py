@@ -40,7 +40,7 @@ from meshd.chain.routing.service import RouteShareService
 from meshd.config import Config, load
 from meshd.directory import Roster
 from meshd.errors import MeshdError, StoreMissing, UsageError, leaf_error
-from meshd.eventlog import EventLog, LineFormatter, takes
+from meshd.eventlog import EventLog, LineFormatter, is_writable
 from meshd.gossip.invites.service import InviteService
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.engine_supply import EngineSupply
@@ -95,10 +95,10 @@ from meshd.vocabulary import MB, NodeId
 if TYPE_CHECKING:
     from meshd.node.https.service import HttpsService
 
-SWEEP_S: Final = 5.0
+STORE_SWEEP_TIMEOUT_S: Final = 5.0
 TRIM_S: Final = 2.0
 # A shutdown waits this long for accepted connections to send a request. Downloads get no more time than this.
-ACCEPTED_S: Final = 5.0
+CONNECTION_GRACE_S: Final = 5.0
 
 _log = logging.getLogger(__name__)
 
@@ -125,12 +125,12 @@ def start(argv: Sequence[str], config: Config) -> int:
     """Run ``meshd start`` until it is stopped, and return the exit status. ``config`` was parsed from ``argv``."""
     console, copy = logging.StreamHandler(sys.stderr), LogCopy(config.state)
     # Records are dropped while stderr would block, so a paused terminal cannot stall the node.
-    console.addFilter(lambda _record: takes(sys.stderr))
+    console.addFilter(lambda _record: is_writable(sys.stderr))
     console.setFormatter(LineFormatter(timed=config.log_time))
     logging.basicConfig(handlers=[console, copy], level=config.log_level.upper(), force=True)
     own_build()  # Identify the running build now, before an installation can replace its files.
     following = NextRun(config)
-    while ended := _runs(argv, following, copy):
+    while ended := _run_with_restarts(argv, following, copy):
         failure = ""
         if ended.trial is not None:
             try:
@@ -145,7 +145,7 @@ def start(argv: Sequence[str], config: Config) -> int:
     return 0
 
 
-def _runs(argv: Sequence[str], first: NextRun, copy: LogCopy) -> NextRun | None:
+def _run_with_restarts(argv: Sequence[str], first: NextRun, copy: LogCopy) -> NextRun | None:
     """Run the daemon, restarting it in this process, and return the first run that needs a new process.
 
     Return None after a stop signal.
@@ -532,7 +532,7 @@ class Daemon:
     async def _sweep(self) -> None:
         """Clean up the store before any model lookup. Failure is not fatal, and a slow sweep continues in the background."""
         try:
-            with trio.move_on_after(SWEEP_S):
+            with trio.move_on_after(STORE_SWEEP_TIMEOUT_S):
                 await in_store_thread(self.store.sweep)
         except StoreMissing:
             return  # The hosting service reports a missing store.
@@ -566,7 +566,7 @@ class Daemon:
             # Stop accepting connections: a new client finds another entry node faster than this node could forward it.
             self.server.shutdown(patience_s)
             with trio.move_on_after(patience_s):
-                with trio.move_on_after(ACCEPTED_S):
+                with trio.move_on_after(CONNECTION_GRACE_S):
                     await trio.sleep(0.05)
                     while self.server.connections:
                         await trio.sleep(0.05)

@@ -30,14 +30,14 @@ from meshd.vocabulary import (
     Spare,
 )
 
-FAR_MS: Final = 15.0  # A peer whose minimum round-trip time reaches this value is not on the LAN.
-_ALLOWED_TRIPS: Final = 4  # A new connection takes three round trips, and its first response takes one more.
-_LONGEST_ALLOWANCE_S: Final = 4.0
+REMOTE_RTT_MS: Final = 15.0  # A peer whose minimum round-trip time reaches this value is not on the LAN.
+_EXTRA_ROUND_TRIPS: Final = 4  # A new connection takes three round trips, and its first response takes one more.
+_MAX_EXTRA_TIMEOUT_S: Final = 4.0
 
 
 def allowance_s(far_ms: float) -> float:
     """Return the extra seconds of timeout, beyond the LAN's, for a node with a network delay of ``far_ms``."""
-    return min(_ALLOWED_TRIPS * far_ms / 1000, _LONGEST_ALLOWANCE_S)
+    return min(_EXTRA_ROUND_TRIPS * far_ms / 1000, _MAX_EXTRA_TIMEOUT_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +303,7 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
     )
 
 
-def trial_share(members: Iterable[Member], digest: str) -> float | None:
+def trial_progress(members: Iterable[Member], digest: str) -> float | None:
     """Return the progress (0..1) of the model's most advanced trial run on these members, or None if none is running."""
     offers = (offer for member in members if member.is_here for offer in member.advert.offers)
     return max((each.trial for each in offers if each.digest == digest and each.trial is not None), default=None)

@@ -26,7 +26,7 @@ from typing import Any, Final, TextIO
 from meshd.vocabulary import NodeId
 
 LEVELS: Final = {"debug": 10, "info": 20, "warning": 30, "error": 40}
-REMEMBERED: Final = 256
+RECENT_EVENTS_PER_LEVEL: Final = 256
 _PRIORITIES: Final = {"debug": 7, "info": 6, "warning": 4, "error": 3}  # These are the syslog priorities.
 
 Event = Mapping[str, Any]
@@ -62,7 +62,7 @@ class EventLog:
         self._mute = False
         self._lost_lines = 0
         self._subscribers: dict[object, Subscriber] = {}
-        self._latest = {level: deque[tuple[int, Event]](maxlen=REMEMBERED) for level in LEVELS}
+        self._latest = {level: deque[tuple[int, Event]](maxlen=RECENT_EVENTS_PER_LEVEL) for level in LEVELS}
         self._count = 0
 
     def emit(
@@ -117,11 +117,11 @@ class EventLog:
         if self._mute:
             return
         out = self._out if self._out is not None else sys.stdout
-        if not takes(out):
+        if not is_writable(out):
             self._lost_lines += 1
             return
         try:
-            out.write(_spelt_for(out, self._with_loss(event) + self._line(event)))
+            out.write(_escape_unencodable(out, self._with_loss(event) + self._line(event)))
             out.flush()
             self._lost_lines = 0
         except OSError as error:
@@ -183,7 +183,7 @@ def _is_journal(stream: TextIO) -> bool:
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
-def takes(stream: TextIO) -> bool:
+def is_writable(stream: TextIO) -> bool:
     """Whether a line (up to a 4 KiB pipe page) can be written without blocking. True if the stream cannot be polled."""
     if sys.platform != "win32":
         with contextlib.suppress(OSError, ValueError, AttributeError):
@@ -193,7 +193,7 @@ def takes(stream: TextIO) -> bool:
     return True
 
 
-def _spelt_for(stream: TextIO, text: str) -> str:
+def _escape_unencodable(stream: TextIO, text: str) -> str:
     """Escape what the stream cannot encode: an encoding error would look like a closed file. JSON is ASCII anyway."""
     encoding = stream.encoding or "utf-8"
     return text.encode(encoding, "backslashreplace").decode(encoding)

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 MAX_BYTES: Final = 4 << 20  # This is the size limit for a user-edited file.
 
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -31,11 +31,11 @@ _MARKS: Final = (
 # are listed separately, because names in some scripts contain them.
 _SPACES: Final = (0xA0, 0x1680, *range(0x2000, 0x200B), 0x202F, 0x205F)
 _INVISIBLE: Final = (0xAD, 0x61C, 0x200B, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2060, 0x206A), 0xFEFF)
-_UNSEEN: Final = dict.fromkeys(_SPACES, " ") | dict.fromkeys(_INVISIBLE, "")
+_INVISIBLE_REPLACEMENTS: Final = dict.fromkeys(_SPACES, " ") | dict.fromkeys(_INVISIBLE, "")
 _WIDE_SPACE: Final = "\u3000"
 _JOINERS: Final = "\u200c\u200d"
 _DASHES: Final = "\u2010\u2011\u2012\u2013\u2014\u2015\u2212\uff0d"
-_PLAIN: Final = str.maketrans(_DASHES, "-" * len(_DASHES), _JOINERS)
+_ASCII_REPLACEMENTS: Final = str.maketrans(_DASHES, "-" * len(_DASHES), _JOINERS)
 _CURLY: Final = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"
 _QUOTED: Final = re.compile(
     rf"""(?<![^\s=,;|\[])(?:"[^"\n]*"|'[^'\n]*'|[{_CURLY}](?P<curly>[^"\n]{{0,4096}}?)[{_CURLY}](?![^\s,;|\]}}]))"""
@@ -45,7 +45,7 @@ _ASSIGNMENT: Final = re.compile(
     rf"\s*(?P<key>[{_DASHES}-]*[A-Za-z][\w .{_DASHES}-]*?)\s*[=:\uff1d\uff1a]\s*(?P<value>\S.*?)\s*"
 )
 _BARE_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")
-_PLACE: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)")
+_ERROR_LOCATION: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)")
 
 
 class Unreadable(ValueError):
@@ -66,7 +66,7 @@ def read(path: Path) -> str:
 
 def decode(data: bytes) -> str:
     """Decode UTF-8 or UTF-16 bytes, preserving line endings. Raises Unreadable."""
-    mark, encoding = next((found for found in _MARKS if data.startswith(found[0])), (b"", "utf-8"))
+    mark, encoding = next((found for found in _BYTE_ORDER_MARKS if data.startswith(found[0])), (b"", "utf-8"))
     # This detects UTF-16 without a byte-order mark, assuming that the first character is ASCII.
     if not mark and b"\0" in data[:2]:
         encoding = "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
@@ -93,7 +93,7 @@ def entries(text: str) -> Iterator[tuple[int, str]]:
 
 def visible(text: str) -> str:
     """Replace Unicode spaces with ASCII spaces and remove invisible characters. This is safe for paths."""
-    return text.translate(_UNSEEN)
+    return text.translate(_INVISIBLE_REPLACEMENTS)
 
 
 def plain(text: str) -> str:
@@ -101,7 +101,7 @@ def plain(text: str) -> str:
 
     Letters are not transliterated. Do not use this on paths.
     """
-    return unicodedata.normalize("NFKC", visible(text)).translate(_PLAIN).strip()
+    return unicodedata.normalize("NFKC", visible(text)).translate(_ASCII_REPLACEMENTS).strip()
 
 
 def straight_quotes(text: str) -> str:
@@ -144,7 +144,7 @@ def parse_toml(text: str) -> dict[str, Any]:
         except tomllib.TOMLDecodeError as error:
             problem = error
     lines = text.split("\n")
-    reason, place = _PLACE.sub("", str(problem)), _PLACE.search(str(problem))
+    reason, place = _ERROR_LOCATION.sub("", str(problem)), _ERROR_LOCATION.search(str(problem))
     number = int(place[1]) if place and place[1] else 0
     if not number:  # An error at EOF means that an earlier line has an unclosed quote or bracket.
         open_lines = (i for i, line in enumerate(lines, 1) if "=" in line and not _is_toml(_with_quotes(line)))

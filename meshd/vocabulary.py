@@ -26,7 +26,7 @@ MB: Final = 1 << 20
 _SLOWEST_BYTES_PER_S: Final = 2 * MB  # Timeouts assume the throughput of poor Wi-Fi or a memory card.
 MAX_LAYERS: Final = 1 << 20
 MAX_MODELS: Final = 6  # A node serves at most this many models, because their offers must fit in one datagram.
-MAX_USED: Final = 1 << 48
+MAX_LAMPORT_TIME: Final = 1 << 48
 MAX_SPARES: Final = 4  # This limit applies per model and node.
 MAX_STORED: Final = 6  # This limits the number of layer ranges in `Offer.stored`.
 FIRST_SPARE: Final = 1 << 24
@@ -65,7 +65,7 @@ _NOT_IN_HOST = re.compile(r"[\s/@?#\[\]]")
 _HASH_MODEL = re.compile(r"hash:[1-9][0-9]{0,4}\Z")
 
 
-def understands(wire: int) -> bool:
+def is_compatible_wire(wire: int) -> bool:
     """Return whether a peer's wire version is compatible, that is, within one of this node's."""
     return abs(wire - WIRE) <= 1
 
@@ -302,7 +302,7 @@ class Residence(Struct, frozen=True, array_like=True):
 
     demand: Demand = Demand.EXPIRED
     # This is the Lamport timestamp of the model's last use on this node.
-    used: Annotated[int, Meta(ge=0, le=MAX_USED)] = 0
+    used: Annotated[int, Meta(ge=0, le=MAX_LAMPORT_TIME)] = 0
     keep_s: Annotated[float, Meta(ge=0)] | None = None  # The last request asked for this keep-alive.
     movable: bool = False  # The planner may assign and remove the model's layers on this node.
     layers: LayerRange | None = None  # These layers are assigned to this node.

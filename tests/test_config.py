@@ -270,7 +270,7 @@ def test_insecure_lan_opens_other_addresses_without_a_key(env: dict[str, str]) -
 def test_help_tells_a_default_of_one_too(
     capsys: pytest.CaptureFixture[str], env: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshd.config._RARE", ())
+    monkeypatch.setattr("meshd.config._RARE_SETTINGS", ())
     with pytest.raises(SystemExit):
         load(["--help"], env)
     about = capsys.readouterr().out.split("  --route-weight-alpha ")[1].split("\n  --")[0]

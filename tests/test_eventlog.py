@@ -11,7 +11,7 @@ from datetime import datetime
 
 import pytest
 
-from meshd.eventlog import REMEMBERED, EventLog, LineFormatter
+from meshd.eventlog import RECENT_EVENTS_PER_LEVEL, EventLog, LineFormatter
 from tests.planning.specs import node
 
 
@@ -79,9 +79,12 @@ def test_what_every_answer_logs_drives_out_no_warning() -> None:
     log = EventLog(node(1), "n1", out=io.StringIO())
     log.emit("answer", number=-1)
     log.emit("conflict", level="warning")
-    for number in range(2 * REMEMBERED):
+    for number in range(2 * RECENT_EVENTS_PER_LEVEL):
         log.emit("answer", number=number)
-    assert [event.get("number") for event in log.recent] == [None, *range(REMEMBERED, 2 * REMEMBERED)]
+    assert [event.get("number") for event in log.recent] == [
+        None,
+        *range(RECENT_EVENTS_PER_LEVEL, 2 * RECENT_EVENTS_PER_LEVEL),
+    ]
 
 
 def test_events_and_records_begin_with_time_and_level():

@@ -32,7 +32,7 @@ class Claim:
 
 
 @dataclass(slots=True)
-class _Heard:
+class _ReceivedClaim:
     claim: Claim
     heard_at: float
     progressed_at: float
@@ -43,7 +43,7 @@ class ClaimBook:
 
     def __init__(self, settings: ElectionSettings) -> None:
         self._settings = settings
-        self._heard: dict[NodeId, _Heard] = {}
+        self._heard: dict[NodeId, _ReceivedClaim] = {}
 
     def receive(self, claim: Claim, now: float) -> None:
         """Store a node's claim, unless it is from an older epoch or engine generation."""
@@ -52,12 +52,12 @@ class ClaimBook:
             return
         if claim.layers is None:
             # The withdrawal is stored, so that a delayed older gossip update cannot restore the claim.
-            self._heard[claim.node_id] = _Heard(claim, now, now)
+            self._heard[claim.node_id] = _ReceivedClaim(claim, now, now)
             return
         same = known is not None and known.claim.layers == claim.layers and known.claim.epoch == claim.epoch
         progressed = known is None or not same or claim.progress > known.claim.progress
         progressed_at = now if progressed or known is None else known.progressed_at
-        self._heard[claim.node_id] = _Heard(claim, now, progressed_at)
+        self._heard[claim.node_id] = _ReceivedClaim(claim, now, progressed_at)
 
     def standing(
         self, digest: str, present: Collection[NodeId], suspects: Collection[NodeId], now: float
@@ -118,7 +118,7 @@ class Grants:
         )
 
 
-def whom_to_ask(
+def replicas_for_holds(
     leaves: Sequence[LayerRange], replicas: Mapping[NodeId, LayerRange]
 ) -> list[tuple[NodeId, LayerRange]] | None:
     """Return the replicas to ask for holds on ``leaves``, each with its subrange, or None if some layer has none."""

@@ -10,18 +10,18 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from meshd.vocabulary import MAX_USED, Demand, Residence
+from meshd.vocabulary import MAX_LAMPORT_TIME, Demand, Residence
 
 # A model stays busy this long after a request, so that back-to-back requests do not change the advertisement.
 BUSY_S: Final = 3.0
 # While another model is waiting, a model stays busy only this long beyond its clients' usual gap between requests.
-BRIEF_S: Final = 0.2
+CONTENDED_BUSY_S: Final = 0.2
 RECENT_S: Final = 60.0
 # A waiting request becomes overdue after this long, which lets another model finish a short response before it is
 # evicted.
 OVERDUE_S: Final = 2.0
 SWITCH_S: Final = 3.0  # This is the maximum overhead of switching models, excluding the load itself.
-LONGEST_TURN_S: Final = 120.0
+MAX_EVICTION_PROTECTION_S: Final = 120.0
 
 
 class ModelUsage:
@@ -110,7 +110,7 @@ class ModelUsage:
         ``rival`` means that another model is waiting to load.
         """
         if rival:
-            self._busy_until = min(self._busy_until, self.ended_at + 1.25 * self._pause_s + BRIEF_S)
+            self._busy_until = min(self._busy_until, self.ended_at + 1.25 * self._pause_s + CONTENDED_BUSY_S)
         active = self._active(now)
         begins, ends = (
             active is Demand.BUSY and self.demand is not active,
@@ -119,7 +119,7 @@ class ModelUsage:
         # A waiting model ends all busy periods at once. Models with a fresh timestamp keep it, which preserves their
         # LRU order.
         if begins or (ends and (now - self._numbered_at >= BUSY_S or not rival or self.keep_s != self._asked_s)):
-            self.used, self.keep_s = min(max(clock, self._newest.used) + 1, MAX_USED), self._asked_s
+            self.used, self.keep_s = min(max(clock, self._newest.used) + 1, MAX_LAMPORT_TIME), self._asked_s
             self._numbered_at = now
         newest = max([Residence(used=self.used, keep_s=self.keep_s), *others], key=lambda each: each.used)
         if newest.used > self._newest.used:
@@ -177,7 +177,7 @@ class ModelTurn:
     def whole(self, now: float, *, rival: bool) -> None:
         """Start the eviction protection now that the model is fully loaded. ``rival`` means that another model is waiting."""
         if self._loading_since is not None:
-            self._ends = now + min(now - self._loading_since + SWITCH_S, LONGEST_TURN_S)
+            self._ends = now + min(now - self._loading_since + SWITCH_S, MAX_EVICTION_PROTECTION_S)
             self._loading_since = None
             self._contested = rival and self._had_rival
 

@@ -31,10 +31,10 @@ from itertools import combinations
 from random import Random
 from typing import Final
 
-from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
+from meshd.election.claims import Claim, ClaimBook, Grants, replicas_for_holds
 from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
 from meshd.election.messages import HoldAnswer, HoldRequest
-from meshd.election.room_view import ALONE, RoomView, ViewHistory
+from meshd.election.room_view import NO_OTHER_MODELS, RoomView, ViewHistory
 from meshd.election.task import ReplicaTask, TaskPhase
 from meshd.planning.assign import Decision, fits, too_small
 from meshd.planning.capacity import capacity_with
@@ -48,7 +48,7 @@ from meshd.status.coverage import counts, missing
 from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
 
 NEVER: Final = float("inf")
-_ASK_TRIES: Final = 3
+_MAX_HOLD_RETRIES: Final = 3
 _POLL_S: Final = 0.1  # This is the polling interval while waiting for memory or for requests to finish.
 YIELD: Final = "yield"  # This ``why`` value means that the layers were unloaded for the owner's other programs.
 ASIDE: Final = "aside"  # This ``why`` value means that the device takes no layers because it is remote.
@@ -94,7 +94,7 @@ class Elector:
         self.retry_at = now  # After a failed load, the room should plan without this node until this time.
         self._footprint = Footprint(spec, settings.stride, worker_bytes)
         # ``_planned`` caches the last layout and the plan computed from it.
-        self._around, self._planned = ALONE, (EMPTY, EMPTY)
+        self._around, self._planned = NO_OTHER_MODELS, (EMPTY, EMPTY)
         self._rng, self._epoch = rng, epoch
         self._pinned, self._resume = pinned, resume
         # These track the other nodes' claims and the holds that this node has granted.
@@ -405,7 +405,7 @@ class Elector:
         move = self._best_move(now)
         if move is None or self._grants.forbids(move.leaves, now):
             return []
-        if move.why != "gap" and whom_to_ask(self._needed(move, now), self._watch.replicas()) is None:
+        if move.why != "gap" and replicas_for_holds(self._needed(move, now), self._watch.replicas()) is None:
             return []  # No admitted replica could grant a hold, so the claim would fail repeatedly.
         return self._claim(move.layers, move.why, move, now)
 
@@ -643,7 +643,7 @@ class Elector:
         return move.leaves if sole else (self.held,)
 
     def _ask(self, task: ReplicaTask, leaves: tuple[LayerRange, ...], now: float) -> list[Effect]:
-        asked = whom_to_ask(leaves, self._watch.replicas())
+        asked = replicas_for_holds(leaves, self._watch.replicas())
         if asked is None or self._grants.forbids(leaves, now):
             return self._not_promised(task, now)
         return self._ask_for(task, asked, now)
@@ -699,7 +699,7 @@ class Elector:
             return self._give_up(now, self._rng.uniform(0.5, 2.0))
         if task.phase is TaskPhase.CLAIMED or not self._loads_first(task):
             return self._give_up(now, self._rng.uniform(0.5, 1.0) * self._settings.move_every_s)
-        if task.tries >= _ASK_TRIES:
+        if task.tries >= _MAX_HOLD_RETRIES:
             return [Drop(task.layers), *self._give_up(now, self._settings.move_every_s)]
         task.enter(TaskPhase.WAITING, due=now + self._settings.hold_answer_s)
         task.tries += 1
@@ -717,7 +717,7 @@ class Elector:
         if 0 in counts(staying.values(), self._sizes.num_layers):
             return self._promised(task, now)
         replicas = {node: layers for node, layers in self._watch.replicas().items() if node in staying}
-        asked = whom_to_ask([task.layers], replicas)
+        asked = replicas_for_holds([task.layers], replicas)
         return self._not_promised(task, now) if asked is None else self._ask_for(task, asked, now)
 
     def _drain(self, task: ReplicaTask, now: float) -> list[Effect]:

@@ -42,7 +42,7 @@ class Surroundings:
     standalone: bool = False
 
 
-ALONE: Final = Surroundings()
+NO_OTHER_MODELS: Final = Surroundings()
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class RoomView:
     admitted: frozenset[NodeId] = frozenset()
     suspects: frozenset[NodeId] = frozenset()
     leaving: frozenset[NodeId] = frozenset()
-    surroundings: Surroundings = ALONE
+    surroundings: Surroundings = NO_OTHER_MODELS
     # Claims wait this much longer, so that an objection from the most distant member can arrive.
     allowance_s: float = 0.0
 

@@ -20,7 +20,7 @@ from meshd.election.claims import Claim
 from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
 from meshd.election.elector import ASIDE, YIELD, Elector, ReplicaState
 from meshd.election.messages import HoldAnswer, HoldRequest
-from meshd.election.room_view import ALONE, RoomView, Surroundings
+from meshd.election.room_view import NO_OTHER_MODELS, RoomView, Surroundings
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.inference.supervisor import EngineSupervisor
@@ -33,9 +33,9 @@ from meshd.signals import Signal
 from meshd.status.model import AWAY, NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
 
-ANSWER_S: Final = 5.0
+HOLD_REQUEST_TIMEOUT_S: Final = 5.0
 POLL_S: Final = 0.5  # Claims are renewed and stalls are detected at least this often.
-_RESIDENCY_WORDS: Final = {
+_RESIDENCY_REASONS: Final = {
     "request": "a request waits",
     "room": "there is room",
     "expired": "its keep-alive is over",
@@ -77,7 +77,7 @@ class ElectionService:
         supervisor: EngineSupervisor,
         remember: Callable[[LastRange], None],
         worker_bytes: int = 0,
-        surroundings: Callable[[], Surroundings] = lambda: ALONE,
+        surroundings: Callable[[], Surroundings] = lambda: NO_OTHER_MODELS,
     ) -> None:
         self._me, self._spec, self._settings = roster.self_id, spec, settings
         self._supervisor, self._links, self._roster, self._log = supervisor, links, roster, log
@@ -235,7 +235,7 @@ class ElectionService:
         return "expired" if self.elector.demand is Demand.EXPIRED else "evicted"
 
     def _log_residency(self, event: str, layers: LayerRange, why: str) -> None:
-        text = f"{self._spec.name} {layers}: {_RESIDENCY_WORDS[why]}"
+        text = f"{self._spec.name} {layers}: {_RESIDENCY_REASONS[why]}"
         self._log.emit(event, text=text, model=self._spec.name, layers=layers.json(), why=why)
 
     def _remember_held(self) -> None:
@@ -255,7 +255,7 @@ class ElectionService:
 
     async def _ask(self, peer: NodeId, question: Message) -> None:
         try:
-            with trio.move_on_after(ANSWER_S):
+            with trio.move_on_after(HOLD_REQUEST_TIMEOUT_S):
                 if (answer := await ask_peer(self._links, peer, question)) is not None:
                     given = HoldAnswer.read_untrusted(answer)
                     # Refresh the view, because a gap may have been filled since the request was sent.

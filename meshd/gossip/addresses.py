@@ -23,7 +23,7 @@ import ifaddr
 from meshd.gossip.messages.adverts import MAX_ADDRESSES
 from meshd.vocabulary import Endpoint
 
-_NOT_FOR_PEERS: Final = (
+_NON_LAN_PREFIXES: Final = (
     *("tun", "tap", "utun", "ppp", "zt", "ipsec", "gre", "sit", "teredo", "isatap"),
     *("docker", "br-", "virbr", "cni", "flannel", "cali", "vmnet", "vboxnet", "lxcbr", "lxdbr", "podman"),
     # macOS uses these for AirDrop and virtual machines. bridge0 is allowed, as it is a Thunderbolt cable.
@@ -32,12 +32,12 @@ _NOT_FOR_PEERS: Final = (
     # These are virtual adapters on Windows.
     *("vEthernet (WSL", "vEthernet (Default", "VMware", "VirtualBox", "ZeroTier", "OpenVPN"),
 )
-_VPNS: Final = ("wg", "tailscale", "utun", "Tailscale", "WireGuard")  # macOS names every tunnel utun.
+_VPN_PREFIXES: Final = ("wg", "tailscale", "utun", "Tailscale", "WireGuard")  # macOS names every tunnel utun.
 _TAILNET: Final = (ipaddress.ip_network("100.64.0.0/10"), ipaddress.ip_network("fd7a:115c:a1e0::/48"))
 _INTERFACES: Final = Path("/sys/class/net")
-_UP: Final = 0x1
-_POINT_TO_POINT: Final = 0x10
-_WIRES_FIRST: Final = ("eth", "en", "em", "wl", "ww", "Ethernet", "Wi-Fi")
+_IFF_UP: Final = 0x1
+_IFF_POINTOPOINT: Final = 0x10
+_PHYSICAL_PREFIXES: Final = ("eth", "en", "em", "wl", "ww", "Ethernet", "Wi-Fi")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,9 @@ class Interface:
 
         The address alone does not show this, because mobile networks also use Tailscale's IPv4 range.
         """
-        return self.wireguard or self.name.startswith(_VPNS) or (self.name.startswith("tun") and self.in_tailnet)
+        return (
+            self.wireguard or self.name.startswith(_VPN_PREFIXES) or (self.name.startswith("tun") and self.in_tailnet)
+        )
 
     @property
     def in_tailnet(self) -> bool:
@@ -65,7 +67,7 @@ class Interface:
 
     @property
     def is_lan(self) -> bool:
-        return not (self.is_vpn or self.point_to_point or self.name.startswith(_NOT_FOR_PEERS))
+        return not (self.is_vpn or self.point_to_point or self.name.startswith(_NON_LAN_PREFIXES))
 
     @property
     def ips(self) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
@@ -85,8 +87,8 @@ def interfaces() -> list[Interface]:
             adapter.name,
             _addresses(adapter),
             # A carrier of "0" means that the link is down.
-            up=bool(flags & _UP) and _read(adapter.name, "carrier") != "0",
-            point_to_point=bool(flags & _POINT_TO_POINT),
+            up=bool(flags & _IFF_UP) and _read(adapter.name, "carrier") != "0",
+            point_to_point=bool(flags & _IFF_POINTOPOINT),
             wireguard="DEVTYPE=wireguard" in _read(adapter.name, "uevent"),
         )
         for adapter in adapters
@@ -119,7 +121,7 @@ def _flags(name: str) -> int:
     try:
         return int(_read(name, "flags"), 16)
     except ValueError:
-        return _UP
+        return _IFF_UP
 
 
 def _read(name: str, file: str) -> str:
@@ -155,7 +157,7 @@ def in_vpns(bound: Endpoint, present: Iterable[Interface]) -> tuple[Endpoint, ..
 def _ranked(bound: Endpoint, present: Iterable[Interface], *, link_local: bool) -> tuple[Endpoint, ...]:
     wildcard = _wildcard_version(bound.host)
     found = [
-        (not interface.name.startswith(_WIRES_FIRST), not address.is_private, interface.name, address)
+        (not interface.name.startswith(_PHYSICAL_PREFIXES), not address.is_private, interface.name, address)
         for interface in present
         if interface.up
         for address in interface.ips

@@ -18,8 +18,8 @@ from meshd.links.fault import UnknownStreamKind
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import NodeId, NodeStatus
 
-EXCHANGE_S: Final = 3.0
-RETRY_S: Final = 10.0  # The retry backoff starts at one second and is capped at this value.
+EXCHANGE_TIMEOUT_S: Final = 3.0
+MAX_BACKOFF_S: Final = 10.0  # The retry backoff starts at one second and is capped at this value.
 
 
 class Replicated(Protocol):
@@ -75,7 +75,7 @@ class AntiEntropy:
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Merge a peer's table and reply with the local one."""
         translated = await self._table.merge_untrusted(peer, message)
-        with trio.move_on_after(EXCHANGE_S):
+        with trio.move_on_after(EXCHANGE_TIMEOUT_S):
             await stream.send(translated or self._table.message())
             await stream.end()
             return
@@ -92,13 +92,13 @@ class AntiEntropy:
         return [node for node, peer in self._peers.items() if peer.version != version]
 
     async def _exchange_with(self, nodes: list[NodeId]) -> None:
-        with trio.move_on_after(EXCHANGE_S):
+        with trio.move_on_after(EXCHANGE_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
                 for node in nodes:
                     nursery.start_soon(self._exchange, node, self._peers[node])
 
     async def _exchange(self, node: NodeId, peer: _Peer) -> None:
-        peer.retry_at, peer.pause_s = self._now() + peer.pause_s, min(2 * peer.pause_s, RETRY_S)
+        peer.retry_at, peer.pause_s = self._now() + peer.pause_s, min(2 * peer.pause_s, MAX_BACKOFF_S)
         try:
             link = await self._links.get(node)
             version = self._table.version() or 0

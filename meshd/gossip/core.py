@@ -22,24 +22,24 @@ from random import Random
 from meshd.directory import Member
 from meshd.errors import BadDatagram
 from meshd.gossip.beacons.messages import Beacon
-from meshd.gossip.dissemination import AdvertRequests, PushPull, Spreader
+from meshd.gossip.dissemination import AdvertRequests, Broadcaster, PushPull
 from meshd.gossip.failure_detector import SwimDetector
 from meshd.gossip.member import LinkAddress, Rank, Record
 from meshd.gossip.membership import MemberTable
 from meshd.gossip.messages.datagrams import (
-    Accusation,
     Datagram,
+    GossipUpdate,
     Jam,
     Kind,
-    Rumour,
     SignedAdvert,
+    SuspicionReport,
     datagram_untrusted,
     pack_jam,
 )
 from meshd.gossip.messages.health import health_head
 from meshd.gossip.messages.statements import Sign, Verify
-from meshd.gossip.reach import Reach
-from meshd.gossip.recall import Recall
+from meshd.gossip.reach import PathTracker
+from meshd.gossip.recall import SuspectProber
 from meshd.gossip.refutation import LocalAdvert, Refutation
 from meshd.gossip.seeds import SeedDialer
 from meshd.gossip.settings import GossipSettings
@@ -48,7 +48,7 @@ from meshd.gossip.sites import Sites
 from meshd.gossip.state import Changed, Effect, Event, Exchange, GossipState
 from meshd.gossip.window_detector import WindowDetector
 from meshd.links.interface import Way
-from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus, understands
+from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus, is_compatible_wire
 
 
 class GossipCore:
@@ -70,8 +70,8 @@ class GossipCore:
         self._local = LocalAdvert(self._room, advert, sign, now)
         self._detector: SwimDetector | WindowDetector
         self._refutation = Refutation(self._room, self._local)
-        self._recall = Recall(self._room, self._refutation)
-        self._reach = Reach(self._room, self._refutation)
+        self._recall = SuspectProber(self._room, self._refutation)
+        self._reach = PathTracker(self._room, self._refutation)
         self._table = MemberTable(
             self._room, verify, joined=self._joined, fell_silent=self._recall.fell_silent, accused=self._accused
         )
@@ -83,7 +83,7 @@ class GossipCore:
         self._requests = AdvertRequests(self._room)
         self._dialer = SeedDialer(self._room, self._refutation)
         self.sightings = Sightings(self._room, self._table, self._dialer)
-        self._spreader = Spreader(self._room)
+        self._spreader = Broadcaster(self._room)
         self._sites = Sites(self._room)
         self._health = Health()
         self._detector.start(now)
@@ -341,7 +341,7 @@ class GossipCore:
         self._enter(now)
         if sender == self.node_id:
             return self._done(now)
-        if not understands(datagram.wire):
+        if not is_compatible_wire(datagram.wire):
             self._requests.foreign(datagram.wire, sender, source, now)
             self._room.effects.append(Changed())
             return self._done(now)
@@ -388,13 +388,13 @@ class GossipCore:
             self._regain(gap, now)
         self._refutation.tell(record, now)
 
-    def _rumour(self, rumour: Rumour, source: Endpoint, now: float) -> None:
+    def _rumour(self, rumour: GossipUpdate, source: Endpoint, now: float) -> None:
         match rumour:
             case SignedAdvert():
                 self._word(rumour, source, now)
-            case Accusation() if rumour.subject == self.node_id:
+            case SuspicionReport() if rumour.subject == self.node_id:
                 self._refutation.answer(rumour, source, now)
-            case Accusation():
+            case SuspicionReport():
                 self._table.heard_accusation(rumour, now)
             case Jam():
                 self._jam(rumour, now)

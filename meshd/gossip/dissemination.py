@@ -13,7 +13,7 @@ from meshd.errors import BadDatagram
 from meshd.gossip.member import Rank, Record
 from meshd.gossip.membership import MemberTable
 from meshd.gossip.messages.adverts import advert_untrusted
-from meshd.gossip.messages.datagrams import Accusation, Kind, SignedAdvert, pack_word
+from meshd.gossip.messages.datagrams import Kind, SignedAdvert, SuspicionReport, pack_statement
 from meshd.gossip.messages.encoding import PAYLOAD_BYTES
 from meshd.gossip.messages.push_pull import (
     DigestEntry,
@@ -167,26 +167,26 @@ class PushPull:
                 )
         return tuple(words)
 
-    def _suspicions(self) -> tuple[Accusation, ...]:
+    def _suspicions(self) -> tuple[SuspicionReport, ...]:
         return tuple(
-            Accusation(r.node_id, r.belief.epoch, r.belief.incarnation, self._room.node_id)
+            SuspicionReport(r.node_id, r.belief.epoch, r.belief.incarnation, self._room.node_id)
             for r in self._room.records.values()
             if r.belief.rank is Rank.SUSPECT
         )
 
 
 # An unknown statement digest triggers a PULL request for the advertisement, which is answered with a bounded number of
-# NEWS datagrams. For senders that are not yet members, only the address and time are kept, up to `STRANGERS` of them. A
+# NEWS datagrams. For senders that are not yet members, only the address and time are kept, up to `MAX_UNKNOWN_SENDERS` of them. A
 # sender with an incompatible wire version is listed but gets no reply.
 
-STRANGERS: Final = 256
-STRANGER_S: Final = 30.0  # An incompatible node is considered gone after this long without a packet.
-_AGAIN_PERIODS: Final = 0.25  # A PULL request is repeated only after this fraction of a protocol period.
-_DATAGRAMS: Final = 8
+MAX_UNKNOWN_SENDERS: Final = 256
+INCOMPATIBLE_TIMEOUT_S: Final = 30.0  # An incompatible node is considered gone after this long without a packet.
+_PULL_RETRY_PERIODS: Final = 0.25  # A PULL request is repeated only after this fraction of a protocol period.
+_MAX_REPLY_DATAGRAMS: Final = 8
 
 
 @dataclass(slots=True)
-class _Stranger:
+class _UnknownSender:
     source: Endpoint
     heard_at: float
     asked_at: float = -1e9
@@ -198,8 +198,8 @@ class AdvertRequests:
 
     def __init__(self, room: GossipState) -> None:
         self._room = room
-        self._strangers: OrderedDict[NodeId, _Stranger] = OrderedDict()
-        self._again_s = _AGAIN_PERIODS * room.settings.period_s
+        self._strangers: OrderedDict[NodeId, _UnknownSender] = OrderedDict()
+        self._again_s = _PULL_RETRY_PERIODS * room.settings.period_s
 
     def ask(self, record: Record, source: Endpoint, now: float) -> None:
         """Request a member's newest statement and advertisement from ``source``."""
@@ -222,7 +222,7 @@ class AdvertRequests:
             if page and sum(map(len, page)) + len(packed) > PAYLOAD_BYTES - 64:
                 self._room.send(Kind.NEWS, source, now, first=page, riders=False)
                 page, pages = [], pages + 1
-                if pages >= _DATAGRAMS:
+                if pages >= _MAX_REPLY_DATAGRAMS:
                     return
             page.append(packed)
         if page:
@@ -246,7 +246,7 @@ class AdvertRequests:
         return [
             r
             for r in self._room.records.values()
-            if r.live and r.wire_seen is not None and (r.last_heard_at or 0.0) < now - STRANGER_S
+            if r.live and r.wire_seen is not None and (r.last_heard_at or 0.0) < now - INCOMPATIBLE_TIMEOUT_S
         ]
 
     def incompatible(self, now: float, via: Callable[[Endpoint], str]) -> list[Member]:
@@ -260,14 +260,14 @@ class AdvertRequests:
                 source=s.source,
             )
             for node_id, s in self._strangers.items()
-            if s.wire is not None and now - s.heard_at < STRANGER_S
+            if s.wire is not None and now - s.heard_at < INCOMPATIBLE_TIMEOUT_S
         ]
 
-    def _stranger(self, sender: NodeId, source: Endpoint, now: float) -> _Stranger:
-        stranger = self._strangers.setdefault(sender, _Stranger(source, now))
+    def _stranger(self, sender: NodeId, source: Endpoint, now: float) -> _UnknownSender:
+        stranger = self._strangers.setdefault(sender, _UnknownSender(source, now))
         stranger.source, stranger.heard_at = source, now
         self._strangers.move_to_end(sender)
-        while len(self._strangers) > STRANGERS:
+        while len(self._strangers) > MAX_UNKNOWN_SENDERS:
             self._strangers.popitem(last=False)
         return stranger
 
@@ -277,16 +277,18 @@ class AdvertRequests:
         record = self._room.records.get(node_id)
         if record is None or record.belief.statement is None:
             return None
-        return pack_word(SignedAdvert(record.belief.statement.encoded, None if record.wants_advert else record.blob))
+        return pack_statement(
+            SignedAdvert(record.belief.statement.encoded, None if record.wants_advert else record.blob)
+        )
 
 
 # While gossip updates are queued, they are sent to a few random members every tenth of a period. Without peers, the
 # next round waits a full period. The timer key is ``("spread", None)``.
 
-_FIRST_SHARE: Final = 0.2  # Sending is delayed by this fraction of a round, to batch simultaneous changes.
+_BATCH_DELAY_FRACTION: Final = 0.2  # Sending is delayed by this fraction of a round, to batch simultaneous changes.
 
 
-class Spreader:
+class Broadcaster:
     """Sends the queued gossip updates to members in rounds."""
 
     def __init__(self, room: GossipState) -> None:
@@ -296,7 +298,7 @@ class Spreader:
     def arm(self, now: float) -> None:
         """Schedule a round if any gossip updates are queued."""
         if len(self._room.rumours) and now >= self._audience_at:
-            self._room.timers.set_earlier(("spread", None), now + self._room.settings.spread_s * _FIRST_SHARE)
+            self._room.timers.set_earlier(("spread", None), now + self._room.settings.spread_s * _BATCH_DELAY_FRACTION)
 
     def timer(self, now: float) -> None:
         audience = self._room.some(self._room.settings.fanout)

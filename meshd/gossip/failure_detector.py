@@ -26,7 +26,7 @@ from typing import Final
 
 from meshd.directory import allowance_s
 from meshd.gossip.member import Rank, Record
-from meshd.gossip.messages.datagrams import Accusation, Datagram, Kind, SignedAdvert, pack_accusation
+from meshd.gossip.messages.datagrams import Datagram, Kind, SignedAdvert, SuspicionReport, pack_suspicion
 from meshd.gossip.state import Check, GossipState
 from meshd.vocabulary import Endpoint, NodeId
 
@@ -157,7 +157,7 @@ class SwimDetector:
         b = record.belief
         if b.rank is not Rank.SUSPECT:
             return []
-        return [pack_accusation(Accusation(record.node_id, b.epoch, b.incarnation, self._room.node_id))]
+        return [pack_suspicion(SuspicionReport(record.node_id, b.epoch, b.incarnation, self._room.node_id))]
 
     def _ask_others(self, probe: _Probe, now: float) -> None:
         settings = self._room.settings

@@ -12,7 +12,7 @@ from typing import Final
 from meshd.directory import Member
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 
-_MOST: Final = 8
+_MAX_PUBLIC_ADDRESSES: Final = 8
 _FALLBACK_PORTS: Final = 3
 
 
@@ -26,14 +26,14 @@ def same_subnet(host: str, other: str) -> bool:
     return host.rpartition(".")[0] == other.rpartition(".")[0]
 
 
-class Homing:
+class PublicAddressTracker:
     """Tracks the room's public addresses.
 
     The ``remembered`` addresses come from disk and have no known owner. They are used until any peer responds.
     """
 
     def __init__(self, remembered: Iterable[Endpoint]) -> None:
-        self._remembered = list(remembered)[:_MOST]
+        self._remembered = list(remembered)[:_MAX_PUBLIC_ADDRESSES]
         self._known: dict[NodeId, Endpoint] = {}
 
     def sought(self, peers: Sequence[Member]) -> list[Endpoint]:
@@ -41,9 +41,9 @@ class Homing:
         for peer in peers:
             if peer.advert.outside is None:
                 self._known.pop(peer.node_id, None)
-            elif peer.node_id in self._known or len(self._known) < _MOST:
+            elif peer.node_id in self._known or len(self._known) < _MAX_PUBLIC_ADDRESSES:
                 self._known[peer.node_id] = peer.advert.outside
-        heard = {peer.node_id for peer in peers if _is_heard(peer)}
+        heard = {peer.node_id for peer in peers if _is_reachable(peer)}
         if heard:
             self._remembered = []
         unheard = (address for node, address in self._known.items() if node not in heard)
@@ -64,12 +64,12 @@ class Homing:
         been forgotten are ignored, since they may never return.
         """
         owners = (peer for peer in peers if peer.node_id in self._known and peer.state is not NodeStatus.LEFT)
-        return not any(map(_is_heard, peers)) or not all(map(_is_heard, owners))
+        return not any(map(_is_reachable, peers)) or not all(map(_is_reachable, owners))
 
 
 def _has_stopped(peer: Member) -> bool:
     return peer.state is NodeStatus.LEFT or (peer.refuses and peer.source in peer.advert.addresses)
 
 
-def _is_heard(peer: Member) -> bool:
+def _is_reachable(peer: Member) -> bool:
     return peer.state in (NodeStatus.ALIVE, NodeStatus.DRAINING) and peer.source is not None and not peer.one_way

@@ -28,10 +28,10 @@ SERVICE: Final = "_meshd._udp.local."
 RETRY_S: Final = 60.0
 _MAX_ADDRESSES: Final = 8  # An mDNS response must fit in one packet.
 _INFO_TIMEOUT_MS: Final = 2000
-_CLOSE_S: Final = 2.0
-_MAX_HEARD: Final = 256
+_CLOSE_TIMEOUT_S: Final = 2.0
+_MAX_DISCOVERED_PEERS: Final = 256
 SURVEY_S: Final = 2.0
-_QUESTIONS: Final = 2
+_SURVEY_QUERIES: Final = 2
 # These are the mDNS port, the PTR record type, the IN class and the maximum packet size.
 _PORT, _PTR, _IN, _LONGEST = 5353, 12, 1, 9000
 
@@ -101,7 +101,7 @@ class MdnsChannel:
 
     def _take(self, name: str, endpoints: tuple[Endpoint, ...] | None, found: Found, gone: Found) -> None:
         before = self._heard.pop(name, ())
-        if endpoints and len(self._heard) < _MAX_HEARD:
+        if endpoints and len(self._heard) < _MAX_DISCOVERED_PEERS:
             self._heard[name] = endpoints
         now = self._heard.get(name, ())
         if lost := [e for e in before if e not in now]:
@@ -179,7 +179,7 @@ class _Session:
             request.cancel()
         if state_change.name == "Removed":
             self._heard(name, None)
-        elif len(self._requests) < _MAX_HEARD:
+        elif len(self._requests) < _MAX_DISCOVERED_PEERS:
             self._requests[name] = asyncio.run_coroutine_threadsafe(
                 self._ask(zeroconf, service_type, name), zeroconf.loop
             )
@@ -226,10 +226,10 @@ async def _ask_on(name: str, host: str, question: bytes, lines: list[str]) -> No
     try:
         with trio.socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as sock:
             to = _multicast_on(sock, name, host)
-            for _ in range(_QUESTIONS):
+            for _ in range(_SURVEY_QUERIES):
                 await sock.sendto(question, to)
                 sent += 1
-                with trio.move_on_after(SURVEY_S / _QUESTIONS):
+                with trio.move_on_after(SURVEY_S / _SURVEY_QUERIES):
                     while await sock.recvfrom(_LONGEST):
                         received += 1
     except OSError as error:  # The interface went down or changed its address.
@@ -256,7 +256,7 @@ def _without_traceback(record: logging.LogRecord) -> bool:
 
 async def _close(session: _Session) -> None:
     """Close with a short timeout: multicast may not deliver the goodbye anyway."""
-    with trio.CancelScope(deadline=trio.current_time() + _CLOSE_S, shield=True):
+    with trio.CancelScope(deadline=trio.current_time() + _CLOSE_TIMEOUT_S, shield=True):
         try:
             await trio.to_thread.run_sync(session.close, abandon_on_cancel=True)
         except Exception as error:  # noqa: BLE001 - as when it opens

@@ -11,16 +11,16 @@ from enum import IntEnum
 from math import log
 from typing import Final
 
-from meshd.directory import FAR_MS, Member, allowance_s
+from meshd.directory import REMOTE_RTT_MS, Member, allowance_s
 from meshd.errors import BadDatagram
 from meshd.gossip.addresses import is_literal
 from meshd.gossip.messages.adverts import advert_untrusted
-from meshd.gossip.messages.datagrams import Accusation
+from meshd.gossip.messages.datagrams import SuspicionReport
 from meshd.gossip.messages.encoding import MAX_JUMP
 from meshd.gossip.messages.statements import Statement, short_hash
 from meshd.gossip.settings import GossipSettings
 from meshd.links.interface import Way
-from meshd.vocabulary import WIRE, Advert, Endpoint, Health, NodeId, NodeStatus, understands
+from meshd.vocabulary import WIRE, Advert, Endpoint, Health, NodeId, NodeStatus, is_compatible_wire
 
 # A belief is this node's view of a member's state. Beliefs form a lattice, ordered by epoch, then incarnation, then
 # alive < suspect < dead < left. `merge` is the least upper bound (commutative, associative, idempotent and monotone),
@@ -67,12 +67,12 @@ def from_statement(statement: Statement) -> Belief:
     return Belief(statement.epoch, statement.incarnation, rank, statement=statement)
 
 
-def from_accusation(a: Accusation) -> Belief:
+def from_suspicion(a: SuspicionReport) -> Belief:
     """Convert a suspicion message to a suspect or dead state."""
     return Belief(a.epoch, a.incarnation, Rank.DEAD if a.dead else Rank.SUSPECT, (a.accuser,))
 
 
-def can_have_said(incarnation: int, known: int) -> bool:
+def is_plausible_incarnation(incarnation: int, known: int) -> bool:
     """Whether ``incarnation`` is plausible for a node whose newest known one is ``known``.
 
     Incarnations rise by one, so a jump to half the range is forged. Accepting it would soon push the refutation, which must be
@@ -101,9 +101,9 @@ def _newer(a: Statement | None, b: Statement | None) -> Statement | None:
 # Lifeguard's suspicion timeout starts long and shrinks as other members confirm the suspicion. Each incarnation has its
 # own timeout.
 
-_FLAPS_FREE = 1.0
-_FLAP_STEP = 0.5
-_FLAP_MOST = 3.0
+_FLAPS_BEFORE_DAMPING = 1.0
+_TIMEOUT_FACTOR_PER_FLAP = 0.5
+_MAX_FLAP_TIMEOUT_FACTOR = 3.0
 
 
 @dataclass(slots=True)
@@ -138,7 +138,11 @@ def begin(
     If the room is too small to supply ``confirmations``, the minimum timeout applies. A member that has recently
     refuted several suspicions probably has poor reception, and gets up to three times as long.
     """
-    patience = min(_FLAP_MOST, 1 + _FLAP_STEP * max(0.0, flaps - _FLAPS_FREE)) if settings.flap_damping else 1.0
+    patience = (
+        min(_MAX_FLAP_TIMEOUT_FACTOR, 1 + _TIMEOUT_FACTOR_PER_FLAP * max(0.0, flaps - _FLAPS_BEFORE_DAMPING))
+        if settings.flap_damping
+        else 1.0
+    )
     shortest = settings.suspicion_min_s(members) * patience + allowance_s(far_ms)
     wanted = settings.confirmations if settings.lifeguard and members >= settings.confirmations + 2 else 0
     return Suspicion(incarnation, now, shortest, shortest * settings.suspicion_max_mult, wanted)
@@ -154,10 +158,10 @@ _STATUS = {
 }
 _RTT_WEIGHT = 0.2  # This is the weight of the newest sample in the moving average.
 # A remote member counts as local again below this round-trip time. The hysteresis prevents flapping.
-_NEAR_MS: Final = 10.0
-_TRIPS_KEPT: Final = 8
+_LOCAL_RTT_MS: Final = 10.0
+_RTT_WINDOW_SAMPLES: Final = 8
 # Several samples are needed, because a busy device or radio can inflate a single round trip.
-_TRIPS_TO_BE_FAR: Final = 3
+_MIN_REMOTE_RTT_SAMPLES: Final = 3
 _FLAP_HALF_LIFE_S = 60.0
 # Connectivity counts as one-way after this many consecutive probes of a live member got no direct UDP ack.
 _ONE_WAY_AFTER = 2
@@ -206,7 +210,7 @@ class Record:
     health_at: float | None = None
     health_body: bytes = b""
     accusation_sent_at: float = -1e9  # The member was last notified of its suspicion at this time.
-    checked_at: float = -1e9  # `Recall` last requested a TCP check at this time.
+    checked_at: float = -1e9  # `SuspectProber` last requested a TCP check at this time.
     asked_at: float = -1e9  # The member's statement was last requested at this time.
     doubled_at: float = -1e9  # This node last replied to a clone of the member at this time.
     conflict_due: float = -1e9  # A warning is logged at this time if two devices still use the member's key.
@@ -271,7 +275,7 @@ class Record:
     def incompatible(self) -> str | None:
         """The reason for incompatibility, or None."""
         seen = self.wire_seen if self.wire_seen is not None else self.advert.wire if self.advert else WIRE
-        return None if understands(seen) else f"speaks wire version {seen}, this node {WIRE}"
+        return None if is_compatible_wire(seen) else f"speaks wire version {seen}, this node {WIRE}"
 
     def addresses(self) -> list[Endpoint]:
         """Return the member's addresses: its packet source, any unadvertised one that worked, then the advertised ones."""
@@ -318,13 +322,13 @@ class Record:
         Loopback is excluded, because there a long round trip only means that the machine is busy.
         """
         # Hysteresis needs a full window, since one burst of congestion could cover the first three samples.
-        confirmed = self.far_ms and len(self.trips_ms) == _TRIPS_KEPT
-        long = min(self.trips_ms, default=0.0) >= (_NEAR_MS if confirmed else FAR_MS)
+        confirmed = self.far_ms and len(self.trips_ms) == _RTT_WINDOW_SAMPLES
+        long = min(self.trips_ms, default=0.0) >= (_LOCAL_RTT_MS if confirmed else REMOTE_RTT_MS)
         return long and not (self.source and self.source.is_loopback)
 
     @property
     def distance_known(self) -> bool:
-        return len(self.trips_ms) >= (_TRIPS_TO_BE_FAR if self.seems_far else 1)
+        return len(self.trips_ms) >= (_MIN_REMOTE_RTT_SAMPLES if self.seems_far else 1)
 
     def take_blob(self, blob: bytes) -> bool:
         """Store an encoded advertisement if it is valid and matches the newest statement. Return whether it was stored."""
@@ -359,7 +363,7 @@ class Record:
         self.answered = True
         ms = rtt_s * 1000
         self.rtt_ms = ms if self.rtt_ms is None else self.rtt_ms + _RTT_WEIGHT * (ms - self.rtt_ms)
-        self.trips_ms = (*self.trips_ms, ms)[-_TRIPS_KEPT:]
+        self.trips_ms = (*self.trips_ms, ms)[-_RTT_WINDOW_SAMPLES:]
         if self.distance_known:
             self.far_ms = min(self.trips_ms) if self.seems_far else 0.0
 

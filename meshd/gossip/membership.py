@@ -12,8 +12,8 @@ from typing import Final
 
 from meshd.errors import BadDatagram
 from meshd.gossip import member
-from meshd.gossip.member import Belief, Rank, Record, can_have_said, from_accusation, from_statement, merge
-from meshd.gossip.messages.datagrams import Accusation, SignedAdvert, pack_accusation, pack_word
+from meshd.gossip.member import Belief, Rank, Record, from_statement, from_suspicion, is_plausible_incarnation, merge
+from meshd.gossip.messages.datagrams import SignedAdvert, SuspicionReport, pack_statement, pack_suspicion
 from meshd.gossip.messages.statements import Statement, Verify, statement_untrusted
 from meshd.gossip.state import Changed, Event, GossipState
 from meshd.vocabulary import NodeId
@@ -93,13 +93,13 @@ class MemberTable:
         if blob is not None and not record.take_blob(blob):
             word = SignedAdvert(word.statement)
         self._room.rumours.drop(record.node_id)
-        self._room.rumours.add(record.node_id, "word", pack_word(word))
+        self._room.rumours.add(record.node_id, "word", pack_statement(word))
 
     def _take_advert(self, record: Record, blob: bytes) -> None:
         if record.take_blob(blob):
             assert record.belief.statement is not None  # noqa: S101 - take_blob compares with it
             word = SignedAdvert(record.belief.statement.encoded, blob)
-            self._room.rumours.add(record.node_id, "word", pack_word(word))
+            self._room.rumours.add(record.node_id, "word", pack_statement(word))
             self._announce(record)
 
     # --- suspicions
@@ -108,9 +108,11 @@ class MemberTable:
         """Record and spread our own suspicion of a live member."""
         b = record.belief
         if b.live and self._room.node_id not in b.accusers:
-            self._merge_accusation(record, Accusation(record.node_id, b.epoch, b.incarnation, self._room.node_id), now)
+            self._merge_accusation(
+                record, SuspicionReport(record.node_id, b.epoch, b.incarnation, self._room.node_id), now
+            )
 
-    def heard_accusation(self, accusation: Accusation, now: float) -> None:
+    def heard_accusation(self, accusation: SuspicionReport, now: float) -> None:
         """Merge another node's report that a member is suspect or dead."""
         record = self._room.records.get(accusation.subject)
         if record is None or self._room.settings.detector == "window" or self._old_news(record, accusation):
@@ -120,10 +122,12 @@ class MemberTable:
         if record.belief.rank is Rank.SUSPECT and not was_suspect:
             self._accused(record)
 
-    def _old_news(self, record: Record, accusation: Accusation) -> bool:
+    def _old_news(self, record: Record, accusation: SuspicionReport) -> bool:
         """Return whether a suspicion can be ignored, as most can: it is known, fully confirmed or implausible."""
         b = record.belief
-        if not can_have_said(accusation.incarnation, b.statement.incarnation if b.statement is not None else 0):
+        if not is_plausible_incarnation(
+            accusation.incarnation, b.statement.incarnation if b.statement is not None else 0
+        ):
             return True
         standing = (accusation.epoch, accusation.incarnation, Rank.DEAD if accusation.dead else Rank.SUSPECT)
         if b.standing != standing or accusation.dead:
@@ -136,26 +140,26 @@ class MemberTable:
         record.belief = replace(before, rank=rank)
         self._settle(record, before, now)
 
-    def _merge_accusation(self, record: Record, accusation: Accusation, now: float) -> None:
+    def _merge_accusation(self, record: Record, accusation: SuspicionReport, now: float) -> None:
         before = record.belief
-        after = merge(before, from_accusation(accusation))
+        after = merge(before, from_suspicion(accusation))
         if after == before:
             return
         record.belief = after
         self._spread_accusation(record, before, accusation)
         self._settle(record, before, now)
 
-    def _spread_accusation(self, record: Record, before: Belief, accusation: Accusation) -> None:
+    def _spread_accusation(self, record: Record, before: Belief, accusation: SuspicionReport) -> None:
         """Gossip a suspect or dead report. Dead reports replace queued updates; suspicions spread until fully confirmed."""
         room, after = self._room, record.belief
         if (accusation.epoch, accusation.incarnation) != (after.epoch, after.incarnation):
             return
         if accusation.dead and after.rank is Rank.DEAD and before.standing != after.standing:
             room.rumours.drop(record.node_id)
-            room.rumours.add(record.node_id, "dead", pack_accusation(accusation))
+            room.rumours.add(record.node_id, "dead", pack_suspicion(accusation))
         elif after.rank is Rank.SUSPECT and len(after.accusers) <= room.settings.confirmations + 1:
             room.rumours.drop(record.node_id, "word")
-            room.rumours.add(record.node_id, accusation.accuser, pack_accusation(accusation))
+            room.rumours.add(record.node_id, accusation.accuser, pack_suspicion(accusation))
 
     # --- beacons
 
@@ -178,7 +182,7 @@ class MemberTable:
             self._room.timers.set(("suspect", node_id), until)
             return
         b = record.belief
-        verdict = Accusation(node_id, b.epoch, b.incarnation, self._room.node_id, dead=True)
+        verdict = SuspicionReport(node_id, b.epoch, b.incarnation, self._room.node_id, dead=True)
         self._merge_accusation(record, verdict, now)
 
     def forgotten(self, node_id: NodeId) -> None:

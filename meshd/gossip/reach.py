@@ -21,11 +21,11 @@ from meshd.gossip.state import Changed, GossipState
 from meshd.links.interface import Way
 from meshd.vocabulary import Endpoint, NodeId
 
-_TRIED: Final = 2  # Each dial tries this many likely gateways, and as many others.
-_ADDRESSES: Final = 4  # UDP is retried on at most this many of a member's addresses.
+_GATEWAYS_PER_GROUP: Final = 2  # Each dial tries this many likely gateways, and as many others.
+_MAX_UDP_RETRY_ADDRESSES: Final = 4  # UDP is retried on at most this many of a member's addresses.
 
 
-class Reach:
+class PathTracker:
     """Keeps the network path in each member's record up to date."""
 
     def __init__(self, room: GossipState, refutation: Refutation) -> None:
@@ -76,7 +76,7 @@ class Reach:
             record.carry(True)
         if record.carried and now >= record.udp_tried_at + self._room.settings.reconnect_s:
             record.udp_tried_at = now
-            for endpoint in record.addresses()[:_ADDRESSES]:
+            for endpoint in record.addresses()[:_MAX_UDP_RETRY_ADDRESSES]:
                 self._room.send(Kind.PING, endpoint, now, receiver=record.node_id, riders=False)
 
     def excuses(self, record: Record, now: float) -> bool:
@@ -102,8 +102,8 @@ class Reach:
         able = [record for record in self._room.records.values() if record is not target and _may_be_gateway(record)]
         self._room.rng.shuffle(able)
         able.sort(key=doubt)
-        likely = [record for record in able if is_likely(record)][:_TRIED]
-        others = [record for record in able if not any(record is each for each in likely)][:_TRIED]
+        likely = [record for record in able if is_likely(record)][:_GATEWAYS_PER_GROUP]
+        others = [record for record in able if not any(record is each for each in likely)][:_GATEWAYS_PER_GROUP]
         return [record.node_id for record in sorted(likely + others, key=doubt)]
 
 

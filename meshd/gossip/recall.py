@@ -15,10 +15,10 @@ from meshd.gossip.refutation import Refutation
 from meshd.gossip.state import Changed, Check, GossipState
 from meshd.vocabulary import NodeId
 
-_CALLS: Final = 4
+_MAX_CONCURRENT_PROBES: Final = 4
 
 
-class Recall:
+class SuspectProber:
     """Re-probes suspected peers until they refute or time out."""
 
     def __init__(self, room: GossipState, refutation: Refutation) -> None:
@@ -45,11 +45,13 @@ class Recall:
         awaited = [record for record in self._awaited.values() if record.awaited(now)]
         if len(awaited) < len(self._awaited):
             self._room.effects.append(Changed())
-        for record in awaited[:_CALLS]:
+        for record in awaited[:_MAX_CONCURRENT_PROBES]:
             self._refutation.tell(record, now)
             if record.checked_at < record.since and self._room.settings.tcp_check:
                 record.checked_at = now
                 self._room.effects.append(Check(record.node_id, tuple(record.endpoints())))
-        self._awaited = {record.node_id: record for record in (*awaited[_CALLS:], *awaited[:_CALLS])}
+        self._awaited = {
+            record.node_id: record for record in (*awaited[_MAX_CONCURRENT_PROBES:], *awaited[:_MAX_CONCURRENT_PROBES])
+        }
         if awaited:
             self._room.timers.set(("recall", None), now + self._room.settings.recall_s)

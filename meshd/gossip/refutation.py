@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from meshd.gossip.member import Rank, Record, can_have_said
+from meshd.gossip.member import Rank, Record, is_plausible_incarnation
 from meshd.gossip.messages.adverts import encode_advert
-from meshd.gossip.messages.datagrams import Accusation, Kind, pack_accusation
+from meshd.gossip.messages.datagrams import Kind, SuspicionReport, pack_suspicion
 from meshd.gossip.messages.statements import Sign, short_hash, sign_statement
 from meshd.gossip.state import Changed, Event, Exchange, GossipState
 from meshd.vocabulary import Advert, Endpoint
@@ -43,7 +43,7 @@ class LocalAdvert:
         if advert == self.advert:
             self._pending = None
             return False
-        if _but_for_progress(advert) == _but_for_progress(self.advert):
+        if _without_progress(advert) == _without_progress(self.advert):
             self._pending = advert
             self._room.timers.set_earlier(
                 ("advert", None), max(now, self._advertised_at + self._room.settings.progress_s)
@@ -63,7 +63,7 @@ class LocalAdvert:
 
     def refute(self, incarnation: int, accuser: str, now: float) -> None:
         """Refute a suspicion of ``incarnation``, unless that number is implausible."""
-        if not can_have_said(incarnation, self.advert.incarnation):
+        if not is_plausible_incarnation(incarnation, self.advert.incarnation):
             return
         self._raise(max(incarnation, self.advert.incarnation) + 1, now)
         self._room.awareness.change(1)
@@ -102,15 +102,15 @@ class LocalAdvert:
         room.rumours.add(advert.node_id, "word", room.own_word(advert=news))
 
 
-def _but_for_progress(advert: Advert) -> Advert:
+def _without_progress(advert: Advert) -> Advert:
     offers = (replace(offer, loading=offer.loading and replace(offer.loading, progress=0.0)) for offer in advert.offers)
     return replace(advert, offers=tuple(offers))
 
 
 # --- refutation -------------------------------------------------------------------------------------------------------
 
-_AGAIN_PERIODS: Final = 0.25
-_CONFLICT_AGAIN_S: Final = 60.0
+_NOTIFY_INTERVAL_PERIODS: Final = 0.25
+_CONFLICT_LOG_INTERVAL_S: Final = 60.0
 
 
 class Refutation:
@@ -127,16 +127,16 @@ class Refutation:
         if (
             not settings.tell_accused
             or b.rank not in (Rank.SUSPECT, Rank.DEAD)
-            or now < record.accusation_sent_at + _AGAIN_PERIODS * settings.period_s
+            or now < record.accusation_sent_at + _NOTIFY_INTERVAL_PERIODS * settings.period_s
         ):
             return
         record.accusation_sent_at = now
         dead = b.rank is Rank.DEAD
-        accusation = Accusation(record.node_id, b.epoch, b.incarnation, self._room.node_id, dead=dead)
+        accusation = SuspicionReport(record.node_id, b.epoch, b.incarnation, self._room.node_id, dead=dead)
         for endpoint in record.endpoints()[:2]:
-            self._room.send(Kind.NEWS, endpoint, now, first=[pack_accusation(accusation)], riders=False)
+            self._room.send(Kind.NEWS, endpoint, now, first=[pack_suspicion(accusation)], riders=False)
 
-    def answer(self, accusation: Accusation, source: Endpoint, now: float) -> None:
+    def answer(self, accusation: SuspicionReport, source: Endpoint, now: float) -> None:
         """Reply to a suspicion of this node with its newest signed statement."""
         if self._local.left:
             return
@@ -158,7 +158,7 @@ class Refutation:
         if source in mine.addresses:
             return
         self.knock((source,), now)
-        if now >= self._conflict_at + _CONFLICT_AGAIN_S:
+        if now >= self._conflict_at + _CONFLICT_LOG_INTERVAL_S:
             self._conflict_at = now
             self._log(mine, [*mine.addresses[:1], source])
 
@@ -172,10 +172,10 @@ class Refutation:
         """Warn once a minute that two devices use a member's key, unless they resolve the conflict within one period."""
         if record.advert is None or source in record.endpoints():
             return
-        if now > record.conflict_due + _CONFLICT_AGAIN_S:
+        if now > record.conflict_due + _CONFLICT_LOG_INTERVAL_S:
             record.conflict_due = now + self._room.settings.period_s
         elif now >= record.conflict_due:
-            record.conflict_due = now + _CONFLICT_AGAIN_S
+            record.conflict_due = now + _CONFLICT_LOG_INTERVAL_S
             self._log(record.advert, [*record.endpoints()[:1], source])
 
     def _log(self, advert: Advert, where: Sequence[Endpoint]) -> None:

@@ -90,9 +90,9 @@ class Seeds:
 
 # --- the dialer -------------------------------------------------------------------------------------------------------
 
-_DIALS: Final = 2  # All new seeds are pinged, but only this many are dialled at once.
-_GREETINGS: Final = 8
-_DIAL_SHARE: Final = 0.25  # A round also dials one seed with this probability, in case UDP is blocked.
+_MAX_CONCURRENT_DIALS: Final = 2  # All new seeds are pinged, but only this many are dialled at once.
+_MAX_PINGS_PER_ROUND: Final = 8
+_DIAL_PROBABILITY: Final = 0.25  # A round also dials one seed with this probability, in case UDP is blocked.
 
 
 class SeedDialer:
@@ -112,7 +112,7 @@ class SeedDialer:
         new = [e for e in self.candidates.add(endpoints, via) if e not in met]
         for endpoint in new:
             self.greet(endpoint, now)
-        for endpoint in new[:_DIALS]:
+        for endpoint in new[:_MAX_CONCURRENT_DIALS]:
             self._room.effects.append(Exchange(None, (endpoint,)))
         if new and not self._room.live_peers:
             self._room.timers.set_earlier(("reconnect", None), now + self._room.settings.period_s)
@@ -124,12 +124,12 @@ class SeedDialer:
         self._room.timers.set(("reconnect", None), now + (settings.period_s if alone else settings.reconnect_s))
         self._try_dead(now)
         unmet = self.candidates.unmet(self._met(), self._lives)
-        for endpoint in self._room.rng.sample(unmet, min(_GREETINGS, len(unmet))):
+        for endpoint in self._room.rng.sample(unmet, min(_MAX_PINGS_PER_ROUND, len(unmet))):
             self.greet(endpoint, now)
         recalled = {e for r in self._room.records.values() if r.awaited(now) for e in r.endpoints()}
         # Members in a brief outage are skipped, because the pending dials would all connect at once when it ends.
         undialled = [e for e in unmet if e not in recalled]
-        if undialled and (alone or self._room.rng.random() < _DIAL_SHARE):
+        if undialled and (alone or self._room.rng.random() < _DIAL_PROBABILITY):
             self._room.effects.append(Exchange(None, (self._room.rng.choice(undialled),)))
 
     def _lives(self, node_id: NodeId) -> bool:

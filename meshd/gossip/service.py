@@ -33,7 +33,7 @@ from meshd.gossip.beacons.messages import Beacon
 from meshd.gossip.beacons.service import BeaconService
 from meshd.gossip.channels import DiscoveryChannel
 from meshd.gossip.core import GossipCore
-from meshd.gossip.homing import Homing, fallback_ports
+from meshd.gossip.homing import PublicAddressTracker, fallback_ports
 from meshd.gossip.member import LinkAddress
 from meshd.gossip.messages.adverts import MAX_BLACK_HOLES
 from meshd.gossip.messages.encoding import EXCHANGE_BYTES
@@ -55,19 +55,19 @@ DATAGRAM: Final = "gossip.datagram"
 
 _REFRESH_S: Final = 1.0  # The roster is refreshed at least this often, because ages and health change without an event.
 _WATCH_S: Final = 5.0  # The service checks this often for address changes and system suspends.
-_RESOLVE_S: Final = 30.0
-_HOMING_S: Final = 1.0
+_RESOLVE_INTERVAL_S: Final = 30.0
+_PUBLIC_ADDRESS_RETRY_S: Final = 1.0
 _LOOK_UP_S: Final = 5.0  # This is the interval between DNS lookups of an unreachable member's public name.
 # A public address must be unresponsive for this long before its fallback ports are also tried.
 _FALLBACK_S: Final = 4.0
-_REMEMBER_S: Final = 10.0
-_EXCHANGE_S: Final = 10.0
-_CHECK_S: Final = 3.0
-_TASKS: Final = 32  # Exchanges and checks beyond this limit are dropped. The core retries them later.
-_CARRIED: Final = 256  # Tunnelled datagrams in flight beyond this limit are dropped, as with UDP.
-_CARRIED_TO_ONE: Final = 16
-_NAMED: Final = 8  # The status line lists at most this many unreachable beacon senders.
-_GOODBYES: Final = (0.0, 0.1, 0.1)
+_SAVE_PEERS_INTERVAL_S: Final = 10.0
+_EXCHANGE_TIMEOUT_S: Final = 10.0
+_CHECK_TIMEOUT_S: Final = 3.0
+_MAX_CONCURRENT_TASKS: Final = 32  # Exchanges and checks beyond this limit are dropped. The core retries them later.
+_MAX_TUNNELLED: Final = 256  # Tunnelled datagrams in flight beyond this limit are dropped, as with UDP.
+_MAX_TUNNELLED_PER_PEER: Final = 16
+_MAX_LISTED_SENDERS: Final = 8  # The status line lists at most this many unreachable beacon senders.
+_LEAVE_DELAYS_S: Final = (0.0, 0.1, 0.1)
 
 _log = logging.getLogger(__name__)
 
@@ -134,7 +134,7 @@ class GossipService:
         self._busy = 0
         self._carrying: Counter[NodeId] = Counter()
         self.addresses = advert.addresses
-        self.homing = Homing(())
+        self.homing = PublicAddressTracker(())
         self.black_holes: tuple[NodeId, ...] = ()
         links.changed.subscribe(self._follow_links)
 
@@ -167,7 +167,7 @@ class GossipService:
             return "off"
         if self.beacons.fault:
             return f"unavailable: {self.beacons.fault}"
-        unreached = ", ".join(str(beacon) for beacon, _ in self._core.sightings.unreached()[:_NAMED])
+        unreached = ", ".join(str(beacon) for beacon, _ in self._core.sightings.unreached()[:_MAX_LISTED_SENDERS])
         return f"on, {len(self._core.sightings)} heard" + (f"; not reached: {unreached}" if unreached else "")
 
     @property
@@ -238,14 +238,14 @@ class GossipService:
 
     async def leave(self) -> None:
         """Announce to all members that this node is leaving. The message is sent three times over 0.2 s."""
-        for pause in _GOODBYES:
+        for pause in _LEAVE_DELAYS_S:
             await trio.sleep(pause)
             self._perform(self._core.leave(trio.current_time()))
 
     async def serve(self, peer: NodeId, first: Message, stream: Stream) -> None:
         """Serve a ``gossip.*`` stream that a peer opened. Peer errors fail the stream and are not raised."""
         try:
-            with trio.fail_after(_EXCHANGE_S):
+            with trio.fail_after(_EXCHANGE_TIMEOUT_S):
                 if first.kind == CHECK:
                     await stream.send(Message(CHECK))
                     self.heard(peer)
@@ -286,7 +286,7 @@ class GossipService:
         if options.remembered is not None:
             remembered = seeds.read_peers(options.remembered)
             self.join(remembered, via="remembered")
-            self.homing = Homing(seeds.outside_addresses(remembered))
+            self.homing = PublicAddressTracker(seeds.outside_addresses(remembered))
             nursery.start_soon(self._find_home, self.homing, remembered)
             nursery.start_soon(self._remember, options.remembered)
         for name, channel in options.channels.items():
@@ -375,9 +375,9 @@ class GossipService:
         """Resolve a ``--join`` name periodically: it may appear late or move. One task per name, as a lookup can hang."""
         while True:
             self.join(await literals(name), via="join")
-            await trio.sleep(_RESOLVE_S)
+            await trio.sleep(_RESOLVE_INTERVAL_S)
 
-    async def _find_home(self, homing: Homing, remembered: Sequence[Endpoint]) -> None:
+    async def _find_home(self, homing: PublicAddressTracker, remembered: Sequence[Endpoint]) -> None:
         """Keep trying the public addresses of unreachable members. Names are resolved each time, as DNS may change."""
         tried: list[Endpoint] = []
         heard_at = trio.current_time()
@@ -404,12 +404,12 @@ class GossipService:
                 dialled_at = trio.current_time()
                 self._perform([Exchange(None, (each,)) for each in found])
             has_names = not all(is_literal(address.host) for address in sought)
-            await trio.sleep(_LOOK_UP_S if has_names else _HOMING_S)
+            await trio.sleep(_LOOK_UP_S if has_names else _PUBLIC_ADDRESS_RETRY_S)
 
     async def _remember(self, path: Path) -> None:
         remembered = seeds.read_peers(path)
         while True:
-            await trio.sleep(_REMEMBER_S)
+            await trio.sleep(_SAVE_PEERS_INTERVAL_S)
             known = seeds.addresses_to_remember(self.members())
             if known and known != remembered:
                 await trio.to_thread.run_sync(seeds.write_peers, path, known)
@@ -448,14 +448,14 @@ class GossipService:
         self._roster.changed.emit(directory)
 
     def _start(self, task: Callable[[Any], Any], effect: Effect) -> None:
-        if self._nursery is not None and self._busy < _TASKS:
+        if self._nursery is not None and self._busy < _MAX_CONCURRENT_TASKS:
             self._busy += 1
             self._nursery.start_soon(self._bounded, task, effect)
 
     async def _bounded(self, task: Callable[[Any], Any], effect: Effect) -> None:
         """Run one exchange or check. Errors are only logged: the core already handles absent or faulty peers."""
         try:
-            with trio.move_on_after(_EXCHANGE_S):
+            with trio.move_on_after(_EXCHANGE_TIMEOUT_S):
                 await task(effect)
         except MeshdError as error:
             _log.debug("%s: %s", effect, error)
@@ -463,13 +463,17 @@ class GossipService:
             self._busy -= 1
 
     def _start_carrying(self, node: NodeId, payload: bytes) -> None:
-        if self._nursery is not None and self._carrying[node] < _CARRIED_TO_ONE and self._carrying.total() < _CARRIED:
+        if (
+            self._nursery is not None
+            and self._carrying[node] < _MAX_TUNNELLED_PER_PEER
+            and self._carrying.total() < _MAX_TUNNELLED
+        ):
             self._carrying[node] += 1
             self._nursery.start_soon(self._carry, node, payload)
 
     async def _carry(self, node: NodeId, payload: bytes) -> None:
         """Tunnel a datagram over a member's authenticated link. The datagram is dropped on timeout."""
-        with trio.move_on_after(_CHECK_S), contextlib.suppress(MeshdError):
+        with trio.move_on_after(_CHECK_TIMEOUT_S), contextlib.suppress(MeshdError):
             await ask_peer(self._links, node, Message(DATAGRAM, body=payload))
         self._carrying -= Counter([node])
 
@@ -479,9 +483,9 @@ class GossipService:
         A link that tunnels datagrams is also monitored during the check, because nothing else would detect that it has
         stalled.
         """
-        link = await self._links.get(check.node, deadline_s=_CHECK_S)
+        link = await self._links.get(check.node, deadline_s=_CHECK_TIMEOUT_S)
         stream = await link.open(Message(CHECK))
-        with _ending(stream):
+        with _cancel_on_error(stream):
             async with link.watch() if LinkAddress(check.node) in check.endpoints else contextlib.nullcontext():
                 answer = await stream.receive()
             if answer is not None:
@@ -493,7 +497,7 @@ class GossipService:
         if link.peer == self._core.node_id:
             return
         stream = await link.open(Message(PUSH_PULL, body=self._core.exchange_begin()))
-        with _ending(stream):
+        with _cancel_on_error(stream):
             while True:
                 answer = await stream.receive()
                 if answer is None:
@@ -525,7 +529,7 @@ class GossipService:
 
 
 @contextlib.contextmanager
-def _ending(stream: Stream) -> Iterator[None]:
+def _cancel_on_error(stream: Stream) -> Iterator[None]:
     """Cancel the stream on any exception, so that it is not left half-open."""
     try:
         yield

@@ -19,8 +19,8 @@ from meshd.gossip.seeds import SeedDialer
 from meshd.gossip.state import GossipState
 from meshd.vocabulary import Endpoint
 
-_VIA: Final = "beacon"
-_GREETINGS: Final = 8  # A few pings suffice, because gossip supplies the other members once one responds.
+_DISCOVERY_SOURCE: Final = "beacon"
+_MAX_PINGS_PER_ROUND: Final = 8  # A few pings suffice, because gossip supplies the other members once one responds.
 
 
 class Sightings:
@@ -58,10 +58,10 @@ class Sightings:
     def _reach(self, now: float) -> None:
         unreached = self.unreached()
         seeds = [beacon.address for beacon, record in unreached if beacon.address and record is None]
-        self._dialer.candidates.remove(set(self._seeds) - set(seeds), _VIA)
-        self._dialer.join(seeds, _VIA, now)
+        self._dialer.candidates.remove(set(self._seeds) - set(seeds), _DISCOVERY_SOURCE)
+        self._dialer.join(seeds, _DISCOVERY_SOURCE, now)
         self._seeds = seeds
-        for beacon, record in self._room.rng.sample(unreached, min(_GREETINGS, len(unreached))):
+        for beacon, record in self._room.rng.sample(unreached, min(_MAX_PINGS_PER_ROUND, len(unreached))):
             known = record.endpoints()[:1] if record else []
             for endpoint in dict.fromkeys(filter(None, (beacon.address, *known))):
                 self._dialer.greet(endpoint, now)

@@ -18,10 +18,10 @@ from meshd.gossip.messages.datagrams import Kind
 from meshd.gossip.state import GossipState
 from meshd.vocabulary import Endpoint, NodeId
 
-_ROUND_PERIODS: Final = 0.125
-_SURVEYED: Final = 8
+_SURVEY_INTERVAL_PERIODS: Final = 0.125
+_MAX_MEMBERS_PER_ROUND: Final = 8
 # This limit resets when the member restarts. Regular probes measure the members that have not replied by then.
-_TRIES: Final = 8
+_MAX_ATTEMPTS_PER_MEMBER: Final = 8
 _MAX_PINGS: Final = 256
 
 
@@ -37,7 +37,9 @@ class Sites:
     def notice(self, record: Record, now: float) -> None:
         """Schedule latency measurements if this member's round-trip time or advertisement suggests a second site."""
         if record.seems_far or (record.advert is not None and record.advert.site) or self.own:
-            self._room.timers.set_earlier(("survey", None), now + _ROUND_PERIODS * self._room.settings.period_s)
+            self._room.timers.set_earlier(
+                ("survey", None), now + _SURVEY_INTERVAL_PERIODS * self._room.settings.period_s
+            )
 
     def timer(self, now: float) -> None:
         """Ping some members whose latency is unknown, and recompute the name of this node's site.
@@ -45,15 +47,15 @@ class Sites:
         The lowest ids are measured first, so that the name does not change as more results arrive.
         """
         room = self._room
-        unknown = (r for r in room.talkable() if not r.distance_known and r.surveyed < _TRIES)
-        for record in nsmallest(_SURVEYED, unknown, key=lambda r: r.node_id):
+        unknown = (r for r in room.talkable() if not r.distance_known and r.surveyed < _MAX_ATTEMPTS_PER_MEMBER)
+        for record in nsmallest(_MAX_MEMBERS_PER_ROUND, unknown, key=lambda r: r.node_id):
             record.surveyed += 1
             seq = room.rng.randrange(1, 1 << 32)
             self._pings[seq] = record.node_id, now
             endpoints = record.endpoints()
             for endpoint in endpoints[:1] if record.source or record.carried else endpoints:
                 room.send(Kind.PING, endpoint, now, seq=seq, receiver=record.node_id, riders=False)
-            room.timers.set(("survey", None), now + _ROUND_PERIODS * room.settings.period_s)
+            room.timers.set(("survey", None), now + _SURVEY_INTERVAL_PERIODS * room.settings.period_s)
         while len(self._pings) > _MAX_PINGS:
             del self._pings[next(iter(self._pings))]
         self.own = self._name()

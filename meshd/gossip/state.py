@@ -16,7 +16,7 @@ from random import Random
 from typing import Any, Final, Generic, TypeVar
 
 from meshd.gossip.member import Rank, Record
-from meshd.gossip.messages.datagrams import Kind, SignedAdvert, assemble, pack_word
+from meshd.gossip.messages.datagrams import Kind, SignedAdvert, assemble, pack_statement
 from meshd.gossip.messages.encoding import PAYLOAD_BYTES
 from meshd.gossip.messages.health import HEALTH_BYTES, HealthRecord, health_body, health_head, id_prefix
 from meshd.gossip.messages.statements import Statement
@@ -135,10 +135,10 @@ class LocalHealth:
 Key = tuple[NodeId, str]
 
 # This bounds the search for an update that fits. When half the room is suspect, thousands of similar size are queued.
-_MISFITS: Final = 32
+_MAX_SKIPPED_UPDATES: Final = 32
 
 
-class Rumours:
+class BroadcastQueue:
     """The queue of gossip updates, ordered by fewest transmissions and then newest first."""
 
     def __init__(self) -> None:
@@ -174,7 +174,7 @@ class Rumours:
                 free_bytes -= len(packed)
             else:
                 misfits += 1
-            if len(chosen) >= most or misfits >= _MISFITS:
+            if len(chosen) >= most or misfits >= _MAX_SKIPPED_UPDATES:
                 break
         for key, packed, tier in chosen:
             self._remove(key)
@@ -211,7 +211,7 @@ class Rumours:
 # 2. Pause: this node's event loop did not run (it was suspended, frozen or starved of CPU).
 
 
-class Guard:
+class IsolationGuard:
     """Detects network isolation and process pauses, from the times of the last packet and the last loop iteration."""
 
     def __init__(self, settings: GossipSettings, now: float) -> None:
@@ -258,7 +258,7 @@ class Guard:
 # greater of its own next number and the greatest received. It does not increment a received number, or two nodes out of phase
 # would speed each other up.
 
-ROUNDS: Final = 1 << 16
+ROUND_MODULUS: Final = 1 << 16
 
 
 class Ring:
@@ -293,11 +293,11 @@ class Ring:
     def heard(self, round_: int) -> None:
         """Record the round number of a ping."""
         if _later(round_, self._heard):
-            self._heard = round_ % ROUNDS
+            self._heard = round_ % ROUND_MODULUS
 
     def next(self) -> NodeId | None:
         """Start the next round and return its target; None without peers."""
-        mine = (self.round + 1) % ROUNDS
+        mine = (self.round + 1) % ROUND_MODULUS
         self.round = self._heard if _later(self._heard, mine) else mine
         if not _later(self._heard, self.round):
             self._heard = self.round
@@ -309,7 +309,7 @@ class Ring:
 
 
 def _later(a: int, b: int) -> bool:
-    return 0 < (a - b) % ROUNDS < ROUNDS // 2
+    return 0 < (a - b) % ROUND_MODULUS < ROUND_MODULUS // 2
 
 
 # --- the state --------------------------------------------------------------------------------------------------------
@@ -329,9 +329,9 @@ class GossipState:
         self.rng = rng
         self.records: dict[NodeId, Record] = {}  # This holds every member except this node.
         self.timers: Timers[TimerKey] = Timers()
-        self.rumours = Rumours()
+        self.rumours = BroadcastQueue()
         self.ring = Ring(node_id)
-        self.guard = Guard(settings, now)
+        self.guard = IsolationGuard(settings, now)
         self.awareness = LocalHealth(settings.awareness_max, enabled=settings.lifeguard)
         self.effects: list[Effect] = []
         self.statement: Statement | None = None  # This is the local node's newest signed statement.
@@ -433,7 +433,7 @@ class GossipState:
     def own_word(self, *, advert: bool) -> bytes:
         """Return this node's newest signed statement, packed for gossip."""
         assert self.statement is not None  # noqa: S101 - a core sets its advert before it sends anything
-        return pack_word(SignedAdvert(self.statement.encoded, self.blob if advert else None))
+        return pack_statement(SignedAdvert(self.statement.encoded, self.blob if advert else None))
 
     def send(
         self,

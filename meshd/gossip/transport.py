@@ -24,9 +24,9 @@ from meshd.gossip.addresses import is_literal
 from meshd.vocabulary import Endpoint
 
 RECEIVE_BUFFER_BYTES: Final = 1 << 20
-_DRAIN_AT_ONCE: Final = 1024  # At most this many datagrams are read before yielding to other tasks.
-_LONGEST: Final = 2048  # This exceeds the datagram size limit, so an oversized datagram is detected by its length.
-_ERRORS_IN_A_ROW: Final = 16
+_MAX_READ_BATCH: Final = 1024  # At most this many datagrams are read before yielding to other tasks.
+_RECV_BYTES: Final = 2048  # This exceeds the datagram size limit, so an oversized datagram is detected by its length.
+_MAX_READ_ERRORS: Final = 16
 
 _log = logging.getLogger(__name__)
 
@@ -113,15 +113,15 @@ class UdpTransport:
         """Yield the datagrams that have arrived by now, up to a bound; never waits."""
         for sock in self._sockets if sockets is None else sockets:
             failures = 0
-            for _ in range(_DRAIN_AT_ONCE):
+            for _ in range(_MAX_READ_BATCH):
                 try:
-                    data, address = sock.recvfrom(_LONGEST)
+                    data, address = sock.recvfrom(_RECV_BYTES)
                 except BlockingIOError:
                     break
                 except OSError as error:  # Some systems report an ICMP error from an earlier send here.
                     self.errors[errno.errorcode.get(error.errno or 0, "OSError")] += 1
                     failures += 1
-                    if failures >= _ERRORS_IN_A_ROW:
+                    if failures >= _MAX_READ_ERRORS:
                         break
                     continue
                 self.received_datagrams += 1

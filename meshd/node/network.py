@@ -39,7 +39,7 @@ from meshd.node.remote.gate import RemoteGate
 from meshd.node.remote.home_check import HomeCheck
 from meshd.node.remote.service import RemoteService
 from meshd.signals import Signal
-from meshd.vocabulary import WIRE, Advert, Capability, Endpoint, NodeId, understands
+from meshd.vocabulary import WIRE, Advert, Capability, Endpoint, NodeId, is_compatible_wire
 
 BLOCKED: Final = "blocked"
 MAX_ADDRESSES: Final = 16
@@ -229,7 +229,7 @@ class Network:
 def hello_untrusted(head: Mapping[str, Any]) -> NodeHello:
     """Decode a hello. Raises WrongPeer for a wire version that is too far from this one, else BadFrame."""
     wire = convert_untrusted(head.get("wire"), int)
-    if not understands(wire):
+    if not is_compatible_wire(wire):
         raise WrongPeer(f"wire versions {wire} and {WIRE} cannot talk to each other: upgrade the older node")
     return convert_untrusted(head, NodeHello)
 

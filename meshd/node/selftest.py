@@ -18,7 +18,7 @@ import trio
 from meshd.config import Config
 from meshd.election.admission.expectations import recorded_model
 from meshd.election.admission.qspec import Expected
-from meshd.election.admission.self_check import ProvingLoader
+from meshd.election.admission.self_check import VerifyingLoader
 from meshd.errors import EngineFailed, MeshdError, ModelRefused, UsageError
 from meshd.hosting.replica import placement
 from meshd.inference.engine import Engine, Run, Sampling
@@ -205,7 +205,7 @@ class SelfTest:
             del digest
             return self._expected
 
-        proving = ProvingLoader(
+        proving = VerifyingLoader(
             load, NodeId("selftest"), expected, enabled=True, rng=random.SystemRandom(), log=_ignore
         )
         return await proving(self.layers, 1, _ignore)

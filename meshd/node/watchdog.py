@@ -22,7 +22,7 @@ from typing import Any, Final, NoReturn
 import trio
 
 from meshd import system
-from meshd.eventlog import takes
+from meshd.eventlog import is_writable
 
 PING_S: Final = 1.0
 LIMIT: Final = 60  # pings; peers replace a silent node within seconds, so this delays only its own return
@@ -80,6 +80,6 @@ def _restart(again: bool) -> NoReturn:
 
 
 def _log_stacks(again: bool) -> None:
-    if takes(sys.stderr):
+    if is_writable(sys.stderr):
         faulthandler.dump_traceback(sys.stderr)
     _log.error("the event loop is stuck (its threads are above): this node %s", "restarts" if again else "ends")

@@ -5,7 +5,7 @@ One device of a second home looks just the same. So a device stands aside only f
 
 from __future__ import annotations
 
-from meshd.directory import FAR_MS, Directory, Member
+from meshd.directory import REMOTE_RTT_MS, Directory, Member
 from meshd.planning.footprint import Footprint
 from meshd.planning.room import Room
 from meshd.planning.settings import ElectionSettings
@@ -30,7 +30,7 @@ def is_away(directory: Directory) -> bool:
 
 def _is_neighbour(peer: Member) -> bool:
     """Whether a member is near, or at least answers on the LAN, as one on slow Wi-Fi does."""
-    is_near = peer.rtt_ms is not None and peer.rtt_ms < FAR_MS and not peer.far_ms
+    is_near = peer.rtt_ms is not None and peer.rtt_ms < REMOTE_RTT_MS and not peer.far_ms
     is_on_lan = peer.source is not None and peer.source in peer.advert.addresses[:1] and not peer.source.is_public
     is_this_device = peer.source is not None and peer.source.is_loopback
     return is_near or is_this_device or (is_on_lan and not peer.one_way)

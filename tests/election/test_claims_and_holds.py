@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
+from meshd.election.claims import Claim, ClaimBook, Grants, replicas_for_holds
 from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
 from meshd.election.elector import Elector
 from meshd.election.messages import HoldAnswer, HoldRequest
@@ -108,9 +108,9 @@ def test_a_promise_ends_once_its_asker_serves_other_layers() -> None:
 
 def test_whom_to_ask_covers_what_is_left_or_says_nobody() -> None:
     replicas = {node(2): LayerRange(0, 8), node(3): LayerRange(6, 15), node(4): LayerRange(0, 3)}
-    assert whom_to_ask((HALF,), replicas) == [(node(2), LayerRange(0, 8)), (node(3), LayerRange(8, 15))]
-    assert whom_to_ask((LayerRange(0, 16),), replicas) is None
-    assert whom_to_ask((), replicas) == []
+    assert replicas_for_holds((HALF,), replicas) == [(node(2), LayerRange(0, 8)), (node(3), LayerRange(8, 15))]
+    assert replicas_for_holds((LayerRange(0, 16),), replicas) is None
+    assert replicas_for_holds((), replicas) == []
 
 
 KEYS = ["ask", "range", "granted", "x"]

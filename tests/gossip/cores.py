@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 
 from meshd.gossip.core import GossipCore
-from meshd.gossip.messages.datagrams import Kind, SignedAdvert, assemble, pack_word
+from meshd.gossip.messages.datagrams import Kind, SignedAdvert, assemble, pack_statement
 from meshd.gossip.settings import GossipSettings
 from meshd.vocabulary import Advert
 from tests.gossip.world import ADVERT, stated
@@ -26,7 +26,7 @@ def core(i: int = 0, now: float = 0.0, settings: GossipSettings = SETTINGS) -> G
 def word(i: int, *, incarnation: int = 0, epoch: int = 1) -> bytes:
     """A datagram of node ``i`` that says who it is."""
     said, blob = stated(replace(advert(i), incarnation=incarnation, epoch=epoch))
-    return assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[pack_word(SignedAdvert(said.encoded, blob))])
+    return assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[pack_statement(SignedAdvert(said.encoded, blob))])
 
 
 def met(*others: int) -> GossipCore:

@@ -10,15 +10,15 @@ import pytest
 from meshd.errors import BadDatagram
 from meshd.gossip.core import GossipCore
 from meshd.gossip.messages.datagrams import (
-    Accusation,
     Datagram,
     Jam,
     Kind,
     SignedAdvert,
+    SuspicionReport,
     assemble,
     datagram_untrusted,
-    pack_accusation,
-    pack_word,
+    pack_statement,
+    pack_suspicion,
 )
 from meshd.gossip.messages.encoding import MAX_COUNT
 from meshd.gossip.messages.health import id_prefix
@@ -33,7 +33,7 @@ from tests.sim.gossip_net import endpoint, fake_sign, node_id
 
 def accusing(accuser: int, subject: int, *, incarnation: int = 0, dead: bool = False) -> bytes:
     said, _ = stated(advert(accuser))
-    rumour = pack_accusation(Accusation(node_id(subject), 1, incarnation, node_id(accuser), dead=dead))
+    rumour = pack_suspicion(SuspicionReport(node_id(subject), 1, incarnation, node_id(accuser), dead=dead))
     return assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[rumour])
 
 
@@ -97,7 +97,7 @@ def test_relayed_facts_never_count_as_hearing() -> None:
         Kind.NEWS,
         seq=0,
         digest=stated(advert(1))[0].digest,
-        rumours=[pack_word(SignedAdvert(said.encoded, blob))],
+        rumours=[pack_statement(SignedAdvert(said.encoded, blob))],
     )
     c.receive(relayed, node_id(1), endpoint(1), 1.0)
     member = next(m for m in c.members(9.0) if m.node_id == node_id(2))
@@ -111,7 +111,7 @@ def test_a_forged_statement_changes_nothing_and_the_rest_is_read() -> None:
     real, blob = stated(replace(advert(2), epoch=9))
     forged = real.encoded[:-1] + bytes([real.encoded[-1] ^ 1])
     good, good_blob = stated(advert(3))
-    both = [pack_word(SignedAdvert(forged, blob)), pack_word(SignedAdvert(good.encoded, good_blob))]
+    both = [pack_statement(SignedAdvert(forged, blob)), pack_statement(SignedAdvert(good.encoded, good_blob))]
     datagram = assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=both)
     c.receive(datagram, node_id(1), endpoint(1), 0.2)
     assert {m.advert.name for m in c.members(0.2)} == {"n0", "n1", "n3"}
@@ -147,7 +147,7 @@ def test_whoever_we_think_dead_is_told_at_once_when_it_speaks() -> None:
     c.receive(accusing(1, 2, dead=True), node_id(1), endpoint(1), 2.0)
     ping = assemble(Kind.PING, seq=9, digest=stated(advert(2))[0].digest)
     told = [r for to, d in sent(c.receive(ping, node_id(2), endpoint(2), 3.0)) if to == endpoint(2) for r in d.rumours]
-    assert Accusation(node_id(2), 1, 0, node_id(0), dead=True) in told
+    assert SuspicionReport(node_id(2), 1, 0, node_id(0), dead=True) in told
 
 
 def test_a_lost_hop_is_a_suspicion_at_once_and_an_answered_one_is_a_sign_of_life() -> None:
@@ -191,7 +191,7 @@ def test_a_higher_epoch_replaces_the_run_at_once_and_its_address_with_it() -> No
     c = met(1, 2)
     moved = replace(advert(1), epoch=2, addresses=(endpoint(1, 7),))
     said, blob = stated(moved)
-    news = assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[pack_word(SignedAdvert(said.encoded, blob))])
+    news = assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[pack_statement(SignedAdvert(said.encoded, blob))])
     assert events(c.receive(news, node_id(1), endpoint(1, 7), 1.0)) == [("join", node_id(1))]
     assert c.addresses_of(node_id(1)) == (endpoint(1, 7),)
     c.receive(word(1), node_id(1), endpoint(1), 1.1)  # a late packet of the old run
@@ -215,7 +215,7 @@ def relayed(said: Advert) -> bytes:
     """Node 1 passes on what ``said`` is the advert of."""
     word, blob = stated(said)
     about = stated(advert(1))[0]
-    return assemble(Kind.NEWS, seq=0, digest=about.digest, rumours=[pack_word(SignedAdvert(word.encoded, blob))])
+    return assemble(Kind.NEWS, seq=0, digest=about.digest, rumours=[pack_statement(SignedAdvert(word.encoded, blob))])
 
 
 @pytest.mark.parametrize(("epoch", "ours"), [(0, (1, 0)), (1, (1, 5)), (7, (7, 5))])
@@ -231,7 +231,7 @@ def test_another_run_with_our_key_is_looked_for_where_it_says_it_is(epoch: int, 
 
 def test_an_accusation_of_a_later_run_with_our_key_is_answered_by_asking_for_its_word() -> None:
     c = met(1)
-    packed = pack_accusation(Accusation(node_id(0), 9, 3, node_id(1)))
+    packed = pack_suspicion(SuspicionReport(node_id(0), 9, 3, node_id(1)))
     accused = assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=[packed])
     effects = c.receive(accused, node_id(1), endpoint(1), 1.0)
     assert (endpoint(1), (node_id(0),)) in [(to, tuple(d.wants)) for to, d in sent(effects) if d.kind is Kind.PULL]
@@ -484,7 +484,7 @@ def test_a_statement_counts_though_its_advert_cannot_be_read() -> None:
     c = met(1, 2)
     blob = msgpack.packb({"n": "no name"})
     gone = sign_statement(node_id(1), 1, 1, short_hash(blob), left=True, sign=fake_sign(node_id(1)))
-    news = assemble(Kind.NEWS, seq=0, digest=gone.digest, rumours=[pack_word(SignedAdvert(gone.encoded, blob))])
+    news = assemble(Kind.NEWS, seq=0, digest=gone.digest, rumours=[pack_statement(SignedAdvert(gone.encoded, blob))])
     assert events(c.receive(news, node_id(1), endpoint(1), 1.0)) == [("left", node_id(1))]
     assert events(c.receive(news, node_id(1), endpoint(1), 1.1)) == []
     assert c.state_of(node_id(1)) is NodeStatus.LEFT

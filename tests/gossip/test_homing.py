@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from meshd.directory import Member
-from meshd.gossip.homing import Homing
+from meshd.gossip.homing import PublicAddressTracker
 from meshd.gossip.member import Belief, Rank, Record
 from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
 from meshd.gossip.seeds import addresses_to_remember
@@ -43,7 +43,7 @@ def test_it_is_remembered_at_home_and_the_lan_address_away():
 
 @pytest.mark.parametrize("silence", [{"state": NodeStatus.SUSPECT}, {"one_way": True}, {"source": None}])
 def test_it_is_sought_only_while_its_member_is_not_heard(silence):
-    homing = Homing([])
+    homing = PublicAddressTracker([])
     assert homing.sought([DESK, MINI]) == []
     assert homing.sought([replace(DESK, **silence), MINI]) == [NAME]
     assert homing.sought([]) == [NAME], "the member is forgotten, but not the way home"
@@ -51,7 +51,7 @@ def test_it_is_sought_only_while_its_member_is_not_heard(silence):
 
 
 def test_that_of_a_departed_member_is_only_a_seed_while_another_is_heard():
-    homing, mini = Homing([]), replace(MINI, source=MINI.advert.addresses[0])
+    homing, mini = PublicAddressTracker([]), replace(MINI, source=MINI.advert.addresses[0])
     homing.sought([DESK, mini])
     assert homing.is_urgent([replace(DESK, state=NodeStatus.DEAD), mini])
     assert homing.is_urgent([])
@@ -61,7 +61,7 @@ def test_that_of_a_departed_member_is_only_a_seed_while_another_is_heard():
 
 
 def test_a_closed_one_is_not_sought():
-    homing = Homing([NAME])
+    homing = PublicAddressTracker([NAME])
     assert homing.sought([]) == [NAME]
     homing.sought([DESK])
     homing.sought([replace(DESK, advert=replace(DESK.advert, outside=None))])

@@ -176,7 +176,7 @@ def test_an_end_while_it_opens(monkeypatch: pytest.MonkeyPatch) -> None:
             return real(*args, **kwargs)
 
         monkeypatch.setattr(zeroconf, "Zeroconf", slow)
-        monkeypatch.setattr(mdns, "_CLOSE_S", 0.1)
+        monkeypatch.setattr(mdns, "_CLOSE_TIMEOUT_S", 0.1)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(find("me", HERE, lambda _: None).run)
             await until(opens.is_set)

@@ -16,16 +16,16 @@ from hypothesis import strategies as st
 from meshd.errors import BadDatagram
 from meshd.gossip.messages.adverts import ADVERT_BYTES, advert_untrusted, encode_advert
 from meshd.gossip.messages.datagrams import (
-    Accusation,
     Datagram,
     Jam,
     Kind,
     SignedAdvert,
+    SuspicionReport,
     assemble,
     datagram_untrusted,
-    pack_accusation,
     pack_jam,
-    pack_word,
+    pack_statement,
+    pack_suspicion,
 )
 from meshd.gossip.messages.encoding import PAYLOAD_BYTES, SEAL_BYTES
 from meshd.gossip.messages.health import HealthRecord, health_untrusted, id_prefix
@@ -45,7 +45,7 @@ from meshd.vocabulary import (
     Residence,
     Spare,
     SpareDisk,
-    understands,
+    is_compatible_wire,
 )
 from tests.fakes.adverts import advert_with
 from tests.gossip.world import ADVERT, HEALTH, ME, OTHER, THIRD, adverts, encode_health, healths, stated
@@ -63,9 +63,9 @@ def payload() -> bytes:
         seq=77,
         digest=said.digest,
         rumours=[
-            pack_word(SignedAdvert(said.encoded, blob)),
-            pack_accusation(Accusation(THIRD, 2, 9, ME)),
-            pack_accusation(Accusation(THIRD, 2, 9, OTHER, dead=True)),
+            pack_statement(SignedAdvert(said.encoded, blob)),
+            pack_suspicion(SuspicionReport(THIRD, 2, 9, ME)),
+            pack_suspicion(SuspicionReport(THIRD, 2, 9, OTHER, dead=True)),
             pack_jam(record),
         ],
         health=[record],
@@ -85,8 +85,8 @@ def expected(signed=None) -> Datagram:
         said.digest,
         (
             SignedAdvert(said.encoded, blob),
-            Accusation(THIRD, 2, 9, ME),
-            Accusation(THIRD, 2, 9, OTHER, dead=True),
+            SuspicionReport(THIRD, 2, 9, ME),
+            SuspicionReport(THIRD, 2, 9, OTHER, dead=True),
             Jam(record),
         ),
         (record,),
@@ -124,7 +124,7 @@ def test_recorded_frames_of_this_version_are_still_read() -> None:
         (SignedAdvert(said.encoded, blob),),
         b"",
         (DigestEntry(THIRD, (4, 5)),),
-        (Accusation(THIRD, 4, 5, ME),),
+        (SuspicionReport(THIRD, 4, 5, ME),),
         (ME,),
     )
 
@@ -150,7 +150,7 @@ def test_missing_keys_have_defaults() -> None:
 
 def test_of_a_version_further_away_only_the_version_is_read() -> None:
     assert datagram_untrusted(msgpack.packb({0: 7, 1: ["not", "a", "kind"]})) == Datagram(7, Kind.NONE)
-    assert [v for v in range(10) if understands(v)] == [0, 1, 2]
+    assert [v for v in range(10) if is_compatible_wire(v)] == [0, 1, 2]
 
 
 @settings(max_examples=40)
@@ -175,7 +175,7 @@ def test_twelve_interfaces_of_both_families_fit_one_datagram() -> None:
         Kind.PING,
         seq=1 << 40,
         digest=said.digest,
-        rumours=[pack_word(SignedAdvert(said.encoded, blob))],
+        rumours=[pack_statement(SignedAdvert(said.encoded, blob))],
         round_=65535,
     )
     assert len(packed) <= PAYLOAD_BYTES

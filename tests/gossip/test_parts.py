@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshd.gossip.member import begin
 from meshd.gossip.seeds import MAX_CANDIDATES, Seeds
 from meshd.gossip.settings import PRESETS, GossipSettings
-from meshd.gossip.state import ROUNDS, Guard, Ring, Rumours, Timers
+from meshd.gossip.state import ROUND_MODULUS, BroadcastQueue, IsolationGuard, Ring, Timers
 from meshd.node.health import JamDetector
 from meshd.vocabulary import Endpoint, Health, NodeId
 from tests.gossip.world import ME, OTHER, node
@@ -76,7 +76,7 @@ def test_rounds_fall_into_step_and_do_not_run_away() -> None:
     for ring in (a, b):
         ring.add(ME)
         ring.add(OTHER)
-    for ahead in (30_000, 60_000, ROUNDS - 4):
+    for ahead in (30_000, 60_000, ROUND_MODULUS - 4):
         a.heard(ahead)
         a.next()
     for ahead in (30_000, 60_000):
@@ -103,7 +103,7 @@ def test_a_ring_of_one_probes_nobody() -> None:
 
 
 def test_a_rumour_is_sent_so_often_and_the_least_told_first() -> None:
-    rumours = Rumours()
+    rumours = BroadcastQueue()
     rumours.add(ME, "word", b"x" * 20)
     assert rumours.take(100, limit=3) == [b"x" * 20]
     rumours.add(OTHER, "word", b"y" * 20)
@@ -114,7 +114,7 @@ def test_a_rumour_is_sent_so_often_and_the_least_told_first() -> None:
 
 
 def test_a_newer_rumour_replaces_and_a_dropped_one_is_silent() -> None:
-    rumours = Rumours()
+    rumours = BroadcastQueue()
     rumours.add(ME, "word", b"old" * 9)
     rumours.take(100, limit=3)
     rumours.add(ME, "word", b"new" * 9)
@@ -129,7 +129,7 @@ def test_a_newer_rumour_replaces_and_a_dropped_one_is_silent() -> None:
 
 @given(st.lists(st.integers(16, 300), max_size=40), st.integers(0, 1100))
 def test_what_is_taken_fits(sizes: list[int], room: int) -> None:
-    rumours = Rumours()
+    rumours = BroadcastQueue()
     for i, size in enumerate(sizes):
         rumours.add(node(i), "word", bytes(size))
     taken = rumours.take(room, limit=2)
@@ -137,7 +137,7 @@ def test_what_is_taken_fits(sizes: list[int], room: int) -> None:
 
 
 def test_what_fits_is_found_behind_a_few_that_do_not_and_not_looked_for_behind_many() -> None:
-    rumours = Rumours()
+    rumours = BroadcastQueue()
     rumours.add(ME, "word", bytes(20))
     for i in range(1, 21):
         rumours.add(node(i), "word", bytes(300))
@@ -180,7 +180,7 @@ def test_a_member_that_flaps_gets_longer_but_not_for_ever() -> None:
 
 
 def test_silence_of_everybody_is_isolation_for_a_while_and_only_among_several() -> None:
-    guard = Guard(SETTINGS, now=0.0)
+    guard = IsolationGuard(SETTINGS, now=0.0)
     assert guard.isolated_until(2.9, live_peers=4) is None
     assert guard.isolated_until(3.0, live_peers=4) == 8.0
     assert guard.isolated_until(3.0, live_peers=1) is None
@@ -190,7 +190,7 @@ def test_silence_of_everybody_is_isolation_for_a_while_and_only_among_several() 
 
 
 def test_a_loop_that_did_not_run_is_a_pause() -> None:
-    guard = Guard(SETTINGS, now=0.0)
+    guard = IsolationGuard(SETTINGS, now=0.0)
     guard.expects(10.0)
     assert guard.entered(4.0) == 0.0
     assert guard.entered(11.0) == 0.0

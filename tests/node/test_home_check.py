@@ -12,7 +12,7 @@ from meshd.api.admin.remote import JoinRoute
 from meshd.api.http.message import Request
 from meshd.directory import Member
 from meshd.errors import CallerError, Conflict, LinkLost, WrongPeer
-from meshd.gossip.homing import Homing
+from meshd.gossip.homing import PublicAddressTracker
 from meshd.gossip.invites.link import is_bare_address
 from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
 from meshd.gossip.seeds import addresses_to_remember, outside_addresses
@@ -63,14 +63,14 @@ def test_the_cause_is_named_until_home_is_back(home, own, error, cause, command)
 
 
 def test_home_is_lost_only_if_it_has_fallen_silent():
-    homing = Homing([])
+    homing = PublicAddressTracker([])
     homing.sought([DESK])
     dead = replace(DESK, state=NodeStatus.DEAD)
     for desk in (DESK, replace(DESK, state=NodeStatus.LEFT), replace(dead, source=LAN, refuses=True)):
         assert homing.lost_home([desk]) is None
-    after_restart = Homing(outside_addresses(addresses_to_remember([DESK])))
+    after_restart = PublicAddressTracker(outside_addresses(addresses_to_remember([DESK])))
     assert homing.lost_home([dead]) == homing.lost_home([]) == after_restart.lost_home([]) == PUBLIC
-    assert Homing(outside_addresses([LAN])).lost_home([]) is None
+    assert PublicAddressTracker(outside_addresses([LAN])).lost_home([]) is None
 
 
 @pytest.mark.parametrize(

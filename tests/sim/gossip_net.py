@@ -22,7 +22,7 @@ from meshd.gossip.core import GossipCore
 from meshd.gossip.messages.datagrams import SignedAdvert
 from meshd.gossip.messages.push_pull import ExchangeMessage, ExchangeStep, encode_exchange, exchange_untrusted
 from meshd.gossip.settings import GossipSettings
-from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, Rumours, SendDatagram
+from meshd.gossip.state import BroadcastQueue, Changed, Check, Effect, Event, Exchange, SendDatagram
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus, Offer
 
 SEAL_BYTES: Final = 60
@@ -170,7 +170,7 @@ class SimNet:
         for node in self.nodes.values():
             core = self.core(node.index)
             core.exchange_serve(node_id(node.index), news, self.local(node))
-            core._room.rumours = Rumours()  # old news: nobody tells it any more
+            core._room.rumours = BroadcastQueue()  # old news: nobody tells it any more
             self._schedule(node)
         self.seen.clear()
         self.trace.clear()

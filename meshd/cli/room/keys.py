@@ -12,7 +12,7 @@ import typer
 from meshd.cli.room.key_change import next_steps
 from meshd.cli.shared import background
 from meshd.cli.shared.common import Json, StateDir, state_dir, typed
-from meshd.config import as_given, is_there
+from meshd.config import as_given, file_exists
 from meshd.errors import UsageError
 from meshd.links.identity import mesh_key, read_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, parse_keys
@@ -29,7 +29,7 @@ def _path(state: Path | None, given: Path | None) -> Path:
 
 def _with(path: Path, *keys: MeshKey) -> KeyRing:
     """Return the file's key ring, if it exists, with these keys added."""
-    ring = mesh_key.load(path) if is_there(path, "--mesh-key") else KeyRing(keys[:1])
+    ring = mesh_key.load(path) if file_exists(path, "--mesh-key") else KeyRing(keys[:1])
     for key in keys:
         ring = ring.add(key)
     return ring
@@ -37,7 +37,7 @@ def _with(path: Path, *keys: MeshKey) -> KeyRing:
 
 def _keyless(path: Path, state: Path) -> str:
     """Return a restart hint if a daemon runs without a key (and so on loopback only), else ""."""
-    pid = None if is_there(path, "--mesh-key") else holder_of(state)
+    pid = None if file_exists(path, "--mesh-key") else holder_of(state)
     return f"meshd (process {pid}) runs without a key: stop it and start it again" if pid else ""
 
 

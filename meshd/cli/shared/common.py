@@ -38,7 +38,7 @@ from meshd.cli.shared.reports import peers_of
 from meshd.client import Client
 from meshd.client.entries import base_of
 from meshd.client.over_httpx import is_sendable, not_an_address
-from meshd.config import default_state_dir, is_there
+from meshd.config import default_state_dir, file_exists
 from meshd.errors import MeshdError, StateError, UsageError
 from meshd.links.identity import local_key, mesh_key
 from meshd.models.files import Progress
@@ -204,7 +204,7 @@ def api_key(state: Path) -> str | None:
     named = os.environ.get("MESHD_MESH_KEY")
     path = Path(named or state / "mesh.key")
     try:
-        found = is_there(path, "MESHD_MESH_KEY" if named else "--state-dir (MESHD_STATE_DIR)")
+        found = file_exists(path, "MESHD_MESH_KEY" if named else "--state-dir (MESHD_STATE_DIR)")
         return mesh_key.load(path).api_key() if found else local_key.load(state)
     except StateError as error:  # drop the error's flag, which this command lacks
         raise StateError(f"{error.message}; or give an API key in MESHD_API_KEY") from None

@@ -5,7 +5,7 @@ new probe. Verdicts are never taken from peers. `next_probe` returns the subject
 or `unavailable`. `deadline` returns when to call again.
 
 Invariants:
-* Probes run one by one, but a silent peer delays the next by only `OVERDUE_S`. At most `MAX_OUT` are in flight.
+* Probes run one by one, but a silent peer delays the next by only `OVERDUE_S`. At most `MAX_IN_FLIGHT` are in flight.
 * A result without a probe in flight is dropped.
 * Nothing is admitted without a probe, unless admission is off.
 * A probe that could not run (link lost, target busy) gives no verdict and is retried soon.
@@ -18,16 +18,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from meshd.election.admission.qspec import sitting_s
+from meshd.election.admission.qspec import probe_compute_s
 from meshd.vocabulary import Advert, LayerRange, NodeId
 
 # This grace period is added to the expected compute time. After it, the probe's task is presumed dead.
-PROBE_S: Final = 20.0
+PROBE_GRACE_S: Final = 20.0
 # The next probe starts after this delay even if one is still running, which happens only with a slow or hung device.
 OVERDUE_S: Final = 0.5
-MAX_OUT: Final = 8
-_FAILED_S: Final = (5.0, 300.0)  # These are the initial and maximum retry delays.
-_UNAVAILABLE_S: Final = (0.5, 30.0)
+MAX_IN_FLIGHT: Final = 8
+_FAILED_BACKOFF_S: Final = (5.0, 300.0)  # These are the initial and maximum retry delays.
+_UNAVAILABLE_BACKOFF_S: Final = (0.5, 30.0)
 _QUARANTINE_S: Final = 60.0
 NEVER: Final = float("inf")
 
@@ -57,7 +57,7 @@ class _Entry:
     due: float = 0.0
     failures: int = 0
     misses: int = 0
-    patience_s: float = PROBE_S
+    patience_s: float = PROBE_GRACE_S
 
 
 class VerdictBook:
@@ -75,7 +75,7 @@ class VerdictBook:
         for gone in self._entries.keys() - present.keys():
             del self._entries[gone]
         for fresh in present.keys() - self._entries.keys():
-            patience_s = PROBE_S + sitting_s(fresh.layers, present[fresh].capability.layer_ms_64)
+            patience_s = PROBE_GRACE_S + probe_compute_s(fresh.layers, present[fresh].capability.layer_ms_64)
             self._entries[fresh] = _Entry(due=now, patience_s=patience_s)
         for subject, (_, until) in list(self._out.items()):
             if subject not in self._entries or now >= until:
@@ -125,7 +125,7 @@ class VerdictBook:
         if entry is None:
             return False
         entry.admitted, entry.reason = False, reason
-        entry.due = now + _pause(_FAILED_S, entry.failures)
+        entry.due = now + _backoff_s(_FAILED_BACKOFF_S, entry.failures)
         entry.failures += 1
         return True
 
@@ -134,7 +134,7 @@ class VerdictBook:
         entry = self._take(subject)
         if entry is None:
             return False
-        entry.due = now + _pause(_UNAVAILABLE_S, entry.misses)
+        entry.due = now + _backoff_s(_UNAVAILABLE_BACKOFF_S, entry.misses)
         entry.misses += 1
         if entry.admitted is None:
             entry.reason = f"not yet probed: {reason}"
@@ -146,7 +146,7 @@ class VerdictBook:
         if entry is None or entry.admitted is False:
             return False
         entry.admitted, entry.reason = False, reason
-        entry.due = now + max(_QUARANTINE_S, _pause(_FAILED_S, entry.failures))
+        entry.due = now + max(_QUARANTINE_S, _backoff_s(_FAILED_BACKOFF_S, entry.failures))
         entry.failures += 1
         return True
 
@@ -169,14 +169,14 @@ class VerdictBook:
     def _free_at(self) -> float:
         """Return the earliest time at which another probe may start."""
         out = list(self._out.values())
-        full = sorted(until for _, until in out)[-MAX_OUT] if len(out) >= MAX_OUT else 0.0
+        full = sorted(until for _, until in out)[-MAX_IN_FLIGHT] if len(out) >= MAX_IN_FLIGHT else 0.0
         return max(full, out[-1][0] + OVERDUE_S) if out else 0.0
 
     def _take(self, subject: Subject) -> _Entry | None:
         return self._entries.get(subject) if self._out.pop(subject, None) is not None else None
 
 
-def _pause(bounds: tuple[float, float], times: int) -> float:
+def _backoff_s(bounds: tuple[float, float], times: int) -> float:
     first, longest = bounds
     return min(longest, first * 2.0 ** min(times, 30))
 
@@ -187,7 +187,7 @@ class ProbeGate:
     def __init__(self) -> None:
         self._inside: tuple[NodeId, float] | None = None
 
-    def enter(self, prober: NodeId, now: float, limit_s: float = PROBE_S) -> bool:
+    def enter(self, prober: NodeId, now: float, limit_s: float = PROBE_GRACE_S) -> bool:
         """True if the probe may run. The same prober may start over; an expired slot is free."""
         if self._inside is not None and self._inside[0] != prober and now < self._inside[1]:
             return False

@@ -27,7 +27,7 @@ from typing import Final
 
 import trio
 
-from meshd.election.admission.qspec import Expected, GoldenPrompt, RecordedModel, RehearsalModel
+from meshd.election.admission.qspec import Expected, GoldenPrompt, RecordedModel, SyntheticReference
 from meshd.election.admission.trial_run import TrialRun
 from meshd.errors import MeshdError, ModelNotFound, ModelRefused, StoreFull
 from meshd.inference.served import ServedModel
@@ -39,7 +39,7 @@ from meshd.models.storage.store import ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.vocabulary import LayerRange, ModelSpec, NoTrial, stored_name
 
-ASK_AGAIN_S: Final = 5.0
+FETCH_RETRY_S: Final = 5.0
 RECHECK_S: Final = 10.0
 # A trial run counts as stalled after this long without progress. It gets little CPU time while its device serves
 # requests.
@@ -48,7 +48,7 @@ _POLL_S: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class _Known:
+class _LoadedQspec:
     """The stored qspec that is in use."""
 
     file: QspecFile
@@ -75,7 +75,9 @@ class Expectations:
         self._served = served
         self._bring_qspec = bring_qspec
         self._log = log
-        self._known: _Known | None = None  # One cached qspec suffices, because an instance serves one model at a time.
+        self._known: _LoadedQspec | None = (
+            None  # One cached qspec suffices, because an instance serves one model at a time.
+        )
         self._peers_trial = peers_trial
         self._trial = TrialRun(store, served, log, self._publish_obstacle)
         # This is a peer's latest trial run progress, and the time at which that value was first seen.
@@ -92,7 +94,7 @@ class Expectations:
     async def __call__(self, digest: str) -> Expected:
         served = self._served.local
         if served is not None and served.spec.digest == digest and served.rehearsal is not None:
-            return RehearsalModel(served.rehearsal.num_layers, served.rehearsal.seed)
+            return SyntheticReference(served.rehearsal.num_layers, served.rehearsal.seed)
         self._digest = digest
         self._was_needed.set()
         known = self._known
@@ -170,7 +172,7 @@ class Expectations:
             nursery.start_soon(self._keep_seeking)
             async for digest in self._to_renew:
                 await self._replace(digest)
-                await trio.sleep(ASK_AGAIN_S)
+                await trio.sleep(FETCH_RETRY_S)
 
     async def _keep_seeking(self) -> None:
         """Look for the qspec regularly once it has been needed, because disks, imports and peers change without notice."""
@@ -221,7 +223,7 @@ class Expectations:
         shares = self._served.trial, self._peer_share()
         return max((share for share in shares if share is not None), default=None)
 
-    async def _find(self, digest: str) -> _Known:
+    async def _find(self, digest: str) -> _LoadedQspec:
         try:
             return await in_store_thread(self._read, digest)
         except ModelRefused as error:
@@ -231,7 +233,7 @@ class Expectations:
         now = trio.current_time()
         if now < self._ask_from.get(digest, now):
             raise self._lack(missing.message)
-        self._ask_from[digest] = now + ASK_AGAIN_S
+        self._ask_from[digest] = now + FETCH_RETRY_S
         try:
             await self._bring_qspec(digest)
         except MeshdError as error:
@@ -267,7 +269,7 @@ class Expectations:
         self._trial.begin()
         return self._trial.is_possible
 
-    def _read(self, digest: str) -> _Known:
+    def _read(self, digest: str) -> _LoadedQspec:
         stored = self._store.by_digest(digest)
         if stored is None:
             raise ModelRefused(f"no qspec: model {digest[:16]} is not in the store")
@@ -278,7 +280,7 @@ class Expectations:
             with contextlib.suppress(OSError):  # A saved trial run failure is obsolete once a qspec exists.
                 trial_verdict.clear(stored.path)
         lacks_begin_token = file.dated and read_json(stored.path / "tokenizer_config.json").get("add_bos_token") is True
-        return _Known(file, _expected(file), lacks_begin_token)
+        return _LoadedQspec(file, _expected(file), lacks_begin_token)
 
 
 def recorded_model(path: Path, spec: ModelSpec) -> RecordedModel:

@@ -15,7 +15,7 @@ import trio
 
 from meshd.election.admission.book import ProbeGate
 from meshd.election.admission.messages import ProbeAnswer, ProbeRequest, SpotAnswer, SpotRows
-from meshd.election.admission.qspec import ProbeStep, probe_steps, sitting_s
+from meshd.election.admission.qspec import ProbeStep, probe_compute_s, probe_steps
 from meshd.errors import Busy, Conflict, MeshdError, NeedRows, NotReady
 from meshd.inference.engine import Engine, Run, Sampling
 from meshd.inference.pooling import Pooling, PoolInputs, probe_inputs
@@ -38,19 +38,19 @@ from meshd.vocabulary import NodeId, SessionId
 # Engine errors propagate, and Conflict is raised if the request names a different engine.
 
 _numbers: Final = count()
-_PROBES: Final = "probes"  # Probes are a separate tenant, so that they do not queue behind a client's batches.
+_PROBE_TENANT: Final = "probes"  # Probes are a separate tenant, so that they do not queue behind a client's batches.
 
 Outcome = tuple[bytes, tuple[int, ...]]
 
 
-async def sit(engine: Engine, request: ProbeRequest, stepped: Callable[[], None] = lambda: None) -> ProbeAnswer:
+async def run_probe(engine: Engine, request: ProbeRequest, stepped: Callable[[], None] = lambda: None) -> ProbeAnswer:
     """Run a probe on this node's own engine. ``stepped`` is called after each step of a prompt."""
     check(engine, request)
     if engine.info.pools and isinstance(engine, Pooling):
-        asks = [PoolInputs(probe_inputs(ids, COMPARED), _PROBES, probing=True) for ids in request.prompts()[1:]]
+        asks = [PoolInputs(probe_inputs(ids, COMPARED), _PROBE_TENANT, probing=True) for ids in request.prompts()[1:]]
         pooled = tuple([await engine.pool(ask) for ask in asks])
         return ProbeAnswer(request.digest, request.generation, request.layers, pooled, ((0,) * COMPARED,) * len(asks))
-    paper = _Paper(engine, request, stepped)
+    paper = _ProbeRunner(engine, request, stepped)
     warm, *prompts = request.prompts()
     used, left = paper.session(), paper.session()
     try:
@@ -81,7 +81,7 @@ def check(engine: Engine, request: ProbeRequest | SpotRows) -> None:
         raise Conflict(f"this node serves {info.spec.digest[:16]}, not {request.digest[:16]}")
 
 
-class _Paper:
+class _ProbeRunner:
     """Runs the prompts of one probe on the engine, and tracks their sessions."""
 
     def __init__(self, engine: Engine, request: ProbeRequest, stepped: Callable[[], None]) -> None:
@@ -169,7 +169,7 @@ class _Paper:
 # --- the server -------------------------------------------------------------------------------------------------------
 
 MAX_WAITING: Final = 64
-ANSWER_S: Final = 15.0
+PROBE_TIMEOUT_S: Final = 15.0
 
 
 class ProbeServer:
@@ -199,7 +199,7 @@ class ProbeServer:
         request = ProbeRequest.read_untrusted(message)
         await self._enter(peer, limit_s)
         try:
-            return (await sit(self._present(), request)).message()
+            return (await run_probe(self._present(), request)).message()
         finally:
             self._gate.leave(peer)
             self._freed.unpark()
@@ -217,7 +217,7 @@ class ProbeServer:
     def _limit_s(self) -> float:
         """Return the timeout: the prober's own, plus a little for queueing."""
         info = engine.info if (engine := self._engine()) is not None else None
-        return ANSWER_S + (sitting_s(info.layers, info.layer_ms_64) if info is not None else 0.0)
+        return PROBE_TIMEOUT_S + (probe_compute_s(info.layers, info.layer_ms_64) if info is not None else 0.0)
 
     def _present(self) -> Engine:
         engine = self._engine()

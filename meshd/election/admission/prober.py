@@ -16,7 +16,7 @@ import trio
 from meshd.directory import Directory, Member
 from meshd.election.admission.book import Subject, VerdictBook, subject_of
 from meshd.election.admission.messages import ProbeAnswer, ProbeRequest
-from meshd.election.admission.qspec import Case, Expected, Judgement, PromptOutcome, judge, sitting_s
+from meshd.election.admission.qspec import Case, Expected, Judgement, PromptOutcome, judge, probe_compute_s
 from meshd.errors import BadFrame, BadTensor, MeshdError
 from meshd.inference.tolerance import gate_with
 from meshd.links.interface import Links
@@ -26,7 +26,7 @@ from meshd.vocabulary import NodeId
 
 _log = logging.getLogger(__name__)
 
-ANSWER_S: Final = 4.0
+PROBE_TIMEOUT_S: Final = 4.0
 """The base timeout for a probe's few small forward passes. Slower devices get more, based on their advertised speed."""
 
 _RETRY_S: Final = 1.0
@@ -153,7 +153,9 @@ class Prober:
         limit_s += sum(len(case.rows) for case in cases) // _SLOW_BYTES_PER_S
         with trio.move_on_after(limit_s):
             answer = await self._ask(subject, cases)
-            return await trio.to_thread.run_sync(judged, answer, cases, expected, dtype, member.advert.offer.kv_type)
+            return await trio.to_thread.run_sync(
+                evaluate_probe, answer, cases, expected, dtype, member.advert.offer.kv_type
+            )
         raise MeshdError(f"no answer to a probe within {limit_s:.1f} s")
 
     async def _ask(self, subject: Subject, cases: list[Case]) -> ProbeAnswer:
@@ -201,7 +203,7 @@ def request_for(subject: Subject, cases: list[Case]) -> ProbeRequest:
     )
 
 
-def judged(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: str, kv_type: str) -> Judgement:
+def evaluate_probe(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: str, kv_type: str) -> Judgement:
     """Compare a probe response with the expected outputs of ``cases``, skipping the first (warm-up) case."""
     asked = cases[1:]
     if len(answer.rows) != len(asked):
@@ -229,4 +231,6 @@ def _present(member: Member) -> bool:
 
 def _limit_s(member: Member) -> float:
     layers = member.advert.offer.layers
-    return ANSWER_S + (sitting_s(layers, member.advert.capability.layer_ms_64) if layers is not None else 0.0)
+    return PROBE_TIMEOUT_S + (
+        probe_compute_s(layers, member.advert.capability.layer_ms_64) if layers is not None else 0.0
+    )

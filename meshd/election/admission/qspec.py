@@ -6,7 +6,7 @@ the last four rows (hidden states) at ``b`` with the recorded ones, in float32.
 
 Rows are compared because the greedy id alone misses a skipped layer for 22 of the 30 layers of SmolLM2-135M. Decode
 steps are included because a stage with a stale KV cache or wrong positions still gets a fresh prefill right. Ids are
-compared only where the margin between the top two logits exceeds `MARGIN`, since correct bf16 arithmetic flips closer
+compared only where the margin between the top two logits exceeds `MIN_LOGIT_MARGIN`, since correct bf16 arithmetic flips closer
 ones. For a quantised model, the recorder zeroes the margins that quantisation noise could overcome. An outdated qspec
 lacks that adjustment, so it requires only most ids to match.
 
@@ -40,10 +40,10 @@ from meshd.inference.tolerance import COMPARED, PROMPTS, STEPS, WORST, Noise, pr
 from meshd.models.dtypes import DTYPES, WIRE_BYTES
 from meshd.vocabulary import LayerRange
 
-MARGIN: Final = 1.0
+MIN_LOGIT_MARGIN: Final = 1.0
 EXACT: Final = "hash"  # This is the synthetic test model's dtype. Its outputs are hashes, which must match exactly.
-_FORWARDS: Final = 20  # A probe takes this many forward passes on a device that does not batch the prompts.
-_LONGEST_S: Final = 240.0  # This caps the allowed time, however slow a node claims to be.
+_PASSES_PER_PROBE: Final = 20  # A probe takes this many forward passes on a device that does not batch the prompts.
+_MAX_COMPUTE_S: Final = 240.0  # This caps the allowed time, however slow a node claims to be.
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,9 +98,9 @@ def probe_steps(length: int) -> list[ProbeStep]:
     return [ProbeStep(0, prefill, 1), *(ProbeStep(at, 1, 1) for at in range(prefill, length))]
 
 
-def sitting_s(layers: LayerRange, layer_ms_64: float) -> float:
+def probe_compute_s(layers: LayerRange, layer_ms_64: float) -> float:
     """Return the compute time allowed for a probe of ``layers``. A small board with wide layers needs a minute."""
-    return min(_LONGEST_S, max(0.0, _FORWARDS * len(layers) * layer_ms_64 / 1000.0))
+    return min(_MAX_COMPUTE_S, max(0.0, _PASSES_PER_PROBE * len(layers) * layer_ms_64 / 1000.0))
 
 
 def choose_prompts(prompts: Sequence[GoldenPrompt], rng: Random, count: int = PROMPTS) -> list[int]:
@@ -147,7 +147,7 @@ def _wrong_id(answers: Sequence[PromptOutcome]) -> str:
         (got, answer.prompt.argmax[at], at)
         for answer in answers
         for at, got in enumerate(answer.greedy, len(answer.prompt.ids) - COMPARED)
-        if answer.prompt.margin[at] > MARGIN
+        if answer.prompt.margin[at] > MIN_LOGIT_MARGIN
     ]
     wrong = [f"id {got} instead of {wanted} at position {at}" for got, wanted, at in decisive if got != wanted]
     allowed = max(1, len(decisive) // 2) if answers[0].prompt.dated else 0
@@ -327,7 +327,7 @@ class RecordedModel:
         return Case(prompt, encode(self._rows(index, layers.start, 0, n), wire), want, gate)
 
 
-class RehearsalModel:
+class SyntheticReference:
     """The reference outputs of the synthetic test model, computed from its layer count and seed."""
 
     def __init__(self, num_layers: int, seed: int) -> None:

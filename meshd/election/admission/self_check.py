@@ -25,19 +25,19 @@ from typing import Final, Protocol
 import trio
 
 from meshd.election.admission.book import Subject
-from meshd.election.admission.probe_server import sit
-from meshd.election.admission.prober import ExpectationSource, judged, request_for
-from meshd.election.admission.qspec import Expected, sitting_s
+from meshd.election.admission.probe_server import run_probe
+from meshd.election.admission.prober import ExpectationSource, evaluate_probe, request_for
+from meshd.election.admission.qspec import Expected, probe_compute_s
 from meshd.errors import EngineFailed, MeshdError, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.supervisor import Loader
 from meshd.vocabulary import Q8, LayerRange, NodeId
 
-EXPECTATION_S: Final = 15.0  # The qspec may have to be fetched from a peer.
-ANSWER_S: Final = 60.0  # Each step gets this timeout, plus the estimated compute time of the whole probe.
+QSPEC_TIMEOUT_S: Final = 15.0  # The qspec may have to be fetched from a peer.
+STEP_TIMEOUT_S: Final = 60.0  # Each step gets this timeout, plus the estimated compute time of the whole probe.
 RETRY_S: Final = 10.0  # A deferred probe is retried if the engine is full or the qspec is still missing.
-_MOST_LATE: Final = 8
+_MAX_QUEUED_CHECKS: Final = 8
 
 Progress = Callable[[str, float], None]
 
@@ -54,7 +54,7 @@ class TrialState(Protocol):
     async def await_trial(self, progress: Callable[[float], None] = ...) -> bool: ...
 
 
-class LateProofs:
+class DeferredSelfChecks:
     """Probes the engines that began serving before a qspec existed, and closes those that fail.
 
     Run it in a nursery. After a failure, the next load of those layers fails for the same reason. ``report`` receives
@@ -63,7 +63,9 @@ class LateProofs:
 
     def __init__(self, report: Callable[[LayerRange, str], None]) -> None:
         self._report = report
-        self._add, self._added = trio.open_memory_channel[tuple[Engine, Callable[[], Awaitable[str]]]](_MOST_LATE)
+        self._add, self._added = trio.open_memory_channel[tuple[Engine, Callable[[], Awaitable[str]]]](
+            _MAX_QUEUED_CHECKS
+        )
 
     async def add(self, engine: Engine, find_fault: Callable[[], Awaitable[str]]) -> None:
         """Queue an engine for checking. ``find_fault`` returns a failure reason or "", and is retried on MeshdError."""
@@ -85,7 +87,7 @@ class LateProofs:
             await trio.sleep(RETRY_S)
 
 
-class ProvingLoader:
+class VerifyingLoader:
     """A `Loader` that runs the self-check on each engine, unless ``enabled`` is False (``--no-admit``).
 
     ``passed`` caches successful probes, and must be given only if the weights are verified at each load. ``on_failure``
@@ -106,7 +108,7 @@ class ProvingLoader:
         on_failure: Callable[[], None] = lambda: None,
         transfer_s: float = 0.0,
         trial: TrialState | None = None,
-        later: LateProofs | None = None,
+        later: DeferredSelfChecks | None = None,
     ) -> None:
         self._trial = trial
         self._later = later
@@ -160,7 +162,7 @@ class ProvingLoader:
             expected = await self._expected(info.spec.digest)
         if isinstance(expected, str):
             if not may_defer:
-                raise ModelNotFound(expected)  # Raising makes `LateProofs` retry the check.
+                raise ModelNotFound(expected)  # Raising makes `DeferredSelfChecks` retry the check.
             self._log(f"layers {info.layers} are not verified: {expected}")
             await self._prove_later(engine)
             return ""
@@ -175,7 +177,7 @@ class ProvingLoader:
 
     async def _expected(self, digest: str) -> Expected | str:
         """Return the reference outputs, or why there are none."""
-        with trio.move_on_after(EXPECTATION_S + self._transfer_s):
+        with trio.move_on_after(QSPEC_TIMEOUT_S + self._transfer_s):
             try:
                 return await self._expectations(digest)
             except MeshdError as error:
@@ -186,19 +188,19 @@ class ProvingLoader:
         info = engine.info
         cases = await trio.to_thread.run_sync(expected.cases, info.layers, info.dtype, self._rng)
         subject = Subject(self._node_id, 0, info.generation, info.layers, info.spec.digest)
-        limit_s = ANSWER_S + sitting_s(info.layers, info.layer_ms_64)
+        limit_s = STEP_TIMEOUT_S + probe_compute_s(info.layers, info.layer_ms_64)
 
         def stepped() -> None:
             stalled.deadline = trio.current_time() + limit_s
 
         try:
             with trio.fail_after(limit_s) as stalled:
-                answer = await sit(engine, request_for(subject, cases), stepped)
+                answer = await run_probe(engine, request_for(subject, cases), stepped)
         except trio.TooSlowError:
             raise EngineFailed(
                 f"layers {info.layers} did not answer this node's own probe in {limit_s:.0f} s"
             ) from None
-        judgement = await trio.to_thread.run_sync(judged, answer, cases, expected, info.dtype, info.kv_type)
+        judgement = await trio.to_thread.run_sync(evaluate_probe, answer, cases, expected, info.dtype, info.kv_type)
         if judgement.passed:
             return ""
         self._on_failure()

@@ -11,12 +11,12 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
-from meshd.directory import Directory, Roster, trial_share
+from meshd.directory import Directory, Roster, trial_progress
 from meshd.election.admission.book import VerdictBook
 from meshd.election.admission.expectations import Expectations
 from meshd.election.admission.probe_server import ProbeServer
 from meshd.election.admission.prober import Prober
-from meshd.election.admission.self_check import LateProofs, ProvingLoader
+from meshd.election.admission.self_check import DeferredSelfChecks, VerifyingLoader
 from meshd.election.admission.spot_check import SpotChecker, spot_rows
 from meshd.errors import MeshdError
 from meshd.eventlog import Event, EventLog
@@ -56,7 +56,7 @@ class AdmissionService:
         self._expectations = Expectations(
             store, served, fetcher.qspec, lambda text: log.emit("qspec", level="warning", text=text), self._peers_trial
         )
-        self._late_proofs = LateProofs(self._on_late_proof)
+        self._late_proofs = DeferredSelfChecks(self._on_late_proof)
         self._book = VerdictBook(node_id, enabled=enabled)
         self._server = ProbeServer(lambda: served.engine)
         self._prober = Prober(
@@ -97,12 +97,12 @@ class AdmissionService:
 
     def _peers_trial(self) -> float | None:
         spec = self._served.spec
-        return trial_share(self._roster.directory.peers, spec.digest) if spec else None
+        return trial_progress(self._roster.directory.peers, spec.digest) if spec else None
 
     def _on_directory(self, directory: Directory) -> None:
         if (spec := self._served.spec) is not None:
             self._has_model.set()
-            is_on_trial = trial_share(directory.members.values(), spec.digest) is not None
+            is_on_trial = trial_progress(directory.members.values(), spec.digest) is not None
             if self._was_on_trial and not is_on_trial:
                 self._expectations.ask_again()
                 self._book.retry()
@@ -137,10 +137,10 @@ class AdmissionService:
         """Forget a qspec that was deleted from the store, so that a new one is fetched or recorded on demand."""
         self._expectations.forget()
 
-    def proving(self, load: Loader) -> ProvingLoader:
+    def proving(self, load: Loader) -> VerifyingLoader:
         """Wrap ``load`` so that each engine must pass the self-check."""
         folder = self._served.local.folder if self._served.local else None
-        return ProvingLoader(
+        return VerifyingLoader(
             load,
             self._node_id,
             self._expectations,

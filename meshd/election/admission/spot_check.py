@@ -19,7 +19,7 @@ import trio
 
 from meshd.directory import Directory, Member
 from meshd.election.admission.messages import ROWS_CAP, SpotAnswer, SpotRows
-from meshd.election.admission.qspec import agree, odd_one_out, sitting_s
+from meshd.election.admission.qspec import agree, odd_one_out, probe_compute_s
 from meshd.errors import BadFrame, MeshdError
 from meshd.inference.engine import Engine
 from meshd.links.interface import Links
@@ -29,10 +29,10 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 _log = logging.getLogger(__name__)
 
-SHARE: Final = 0.01
-ANSWER_S: Final = 10.0
-_MOST_VALUES: Final = ROWS_CAP * 16_384
-AT_ONCE: Final = 2
+SAMPLE_RATE: Final = 0.01
+RESPONSE_TIMEOUT_S: Final = 10.0
+_MAX_TENSOR_VALUES: Final = ROWS_CAP * 16_384
+MAX_QUEUED_CHECKS: Final = 2
 
 
 def spot_rows(hidden_size: int) -> int:
@@ -40,7 +40,7 @@ def spot_rows(hidden_size: int) -> int:
 
     Very wide models get fewer, since the full number would not cross Wi-Fi in time and would stall the daemon.
     """
-    return min(ROWS_CAP, max(_MOST_VALUES // hidden_size, 2))
+    return min(ROWS_CAP, max(_MAX_TENSOR_VALUES // hidden_size, 2))
 
 
 class SpotChecker:
@@ -70,12 +70,12 @@ class SpotChecker:
         self._doubt = doubt
         self._gate = gate
         self._rng = rng
-        self._put, self._take = trio.open_memory_channel[tuple[Sequence[int], Route]](AT_ONCE)
+        self._put, self._take = trio.open_memory_channel[tuple[Sequence[int], Route]](MAX_QUEUED_CHECKS)
         self.counters = {"spot_checks": 0, "spot_disagreements": 0}
 
     def consider(self, ids: Sequence[int], route: Route) -> None:
         """Offer a prefill of ``ids`` over ``route`` for a check. Never waits; checks are dropped while others run."""
-        if len(ids) > 1 and not any(hop.from_disk for hop in route) and self._rng.random() < SHARE:
+        if len(ids) > 1 and not any(hop.from_disk for hop in route) and self._rng.random() < SAMPLE_RATE:
             try:
                 self._put.send_nowait((tuple(ids[:ROWS_CAP]), route))
             except trio.WouldBlock:
@@ -146,7 +146,9 @@ class SpotChecker:
     async def _through(self, node: NodeId, hop: Hop, rows: bytes, n: int) -> bytes:
         """Run ``rows`` through the layers of ``hop`` on ``node``. Raises MeshdError if it is unavailable."""
         member = self._directory().get(node)
-        limit_s = ANSWER_S + (sitting_s(hop.layers, member.advert.capability.layer_ms_64) if member else 0.0)
+        limit_s = RESPONSE_TIMEOUT_S + (
+            probe_compute_s(hop.layers, member.advert.capability.layer_ms_64) if member else 0.0
+        )
         with trio.move_on_after(limit_s):
             if node == self._self_id:
                 engine = self._engine()

@@ -35,13 +35,13 @@ _ADAPTER: Final = "org.bluez.Adapter1"
 _DEVICE: Final = "org.bluez.Device1"
 _MANAGER: Final = "org.bluez.LEAdvertisingManager1"
 _ADVERTISEMENT: Final = "org.bluez.LEAdvertisement1"
-_OURS: Final = DBusAddress("/org/meshd/beacon", interface="org.freedesktop.DBus.Properties")
-_CALL_S: Final = 10.0
-_CONNECT_S: Final = 3.0
+_BEACON_OBJECT: Final = DBusAddress("/org/meshd/beacon", interface="org.freedesktop.DBus.Properties")
+_CALL_TIMEOUT_S: Final = 10.0
+_CONNECT_TIMEOUT_S: Final = 3.0
 
 _NO_BLUEZ: Final = "BlueZ is not running; install bluez and run: sudo systemctl start bluetooth"
 _POWERED_OFF: Final = "the adapter is off; run: rfkill unblock bluetooth && bluetoothctl power on"
-_EXPLAINED: Final = {
+_ERROR_MESSAGES: Final = {
     "org.freedesktop.DBus.Error.ServiceUnknown": _NO_BLUEZ,
     "org.freedesktop.DBus.Error.AccessDenied": "this user may not use BlueZ; add it to the group bluetooth",
     "org.bluez.Error.NotReady": _POWERED_OFF,
@@ -65,7 +65,7 @@ class BleChannel:
     async def opened(self) -> AsyncIterator[None]:
         try:
             # The call is shielded because jeepney leaks the socket on cancellation.
-            with trio.fail_after(_CONNECT_S, shield=True):
+            with trio.fail_after(_CONNECT_TIMEOUT_S, shield=True):
                 self._bus = await open_dbus_connection("SYSTEM")
         except (OSError, trio.TooSlowError):
             raise LocalError("no system D-Bus; start dbus, or mount /run/dbus into the container") from None
@@ -78,8 +78,10 @@ class BleChannel:
         self._sealed = sealed
         self._has_beacon.set()
         await self._registered.wait()
-        with trio.move_on_after(_CALL_S):
-            await self._bus.send(new_signal(_OURS, "PropertiesChanged", "sa{sv}as", (_ADVERTISEMENT, self._data(), [])))
+        with trio.move_on_after(_CALL_TIMEOUT_S):
+            await self._bus.send(
+                new_signal(_BEACON_OBJECT, "PropertiesChanged", "sa{sv}as", (_ADVERTISEMENT, self._data(), []))
+            )
             return True
         return False
 
@@ -87,7 +89,9 @@ class BleChannel:
         if not self._registered.is_set():  # Registration happens here because only one task may read the bus.
             await self._has_beacon.wait()
             manager = DBusAddress(self._adapter, _BLUEZ, _MANAGER)
-            await self._call(new_method_call(manager, "RegisterAdvertisement", "oa{sv}", (_OURS.object_path, {})))
+            await self._call(
+                new_method_call(manager, "RegisterAdvertisement", "oa{sv}", (_BEACON_OBJECT.object_path, {}))
+            )
             self._registered.set()
         return await self._handle(await self._bus.receive())
 
@@ -128,13 +132,15 @@ class BleChannel:
         jeepney's router would match replies for us, but in 0.9 it raises when it is cancelled.
         """
         method, serial = _field(call, HeaderFields.member), next(self._bus.outgoing_serial)
-        with trio.move_on_after(_CALL_S):
+        with trio.move_on_after(_CALL_TIMEOUT_S):
             await self._bus.send(call, serial=serial)
             while _field(reply := await self._bus.receive(), HeaderFields.reply_serial) != str(serial):
                 await self._handle(reply)
             if error := _field(reply, HeaderFields.error_name):
                 detail = " ".join(map(str, (error, *reply.body)))
-                raise LocalError(_EXPLAINED.get(error, f"{method} failed ({detail}); see: journalctl -u bluetooth"))
+                raise LocalError(
+                    _ERROR_MESSAGES.get(error, f"{method} failed ({detail}); see: journalctl -u bluetooth")
+                )
             return reply.body
         raise LocalError(f"BlueZ did not answer {method}; run: sudo systemctl restart bluetooth")
 

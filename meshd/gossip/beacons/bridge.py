@@ -28,7 +28,7 @@ else:
     _QUIETLY = os.O_NONBLOCK | os.O_NOCTTY
 _CHUNK_BYTES: Final = 8 << 10  # A chunk holds about 200 beacons and occupies the event loop for a few milliseconds.
 _OVERLAP_BYTES: Final = 256
-_CHOICES: Final = "give a writable file, a FIFO, a serial port, - or ble"
+_USAGE_HINT: Final = "give a writable file, a FIFO, a serial port, - or ble"
 
 
 def bridge_at(path: Path, log: EventLog) -> FileBridge | FifoBridge | SerialBridge:
@@ -43,7 +43,7 @@ def bridge_at(path: Path, log: EventLog) -> FileBridge | FifoBridge | SerialBrid
             raise OSError("not a file")
         return FileBridge(path)
     except OSError as error:
-        raise LocalError(f"--beacon {path}: {error.strerror or error}; {_CHOICES}", param="--beacon") from None
+        raise LocalError(f"--beacon {path}: {error.strerror or error}; {_USAGE_HINT}", param="--beacon") from None
 
 
 class _Bridge:
@@ -175,7 +175,7 @@ class SerialBridge(_SpecialFile):
     async def opened(self) -> AsyncIterator[None]:
         async with super().opened():
             if not self._file.isatty():
-                raise LocalError(f"not a serial port; {_CHOICES}")
+                raise LocalError(f"not a serial port; {_USAGE_HINT}")
             with _raw(self._file):
                 yield
 

@@ -16,9 +16,9 @@ import trio
 
 from meshd.system.state_folder import write_whole
 
-BLOCK: Final = 120
+RESERVATION_SIZE: Final = 120
 
-_ORIGIN_S: Final = 1_735_689_600
+_UNIX_TIME_2025_S: Final = 1_735_689_600
 # The counter has 32 bits. With this cap, a clock that is centuries ahead still leaves decades of numbers.
 _MAX_CLOCK: Final = 1 << 31
 _MAX_STORED: Final = 3 << 30
@@ -31,16 +31,16 @@ class BeaconCounter:
 
     def __init__(self, path: Path, unix_s: float) -> None:
         self._path = path
-        self._last = self._reserved = max(0, _stored(path), min(int(unix_s) - _ORIGIN_S, _MAX_CLOCK))
+        self._last = self._reserved = max(0, _stored(path), min(int(unix_s) - _UNIX_TIME_2025_S, _MAX_CLOCK))
 
     async def next(self) -> int:
         """Return the next number. Write errors are only logged."""
         if self._last == self._reserved:
             try:
-                await trio.to_thread.run_sync(write_whole, self._path, b"%d\n" % (self._reserved + BLOCK))
+                await trio.to_thread.run_sync(write_whole, self._path, b"%d\n" % (self._reserved + RESERVATION_SIZE))
             except OSError as error:
                 _log.warning("%s cannot be written: %s", self._path, error)
-            self._reserved += BLOCK
+            self._reserved += RESERVATION_SIZE
         self._last += 1
         return self._last
 

@@ -25,7 +25,7 @@ from meshd.links.identity.sealed import RejectedDatagram
 from meshd.vocabulary import Advert
 
 COUNTER_FILE: Final = "beacon-counter"
-EVERY_S: Final = 1.0
+SEND_INTERVAL_S: Final = 1.0
 RETRY_S: Final = 2.0
 
 _log = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ class BeaconService:
             counter = await self._counter.next()
             sent = await self.channel.send(self.codec.seal(Beacon.of(advert(), counter)))
             self.traffic["sent" if sent else "unsent"] += 1
-            await trio.sleep(EVERY_S)
+            await trio.sleep(SEND_INTERVAL_S)
             # The error is cleared only after the sleep, so a channel that fails right after each reopening is logged
             # once.
             self.fault = ""

@@ -28,7 +28,7 @@ from meshd.vocabulary import NodeId
 FILE: Final = "invites"
 POLL_S: Final = 0.5
 # Without a battery-backed clock, a restart extends an invite by at most this interval plus the downtime.
-SAVE_S: Final = 600.0
+SAVE_INTERVAL_S: Final = 600.0
 
 
 def elapsed_s() -> float:
@@ -100,7 +100,7 @@ class InviteService:
             self._log.emit("invite", level="warning", text=f"starting without the invites in {self._path}: {error}")
 
     async def _save_if_due(self) -> None:
-        aged = self.now() - self._saved_at >= SAVE_S and self.table.open(self._saved_at)
+        aged = self.now() - self._saved_at >= SAVE_INTERVAL_S and self.table.open(self._saved_at)
         if aged or self.table.version != self._saved_version:
             with suppress(StateError):  # The saver reports the error.
                 await self.save()

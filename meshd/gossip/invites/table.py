@@ -21,7 +21,7 @@ from meshd.links.codec import Finite
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 
 MAX_OPEN: Final = 128
-SLACK_S: Final = 1.0  # Smaller differences in expiry time are due to message latency and are ignored.
+EXPIRY_TOLERANCE_S: Final = 1.0  # Smaller differences in expiry time are due to message latency and are ignored.
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ class InviteTable:
 def _supersedes(theirs: Invite, ours: Invite, now: float) -> bool:
     if theirs.estimated != ours.estimated:
         return ours.estimated
-    return ours.ends > now and theirs.ends <= max(now, ours.ends - SLACK_S)
+    return ours.ends > now and theirs.ends <= max(now, ours.ends - EXPIRY_TOLERANCE_S)
 
 
 def _tag(mesh_key: MeshKey, digest: bytes, *, ask_only: bool) -> bytes:

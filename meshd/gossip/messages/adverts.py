@@ -45,7 +45,7 @@ _MAX_UNIX_TIME: Final = (1 << 32) - 1
 MAX_ADDRESSES: Final = 16
 MAX_BLACK_HOLES: Final = 3
 _MAX_GPUS: Final = 8  # The memory of any additional GPUs is counted as RAM.
-_MORE_BYTES: Final = 4096  # This limits the decompressed size of the offers after the first.
+_MAX_EXTRA_OFFERS_BYTES: Final = 4096  # This limits the decompressed size of the offers after the first.
 
 _Word = Annotated[str, Meta(max_length=32)]
 _Label = Annotated[str, Meta(max_length=64)]
@@ -144,7 +144,9 @@ class _Advert(Struct, omit_defaults=True):
     black_holes: Annotated[tuple[PackedId, ...], Meta(max_length=MAX_BLACK_HOLES)] = field(name="bh", default=())
 
 
-_More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # These entries set only the fields of an offer.
+_ExtraOffers = Annotated[
+    list[_Advert], Meta(max_length=MAX_MODELS - 1)
+]  # These entries set only the fields of an offer.
 
 
 def encode_advert(advert: Advert) -> bytes:
@@ -283,7 +285,11 @@ def _more_untrusted(deflated: bytes) -> list[_Advert]:
     if not deflated:
         return []
     try:
-        return unpack_capped(zlib.decompressobj(-zlib.MAX_WBITS).decompress(deflated, _MORE_BYTES), _More, _MORE_BYTES)
+        return unpack_capped(
+            zlib.decompressobj(-zlib.MAX_WBITS).decompress(deflated, _MAX_EXTRA_OFFERS_BYTES),
+            _ExtraOffers,
+            _MAX_EXTRA_OFFERS_BYTES,
+        )
     except zlib.error as error:
         raise BadDatagram(f"further offers: {error}") from None
 

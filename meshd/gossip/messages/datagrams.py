@@ -42,9 +42,9 @@ from meshd.gossip.messages.encoding import (
 from meshd.gossip.messages.health import HealthRecord, health_untrusted
 from meshd.gossip.messages.statements import HASH_BYTES, STATEMENT_BYTES, PackedVersion
 from meshd.links.codec import pack
-from meshd.vocabulary import WIRE, NodeId, understands
+from meshd.vocabulary import WIRE, NodeId, is_compatible_wire
 
-MAX_WANTS: Final = 32
+MAX_PULL_IDS: Final = 32
 
 
 class Kind(IntEnum):
@@ -78,7 +78,7 @@ class SignedAdvert(Struct, frozen=True, array_like=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Accusation:
+class SuspicionReport:
     """A gossip update in which ``accuser`` reports ``subject`` as suspect or dead, for one epoch and incarnation."""
 
     subject: NodeId
@@ -95,7 +95,7 @@ class Jam:
     record: HealthRecord
 
 
-Rumour = SignedAdvert | Accusation | Jam
+GossipUpdate = SignedAdvert | SuspicionReport | Jam
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,20 +106,20 @@ class Datagram:
     kind: Kind
     seq: int = 0
     digest: bytes = b""
-    rumours: tuple[Rumour, ...] = ()
+    rumours: tuple[GossipUpdate, ...] = ()
     health: tuple[HealthRecord, ...] = ()
     subject: NodeId | None = None
     wants: tuple[NodeId, ...] = ()
     round: int | None = None
 
 
-def pack_word(word: SignedAdvert) -> bytes:
+def pack_statement(word: SignedAdvert) -> bytes:
     """Encode a signed statement and its optional advertisement as a gossip update."""
     body = [Tag.STATEMENT, word.statement] if word.advert is None else [Tag.STATEMENT, word.statement, word.advert]
     return pack(body)
 
 
-def pack_accusation(a: Accusation) -> bytes:
+def pack_suspicion(a: SuspicionReport) -> bytes:
     """Encode a suspect or dead report as a gossip update."""
     tag = Tag.DEAD if a.dead else Tag.SUSPECT
     return pack([tag, bytes.fromhex(a.subject), a.epoch, a.incarnation, bytes.fromhex(a.accuser)])
@@ -150,7 +150,7 @@ def assemble(
     if subject is not None:
         fields += [b"\x06", pack(bytes.fromhex(subject))]
     if wants:
-        fields += [b"\x07", pack([bytes.fromhex(node) for node in wants[:MAX_WANTS]])]
+        fields += [b"\x07", pack([bytes.fromhex(node) for node in wants[:MAX_PULL_IDS]])]
     if round_ is not None:
         fields += [b"\x08", pack(round_)]
     count = 4 + bool(rumours) + bool(health) + (subject is not None) + bool(wants) + (round_ is not None)
@@ -175,7 +175,7 @@ class _Datagram(Struct):
             raise ValueError(f"digest: expected {HASH_BYTES} bytes")
 
 
-class _Accusation(PackedVersion):
+class _SuspicionReport(PackedVersion):
     accuser: PackedId
 
 
@@ -190,7 +190,7 @@ def datagram_untrusted(data: bytes) -> Datagram:
     """Decode a payload. Raises BadDatagram."""
     numbered = unpack_capped(data, dict, PAYLOAD_BYTES)
     wire = convert(numbered.get(0), Short)
-    if not understands(wire):
+    if not is_compatible_wire(wire):
         return Datagram(wire, Kind.NONE)
     read = convert(by_field_name(numbered, _Datagram), _Datagram)
     return Datagram(
@@ -198,23 +198,23 @@ def datagram_untrusted(data: bytes) -> Datagram:
         Kind(read.kind) if read.kind in _KINDS else Kind.NONE,
         read.seq,
         read.digest,
-        tuple(rumour for rumour in map(_rumour, read.rumours) if rumour is not None),
+        tuple(rumour for rumour in map(_decode_update, read.rumours) if rumour is not None),
         tuple(map(health_untrusted, read.health)),
         NodeId(read.subject.hex()) if read.subject else None,
-        tuple(NodeId(node.hex()) for node in read.wants[:MAX_WANTS]),
+        tuple(NodeId(node.hex()) for node in read.wants[:MAX_PULL_IDS]),
         read.round,
     )
 
 
-def _rumour(entries: list[Any]) -> Rumour | None:
+def _decode_update(entries: list[Any]) -> GossipUpdate | None:
     tag, *rest = entries
     match tag:
         case Tag.STATEMENT:
             return convert(rest, SignedAdvert)
         case Tag.SUSPECT | Tag.DEAD:
-            read = convert(rest, _Accusation)
+            read = convert(rest, _SuspicionReport)
             subject, accuser = NodeId(read.node.hex()), NodeId(read.accuser.hex())
-            return Accusation(subject, read.epoch, read.incarnation, accuser, dead=tag == Tag.DEAD)
+            return SuspicionReport(subject, read.epoch, read.incarnation, accuser, dead=tag == Tag.DEAD)
         case Tag.JAM:
             return Jam(health_untrusted(convert(rest, _Jam).health))
         case _:

@@ -21,14 +21,14 @@ from meshd.gossip.messages.encoding import Number, array_head, convert
 from meshd.links.codec import pack
 from meshd.vocabulary import Health, NodeId
 
-WHO_BYTES: Final = 6
+ID_PREFIX_BYTES: Final = 6
 _AC_KNOWN, _ON_AC, _JAMMED, _YIELDING = 1, 2, 4, 8
 
 
 class _Health(Struct, array_like=True):
     """The entries of a health record that every version of meshd sends. They hold the fields of `Health` up to ``jammed``."""
 
-    who: Annotated[bytes, Meta(min_length=WHO_BYTES, max_length=WHO_BYTES)]
+    who: Annotated[bytes, Meta(min_length=ID_PREFIX_BYTES, max_length=ID_PREFIX_BYTES)]
     age: Annotated[float, Meta(ge=0, lt=1e12)]
     ram_free_mb: Number = 0
     ram_total_mb: Number = 0
@@ -43,7 +43,7 @@ class _Health(Struct, array_like=True):
     temp_c: Number = -1000
 
 
-_FIXED: Final = len(_Health.__struct_fields__)
+_FIXED_FIELD_COUNT: Final = len(_Health.__struct_fields__)
 _NAMES: Final = [each.name for each in dataclasses.fields(Health)]
 # The `Health` fields after ``jammed`` are sent unconverted, in declaration order.
 _APPENDED: Final = _NAMES[_NAMES.index("jammed") + 1 :]
@@ -62,13 +62,13 @@ class HealthRecord:
 
 def id_prefix(node_id: NodeId) -> bytes:
     """The short form of a node id."""
-    return bytes.fromhex(node_id[: 2 * WHO_BYTES])
+    return bytes.fromhex(node_id[: 2 * ID_PREFIX_BYTES])
 
 
 def health_head(node_id: NodeId, age_s: float) -> bytes:
     """Encode the part of a health record that is rebuilt for each send: the array header, node id prefix and age."""
     age = min(0xFFFF, math.ceil(max(0.0, age_s) * 10 - 1e-6))
-    return array_head(_FIXED + len(_APPENDED)) + pack(id_prefix(node_id)) + pack(age)
+    return array_head(_FIXED_FIELD_COUNT + len(_APPENDED)) + pack(id_prefix(node_id)) + pack(age)
 
 
 def health_body(health: Health) -> bytes:
@@ -110,7 +110,7 @@ def health_untrusted(entries: list[Any]) -> HealthRecord:
         "yielding": bool(flags & _YIELDING),
         "jammed": bool(flags & _JAMMED),
     }
-    if appended := entries[_FIXED : _FIXED + len(_APPENDED)]:
+    if appended := entries[_FIXED_FIELD_COUNT : _FIXED_FIELD_COUNT + len(_APPENDED)]:
         values.update(zip(_APPENDED, convert(appended, _Appended), strict=False))
     return HealthRecord(read.who, read.age / 10, convert(values, Health))
 

@@ -22,7 +22,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, Raw, Struct
 
-from meshd.gossip.messages.datagrams import Accusation, SignedAdvert
+from meshd.gossip.messages.datagrams import SignedAdvert, SuspicionReport
 from meshd.gossip.messages.encoding import EXCHANGE_BYTES, PAYLOAD_BYTES, PackedId, by_field_name, unpack_capped
 from meshd.gossip.messages.statements import PackedVersion
 from meshd.links.codec import pack
@@ -57,7 +57,7 @@ class ExchangeMessage:
     words: tuple[SignedAdvert, ...] = ()
     fingerprint: bytes = b""
     entries: tuple[DigestEntry, ...] = ()
-    accusations: tuple[Accusation, ...] = ()
+    accusations: tuple[SuspicionReport, ...] = ()
     wants: tuple[NodeId, ...] = ()
 
 
@@ -95,6 +95,6 @@ def exchange_untrusted(data: bytes, sender: NodeId) -> ExchangeMessage:
         read.words,
         read.fingerprint,
         tuple(DigestEntry(NodeId(e.node.hex()), (e.epoch, e.incarnation)) for e in read.entries),
-        tuple(Accusation(NodeId(a.node.hex()), a.epoch, a.incarnation, sender) for a in read.accusations),
+        tuple(SuspicionReport(NodeId(a.node.hex()), a.epoch, a.incarnation, sender) for a in read.accusations),
         tuple(NodeId(node.hex()) for node in read.wants),
     )

@@ -21,7 +21,7 @@ MAX_RECORDS: Final = 512  # This includes the tombstones of removed models.
 MAX_PULLS: Final = 8  # A node reports at most this many running or failed downloads.
 MAX_MEMBERS: Final = 512  # The list tracks this many members. Deletions do not apply to any others.
 MAX_AUTHORS: Final = 64  # This limits the entries in one record's version vector.
-MAX_RIVALS: Final = 7
+MAX_CONCURRENT_CHANGES: Final = 7
 MAX_KEY_IDS: Final = 32  # A node remembers the ids of this many mesh keys.
 MAX_STAMP: Final = 1 << 62
 KEYLESS: Final = "keyless"  # A node without a mesh key uses this as its key id.
@@ -108,7 +108,7 @@ class ListRecord(Struct, frozen=True):
     # These members must remove the deleted or replaced files. This is a snapshot of `ListTable.members`.
     members: Members = {}
     # These concurrent changes lost the conflict resolution to this one.
-    rivals: Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RIVALS)] = ()
+    rivals: Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_CONCURRENT_CHANGES)] = ()
     from_disk: Stamp = 0  # A user last agreed at this time that layers which do not fit in memory may run from disk.
 
     def __post_init__(self) -> None:

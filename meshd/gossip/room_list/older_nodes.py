@@ -12,23 +12,23 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from meshd.gossip.room_list.messages import MAX_AUTHORS, MAX_STAMP, Listing, ListRecord, NodeReport, member_id
-from meshd.gossip.room_list.table import ListTable, knowledge, latest, rank
+from meshd.gossip.room_list.table import ListTable, merge_vectors, rank, version_vector
 from meshd.vocabulary import NodeId
 
 
-class Told(Struct, frozen=True):
+class SentState(Struct, frozen=True):
     """The members and per-model version vectors that this node last sent to a node of an older release."""
 
     members: dict[str, int] = {}
     knew: dict[str, dict[str, int]] = {}
 
     @classmethod
-    def of(cls, table: ListTable) -> Told:
-        return cls(table.members, {record.model.name: knowledge(record) for record in table.records()})
+    def of(cls, table: ListTable) -> SentState:
+        return cls(table.members, {record.model.name: version_vector(record) for record in table.records()})
 
 
 def from_older(
-    table: ListTable, records: Iterable[ListRecord], sender: NodeId, told: Mapping[NodeId, Told]
+    table: ListTable, records: Iterable[ListRecord], sender: NodeId, told: Mapping[NodeId, SentState]
 ) -> list[ListRecord]:
     """Convert an older node's records so that they can be merged.
 
@@ -37,12 +37,12 @@ def from_older(
     """
     completed = []
     for theirs in records:
-        heard = told.get(theirs.author) or told.get(sender) or told.get(table.author, Told())
+        heard = told.get(theirs.author) or told.get(sender) or told.get(table.author, SentState())
         completed.append(_from_older(theirs, table.get(theirs.model.name), heard, table.keys[0]))
     return completed
 
 
-def _from_older(theirs: ListRecord, ours: ListRecord | None, heard: Told, room: str) -> ListRecord:
+def _from_older(theirs: ListRecord, ours: ListRecord | None, heard: SentState, room: str) -> ListRecord:
     if ours is not None and rank(theirs) == rank(ours):
         return replace(ours, asked=theirs.asked, used=theirs.used)
     of_this_room = member_id(theirs.author) in heard.members
@@ -94,7 +94,7 @@ def _completed(record: ListRecord, room: str, knew: Mapping[str, int], members: 
         record,
         ran=min(record.stamp, record.asked),
         room=room,
-        knew=latest(knew, {member_id(record.author): record.stamp}, most=MAX_AUTHORS),
+        knew=merge_vectors(knew, {member_id(record.author): record.stamp}, most=MAX_AUTHORS),
         members=members if gives_up_files else {},
         rivals=(),
     )

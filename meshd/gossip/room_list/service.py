@@ -37,7 +37,7 @@ from meshd.gossip.room_list.messages import (
     member_id,
     with_kv_choices,
 )
-from meshd.gossip.room_list.older_nodes import Told
+from meshd.gossip.room_list.older_nodes import SentState
 from meshd.gossip.room_list.rotation import KeyHistory
 from meshd.gossip.room_list.table import ListTable
 from meshd.links.identity.mesh_key import KeyRing
@@ -53,10 +53,10 @@ JOINED_FILE: Final = "room-joined"
 """The marker file by which `meshd join` tells the node that its new key belongs to another room."""
 POLL_S: Final = 0.5
 MAX_OLDER_NODES: Final = 64
-_WORDS: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing.DELETED: "is deleted from"}
+_LISTING_PHRASES: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing.DELETED: "is deleted from"}
 
 
-class OwnPart(Struct):
+class LocalListState(Struct):
     """This node's local state for the model list, such as its stopped models, which is saved but not replicated."""
 
     stopped: dict[str, int] = {}  # This maps each locally unloaded model to its ``asked`` timestamp at the time.
@@ -71,7 +71,7 @@ class OwnPart(Struct):
     keys_held: list[str] = []  # These are the ids of all mesh keys that this device has used with this list.
     rekeyed: bool = False  # The mesh keys have changed since the last sync with a peer.
     key_history: KeyHistory = msgspec.field(default_factory=KeyHistory)
-    told: dict[NodeId, Told] = {}  # This is the state last sent to each node of an older release.
+    told: dict[NodeId, SentState] = {}  # This is the state last sent to each node of an older release.
     deferred: list[str] = []  # These models will be deleted when the store's disk is available again.
     kv_setting: KvChoice | None = None  # This is ``--kv-type``, timestamped at the first startup that used the value.
     kv_models: str = ""  # This is the value of ``--model`` when ``kv_setting`` was recorded.
@@ -124,7 +124,7 @@ class SavedList(Struct, frozen=True):
     """The model list as it is saved in the state folder."""
 
     records: ListRecords = ()
-    own: OwnPart = msgspec.field(default_factory=OwnPart)
+    own: LocalListState = msgspec.field(default_factory=LocalListState)
     members: Members = {}
     kv_types: KvChoices = {}
     settings: SettingsByDigest = {}
@@ -376,7 +376,7 @@ class ListService:
     def _note_told(self, peer: NodeId, *, older: bool) -> None:
         told = {node: each for node, each in self.own.told.items() if node != peer}
         if older:
-            told[peer] = Told.of(self.table)
+            told[peer] = SentState.of(self.table)
         self.own.told = dict(list(told.items())[-MAX_OLDER_NODES:])
 
     def _log_change(self, old: ListRecord | None, new: ListRecord | None) -> None:
@@ -385,7 +385,7 @@ class ListService:
         name, digest = new.model.name, new.model.digest
         if old is not None and old.listing is new.listing and old.model.digest == digest:
             return
-        text = f"{name} ({digest[:8]}) {_WORDS[new.listing]} the model list"
+        text = f"{name} ({digest[:8]}) {_LISTING_PHRASES[new.listing]} the model list"
         self._log.emit("list", text=text, model=name, digest=digest, listed=new.listed)
 
     def _to_save(self) -> tuple[int, bytes]:
@@ -395,7 +395,7 @@ class ListService:
         current = self._to_save()
         if current != self._saved:
             self._saved = current
-            own = msgspec.json.decode(current[1], type=OwnPart)  # The writer thread gets its own copy.
+            own = msgspec.json.decode(current[1], type=LocalListState)  # The writer thread gets its own copy.
             settings = self.table.settings
             saved = SavedList(self.table.records(), own, self.table.members, kv_choices_of(settings), settings)
             await self.saver.save(partial(write, self._state, saved))
@@ -420,5 +420,5 @@ def _restore(saved: SavedList, self_id: NodeId, keys: tuple[str, ...]) -> ListTa
     else:  # An older release saved this list, so peers know its author by node id.
         table = ListTable(self_id, keys)
         older_nodes.migrate(table, saved.records)
-        saved.own.told = {self_id: Told.of(table)}
+        saved.own.told = {self_id: SentState.of(table)}
     return table

@@ -19,10 +19,10 @@ from meshd.errors import Conflict
 from meshd.gossip.room_list.messages import (
     KEYLESS,
     MAX_AUTHORS,
+    MAX_CONCURRENT_CHANGES,
     MAX_LISTED,
     MAX_MEMBERS,
     MAX_RECORDS,
-    MAX_RIVALS,
     MAX_STAMP,
     ListEntry,
     Listing,
@@ -145,7 +145,9 @@ class ListTable:
 
     def _signed(self, record: ListRecord) -> ListRecord:
         old = self._records.get(record.model.name)
-        knew = latest(knowledge(old) if old else {}, {member_id(self.author): record.stamp}, most=MAX_AUTHORS)
+        knew = merge_vectors(
+            version_vector(old) if old else {}, {member_id(self.author): record.stamp}, most=MAX_AUTHORS
+        )
         return replace(record, author=self.author, room=self.keys[0], knew=knew)
 
     def ask(self, name: str, wall: int, *, run: bool = False, from_disk: bool = False) -> None:
@@ -208,7 +210,7 @@ class ListTable:
     def meet(self, members: Mapping[str, int]) -> None:
         """Merge a peer's members into those that this table knows."""
         before = self.members
-        self.members = latest(before, members, most=MAX_MEMBERS)
+        self.members = merge_vectors(before, members, most=MAX_MEMBERS)
         self.version += self.members != before
 
     def merge_settings(self, settings: Mapping[str, ModelSettings]) -> None:
@@ -225,9 +227,9 @@ class ListTable:
             name = theirs.model.name
             ours = self._records.get(name)
             if ours != theirs:
-                merged = self._records[name] = _joined(ours or theirs, theirs)
+                merged = self._records[name] = _merge_records(ours or theirs, theirs)
                 if (displaced := self._displaced(ours or merged, merged)) is not None:
-                    self._records[name] = _joined(merged, self._restated(displaced))
+                    self._records[name] = _merge_records(merged, self._restated(displaced))
         if len(self._records) > MAX_RECORDS:
             kept = sorted(self._records.values(), key=lambda record: (record.listed, rank(record)))[-MAX_RECORDS:]
             self._records = {record.model.name: record for record in kept}
@@ -243,15 +245,17 @@ class ListTable:
         return own[0] if own[0].listed and own[0].room in self.keys else None
 
 
-def _joined(ours: ListRecord, theirs: ListRecord) -> ListRecord:
+def _merge_records(ours: ListRecord, theirs: ListRecord) -> ListRecord:
     """Merge two records of one model name into the winning change, with the concurrent changes as its rivals."""
     changes: dict[tuple[int, bytes], ListRecord] = {}
     for change in (ours, *ours.rivals, theirs, *theirs.rivals):
         # Two copies of one change differ if an older node relayed one and dropped its newer fields.
         twin = changes.get(rank(change), change)
-        knew = latest(twin.knew, change.knew, most=MAX_AUTHORS)
-        members = latest(twin.members, change.members, most=MAX_MEMBERS)
-        changes[rank(change)] = replace(_word(change), room=max(twin.room, change.room), knew=knew, members=members)
+        knew = merge_vectors(twin.knew, change.knew, most=MAX_AUTHORS)
+        members = merge_vectors(twin.members, change.members, most=MAX_MEMBERS)
+        changes[rank(change)] = replace(
+            _base_record(change), room=max(twin.room, change.room), knew=knew, members=members
+        )
     current: list[ListRecord] = []
     for _, change in sorted(changes.items(), reverse=True):
         if not any(later.knew.get(member_id(change.author), -1) >= change.stamp for later in current):
@@ -266,25 +270,27 @@ def _joined(ours: ListRecord, theirs: ListRecord) -> ListRecord:
     used = max(ours.used, theirs.used)
     ran = max(ours.ran, theirs.ran)
     from_disk = max(ours.from_disk, theirs.from_disk)
-    return replace(winner, asked=asked, used=used, ran=ran, from_disk=from_disk, rivals=tuple(rivals[:MAX_RIVALS]))
+    return replace(
+        winner, asked=asked, used=used, ran=ran, from_disk=from_disk, rivals=tuple(rivals[:MAX_CONCURRENT_CHANGES])
+    )
 
 
 def rank(record: ListRecord) -> tuple[int, bytes]:
     """Return a key that totally orders records, even those of cloned nodes. All releases use the same order."""
-    return record.stamp, pack(_word(record))
+    return record.stamp, pack(_base_record(record))
 
 
-def _word(record: ListRecord) -> ListRecord:
+def _base_record(record: ListRecord) -> ListRecord:
     """Return a record reduced to the fields of the original change, which every version of meshd stores."""
     return ListRecord(record.model, record.listing, record.stamp, record.author, record.since, record.replaces)
 
 
-def knowledge(record: ListRecord) -> dict[str, int]:
+def version_vector(record: ListRecord) -> dict[str, int]:
     """Return the combined version vector of a record and its concurrent changes."""
-    return latest(record.knew, *(rival.knew for rival in record.rivals), most=MAX_AUTHORS)
+    return merge_vectors(record.knew, *(rival.knew for rival in record.rivals), most=MAX_AUTHORS)
 
 
-def latest(*vectors: Mapping[str, int], most: int) -> dict[str, int]:
+def merge_vectors(*vectors: Mapping[str, int], most: int) -> dict[str, int]:
     """Merge version vectors, keeping only the ``most`` newest entries."""
     joined: dict[str, int] = {}
     for vector in vectors:

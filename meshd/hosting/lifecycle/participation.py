@@ -36,7 +36,7 @@ class _FailedFetch:
 class Participation:
     """Tracks which listed models this node joins, declines or is to delete.
 
-    Names are those of the list. What must outlast a restart is kept in the list's `OwnPart`.
+    Names are those of the list. What must outlast a restart is kept in the list's `LocalListState`.
     """
 
     def __init__(self, config: Config, model_list: ListService, hosts: HostTable) -> None:

@@ -14,7 +14,7 @@ from msgspec import UNSET, structs
 from meshd.chain.context import best_route, context_with_q8
 from meshd.chain.routing.gone import gone_holders, gone_report
 from meshd.chain.routing.splits import can_split
-from meshd.directory import Directory, Member, trial_share
+from meshd.directory import Directory, Member, trial_progress
 from meshd.hosting.hosted_model import HostedModel, NodeFacts
 from meshd.hosting.reports import spare_report
 from meshd.hosting.reports.hive import Hive, hive_of, present_members, room_digest, view_of
@@ -55,7 +55,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
     present = present_members(directory.focused(hive.digest))
     serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
     left_out = facts.left_out(hive.digest)
-    trial = trial_share(serving, hive.digest)
+    trial = trial_progress(serving, hive.digest)
     loads = _coming(serving)
 
     def name(member: Member) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
 
-from meshd.directory import Member, trial_share
+from meshd.directory import Member, trial_progress
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.reports.hive import Hive, known_models
@@ -51,7 +51,7 @@ class FirstAnswers:
             return None
         directory = self._node.directory().focused(hive.digest)
         layer_bytes = size_bytes // hive.num_layers
-        trial = trial_share(directory.members.values(), hive.digest)
+        trial = trial_progress(directory.members.values(), hive.digest)
         soonest: dict[int, float] = {}
         for member in working(directory):
             if (load := self._load_of(member, hive, layer_bytes)) is None:

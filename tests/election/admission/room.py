@@ -14,7 +14,7 @@ from meshd.directory import Directory, Member, Roster
 from meshd.election.admission.book import VerdictBook
 from meshd.election.admission.probe_server import ProbeServer
 from meshd.election.admission.prober import Prober
-from meshd.election.admission.qspec import Expected, RehearsalModel
+from meshd.election.admission.qspec import Expected, SyntheticReference
 from meshd.errors import MeshdError, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, Digests, HashArithmetic
@@ -94,7 +94,7 @@ class RoomNode:
     node_id: NodeId
     engine: Engine | None = None
     epoch: int = 1
-    expected: Expected | None = field(default_factory=lambda: RehearsalModel(SPEC.num_layers, 0))
+    expected: Expected | None = field(default_factory=lambda: SyntheticReference(SPEC.num_layers, 0))
     events: list[tuple[str, Mapping[str, Any]]] = field(default_factory=list)
     entered: bool = True
     claimed_generation: int | None = None  # what an advert that is late says

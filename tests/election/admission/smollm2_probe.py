@@ -10,8 +10,8 @@ import trio
 
 from meshd.election.admission.book import Subject
 from meshd.election.admission.expectations import recorded_model
-from meshd.election.admission.probe_server import sit
-from meshd.election.admission.prober import judged, request_for
+from meshd.election.admission.probe_server import run_probe
+from meshd.election.admission.prober import evaluate_probe, request_for
 from meshd.election.admission.qspec import Judgement, PromptOutcome, RecordedModel, judge
 from meshd.inference.tolerance import PROMPTS
 from meshd.inference.worker.record_qspec import record
@@ -34,7 +34,7 @@ def probe(engine: StageEngine, expected: RecordedModel, seed: int) -> Judgement:
     """One probe, judged as a peer would."""
     info = engine.info
     cases = expected.cases(info.layers, info.dtype, Random(seed))
-    return judged(_answer(engine, cases), cases, expected, info.dtype, info.kv_type)
+    return evaluate_probe(_answer(engine, cases), cases, expected, info.dtype, info.kv_type)
 
 
 def every_choice(engine: StageEngine, expected: RecordedModel) -> list[Judgement]:
@@ -53,4 +53,4 @@ def every_choice(engine: StageEngine, expected: RecordedModel) -> list[Judgement
 def _answer(engine, cases):
     info = engine.info
     subject = Subject(NodeId("a" * 32), 1, info.generation, info.layers, info.spec.digest)
-    return trio.run(sit, engine, request_for(subject, cases))
+    return trio.run(run_probe, engine, request_for(subject, cases))

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from meshd.election.admission.book import (
-    MAX_OUT,
+    MAX_IN_FLIGHT,
     NEVER,
     OVERDUE_S,
-    PROBE_S,
+    PROBE_GRACE_S,
     ProbeGate,
     Subject,
     VerdictBook,
@@ -91,11 +91,11 @@ def test_one_probe_at_a_time_and_newcomers_first() -> None:
 
 def test_a_silent_peer_holds_up_the_others_for_a_moment_only() -> None:
     book = book_of(*(peer(i) for i in range(2, 13)))
-    silent = [probe(book, i * OVERDUE_S) for i in range(MAX_OUT)]
-    assert len(set(silent)) == MAX_OUT
-    full = MAX_OUT * OVERDUE_S
+    silent = [probe(book, i * OVERDUE_S) for i in range(MAX_IN_FLIGHT)]
+    assert len(set(silent)) == MAX_IN_FLIGHT
+    full = MAX_IN_FLIGHT * OVERDUE_S
     assert book.next_probe("d", full) is None, "so many and no more"
-    assert book.deadline("d") == PROBE_S, "until the first is given up"
+    assert book.deadline("d") == PROBE_GRACE_S, "until the first is given up"
     assert book.passed(silent[3]), "late is not wrong"
     other = probe(book, full)
     assert other not in silent
@@ -144,10 +144,10 @@ def test_a_probe_that_could_not_be_made_is_no_verdict_and_is_tried_again_soon() 
 def test_a_probe_whose_task_died_is_given_up() -> None:
     book = book_of(peer())
     lost = probe(book)
-    assert book.deadline("d") == PROBE_S
-    again = probe(book, PROBE_S)
+    assert book.deadline("d") == PROBE_GRACE_S
+    again = probe(book, PROBE_GRACE_S)
     assert again == lost
-    book.observe([peer()], 3 * PROBE_S)
+    book.observe([peer()], 3 * PROBE_GRACE_S)
     assert not book.passed(again), "too late"
 
 
@@ -196,7 +196,7 @@ def test_a_node_is_probed_by_one_peer_at_a_time() -> None:
     assert not gate.enter(node(3), 2.0)
     gate.leave(node(2))
     assert gate.enter(node(3), 2.0)
-    assert gate.enter(node(4), 2.0 + PROBE_S), "a place not left in time is free"
+    assert gate.enter(node(4), 2.0 + PROBE_GRACE_S), "a place not left in time is free"
 
 
 def test_subjects_sort() -> None:

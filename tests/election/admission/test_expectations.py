@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from meshd.election.admission.expectations import TRIAL_STALL_S, Expectations
-from meshd.election.admission.qspec import RecordedModel, RehearsalModel
+from meshd.election.admission.qspec import RecordedModel, SyntheticReference
 from meshd.errors import BadTensor, ModelNotFound
 from meshd.inference.engines import EngineKind
 from meshd.inference.served import ServedModel
@@ -58,7 +58,7 @@ def test_the_rehearsal_model_is_computed(tmp_path: Path) -> None:
 
     served = LocalModel(SPEC, rehearsal=MODEL)
     expected = trio.run(Expectations(ModelStore.under(tmp_path), ServedModel(served), nobody, print), SPEC.digest)
-    assert isinstance(expected, RehearsalModel)
+    assert isinstance(expected, SyntheticReference)
 
 
 def test_the_stores_own_is_read_once(stored: StoredModel) -> None:

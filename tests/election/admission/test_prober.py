@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.election.admission.qspec import Expected, RehearsalModel
+from meshd.election.admission.qspec import Expected, SyntheticReference
 from meshd.errors import BadTensor
 from meshd.inference.hash_engine.arithmetic import HashArithmetic
 from meshd.inference.hash_engine.engine import HashEngine
@@ -249,4 +249,4 @@ def test_the_rehearsal_model_has_one_dtype() -> None:
     from random import Random
 
     with pytest.raises(BadTensor):
-        RehearsalModel(4, 0).cases(LayerRange(0, 4), "bf16", Random(1))
+        SyntheticReference(4, 0).cases(LayerRange(0, 4), "bf16", Random(1))

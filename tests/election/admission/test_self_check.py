@@ -11,9 +11,9 @@ import trio
 import trio.testing
 
 from meshd.election.admission.expectations import Expectations
-from meshd.election.admission.probe_server import sit
-from meshd.election.admission.qspec import RehearsalModel
-from meshd.election.admission.self_check import LateProofs, ProvingLoader
+from meshd.election.admission.probe_server import run_probe
+from meshd.election.admission.qspec import SyntheticReference
+from meshd.election.admission.self_check import DeferredSelfChecks, VerifyingLoader
 from meshd.errors import EngineFailed, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine.arithmetic import HashArithmetic
@@ -41,7 +41,7 @@ class Node:
         self._stage = stage
         model = LocalModel(SPEC, rehearsal=MODEL) if served else None
         expectations = Expectations(ModelStore.under(state), ServedModel(model), self.bring, self.log.append)
-        self._load = ProvingLoader(
+        self._load = VerifyingLoader(
             self.make, ME, expectations, enabled=enabled, rng=Random(1), log=self.log.append, passed=PassedChecks(state)
         )
 
@@ -133,7 +133,7 @@ def test_a_probe_that_was_passed_is_left_out_for_a_week(tmp_path: Path, monkeypa
 
     async def counted(*arguments):
         sittings.append(arguments)
-        return await sit(*arguments)
+        return await run_probe(*arguments)
 
     async def scenario() -> None:
         for _ in range(2):
@@ -153,9 +153,9 @@ def test_a_large_qspec_is_waited_for(tmp_path: Path) -> None:
 
     async def from_a_neighbour(_digest):
         await trio.sleep(500.0)
-        return RehearsalModel(MODEL.num_layers, MODEL.seed)
+        return SyntheticReference(MODEL.num_layers, MODEL.seed)
 
-    load = ProvingLoader(
+    load = VerifyingLoader(
         node.make, ME, from_a_neighbour, enabled=True, rng=Random(1), log=node.log.append, transfer_s=600.0
     )
     with pytest.raises(EngineFailed, match="wrongly"):
@@ -181,15 +181,15 @@ class OnTrial:
         self.records_here = records_here
         self.refusal = ""
         self._ended = trio.Event()
-        self.late = LateProofs(lambda _layers, fault: self.node.log.append(fault))
+        self.late = DeferredSelfChecks(lambda _layers, fault: self.node.log.append(fault))
         wiring = {"enabled": True, "rng": Random(1), "log": lambda _text: None, "trial": self, "later": self.late}
-        self._load = ProvingLoader(self.node.make, ME, self._expected, **wiring)
+        self._load = VerifyingLoader(self.node.make, ME, self._expected, **wiring)
 
     async def _expected(self, _digest):
         await trio.lowlevel.checkpoint()
         if self.refusal or not self._ended.is_set():
             raise ModelNotFound("the model's trial run is under way")
-        return RehearsalModel(MODEL.num_layers, MODEL.seed)
+        return SyntheticReference(MODEL.num_layers, MODEL.seed)
 
     async def await_trial(self, progress):
         progress(0.5)

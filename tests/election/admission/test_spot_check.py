@@ -19,7 +19,7 @@ IDS = list(b"The capital of France is")
 
 @pytest.fixture(autouse=True)
 def every_prefill(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spot_check, "SHARE", 1.0)
+    monkeypatch.setattr(spot_check, "SAMPLE_RATE", 1.0)
 
 
 def checker(room: Room, entry: RoomNode, *, seed: int = 1) -> SpotChecker:
@@ -138,7 +138,7 @@ def test_about_one_in_a_hundred_is_checked_and_a_full_queue_drops(monkeypatch: p
     async def scenario() -> None:
         async with room.running():
             spot = checker(room, entry)
-            monkeypatch.setattr(spot_check, "SHARE", 0.01)
+            monkeypatch.setattr(spot_check, "SAMPLE_RATE", 0.01)
             drawn = 0
             for _ in range(10_000):
                 before = spot._put.statistics().current_buffer_used
@@ -148,7 +148,7 @@ def test_about_one_in_a_hundred_is_checked_and_a_full_queue_drops(monkeypatch: p
                     spot._take.receive_nowait()
             assert 60 < drawn < 140
             eager = checker(room, entry)
-            monkeypatch.setattr(spot_check, "SHARE", 1.0)
+            monkeypatch.setattr(spot_check, "SAMPLE_RATE", 1.0)
             for _ in range(100):
                 eager.consider(IDS, route_over(entry))
             assert eager._put.statistics().current_buffer_used == 2

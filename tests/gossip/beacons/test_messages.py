@@ -10,7 +10,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.gossip.beacons.counter import BLOCK, BeaconCounter
+from meshd.gossip.beacons.counter import RESERVATION_SIZE, BeaconCounter
 from meshd.gossip.beacons.messages import MAX_LINE_BYTES, Beacon, BeaconCodec, BeaconLines, line_of
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.links.identity.sealed import RejectedDatagram
@@ -110,7 +110,7 @@ def numbers(path, unix_s, count):
 
 
 def test_the_counter_rises_across_restarts_whatever_the_clock_says(tmp_path):
-    runs = [(0, 1), (0, BLOCK), (TODAY, BLOCK + 1), (0, 3), (1e12, 2), (TODAY, 2)]
+    runs = [(0, 1), (0, RESERVATION_SIZE), (TODAY, RESERVATION_SIZE + 1), (0, 3), (1e12, 2), (TODAY, 2)]
     drawn = [number for unix_s, count in runs for number in numbers(tmp_path / "counter", unix_s, count)]
     assert drawn == sorted(set(drawn))
     assert drawn[-1] < 2**32

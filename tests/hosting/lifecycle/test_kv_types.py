@@ -10,7 +10,7 @@ from meshd.chain.context import context_with_q8
 from meshd.directory import Directory, Member, Roster
 from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
 from meshd.gossip.room_list.messages import KvChoice, ModelSettings, Setting, kv_choices_of, with_kv_choices
-from meshd.gossip.room_list.service import OwnPart
+from meshd.gossip.room_list.service import LocalListState
 from meshd.gossip.room_list.table import ListTable
 from meshd.hosting.lifecycle.kv_change import FINISH_S, UNCLAIMED_S, KvChange, Retirement, retirement
 from meshd.models.gguf.architectures import why_no_q8
@@ -71,7 +71,7 @@ def test_a_later_versions_record_is_read_and_its_kv_type_passed_on():
 
 
 def test_a_setting_is_a_new_choice_only_when_it_has_changed():
-    own = OwnPart()
+    own = LocalListState()
     starts = [(1, Q8, "m"), (2, Q8, "m"), (3, F16, "m"), (4, F16, "other")]
     assert [own.note_kv_setting(Setting(at, kv_type), model).stamp for at, kv_type, model in starts] == [1, 1, 3, 4]
     assert own.kv_setting == KvChoice(4, q8=False)

@@ -100,7 +100,7 @@ def test_the_store_of_an_earlier_version_is_missed_at_the_first_start(tmp_path):
     (root / MARK_FILE).unlink()
     (tmp_path / "meshd.toml").write_text(f"models_dir = '{root}'")
     (tmp_path / STORE_FILE).write_bytes(os.fsencode(root))
-    room_list.write(tmp_path, room_list.SavedList(own=room_list.OwnPart(digests=ModelStore(root).digests())))
+    room_list.write(tmp_path, room_list.SavedList(own=room_list.LocalListState(digests=ModelStore(root).digests())))
     with unplugged(root):
         follow_the_advice(tmp_path)
         assert background.store(tmp_path).names() == []

@@ -13,7 +13,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.chain.request import GenerationRequest
 from meshd.cli.local_room import LocalRoom
 from meshd.election.admission.expectations import recorded_model
-from meshd.election.admission.self_check import ProvingLoader  # after the check for the extra
+from meshd.election.admission.self_check import VerifyingLoader  # after the check for the extra
 from meshd.inference.engine import Sampling
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.record_qspec import record
@@ -118,7 +118,7 @@ def test_an_architecture_is_proven_and_gives_the_librarys_tokens_through_a_kill(
 
     async def main():
         async with trio.open_nursery() as nursery:
-            load = ProvingLoader(
+            load = VerifyingLoader(
                 partial(spawn, nursery), "0" * 32, expected, enabled=True, rng=Random(1), log=pytest.fail
             )
             engines = [

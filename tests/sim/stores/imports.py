@@ -175,7 +175,7 @@ async def _disturb(device: ProvingDevice, rng: Random) -> None:
 
 def play_seed(seed: int) -> World:
     """Run one random sequence. Retries come sooner than in a real node, because each virtual second costs CPU time."""
-    pauses = [(expectations, "ASK_AGAIN_S"), (expectations, "RECHECK_S"), (self_check, "RETRY_S")]
+    pauses = [(expectations, "FETCH_RETRY_S"), (expectations, "RECHECK_S"), (self_check, "RETRY_S")]
     with simulated_imports(), contextlib.ExitStack() as stack:
         for module, name in (*pauses, (trial_run, "DISK_FULL_PAUSE_S")):
             stack.enter_context(mock.patch.object(module, name, getattr(module, name) / _SPEED_UP))

@@ -233,7 +233,7 @@ def simulated_imports() -> Iterator[None]:
         "meshd.cli.pulling.eviction.evict_for": lambda *_: None,
         "meshd.cli.shared.background.settings": lambda _: DEVICE.get().config,
         "meshd.election.admission.trial_run.run_job": _run_recorder,
-        "meshd.election.admission.self_check.ProvingLoader._probe": _probe,
+        "meshd.election.admission.self_check.VerifyingLoader._probe": _probe,
     }
     with contextlib.ExitStack() as stack:
         for target, replacement in replacements.items():
