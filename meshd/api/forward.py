@@ -34,7 +34,7 @@ from meshd.api.journal import ALL_NOTES_BYTES, Journal, JournalKeeper, Recorder
 from meshd.api.parsing.parameters import SUPPORTED_PARAMETERS
 from meshd.api.resume import EntriesLost
 from meshd.chain.entry.request_clock import PAUSED_S
-from meshd.chain.recovery import SILENCE_S
+from meshd.chain.recovery import SILENCE_TIMEOUT_S
 from meshd.chain.routing.black_holes import black_hole_among
 from meshd.directory import Directory, Member
 from meshd.errors import (
@@ -206,7 +206,7 @@ def _lost_entries(directory: Directory, lost: Collection[NodeId]) -> list[Member
 def _note_failure(hope: Hope, entry: NodeId, error: MeshdError, *, heard_s: float) -> None:
     """Record the failure of an entry that had been heard at work on the request for ``heard_s``."""
     if isinstance(error, LinkLost):
-        hope.lost(entry, trio.current_time(), anew=heard_s > SILENCE_S)
+        hope.lost(entry, trio.current_time(), anew=heard_s > SILENCE_TIMEOUT_S)
     else:
         hope.give_up(entry)
 
@@ -358,14 +358,14 @@ async def _next(link: Link, stream: Stream) -> Message | None:
     """Return a stream's next message, or raise LinkLost when the peer goes silent. A pause of this process does not count."""
     since = trio.current_time()
     while True:
-        silent_at = max(since, link.last_heard) + SILENCE_S
+        silent_at = max(since, link.last_heard) + SILENCE_TIMEOUT_S
         with trio.move_on_at(silent_at):
             return await stream.receive()
         now = trio.current_time()
         if now > silent_at + PAUSED_S:
             since = now
-        elif link.last_heard + SILENCE_S <= now:
-            raise LinkLost(f"{link.peer[:8]} has been silent for {SILENCE_S:g} s")
+        elif link.last_heard + SILENCE_TIMEOUT_S <= now:
+            raise LinkLost(f"{link.peer[:8]} has been silent for {SILENCE_TIMEOUT_S:g} s")
 
 
 # --- the entry's side -------------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """The context length that a room announces for a model: the most that its best route holds when idle.
 
 Clients discard their history when a prompt is too long, so a temporary shortage must not shorten the context. The
-length is therefore kept for `HOLD_S` after a node of that route disappears. This module is pure, and times are
+length is therefore kept for `CONTEXT_HOLD_S` after a node of that route disappears. This module is pure, and times are
 monotonic seconds.
 """
 
@@ -18,9 +18,9 @@ from meshd.planning.node_memory import released_tokens
 from meshd.status import coverage
 from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, NodeStatus
 
-SHORT_TOKENS: Final = 32_768  # A shorter context is too small for documents and coding agents.
+SHORT_CONTEXT_TOKENS: Final = 32_768  # A shorter context is too small for documents and coding agents.
 # The context length is kept this long after a node disappears, so the node can restart and load its layers.
-HOLD_S: Final = 120.0
+CONTEXT_HOLD_S: Final = 120.0
 
 
 def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[NodeId]]:
@@ -38,7 +38,7 @@ def context_with_q8(directory: Directory, spec: ModelSpec) -> int:
     Returns 0 unless the context is currently short and q8 would make it longer.
     """
     tokens = best_route(directory, spec)[0]
-    if not 0 < tokens < min(spec.context, SHORT_TOKENS) or spec.dtype not in GGUF or kv_type_of(spec) == Q8:
+    if not 0 < tokens < min(spec.context, SHORT_CONTEXT_TOKENS) or spec.dtype not in GGUF or kv_type_of(spec) == Q8:
         return 0
     in_q8 = with_kv_type(spec, Q8)
 
@@ -118,7 +118,7 @@ class AnnouncedContext:
         reloading = tokens and any(member and member.advert.offer.layers is None for member in members)
         if tokens < self._tokens and (gone or reloading):
             self._short_since = now if self._short_since is None else self._short_since
-            if now < self._short_since + HOLD_S:
+            if now < self._short_since + CONTEXT_HOLD_S:
                 return True
         else:
             self._short_since = None

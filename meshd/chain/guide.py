@@ -18,7 +18,7 @@ from meshd.errors import BadFrame
 from meshd.inference.engine import Constraint
 from meshd.links.codec import Position, TokenId, pack, unpack_untrusted
 
-_MARK: Final = (1 << 31) - 1  # This id is in no vocabulary, so it can mark a history that ends with a guide.
+_GUIDE_SENTINEL: Final = (1 << 31) - 1  # This id is in no vocabulary, so it can mark a history that ends with a guide.
 
 
 class Guide(Struct, frozen=True, array_like=True):
@@ -51,12 +51,12 @@ class Guide(Struct, frozen=True, array_like=True):
         words = bytearray(len(padded) // 3 * 4)
         for at in range(3):
             words[at::4] = padded[at::3]
-        return bytes(words) + len(data).to_bytes(4, "little") + _MARK.to_bytes(4, "little")
+        return bytes(words) + len(data).to_bytes(4, "little") + _GUIDE_SENTINEL.to_bytes(4, "little")
 
 
 def split_history_untrusted(history: bytes) -> tuple[bytes, Guide | None]:
     """Split a step's history into its token ids and the appended guide, if any."""
-    if int.from_bytes(history[-4:], "little") != _MARK:
+    if int.from_bytes(history[-4:], "little") != _GUIDE_SENTINEL:
         return history, None
     size = int.from_bytes(history[-8:-4], "little")
     start = len(history) - 8 - (size + 2) // 3 * 4

@@ -57,13 +57,13 @@ MAX_HOPS: Final = 32
 MAX_STANDBYS: Final = 8
 MAX_ROWS: Final = 4096  # One message carries at most this many token positions.
 MAX_CHOICES: Final = 64
-MAX_GUESS: Final = 32  # A request has at most this many draft tokens in flight.
-MAX_DETAIL: Final = 200
+MAX_DRAFTS_IN_FLIGHT: Final = 32  # A request has at most this many draft tokens in flight.
+MAX_DETAIL_CHARS: Final = 200
 MAX_PLAN_BYTES: Final = 8 << 10
-PLANS_KEPT: Final = 128  # The cache of decoded plans (2 kB each) covers twice a node's default session limit.
+PLAN_CACHE_SIZE: Final = 128  # The cache of decoded plans (2 kB each) covers twice a node's default session limit.
 
 _Name = Annotated[str, Meta(max_length=128)]
-_Guess = Annotated[tuple[TokenId, ...], Meta(max_length=MAX_GUESS)]
+_Guess = Annotated[tuple[TokenId, ...], Meta(max_length=MAX_DRAFTS_IN_FLIGHT)]
 _Rank = Annotated[int, Meta(ge=0, lt=1 << 62)]
 _FlatHop = tuple[HexNodeId, int, int, Count]  # The items are the node, first layer, end layer and engine generation.
 _FlatRoute = Annotated[list[Any], Meta(min_length=1, max_length=MAX_HOPS)]
@@ -115,7 +115,7 @@ class Plan(Struct, frozen=True, dict=True):
         return pack({**fields, "route": [_flat(hop) for hop in self.route]})
 
 
-@lru_cache(PLANS_KEPT)
+@lru_cache(PLAN_CACHE_SIZE)
 def plan_untrusted(raw: bytes) -> Plan:
     """Decode a plan whose route leads from the sender's layers to the end of the model without a gap."""
     fields = unpack_untrusted(raw, dict[str, Any])
@@ -345,7 +345,7 @@ class Reply(_OfAttempt, frozen=True):
         return structs.replace(self, trail=_short(self.trail))
 
 
-def guesses_held(guess: tuple[int, ...], choices: tuple[Choice, ...]) -> bool:
+def drafts_accepted(guess: tuple[int, ...], choices: tuple[Choice, ...]) -> bool:
     """Return whether all of a step's draft tokens match the tokens that were sampled for their positions."""
     return all(choice.token == token for choice, token in zip(reversed(choices[:-1]), reversed(guess), strict=False))
 
@@ -392,11 +392,11 @@ class Lost(_OfAttempt, frozen=True):
     node: HexNodeId
     layers: LayerRange
     why: LossReason
-    detail: Annotated[str, Meta(max_length=MAX_DETAIL)] = ""
+    detail: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""
     passing: bool = False
 
     def to_wire(self) -> object:
-        return structs.replace(self, detail=clip(self.detail[:MAX_DETAIL]))
+        return structs.replace(self, detail=clip(self.detail[:MAX_DETAIL_CHARS]))
 
 
 class Ask(_OfAttempt, frozen=True):

@@ -214,15 +214,15 @@ def _cover(
 # (`entry/hiccups.py`).
 
 PENALTY_S: Final = 30.0
-QUIET_S: Final = 0.45  # Silence this long means a missed PING, since a monitored node answers one every 0.25 s.
-SILENCE_S: Final = 1.5  # A node that is silent for this long is replaced.
+MISSED_PING_S: Final = 0.45  # Silence this long means a missed PING, since a monitored node answers one every 0.25 s.
+SILENCE_TIMEOUT_S: Final = 1.5  # A node that is silent for this long is replaced.
 
 Stamp = tuple[int, int]
 """A node's (epoch, generation) pair, which changes when the node or its engine restarts."""
 
 
 @dataclass(slots=True)
-class _Case:
+class _FailureRecord:
     why: LossReason | None  # None means that the node is only slow or draining.
     at: float
     stamp: Stamp | None
@@ -242,13 +242,13 @@ class NodeFailures:
 
     def __init__(self, stamp: Callable[[NodeId], Stamp | None]) -> None:
         self._stamp = stamp
-        self._cases: dict[NodeId, _Case] = {}
+        self._cases: dict[NodeId, _FailureRecord] = {}
 
     def add(self, node: NodeId, why: LossReason | None, now: float) -> None:
         """Record that ``node`` was lost (``why``) or is slow (None)."""
         old, stamp = self._cases.get(node), self._stamp(node)
         times = old.times if old and old.stamp == stamp else 0
-        self._cases[node] = _Case(why, now, stamp, times + (why is not None))
+        self._cases[node] = _FailureRecord(why, now, stamp, times + (why is not None))
 
     def avoid(self, now: float) -> set[NodeId]:
         """Return the recently lost or slow nodes, which are used only if there are no others."""
@@ -323,7 +323,7 @@ class HopLiveness:
         """Return when a silent ``node`` counts as dead."""
         if node == self._self or node not in self._reached:
             return math.inf
-        return self._due(node) + SILENCE_S
+        return self._due(node) + SILENCE_TIMEOUT_S
 
     def reached(self, node: NodeId) -> bool:
         """Return whether this node is in direct contact with ``node``."""
@@ -331,7 +331,7 @@ class HopLiveness:
 
     def quiet(self, node: NodeId, now: float) -> bool:
         """True when a PING has gone unanswered."""
-        return node != self._self and node in self._heard and now >= self._due(node) + QUIET_S
+        return node != self._self and node in self._heard and now >= self._due(node) + MISSED_PING_S
 
     def unheard_since(self, node: NodeId, at: float) -> bool:
         """Return whether a directly connected node has sent nothing since ``at``."""
@@ -350,7 +350,7 @@ class HopLiveness:
 # 4. The lost node itself, after a broken link or a refusal: it may have restarted.
 # 5. Spares, unless a replica is only full. No hedge takes one: it is slower than any replica, and would be woken in vain.
 
-COPY_S: Final = 7.0
+REPLICATION_WAIT_S: Final = 7.0
 """A request stays on a spare for up to this long while its KV cache is replicated. The remainder is recomputed."""
 
 
@@ -471,7 +471,7 @@ class ReplacementPolicy:
         if self._memory_since is None:
             self._memory_since = now
         awaits_copy = any(self._replicas.awaits_copy(hop) for hop in found.route if hop not in route)
-        return None if awaits_copy and now < self._memory_since + COPY_S else found
+        return None if awaits_copy and now < self._memory_since + REPLICATION_WAIT_S else found
 
     def _reroute(
         self,

@@ -23,7 +23,7 @@ from meshd.chain.request import Events, GenerationRequest, NextTurn
 from meshd.chain.reuse.messages import Follow
 from meshd.chain.reuse.shared_prefill import SharedPrefills
 from meshd.chain.routing.planner import Planner
-from meshd.chain.routing.splits import Guessing
+from meshd.chain.routing.splits import DraftEstimate
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Roster
 from meshd.eventlog import EventLog
@@ -59,7 +59,7 @@ class ChainService:
         max_relayed: int = MAX_RELAYED,
         max_computing: int = MAX_RELAYED,
         drafts: Sequence[DraftSource] = (),
-        guessing: Callable[[], Guessing] = Guessing,
+        guessing: Callable[[], DraftEstimate] = DraftEstimate,
         reclaim: Callable[[int], bool] = lambda _tokens: False,
         planned_context: Callable[[], int] = lambda: 0,
     ) -> None:

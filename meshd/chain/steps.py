@@ -12,7 +12,19 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from meshd.chain.guide import Guide
-from meshd.chain.messages import MAX_CHOICES, MAX_GUESS, Fill, Need, Open, Phase, Plan, Progress, Reply, Step, Trace
+from meshd.chain.messages import (
+    MAX_CHOICES,
+    MAX_DRAFTS_IN_FLIGHT,
+    Fill,
+    Need,
+    Open,
+    Phase,
+    Plan,
+    Progress,
+    Reply,
+    Step,
+    Trace,
+)
 from meshd.chain.recovery import Swap
 from meshd.chain.relay.hop import fill_pieces
 from meshd.chain.request import GenerationRequest
@@ -25,9 +37,9 @@ from meshd.vocabulary import MB, Hop, LayerRange, NodeId, Route, SessionId
 LOCAL_USER: Final = "user "  # This prefix marks the tenant of a client without an API key.
 WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # At most this many prefill tokens are sent but not yet acknowledged.
 RESERVE_TOKENS: Final = 256  # A session's KV reservation grows by this many tokens at a time.
-_MOST_BLOCKS: Final = 4  # A single node's prefill chunk has at most this many blocks.
-_CHUNK_S: Final = 6.0  # A chunk must take much less time than `reuse.prefix_lookup.LONGEST_S`.
-_GPU_CHUNK_S: Final = 60.0  # Only a software-emulated GPU takes this long for a chunk.
+_MAX_CHUNK_BLOCKS: Final = 4  # A single node's prefill chunk has at most this many blocks.
+_MAX_CHUNK_S: Final = 6.0  # A chunk must take much less time than `reuse.prefix_lookup.MAX_LOOKUP_TIMEOUT_S`.
+_MAX_GPU_CHUNK_S: Final = 60.0  # Only a software-emulated GPU takes this long for a chunk.
 _CHUNK_BYTES: Final = 16 * MB  # This caps the hidden states that one chunk sends between two stages.
 # This caps the hidden states in flight, which may all queue up before the slowest stage or link.
 _WINDOW_BYTES: Final = 8 * _CHUNK_BYTES
@@ -51,7 +63,7 @@ def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_byt
     rows = GPU_PASS_ROWS
     while rows > block_rows:
         blocks = rows / block_rows
-        is_in_time = blocks * gpu_s <= _GPU_CHUNK_S and blocks * processor_s <= _CHUNK_S
+        is_in_time = blocks * gpu_s <= _MAX_GPU_CHUNK_S and blocks * processor_s <= _MAX_CHUNK_S
         if is_in_time and rows * row_bytes <= _CHUNK_BYTES:
             break
         rows //= 2
@@ -64,8 +76,8 @@ def lone_chunk_rows(block_rows: int, block_s: float) -> int:
     No other stage or standby is waiting, so a chunk can hold several blocks. A MoE model then reads its weights only
     once for all of them.
     """
-    blocks = int(_CHUNK_S / block_s) if block_s > 0.0 else 1
-    return block_rows * min(max(blocks, 1), _MOST_BLOCKS)
+    blocks = int(_MAX_CHUNK_S / block_s) if block_s > 0.0 else 1
+    return block_rows * min(max(blocks, 1), _MAX_CHUNK_BLOCKS)
 
 
 @dataclass(slots=True)
@@ -343,7 +355,7 @@ class StepBuilder:
         assumed = () if n else guess[: start - final + 1]
         if guess:
             self._guessed = range(self._guessed.start or len(self.ids), max(self._guessed.stop, start + len(ids)))
-        doubted = max(self._guessed.start, final - MAX_GUESS)
+        doubted = max(self._guessed.start, final - MAX_DRAFTS_IN_FLIGHT)
         targets = tuple(self.ids[start + 1 : min(start + n + 1, self.prompt_len)]) if self.scoring else ()
         emit += len(targets)
         guide = None

@@ -28,14 +28,14 @@ from meshd.links.interface import LinkReplaced, Links, Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
 BULK_ROWS: Final = 16  # Messages with more token positions than this use the bulk connection.
-OUTBOX: Final = 128
-LOCAL: Final = 4096
+OUTBOX_CAPACITY: Final = 128
+LOOPBACK_CAPACITY: Final = 4096
 _WITH_ROWS: Final = (Step, Fill)
 
 Deliver = Callable[[NodeId, ChainMessage], None]
 Report = Callable[[SessionId, NodeId, LossReason, int | None], None]
 Reconnected = Callable[[SessionId, NodeId], None]
-_Place = tuple[SessionId, NodeId, bool]
+_StreamKey = tuple[SessionId, NodeId, bool]
 _Rows = tuple[str, int, int]  # The items are a message's kind, its attempt, and a token position.
 
 
@@ -44,7 +44,7 @@ class _Outbox:
 
     def __init__(self, stream: Stream | None = None) -> None:
         self.stream = stream
-        self.put, self.take = trio.open_memory_channel[ChainMessage](OUTBOX)
+        self.put, self.take = trio.open_memory_channel[ChainMessage](OUTBOX_CAPACITY)
         self.waiting = 0  # This counts the messages that are queued but not yet sent.
         self.attempt: int | None = None
         self.sequel: _Rows | None = None  # This identifies the message that would continue the last bulk message.
@@ -71,7 +71,7 @@ class SessionStreams:
         self._deliver = deliver
         self._lost = lost
         self._reconnected = reconnected
-        self._outboxes: dict[_Place, _Outbox] = {}
+        self._outboxes: dict[_StreamKey, _Outbox] = {}
         self._inbound: dict[SessionId, set[trio.CancelScope]] = {}
         self._local: deque[ChainMessage] = deque()  # This queue holds the messages that the node sends to itself.
         self._local_waits = trio.lowlevel.ParkingLot()  # `run` waits here while the loopback queue is empty.
@@ -115,7 +115,7 @@ class SessionStreams:
             outbox = self._outboxes[place] = _Outbox()
             self._start(place, outbox)
         if bulk and isinstance(message, _WITH_ROWS):
-            outbox.sequel = _sequel(message)
+            outbox.sequel = _continuation(message)
         if outbox.offer(message):
             return
         try:
@@ -162,12 +162,12 @@ class SessionStreams:
         outbox = self._outboxes.get((message.session, to, True))
         return outbox is not None and outbox.sequel == (message.KIND, message.attempt, message.start)
 
-    def _start(self, place: _Place, outbox: _Outbox) -> None:
+    def _start(self, place: _StreamKey, outbox: _Outbox) -> None:
         if self._nursery is not None:
             self._nursery.start_soon(self._write, place, outbox)
 
     def _send_local(self, message: ChainMessage) -> None:
-        if len(self._local) >= LOCAL:
+        if len(self._local) >= LOOPBACK_CAPACITY:
             self._lost(message.session, self._self, LossReason.FULL, message.attempt)
             return
         self._local.append(message)
@@ -204,7 +204,7 @@ class SessionStreams:
             if not scopes:
                 del self._inbound[session]
 
-    async def _write(self, place: _Place, outbox: _Outbox) -> None:
+    async def _write(self, place: _StreamKey, outbox: _Outbox) -> None:
         """Send an outbox's messages on its stream; open the stream if the peer did not."""
         why = LossReason.REFUSED
         try:
@@ -228,7 +228,7 @@ class SessionStreams:
         except* MeshdError:
             self._break(place, outbox, why)
 
-    async def _read(self, place: _Place, stream: Stream) -> None:
+    async def _read(self, place: _StreamKey, stream: Stream) -> None:
         """Deliver incoming messages until the peer closes or aborts ``stream``, and then stop sending on it."""
 
         def take(raw: Message) -> None:
@@ -259,13 +259,13 @@ class SessionStreams:
             stream.fail(error)
             return None
 
-    def _drop(self, place: _Place, outbox: _Outbox | None) -> None:
+    def _drop(self, place: _StreamKey, outbox: _Outbox | None) -> None:
         """Close an outbox whose stream is over: what is queued still goes out, and the next message opens another."""
         if outbox is not None and self._outboxes.get(place) is outbox:
             del self._outboxes[place]
             outbox.put.close()
 
-    def _break(self, place: _Place, outbox: _Outbox, why: LossReason) -> None:
+    def _break(self, place: _StreamKey, outbox: _Outbox, why: LossReason) -> None:
         if self._outboxes.get(place) is outbox:
             del self._outboxes[place]
         attempts = {outbox.attempt: None}
@@ -277,7 +277,7 @@ class SessionStreams:
             self._lost(place[0], place[1], why, attempt)
 
 
-def _sequel(message: Step | Fill) -> _Rows | None:
+def _continuation(message: Step | Fill) -> _Rows | None:
     """Return the kind, attempt and position of the message that would continue ``message``, or None.
 
     A step that samples a token has no continuation until that token returns.

@@ -5,7 +5,7 @@ import random
 import pytest
 import trio
 
-from meshd.chain.context import HOLD_S
+from meshd.chain.context import CONTEXT_HOLD_S
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.entry.request_limit import RequestLimit
 from meshd.chain.request import GenerationRequest
@@ -176,7 +176,7 @@ def test_a_death_shortens_the_context_only_when_the_node_stays_away():
             with pytest.raises(StageUnavailable, match="only 100 tokens"):
                 await room.ask(1, GenerationRequest(prompt_of(1, 300), 5))
             assert small.service.context_length(spec()) == 500
-            await trio.sleep(HOLD_S)
+            await trio.sleep(CONTEXT_HOLD_S)
             assert small.service.context_length(spec()) == 100
 
     run(main)

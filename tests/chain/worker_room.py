@@ -153,7 +153,7 @@ async def worker_room(
         await room.start()
         try:
             # A tiny model's prompt is worth no wait, so a worker on a busy machine would lose its cache to the entry's haste.
-            with mock.patch.object(prefix_lookup, "OPEN_S", prefix_lookup.LONGEST_S):
+            with mock.patch.object(prefix_lookup, "MIN_LOOKUP_TIMEOUT_S", prefix_lookup.MAX_LOOKUP_TIMEOUT_S):
                 yield room
         finally:
             for engine in engines:

@@ -11,7 +11,7 @@ import trio.testing
 
 from meshd.chain.routing import memory
 from meshd.chain.routing.bandit import BanditPlanner
-from meshd.chain.routing.memory import EVERY_S, remember_routes
+from meshd.chain.routing.memory import SAVE_INTERVAL_S, remember_routes
 
 
 def test_statistics_are_written_beside_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,7 +25,7 @@ def test_statistics_are_written_beside_the_event_loop(tmp_path: Path, monkeypatc
     async def scenario() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(remember_routes, BanditPlanner(), tmp_path)
-            await trio.sleep(EVERY_S * 2 + 1)
+            await trio.sleep(SAVE_INTERVAL_S * 2 + 1)
             while len(written) < 2:
                 await trio.sleep(1)
             nursery.cancel_scope.cancel()

@@ -34,7 +34,7 @@ from meshd.chain.effects import (
 from meshd.chain.entry.replicas import DirectoryReplicas
 from meshd.chain.entry.session import Session
 from meshd.chain.messages import ChainMessage, LossReason, Lost, Need, Opened, Progress, Reply, Skipped
-from meshd.chain.relay.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
+from meshd.chain.relay.hops import CachedPrefix, HeldLayers, HopTable, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.request import GenerationRequest
 from meshd.directory import Directory, Member
 from meshd.errors import Busy, MeshdError, NeedRows, RangeNotHeld
@@ -514,7 +514,7 @@ class SimRoom:
 def _outcome(worker: HashWorker, job: Begin | Compute | ReadLog) -> Outcome:
     try:
         if isinstance(job, Begin):
-            return Kept(Positions.read_untrusted(answer(worker, job.opening)).have)
+            return CachedPrefix(Positions.read_untrusted(answer(worker, job.opening)).have)
         if isinstance(job, Compute):
             return Ran.read_untrusted(answer(worker, job.run))
         ask = ReadBoundary(job.session, job.layers, job.start, job.end - job.start)

@@ -12,7 +12,7 @@ from meshd.api.node import ApiNode, OnDemand
 from meshd.api.parsing.body import announced, not_ready, owner, sees
 from meshd.api.room.model_cards import ModelCard, with_known
 from meshd.chain.context import advertised_context
-from meshd.chain.entry.replicas import arriving, undecided
+from meshd.chain.entry.replicas import arriving, awaits_placement
 from meshd.chain.routing.gone import explained
 from meshd.errors import ModelNotFound, StageUnavailable
 from meshd.hosting.hosted_model import HostedModel
@@ -142,7 +142,7 @@ class ModelLookup:
         if (
             spec is not None
             and spec.digest == hive.digest
-            and (facts.state.is_on_its_way or undecided(directory, spec))
+            and (facts.state.is_on_its_way or awaits_placement(directory, spec))
         ):
             return True
         return arriving(directory, hive.digest, hive.missing) is not None

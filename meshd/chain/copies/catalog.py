@@ -10,16 +10,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from meshd.chain.copies.placement import StateAt, cover
+from meshd.chain.copies.placement import KvLocation, cover
 from meshd.chain.transcript import Transcript
 from meshd.directory import Directory
 from meshd.vocabulary import LayerRange, NodeId, SessionId
 
-MAX_ENDED: Final = 64
+MAX_ENDED_SESSIONS: Final = 64
 
 
 @dataclass(slots=True)
-class Holding:
+class CatalogEntry:
     """A record of one session's KV state on this node: the number of positions in each layer range.
 
     ``sources`` maps each node that computed the state to its ``arith`` (numerics fingerprint).
@@ -34,7 +34,7 @@ class Holding:
 
     def have(self, layers: LayerRange) -> int:
         """Return the number of token positions that are cached for every layer in ``layers``."""
-        parts = cover([StateAt(NodeId(""), part, have) for part, have in self.parts.items()], layers)
+        parts = cover([KvLocation(NodeId(""), part, have) for part, have in self.parts.items()], layers)
         return min((place.have for _, place in parts), default=0)
 
     def foreign(self, arith: str) -> NodeId | None:
@@ -49,13 +49,13 @@ class Holding:
         return 0 if self.foreign(arith) and not wanted.answered else self.transcript.shared(wanted)
 
 
-class Catalog(dict[SessionId, Holding]):
-    """The index of the KV state that this node keeps: a `Holding` for each session, oldest first."""
+class Catalog(dict[SessionId, CatalogEntry]):
+    """The index of the KV state that this node keeps: a `CatalogEntry` for each session, oldest first."""
 
     def expire(self, now: float, directory: Directory) -> list[SessionId]:
         """Remove and return the sessions that have expired, exceed the limit, or came from a rejected node."""
         ended = [one.session for one in self.values() if not one.writers]
-        surplus = ended[:-MAX_ENDED]
+        surplus = ended[:-MAX_ENDED_SESSIONS]
         expired = [one.session for one in self.values() if now >= one.until]
         rejected = {node for node, member in directory.members.items() if member.admitted is False}
         distrusted = [one.session for one in self.values() if not rejected.isdisjoint(one.sources)]
@@ -66,8 +66,8 @@ class Catalog(dict[SessionId, Holding]):
 
 
 def matches(
-    holdings: Iterable[Holding], wanted: Transcript, layers: LayerRange, arith: str
-) -> list[tuple[int, Holding]]:
+    holdings: Iterable[CatalogEntry], wanted: Transcript, layers: LayerRange, arith: str
+) -> list[tuple[int, CatalogEntry]]:
     """Return the holdings that match ``wanted``, each with its reusable positions in ``layers``, longest first."""
     found = [(min(usable, one.have(layers)), one) for one in holdings if (usable := one.usable(wanted, arith))]
     return sorted(found, key=lambda pair: -pair[0])

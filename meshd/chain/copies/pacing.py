@@ -1,12 +1,12 @@
 """Congestion control that lets KV replication use spare bandwidth without delaying requests.
 
-The approach follows LEDBAT (RFC 6817). A sender emits one fragment every `INTERVAL_S`. The queueing delay is the
+The approach follows LEDBAT (RFC 6817). A sender emits one fragment every `SEND_INTERVAL_S`. The queueing delay is the
 minimum round-trip time (RTT) of a round minus the base RTT; using the minimum filters out jitter and busy CPUs.
-Fragments shrink while the delay exceeds `TARGET_S`. Otherwise they grow, slowly after a backoff and then faster. Beyond
-`FULL_BYTES` the interval shrinks instead, because processing a larger fragment would look like queueing delay.
+Fragments shrink while the delay exceeds `TARGET_DELAY_S`. Otherwise they grow, slowly after a backoff and then faster. Beyond
+`FULL_FRAGMENT_BYTES` the interval shrinks instead, because processing a larger fragment would look like queueing delay.
 
 A saturated CPU also looks like a queue, and tiny fragments would add to its load. So after a backoff, fragments are
-sent less often, but keep a size that the link has been seen to carry within `TARGET_S`. This module does no I/O.
+sent less often, but keep a size that the link has been seen to carry within `TARGET_DELAY_S`. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,24 +16,26 @@ from typing import Final
 
 from meshd.chain.copies.messages import MAX_FRAGMENT_BYTES
 
-INTERVAL_S: Final = 0.008
-TARGET_S: Final = 0.004
-LEAST_BYTES: Final = 1 << 10
-FULL_BYTES: Final = MAX_FRAGMENT_BYTES // 2
-_MOST_BYTES: Final = 8 * FULL_BYTES
-_RARE_BYTES: Final = 64 << 10  # This caps the fragment size when fragments are sent less than once per interval.
-_ROUND: Final = 4  # The rate is adjusted after this many acknowledgements.
-_CUT: Final = 0.6
-_GAIN: Final = 0.01  # The growth rate rises by this much with each consecutive uncongested round.
-_WARY_ROUNDS: Final = 3  # A backoff ends after this many uncongested rounds.
-_BASE_S: Final = 30.0  # Network paths change, so the base RTT expires after one to two of these periods.
+SEND_INTERVAL_S: Final = 0.008
+TARGET_DELAY_S: Final = 0.004
+MIN_FRAGMENT_BYTES: Final = 1 << 10
+FULL_FRAGMENT_BYTES: Final = MAX_FRAGMENT_BYTES // 2
+_MAX_BYTES_PER_INTERVAL: Final = 8 * FULL_FRAGMENT_BYTES
+_MAX_BACKOFF_FRAGMENT_BYTES: Final = (
+    64 << 10
+)  # This caps the fragment size when fragments are sent less than once per interval.
+_ACKS_PER_ROUND: Final = 4  # The rate is adjusted after this many acknowledgements.
+_BACKOFF_FACTOR: Final = 0.6
+_GROWTH_STEP: Final = 0.01  # The growth rate rises by this much with each consecutive uncongested round.
+_BACKOFF_ROUNDS: Final = 3  # A backoff ends after this many uncongested rounds.
+_BASE_RTT_PERIOD_S: Final = 30.0  # Network paths change, so the base RTT expires after one to two of these periods.
 
 
 class Pacer:
     """Adapts the size of the fragments for one peer to the delay of their acknowledgements. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._interval_bytes = 2 * LEAST_BYTES
+        self._interval_bytes = 2 * MIN_FRAGMENT_BYTES
         self._gain = 1.0  # The rate doubles each round at first (slow start).
         self._bases = [math.inf, math.inf]
         self._capacities = [0.0, 0.0]  # These are the peak bytes per second in the previous and the current period.
@@ -42,13 +44,13 @@ class Pacer:
 
     @property
     def bytes_per_s(self) -> float:
-        return self._interval_bytes / INTERVAL_S
+        return self._interval_bytes / SEND_INTERVAL_S
 
     @property
     def fragment_bytes(self) -> int:
-        is_wary = self._gain < _WARY_ROUNDS * _GAIN
-        harmless_bytes = min(_RARE_BYTES, int(max(self._capacities) * TARGET_S)) if is_wary else 0
-        return min(max(self._interval_bytes, harmless_bytes), FULL_BYTES)
+        is_wary = self._gain < _BACKOFF_ROUNDS * _GROWTH_STEP
+        harmless_bytes = min(_MAX_BACKOFF_FRAGMENT_BYTES, int(max(self._capacities) * TARGET_DELAY_S)) if is_wary else 0
+        return min(max(self._interval_bytes, harmless_bytes), FULL_FRAGMENT_BYTES)
 
     def carried(self, size: int, sent_at: float, now: float) -> None:
         """Update the lower bound on the link's bandwidth from an acknowledged fragment of ``size`` bytes."""
@@ -58,7 +60,7 @@ class Pacer:
     def acked(self, size: int, sent_at: float, now: float) -> None:
         """Adjust the pace when a full fragment of ``size`` bytes, sent at ``sent_at``, is acknowledged."""
         if now >= self._base_until:
-            self._bases, self._base_until = [self._bases[1], math.inf], now + _BASE_S
+            self._bases, self._base_until = [self._bases[1], math.inf], now + _BASE_RTT_PERIOD_S
             self._capacities = [self._capacities[1], 0.0]
             # Halve the rate, so that self-inflicted queueing delay does not count towards the new base RTT.
             self._resize(0.5, now)
@@ -67,13 +69,13 @@ class Pacer:
         if sent_at < self._changed_at:
             return
         self._round.append(now - sent_at)
-        if len(self._round) == _ROUND:
-            congested = min(self._round) - min(self._bases) > TARGET_S
-            self._gain = 0.0 if congested else min(1.0, self._gain + _GAIN)
-            self._resize(_CUT if congested else 1.0 + self._gain, now)
+        if len(self._round) == _ACKS_PER_ROUND:
+            congested = min(self._round) - min(self._bases) > TARGET_DELAY_S
+            self._gain = 0.0 if congested else min(1.0, self._gain + _GROWTH_STEP)
+            self._resize(_BACKOFF_FACTOR if congested else 1.0 + self._gain, now)
 
     def _resize(self, factor: float, now: float) -> None:
-        self._interval_bytes = min(_MOST_BYTES, max(LEAST_BYTES, int(self._interval_bytes * factor)))
+        self._interval_bytes = min(_MAX_BYTES_PER_INTERVAL, max(MIN_FRAGMENT_BYTES, int(self._interval_bytes * factor)))
         self._round, self._changed_at = [], now
 
 

@@ -12,7 +12,7 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 
 @dataclass(frozen=True, slots=True)
-class StateAt:
+class KvLocation:
     """A node that has KV state for the first ``have`` positions of ``layers``.
 
     ``copied`` is True if the node received the state by replication.
@@ -95,17 +95,17 @@ def standbys(
     return tuple(hops)
 
 
-def cover(found: Sequence[StateAt], layers: LayerRange) -> list[tuple[LayerRange, StateAt]]:
+def cover(found: Sequence[KvLocation], layers: LayerRange) -> list[tuple[LayerRange, KvLocation]]:
     """Split ``layers`` into ranges, each paired with the location that has the most cached positions.
 
     The result is empty if some layer has no location. In a tie, original state beats replicated state, which is evicted
     sooner and would take extra memory to continue from. After that an unused node is preferred, because older releases
     do not report which state is replicated, and the stages of a split route should stay on separate nodes.
     """
-    parts: list[tuple[LayerRange, StateAt]] = []
+    parts: list[tuple[LayerRange, KvLocation]] = []
     at = layers.start
 
-    def worth(one: StateAt) -> tuple[int, bool, int, bool]:
+    def worth(one: KvLocation) -> tuple[int, bool, int, bool]:
         return one.have, not one.copied, one.layers.end, all(one.node != place.node for _, place in parts)
 
     while at < layers.end:

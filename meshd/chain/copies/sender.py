@@ -23,7 +23,7 @@ import trio
 from msgspec import structs
 
 from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
-from meshd.chain.copies.pacing import FULL_BYTES, Pacer, RateLimit
+from meshd.chain.copies.pacing import FULL_FRAGMENT_BYTES, Pacer, RateLimit
 from meshd.chain.copies.placement import standbys
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import SNAPSHOT_PIECE_BYTES, SnapshotSpacing, export_snapshot, snapshot_position
@@ -40,31 +40,33 @@ from meshd.links.interface import Links, Stream
 from meshd.models.sizes.experts import has_experts
 from meshd.vocabulary import MB, Hop, NodeId
 
-ACK_S: Final = 20.0  # The timeout is long because a standby's engine stores pieces only between its own steps.
+ACK_TIMEOUT_S: Final = 20.0  # The timeout is long because a standby's engine stores pieces only between its own steps.
 # The retry delay for a failed standby starts at the first value and doubles up to the second.
-RETRY_S: Final = (1.0, 30.0)
+RETRY_BACKOFF_S: Final = (1.0, 30.0)
 PIECE_BYTES: Final = (128 << 10, 4 * MB)
-_PIECE_S: Final = 0.25  # Within `PIECE_BYTES`, a piece is sized to take this long to transmit.
+_PIECE_TRANSFER_S: Final = 0.25  # Within `PIECE_BYTES`, a piece is sized to take this long to transmit.
 # An export blocks the engine, and large buffers need fresh allocations all along the way. So pieces stay this small
 # unless replication is far behind.
-_SMALL_BYTES: Final = 384 << 10
+_SMALL_PIECE_BYTES: Final = 384 << 10
 _BACKLOG_PIECES: Final = 6
 # Replication waits this long, so that the inference step gets the CPU and the link first.
-_BEHIND_STEP_S: Final = 0.003
+_POST_STEP_DELAY_S: Final = 0.003
 # This delay lets a client's immediate follow-up request arrive before background replication starts.
-_NEXT_TURN_S: Final = 0.05
-_NEARLY_ALL: Final = 128  # A standby that lags by at most this many positions counts as caught up.
-_UNACKED: Final = 16
-_MOST_ENDED: Final = 64  # At most this many finished hops are queued for replication.
-_MOST_CACHED: Final = 8  # A standby that joins later receives this many recent conversations.
-_TRIES: Final = 3  # Attempts per cached conversation and standby are limited, since the standby may be full.
+_FOLLOW_UP_DELAY_S: Final = 0.05
+_CAUGHT_UP_LAG_TOKENS: Final = 128  # A standby that lags by at most this many positions counts as caught up.
+_MAX_UNACKED_FRAGMENTS: Final = 16
+_MAX_ENDED_HOPS: Final = 64  # At most this many finished hops are queued for replication.
+_MAX_CACHED_CONVERSATIONS: Final = 8  # A standby that joins later receives this many recent conversations.
+_MAX_SEND_ATTEMPTS: Final = (
+    3  # Attempts per cached conversation and standby are limited, since the standby may be full.
+)
 _IDLE_POLL_S: Final = 2.0
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Path:
+class _PeerPacing:
     """The pacing state for copies to one peer, shared by all sessions."""
 
     pacer: Pacer = field(default_factory=Pacer)
@@ -74,7 +76,7 @@ class _Path:
 
 
 @dataclass(slots=True)
-class _Feed:
+class _StandbyStream:
     """The replication stream to one standby, and how much state the standby has received."""
 
     stream: Stream | None = None
@@ -86,7 +88,7 @@ class _Feed:
 
 
 @dataclass(slots=True)
-class _Replicated:
+class _ReplicatedHop:
     """The replication state of one running hop.
 
     ``new_rows`` counts the tokens computed since the last transfer. ``owed_ms`` and ``owed_rows`` are their compute
@@ -94,7 +96,7 @@ class _Replicated:
     """
 
     hop: HopSession
-    feeds: dict[Hop, _Feed] = field(default_factory=dict)
+    feeds: dict[Hop, _StandbyStream] = field(default_factory=dict)
     # This maps each failed standby to its next retry time and its current backoff in seconds.
     failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)
     preferred: frozenset[NodeId] = frozenset()  # These nodes were the conversation's most recent standbys.
@@ -110,10 +112,10 @@ class _Replicated:
 
 
 @dataclass(slots=True, eq=False)
-class _Cached:
+class _CachedHop:
     """An ended hop whose first ``end`` positions may stay in the prefix cache until the time ``until``."""
 
-    replicated: _Replicated
+    replicated: _ReplicatedHop
     end: int
     until: float
     # The key is a standby and its epoch. The value is 0 once the standby has all the state.
@@ -142,12 +144,12 @@ class CopySender:
         self.limit = RateLimit(settings.mbit)
         self._roster, self._links, self._served, self._hops = roster, links, served, hops
         self._settings, self._counters = settings, counters
-        self._replicated: dict[HopSession, _Replicated] = {}
-        self._cached: deque[_Cached] = deque(maxlen=_MOST_ENDED)  # The oldest entry comes first.
+        self._replicated: dict[HopSession, _ReplicatedHop] = {}
+        self._cached: deque[_CachedHop] = deque(maxlen=_MAX_ENDED_HOPS)  # The oldest entry comes first.
         self._newly_cached = trio.Event()
         # This finished hop has a temporary engine session open for exporting its state.
         self._reopened: HopSession | None = None
-        self._paths: defaultdict[NodeId, _Path] = defaultdict(_Path)
+        self._paths: defaultdict[NodeId, _PeerPacing] = defaultdict(_PeerPacing)
         self._nursery: trio.Nursery | None = None
         hops.ended.subscribe(self._ended)
         roster.changed.subscribe(self._room_changed)
@@ -157,7 +159,7 @@ class CopySender:
         """The replication lag, in token positions, summed over all running sessions."""
         return sum(self._behind(one) for one in self._replicated.values() if one.feeds and self._runs(one.hop))
 
-    def _behind(self, one: _Replicated) -> int:
+    def _behind(self, one: _ReplicatedHop) -> int:
         engine = self._engine_of(one.hop)
         recurrent = engine is not None and engine.info.snapshot_bytes > 0
         return max(0, one.hop.final - min(feed.snapshot_at if recurrent else feed.have for feed in one.feeds.values()))
@@ -184,7 +186,7 @@ class CopySender:
         one = self._replicated.get(hop)
         if one is None:
             self._close_ended()
-            one = _Replicated(hop, preferred=self._earlier_standbys(hop), owed_rows=run.start)
+            one = _ReplicatedHop(hop, preferred=self._earlier_standbys(hop), owed_rows=run.start)
             self._replicated[hop] = one
             self._place(one)
             self._nursery.start_soon(self._replicate, one)
@@ -199,13 +201,13 @@ class CopySender:
     def _earlier_standbys(self, hop: HopSession) -> frozenset[NodeId]:
         """Return the standbys that have copies of this conversation's previous turn, or of most of its prompt."""
         earlier = (each.replicated.preferred for each in reversed(self._cached) if each.goes_on_in(hop.transcript))
-        most = max(_NEARLY_ALL, hop.transcript.prompt_len // 2)
+        most = max(_CAUGHT_UP_LAG_TOKENS, hop.transcript.prompt_len // 2)
         alike = (
             each.preferred for other, each in self._replicated.items() if hop.transcript.shared(other.transcript) > most
         )
         return next(earlier, None) or next(alike, frozenset())
 
-    def _is_due(self, one: _Replicated, run: Run, *, in_crowd: bool) -> bool:
+    def _is_due(self, one: _ReplicatedHop, run: Run, *, in_crowd: bool) -> bool:
         """Return whether a hop's new positions should be replicated now.
 
         A short prompt's first token takes priority. Compute time is ignored if all standbys are spares, which recompute
@@ -217,7 +219,7 @@ class CopySender:
             return False
         has_rows = one.owed_rows >= one.slack * self._settings.lag_rows
         if all(standby.from_disk for standby in one.feeds):
-            in_short_prompt = run.start < run.prompt_len <= _NEARLY_ALL
+            in_short_prompt = run.start < run.prompt_len <= _CAUGHT_UP_LAG_TOKENS
             return has_rows and not in_short_prompt
         took_long = one.owed_ms >= one.slack * self._settings.lag_ms
         is_worth_a_piece = not in_crowd or one.new_rows >= self._settings.lag_rows
@@ -255,12 +257,12 @@ class CopySender:
     def _runs(self, hop: HopSession) -> bool:
         return self._hops.hop(hop.session, hop.layers) is hop
 
-    async def _replicate(self, one: _Replicated) -> None:
+    async def _replicate(self, one: _ReplicatedHop) -> None:
         try:
             while True:
                 with trio.move_on_after(self._settings.lag_s * min(one.slack, 5.0)):
                     await one.due.wait()
-                await trio.sleep(_BEHIND_STEP_S)
+                await trio.sleep(_POST_STEP_DELAY_S)
                 if not self._runs(one.hop):
                     self._note_cached(one)
                     return
@@ -271,7 +273,7 @@ class CopySender:
                 self._place(one)
                 if (engine := self._engine_of(one.hop)) is not None:
                     await self._catch_up(engine, one)
-                if one.hop.stage.from_disk and one.feeds and self._behind(one) <= _NEARLY_ALL:
+                if one.hop.stage.from_disk and one.feeds and self._behind(one) <= _CAUGHT_UP_LAG_TOKENS:
                     one.hop.standbys = tuple(one.feeds)
         finally:
             del self._replicated[one.hop]
@@ -280,7 +282,7 @@ class CopySender:
             for node in self._paths.keys() - self._roster.directory.members.keys():
                 del self._paths[node]
 
-    def _place(self, one: _Replicated) -> None:
+    def _place(self, one: _ReplicatedHop) -> None:
         """Reselect the standbys if the room has changed, and allow more replication lag while they are busy."""
         directory, hop, now = self._roster.directory, one.hop, trio.current_time()
         avoid = {node for node, (until, _) in one.failed.items() if now < until}
@@ -291,7 +293,7 @@ class CopySender:
             chosen = standbys(directory, hop.session, hop.layers, current=current, avoid=avoid, route=hop.neighbours)
             for standby in [standby for standby in one.feeds if standby not in chosen]:
                 _close(one, standby)
-            one.feeds = {standby: one.feeds.get(standby) or _Feed() for standby in chosen}
+            one.feeds = {standby: one.feeds.get(standby) or _StandbyStream() for standby in chosen}
             one.preferred = frozenset(standby.node_id for standby in chosen) or one.preferred
             # Do not report new standbys yet, because the entry node would move the request there immediately.
             if hop.stage.from_disk:
@@ -302,7 +304,7 @@ class CopySender:
         load = max((health.jammed + min(health.queue_depth, 8) / 4 for health in healths), default=0.0)
         one.slack = 1.0 + load
 
-    async def _catch_up(self, engine: Engine, one: _Replicated) -> None:
+    async def _catch_up(self, engine: Engine, one: _ReplicatedHop) -> None:
         """Send each of a hop's standbys the state that it is missing.
 
         Later layers go first. The hidden states at the boundary between two standbys are not logged, so the downstream
@@ -340,7 +342,7 @@ class CopySender:
             if cached.goes_on_in(wanted):
                 cached.is_urgent = False
 
-    def _note_cached(self, one: _Replicated) -> None:
+    def _note_cached(self, one: _ReplicatedHop) -> None:
         """Record an ended hop that the prefix cache keeps, replacing the record of its conversation's earlier turn."""
         hop = one.hop
         known = hop.transcript
@@ -351,12 +353,12 @@ class CopySender:
             if earlier.replicated.hop.layers == hop.layers and earlier.goes_on_in(known):
                 self._cached.remove(earlier)
         whole = [self._with_epoch(standby) for standby, feed in one.feeds.items() if self._has_enough(one, feed)]
-        cached = _Cached(one, hop.reusable, trio.current_time() + self._settings.keep_s, dict.fromkeys(whole, 0))
+        cached = _CachedHop(one, hop.reusable, trio.current_time() + self._settings.keep_s, dict.fromkeys(whole, 0))
         cached.is_urgent = not any(known.shared(other.transcript) >= cached.end for other in self._hops)
         self._cached.append(cached)
         self._newly_cached.set()
 
-    def _has_enough(self, one: _Replicated, feed: _Feed) -> bool:
+    def _has_enough(self, one: _ReplicatedHop, feed: _StandbyStream) -> bool:
         """Return whether a finished hop counts as fully replicated to a standby.
 
         Recurrent state is large, so it may lag as it does during decode. No lag is allowed on a split route, because
@@ -378,16 +380,16 @@ class CopySender:
         while True:
             with trio.move_on_after(_IDLE_POLL_S if self._cached else math.inf):
                 await self._newly_cached.wait()
-            await trio.sleep(_NEXT_TURN_S)
+            await trio.sleep(_FOLLOW_UP_DELAY_S)
             self._newly_cached = trio.Event()
             for cached in list(self._cached):
                 if cached in self._cached:
                     await self._protect(cached)
-            for cached in list(self._cached)[:-_MOST_CACHED]:
+            for cached in list(self._cached)[:-_MAX_CACHED_CONVERSATIONS]:
                 if not cached.is_urgent:
                     self._cached.remove(cached)
 
-    async def _protect(self, cached: _Cached) -> None:
+    async def _protect(self, cached: _CachedHop) -> None:
         one = cached.replicated
         engine = self._engine_of(one.hop)
         may_sleep = one.hop.stage.from_disk and not cached.is_urgent
@@ -399,7 +401,7 @@ class CopySender:
         one.placed = None
         self._place(one)
         runs = [self._with_epoch(standby) for standby in one.feeds]
-        lacking = {run: left for run in runs if (left := cached.tries_left.get(run, _TRIES))}
+        lacking = {run: left for run in runs if (left := cached.tries_left.get(run, _MAX_SEND_ATTEMPTS))}
         try:
             if lacking:
                 self._reopened = one.hop
@@ -413,7 +415,7 @@ class CopySender:
             for standby in list(one.feeds):
                 _close(one, standby)
 
-    async def _send_cached(self, engine: Engine, one: _Replicated, end: int) -> list[Hop]:
+    async def _send_cached(self, engine: Engine, one: _ReplicatedHop, end: int) -> list[Hop]:
         """Send up to ``end`` positions from the prefix cache, through a temporary session.
 
         Return the standbys that have them.
@@ -448,7 +450,7 @@ class CopySender:
         member = self._roster.directory.get(standby.node_id)
         return member is not None and member.advert.offer.follows_turns
 
-    async def _send_marks(self, engine: Engine, one: _Replicated) -> None:
+    async def _send_marks(self, engine: Engine, one: _ReplicatedHop) -> None:
         """Send the standbys their missing snapshots for the cache breakpoints that they have reached.
 
         These precede later snapshots, so after a failover the standby either has a breakpoint's state or computes it.
@@ -461,7 +463,9 @@ class CopySender:
                         feed.snapshot_at = max(feed.snapshot_at, sent_at)
                     feed.lacking = tuple(each for each in feed.lacking if each != mark)
 
-    async def _export_snapshot(self, engine: Engine, one: _Replicated, standby: Hop, feed: _Feed, position: int) -> int:
+    async def _export_snapshot(
+        self, engine: Engine, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, position: int
+    ) -> int:
         """Send one standby the latest snapshot up to ``position``, and return the snapshot's position."""
         path = self._paths[standby.node_id]
         async with path.turn:
@@ -475,7 +479,7 @@ class CopySender:
                 most_bytes=partial(self._piece_bytes, path, SNAPSHOT_PIECE_BYTES),
             )
 
-    async def _send_snapshot(self, engine: Engine, one: _Replicated) -> None:
+    async def _send_snapshot(self, engine: Engine, one: _ReplicatedHop) -> None:
         """Send all standbys of a hop a snapshot of its recurrent state, taken at the same position."""
         position, one.hurried = MAX_POSITION, False
         one.spacing = SnapshotSpacing(fresh=not all(feed.snapshot_at for feed in one.feeds.values()))
@@ -490,7 +494,7 @@ class CopySender:
             one.spacing.is_timed = True
 
     @contextmanager
-    def _failures(self, one: _Replicated, standby: Hop) -> Iterator[None]:
+    def _failures(self, one: _ReplicatedHop, standby: Hop) -> Iterator[None]:
         """Catch a failure to send to a standby, and back off from that standby exponentially."""
         try:
             yield
@@ -498,13 +502,15 @@ class CopySender:
             pass  # The local state was evicted or closed. It is recomputed if the request continues.
         except (MeshdError, trio.TooSlowError) as error:
             _log.debug("no copy of %s at %s: %r", one.hop.session[:8], standby.node_id[:8], error)
-            pause_s = min(RETRY_S[1], max(RETRY_S[0], 2 * one.failed.get(standby.node_id, (0.0, 0.0))[1]))
+            pause_s = min(
+                RETRY_BACKOFF_S[1], max(RETRY_BACKOFF_S[0], 2 * one.failed.get(standby.node_id, (0.0, 0.0))[1])
+            )
             one.failed[standby.node_id] = trio.current_time() + pause_s, pause_s
             one.placed = None
             _close(one, standby)
             one.due.set()
 
-    async def _advance(self, engine: Engine, one: _Replicated, standby: Hop, feed: _Feed, end: int) -> None:
+    async def _advance(self, engine: Engine, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, end: int) -> None:
         """Open the stream to a standby or, if it is open, send the next piece of KV state."""
         hop = one.hop
         if feed.stream is None:
@@ -524,7 +530,7 @@ class CopySender:
             # Keep pieces small, with these exceptions. During prefill, the engine exports only one piece per chunk.
             # Snapshots and moves from disk to memory must wait for all positions. A spare pays a fixed cost per piece.
             if not (one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk or standby.from_disk):
-                size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
+                size = min(size, max(_SMALL_PIECE_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
             # An older release would reject this piece as corrupt.
             if made.windowless and not self._follows_turns(standby):
@@ -532,21 +538,21 @@ class CopySender:
             await self._send_piece(one, standby, feed, made.piece, made.end)
         feed.row_bytes, feed.have = len(made.piece) // max(1, made.end - feed.have), made.end
 
-    def _piece_bytes(self, path: _Path, most: int) -> int:
-        return int(min(most, max(PIECE_BYTES[0], min(self._pace(path), self.limit.bytes_per_s) * _PIECE_S)))
+    def _piece_bytes(self, path: _PeerPacing, most: int) -> int:
+        return int(min(most, max(PIECE_BYTES[0], min(self._pace(path), self.limit.bytes_per_s) * _PIECE_TRANSFER_S)))
 
-    def _is_free(self, path: _Path) -> bool:
+    def _is_free(self, path: _PeerPacing) -> bool:
         """Return whether to skip pacing: the peer is at this site, no limit is set, and no request is running.
 
         The pacer mistakes a busy CPU for a congested link, and would leave a conversation unreplicated for minutes.
         """
         return path.is_near and not self._hops and self._settings.mbit is None
 
-    def _pace(self, path: _Path) -> float:
+    def _pace(self, path: _PeerPacing) -> float:
         return math.inf if self._is_free(path) else path.pacer.bytes_per_s
 
     async def _send_piece(
-        self, one: _Replicated, standby: Hop, feed: _Feed, piece: bytes, end: int, *, snapshot_at: int = 0
+        self, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, piece: bytes, end: int, *, snapshot_at: int = 0
     ) -> None:
         """Send a piece on an open stream, and wait until the standby has stored it and has ``end`` positions."""
         path, stream = self._paths[standby.node_id], feed.stream
@@ -569,7 +575,7 @@ class CopySender:
             return hop.transcript
         return structs.replace(hop.transcript, foreign=self._roster.self_id)
 
-    async def _send_paced(self, path: _Path, stream: Stream, piece: memoryview) -> bytes:
+    async def _send_paced(self, path: _PeerPacing, stream: Stream, piece: memoryview) -> bytes:
         """Send a piece in paced fragments, except for the last fragment, which is returned.
 
         The last one's ack waits for the standby's engine, so it does not measure the link.
@@ -577,14 +583,14 @@ class CopySender:
         unacked: list[tuple[int, float]] = []  # Each item is a fragment's size and send time.
         while len(piece) > (size := path.pacer.fragment_bytes) or unacked:
             if not unacked and self._is_free(path):
-                if len(piece) <= FULL_BYTES:
+                if len(piece) <= FULL_FRAGMENT_BYTES:
                     break
-                sent_at = await self._send(path, stream, Fragment(bytes(piece[:FULL_BYTES])))
+                sent_at = await self._send(path, stream, Fragment(bytes(piece[:FULL_FRAGMENT_BYTES])))
                 await _ack(stream)
-                path.pacer.carried(FULL_BYTES, sent_at, trio.current_time())
-                piece = piece[FULL_BYTES:]
+                path.pacer.carried(FULL_FRAGMENT_BYTES, sent_at, trio.current_time())
+                piece = piece[FULL_FRAGMENT_BYTES:]
                 continue
-            may_send = len(piece) > size and len(unacked) < _UNACKED and not self._is_free(path)
+            may_send = len(piece) > size and len(unacked) < _MAX_UNACKED_FRAGMENTS and not self._is_free(path)
             if unacked:
                 with trio.move_on_at(path.next_at if may_send else float("inf")):
                     await _ack(stream)
@@ -594,26 +600,26 @@ class CopySender:
             piece = piece[size:]
         return bytes(piece)
 
-    async def _send(self, path: _Path, stream: Stream, fragment: Fragment) -> float:
+    async def _send(self, path: _PeerPacing, stream: Stream, fragment: Fragment) -> float:
         """Send a fragment as soon as pacing allows, and return the send time."""
         await trio.sleep_until(path.next_at)
         now, size = trio.current_time(), len(fragment.data)
         path.next_at = max(now + size / self._pace(path), self.limit.book(size, now))
-        with trio.fail_after(ACK_S):
+        with trio.fail_after(ACK_TIMEOUT_S):
             await stream.send(fragment.message())
         self._counters["copy_sent_bytes"] += size
         return now
 
 
 async def _ack(stream: Stream) -> Ack:
-    with trio.fail_after(ACK_S):
+    with trio.fail_after(ACK_TIMEOUT_S):
         message = await stream.receive()
     if message is None:
         raise PeerError("the standby ended the stream")
     return Ack.read_untrusted(message)
 
 
-def _close(one: _Replicated, standby: Hop) -> None:
+def _close(one: _ReplicatedHop, standby: Hop) -> None:
     stream = one.feeds.pop(standby).stream
     if stream is not None:
         stream.cancel()

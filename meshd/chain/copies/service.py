@@ -25,10 +25,12 @@ from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import Hop, LayerRange, NodeId
 
-HAND_OVER_S: Final = 5.0  # A handover must finish well within the time for which replicas promise to keep their layers.
-TOLD_S: Final = 1.0  # Entry nodes learn about a new spare within this time.
+HANDOVER_TIMEOUT_S: Final = (
+    5.0  # A handover must finish well within the time for which replicas promise to keep their layers.
+)
+SPARE_ANNOUNCE_S: Final = 1.0  # Entry nodes learn about a new spare within this time.
 # A handover tolerates this many tokens of lag per session, because decoding continues meanwhile.
-_HAND_OVER_ROWS: Final = 4
+_HANDOVER_LAG_TOKENS: Final = 4
 
 
 class CopyService:
@@ -123,15 +125,15 @@ class CopyService:
     async def hand_over(self, old: Engine, new: Engine | None) -> None:
         """Prepare to close ``old``: let the standbys catch up, and copy the retained layers' KV state to ``new``."""
         if new is not None and new.info.from_disk:
-            await trio.sleep(TOLD_S)
+            await trio.sleep(SPARE_ANNOUNCE_S)
         if not self._served.layout:
             return
-        with trio.move_on_after(HAND_OVER_S):
+        with trio.move_on_after(HANDOVER_TIMEOUT_S):
             await self._copy_across([old, *self._served.spares.values()], new)
             while True:
                 self.sender.hurry()
                 await trio.sleep(0.02)
-                if self.behind <= _HAND_OVER_ROWS * len(self._hops):
+                if self.behind <= _HANDOVER_LAG_TOKENS * len(self._hops):
                     break
             await self._copy_across([old, *self._served.spares.values()], new)
 

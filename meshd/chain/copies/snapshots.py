@@ -20,12 +20,12 @@ SNAPSHOT_PIECE_BYTES: Final = 8 * MB  # A piece exceeds this size only if a sing
 # A failover should replay at most 128 tokens. The margin allows for varying transfer times, and for the sender checking
 # only every 16 steps.
 REPLAY_ROWS: Final = 104
-_TIGHT_ROWS: Final = 120  # This smaller margin applies if the link must stay busy to meet the 128-token target.
+_TIGHT_REPLAY_ROWS: Final = 120  # This smaller margin applies if the link must stay busy to meet the 128-token target.
 # A MoE spare gets a snapshot after this many tokens, which means at each of the sender's checks.
-_ROWS_FOR_DISK: Final = 12
-_REST_FOR_DISK: Final = 3  # Snapshots for a MoE spare are spaced by this multiple of their transfer time.
+_MOE_SPARE_INTERVAL_TOKENS: Final = 12
+_MOE_SPARE_SPACING_FACTOR: Final = 3  # Snapshots for a MoE spare are spaced by this multiple of their transfer time.
 # Prefill is cheap per token, so a snapshot during prefill must save this much compute per MB.
-_READING_MS_PER_MB: Final = 100.0
+_MIN_PREFILL_MS_PER_MB: Final = 100.0
 
 
 @dataclass(slots=True)
@@ -48,8 +48,8 @@ class SnapshotSpacing:
         The link stays idle for as long as the last transfer took, unless a shorter pause would meet the replay target.
         """
         rested = 0 if self.fresh else 2 * self.passed_rows
-        if rested <= _TIGHT_ROWS:
-            rested = min(rested, _TIGHT_ROWS - self.passed_rows)
+        if rested <= _TIGHT_REPLAY_ROWS:
+            rested = min(rested, _TIGHT_REPLAY_ROWS - self.passed_rows)
         return behind_rows >= max(REPLAY_ROWS - self.passed_rows, rested)
 
     def due_for_experts_on_disk(self, behind_rows: int) -> bool:
@@ -57,8 +57,8 @@ class SnapshotSpacing:
 
         Each replayed token makes the spare read more experts from disk, and a hundred tokens touch nearly all of them.
         """
-        rested = _REST_FOR_DISK * self.passed_rows if self.is_timed and not self.fresh else 0
-        return behind_rows >= max(_ROWS_FOR_DISK, rested) or self.due(behind_rows)
+        rested = _MOE_SPARE_SPACING_FACTOR * self.passed_rows if self.is_timed and not self.fresh else 0
+        return behind_rows >= max(_MOE_SPARE_INTERVAL_TOKENS, rested) or self.due(behind_rows)
 
     def due_in_prompt(self, behind_rows: int, unread_rows: int, size_bytes: int) -> bool:
         """Return whether to send the next snapshot during prefill.
@@ -70,7 +70,7 @@ class SnapshotSpacing:
             return behind_rows >= REPLAY_ROWS
         pieces = -(-size_bytes // SNAPSHOT_PIECE_BYTES)
         in_time = unread_rows > (pieces + 1) * CHUNK_ROWS
-        return in_time and self.owed_ms >= _READING_MS_PER_MB * size_bytes / MB and self.due(behind_rows)
+        return in_time and self.owed_ms >= _MIN_PREFILL_MS_PER_MB * size_bytes / MB and self.due(behind_rows)
 
 
 async def export_snapshot(

@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.copies.catalog import Catalog, Holding, matches
+from meshd.chain.copies.catalog import Catalog, CatalogEntry, matches
 from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.transcript import BLOCK_TOKENS
@@ -19,8 +19,10 @@ from meshd.inference.engine import BeginCopy, Engine, MarkCopy, StorePiece
 from meshd.links.interface import Stream
 from meshd.vocabulary import MB, NodeId, SessionId
 
-SILENT_S: Final = 120.0
-HOLD_S: Final = 60.0  # State is kept at least this long after its stream closes, since a failover or resume may follow.
+STREAM_IDLE_TIMEOUT_S: Final = 120.0
+MIN_RETENTION_S: Final = (
+    60.0  # State is kept at least this long after its stream closes, since a failover or resume may follow.
+)
 MAX_STREAMS: Final = 256
 MAX_BUFFERED_BYTES: Final = 60 * MB  # This limit covers the partly received pieces of all streams.
 
@@ -55,13 +57,13 @@ class Standby:
             del self._buffers[stream]
 
     async def _take_fragment(
-        self, engine: Engine, offer: CopyOffer, holding: Holding, stream: Stream, ack: Ack
+        self, engine: Engine, offer: CopyOffer, holding: CatalogEntry, stream: Stream, ack: Ack
     ) -> Ack | None:
         """Send ``ack`` and take the next fragment. Return its acknowledgement, or None at the end.
 
         The fragment is freed on return. Streams are idle most of their life, and there may be hundreds.
         """
-        with trio.fail_after(SILENT_S):
+        with trio.fail_after(STREAM_IDLE_TIMEOUT_S):
             await stream.send(ack.message())
             message = await stream.receive()
         if message is None or self.catalog.get(offer.session) is not holding:
@@ -94,12 +96,14 @@ class Standby:
         return end
 
     @asynccontextmanager
-    async def writing(self, engine: Engine, source: NodeId, arith: str, offer: CopyOffer) -> AsyncIterator[Holding]:
+    async def writing(
+        self, engine: Engine, source: NodeId, arith: str, offer: CopyOffer
+    ) -> AsyncIterator[CatalogEntry]:
         """Open a session's replicated KV cache for writing.
 
         It reuses the matching prefix of an earlier session, so each turn of a chat is sent only once.
         """
-        holding = self.catalog.setdefault(offer.session, Holding(offer.session))
+        holding = self.catalog.setdefault(offer.session, CatalogEntry(offer.session))
         holding.transcript.extend(offer.transcript)
         self._reclaim(holding.transcript.end)
         holding.sources[source] = arith
@@ -114,12 +118,12 @@ class Standby:
             if not holding.writers:
                 reused = holding.transcript.chat or holding.transcript.prompt_len >= BLOCK_TOKENS
                 keep_s = self._settings.keep_s if reused else 0.0
-                holding.until = trio.current_time() + max(HOLD_S, keep_s)
+                holding.until = trio.current_time() + max(MIN_RETENTION_S, keep_s)
             self._writers -= Counter([copy])
             if copy not in self._writers:
                 engine.end_copy(offer.session, keep=offer.session in self.catalog)
 
-    async def _begin(self, engine: Engine, holding: Holding, arith: str, offer: CopyOffer) -> int:
+    async def _begin(self, engine: Engine, holding: CatalogEntry, arith: str, offer: CopyOffer) -> int:
         """Initialise the replicated cache from the best match still in the engine, and return its length in positions."""
         earlier = [one for one in reversed(self.catalog.values()) if one is not holding and not one.foreign(arith)]
         for shared, base in matches(earlier, offer.transcript, offer.layers, arith):
@@ -127,6 +131,6 @@ class Standby:
             if have := await engine.begin_copy(BeginCopy(offer.session, offer.layers, 0, base.session, shared)):
                 if not base.writers and shared > base.transcript.prompt_len - BLOCK_TOKENS:
                     # The new entry supersedes the old one, which can expire early.
-                    base.until = min(base.until, trio.current_time() + HOLD_S)
+                    base.until = min(base.until, trio.current_time() + MIN_RETENTION_S)
                 return have
         return await engine.begin_copy(BeginCopy(offer.session, offer.layers))

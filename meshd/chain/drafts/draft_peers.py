@@ -12,10 +12,10 @@ from typing import Final
 
 import trio
 
-from meshd.chain.drafts.drafter import GuessTime, ModelDrafter
+from meshd.chain.drafts.drafter import DraftLatency, ModelDrafter
 from meshd.chain.drafts.remote_drafter import RemoteDrafter, invite
 from meshd.chain.routing.candidates import idle_layer_ms
-from meshd.chain.routing.speedup import HOP_S
+from meshd.chain.routing.speedup import HOP_OVERHEAD_S
 from meshd.chain.routing.splits import head_layers
 from meshd.directory import Directory, Member, Roster
 from meshd.errors import MeshdError
@@ -24,12 +24,12 @@ from meshd.vocabulary import ModelSpec, NodeId, NodeStatus, Route
 
 log = logging.getLogger(__name__)
 
-INVITE_S: Final = 300.0  # The timeout is long because the peer may have to download the draft model.
-REFUSED_S: Final = 60.0  # A peer that refuses is not invited again for this long.
-MOST_INVITED: Final = 4  # One request tries at most this many peers.
-_USUAL_COST: Final = 0.125  # A draft token is assumed to cost this fraction of a target model pass.
+INVITE_TIMEOUT_S: Final = 300.0  # The timeout is long because the peer may have to download the draft model.
+REFUSAL_BACKOFF_S: Final = 60.0  # A peer that refuses is not invited again for this long.
+MAX_INVITATIONS: Final = 4  # One request tries at most this many peers.
+_DEFAULT_DRAFT_COST: Final = 0.125  # A draft token is assumed to cost this fraction of a target model pass.
 # A peer must beat this node by this factor, since drafting uses its memory and advertised speeds are rough.
-_LEAST_GAIN: Final = 1.1
+_MIN_REMOTE_SPEEDUP: Final = 1.1
 
 
 def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: Mapping[NodeId, float]) -> list[NodeId]:
@@ -41,7 +41,7 @@ def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: 
     time is weighted by 1.5.
     """
     me = directory.self_id
-    members = {member.node_id: member for member in directory.peers if _may_guess(member, spec.digest)}
+    members = {member.node_id: member for member in directory.peers if _can_draft(member, spec.digest)}
     stages_s = _stages_s(directory, spec, route)
     slowest_s = max(stages_s.values(), default=0.0)
     own_claim = directory.me.advert.capability.layer_ms_1 if directory.me else 0.0
@@ -49,15 +49,15 @@ def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: 
     def guess_s(member: Member) -> float:
         claim = member.advert.capability.layer_ms_1
         if me in known_s:
-            return known_s[me] * (claim / own_claim if claim and own_claim else 1.0) + way_s(member)
-        return _USUAL_COST * idle_layer_ms(member) * spec.num_layers / 1000 + way_s(member)
+            return known_s[me] * (claim / own_claim if claim and own_claim else 1.0) + round_trip_s(member)
+        return _DEFAULT_DRAFT_COST * idle_layer_ms(member) * spec.num_layers / 1000 + round_trip_s(member)
 
     def token_s(node: NodeId, seconds: float, others: int) -> tuple[float, float]:
         if others:
             return max(slowest_s, seconds) + seconds, seconds
         if len(stages_s) < 2 or node not in stages_s:
             return max(slowest_s, seconds), seconds
-        compute_s = seconds - (way_s(members[node]) if node != me else 0.0)
+        compute_s = seconds - (round_trip_s(members[node]) if node != me else 0.0)
         busy_s = stages_s[node] + compute_s * (1.5 if node == route[0].node_id else 1.0)
         return max(slowest_s, seconds, busy_s), seconds
 
@@ -67,7 +67,7 @@ def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: 
         for node, member in members.items()
     }
     order = sorted(peers, key=peers.__getitem__)
-    better = [node for node in order if _LEAST_GAIN * peers[node][0] < own[0]]
+    better = [node for node in order if _MIN_REMOTE_SPEEDUP * peers[node][0] < own[0]]
     return [*better, me, *order[len(better) :]]
 
 
@@ -81,12 +81,12 @@ def _stages_s(directory: Directory, spec: ModelSpec, route: Route) -> dict[NodeI
     return stages_s
 
 
-def way_s(member: Member) -> float:
+def round_trip_s(member: Member) -> float:
     """Return the seconds that the round trip to a peer adds to a draft token."""
-    return HOP_S + (member.rtt_ms or 0.0) / 1000
+    return HOP_OVERHEAD_S + (member.rtt_ms or 0.0) / 1000
 
 
-def _may_guess(member: Member, digest: str) -> bool:
+def _can_draft(member: Member, digest: str) -> bool:
     advert = member.advert
     well = member.state is NodeStatus.ALIVE and member.incompatible is None and member.admitted is not False
     exempt = member.health.yielding or member.health.on_ac is False or member.far_ms > 0
@@ -118,7 +118,7 @@ class DraftPeers:
                 better.append(node)
         if better:
             self._inviting = True
-            self._nursery.start_soon(self._invite_one, better[:MOST_INVITED], model)
+            self._nursery.start_soon(self._invite_one, better[:MAX_INVITATIONS], model)
 
     def _all(self, own: ModelDrafter | None) -> dict[NodeId, ModelDrafter]:
         members = self._roster.directory.members
@@ -132,15 +132,15 @@ class DraftPeers:
     async def _invite_one(self, nodes: list[NodeId], model: str) -> None:
         for node in nodes:
             try:
-                with trio.fail_after(INVITE_S):
+                with trio.fail_after(INVITE_TIMEOUT_S):
                     ready = await invite(self._links, node, model)
             except (MeshdError, trio.TooSlowError) as error:
                 log.debug("%s does not guess: %s", self._roster.directory.label(node), error)
-                self._refused_until[node] = trio.current_time() + REFUSED_S
+                self._refused_until[node] = trio.current_time() + REFUSAL_BACKOFF_S
                 continue
             if member := self._roster.directory.get(node):
                 log.info("%s guesses tokens for this node's answers", self._roster.directory.label(node))
-                time = GuessTime(ready.guess_s, way_s(member))
+                time = DraftLatency(ready.guess_s, round_trip_s(member))
                 self._drafters[node] = RemoteDrafter(self._links, node, time, self._spec.vocab_size)
                 break
         self._inviting = False

@@ -21,13 +21,15 @@ from meshd.inference.supervisor import compute
 from meshd.links.codec import Amount, Count, Packed, Position, TokenId
 from meshd.vocabulary import SessionId
 
-FIRST_IDS: Final = 16  # The first tokens act as attention sinks, so they are always kept (Xiao et al., 2023).
-_CALL_S: Final = 0.0003  # This is the round-trip time to the engine process.
+ATTENTION_SINK_TOKENS: Final = (
+    16  # The first tokens act as attention sinks, so they are always kept (Xiao et al., 2023).
+)
+_ENGINE_CALL_S: Final = 0.0003  # This is the round-trip time to the engine process.
 # The latency estimate decays by this factor per token, so that a slow drafter is eventually retried.
-_HOPE: Final = 0.998
-_NEWEST: Final = 0.25
+_LATENCY_DECAY: Final = 0.998
+_EWMA_WEIGHT: Final = 0.25
 # A sample is capped at this multiple of the estimate, since it may include a one-off wait for a core.
-_SLOWER: Final = 2.0
+_MAX_SAMPLE_RATIO: Final = 2.0
 
 
 class BeginLine(Packed, frozen=True):
@@ -44,7 +46,7 @@ class BeginLine(Packed, frozen=True):
 
 
 class Guess(Packed, frozen=True):
-    """A draft token, computed for a `Line` as it stood after its change number ``seq``.
+    """A draft token, computed for a `DraftSequence` as it stood after its change number ``seq``.
 
     ``compute_ms`` is 0 if more than one row was computed.
     """
@@ -56,7 +58,7 @@ class Guess(Packed, frozen=True):
     compute_ms: Amount
 
 
-class Line(Protocol):
+class DraftSequence(Protocol):
     """The token sequence that a draft model continues for one request: committed tokens, then draft tokens.
 
     Its methods raise MeshdError.
@@ -75,31 +77,31 @@ class Line(Protocol):
         ...
 
 
-class GuessTime:
+class DraftLatency:
     """An estimate of the seconds that a drafter needs per draft token while it has a core.
 
     It includes ``way_s``, the network round trip.
     """
 
     def __init__(self, compute_s: float, way_s: float = 0.0) -> None:
-        self._way_s = way_s + _CALL_S
+        self._way_s = way_s + _ENGINE_CALL_S
         self.seconds = compute_s + self._way_s
 
     def took(self, compute_s: float) -> None:
-        self.seconds += _NEWEST * (min(self._way_s + compute_s, _SLOWER * self.seconds) - self.seconds)
+        self.seconds += _EWMA_WEIGHT * (min(self._way_s + compute_s, _MAX_SAMPLE_RATIO * self.seconds) - self.seconds)
 
     def fade(self) -> None:
         """Lower the estimate slightly. Call this once per generated token."""
-        self.seconds = max(self._way_s, _HOPE * self.seconds)
+        self.seconds = max(self._way_s, _LATENCY_DECAY * self.seconds)
 
 
 class ModelDrafter(Protocol):
     """The interface of a local or remote draft model. ``closed`` is True once the model is unavailable."""
 
-    time: GuessTime
+    time: DraftLatency
     closed: bool
 
-    def line(self, begin: BeginLine) -> Line: ...
+    def line(self, begin: BeginLine) -> DraftSequence: ...
 
 
 class LocalDrafter:
@@ -112,11 +114,11 @@ class LocalDrafter:
         self, engine: Engine, vocab_size: int, token_of: Callable[[Choice], int] = attrgetter("token")
     ) -> None:
         self.engine, self.vocab_size, self.token_of = engine, vocab_size, token_of
-        self.time = GuessTime(engine.info.layer_ms_1 * len(engine.info.layers) / 1000.0)
+        self.time = DraftLatency(engine.info.layer_ms_1 * len(engine.info.layers) / 1000.0)
         self.closed = self.has_guessed = False
 
-    def line(self, begin: BeginLine) -> LocalLine:
-        return LocalLine(self, begin)
+    def line(self, begin: BeginLine) -> LocalSequence:
+        return LocalSequence(self, begin)
 
     def close(self) -> None:
         """Mark the drafter as closed, before its model is unloaded."""
@@ -132,8 +134,8 @@ def left_out(length: int, context: int) -> int:
     return max(0, -(-(length - context) // step)) * step
 
 
-class LocalLine:
-    """A token sequence (`Line`) that a draft model on this node continues, in a session of its engine."""
+class LocalSequence:
+    """A token sequence (`DraftSequence`) that a draft model on this node continues, in a session of its engine."""
 
     def __init__(self, drafter: LocalDrafter, begin: BeginLine) -> None:
         self.ids: list[int] = []
@@ -151,7 +153,10 @@ class LocalLine:
 
     async def guess(self) -> Guess:
         drafter, begin = self._drafter, self._begin
-        engine, prompt_len = drafter.engine, min(begin.prompt_len, max(FIRST_IDS, begin.prompt_len - self._left_out))
+        engine, prompt_len = (
+            drafter.engine,
+            min(begin.prompt_len, max(ATTENTION_SINK_TOKENS, begin.prompt_len - self._left_out)),
+        )
         if self._session is None:
             self._session, self._have = SessionId(secrets.token_hex(16)), 0
             prompt = pack_ids(self._read(0)[:prompt_len])
@@ -192,4 +197,4 @@ class LocalLine:
 
     def _read(self, start: int) -> list[int]:
         """Return the draft model's input ids from its position ``start`` on, without the skipped tokens."""
-        return self.ids[start:FIRST_IDS] + self.ids[max(start, FIRST_IDS) + self._left_out :]
+        return self.ids[start:ATTENTION_SINK_TOKENS] + self.ids[max(start, ATTENTION_SINK_TOKENS) + self._left_out :]

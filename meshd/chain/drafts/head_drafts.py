@@ -15,10 +15,10 @@ from meshd.chain.messages import Reply
 from meshd.chain.request import GenerationRequest
 from meshd.vocabulary import Route
 
-_USUAL: Final = 0.8  # This acceptance rate is assumed before any is measured.
-_USUAL_WEIGHT: Final = 2.0  # The assumed rate counts as this many observed draft tokens.
+_PRIOR_ACCEPTANCE_RATE: Final = 0.8  # This acceptance rate is assumed before any is measured.
+_PRIOR_WEIGHT: Final = 2.0  # The assumed rate counts as this many observed draft tokens.
 # The statistics decay by this factor per token, so that a poorly performing head is eventually retried.
-_FADE: Final = 0.99
+_STATS_DECAY: Final = 0.99
 
 
 class HeadDrafts:
@@ -44,14 +44,14 @@ class HeadDrafts:
     @property
     def share(self) -> float:
         """The recent acceptance rate of the head's draft tokens."""
-        return (self._right + _USUAL * _USUAL_WEIGHT) / (self._tried + _USUAL_WEIGHT)
+        return (self._right + _PRIOR_ACCEPTANCE_RATE * _PRIOR_WEIGHT) / (self._tried + _PRIOR_WEIGHT)
 
     def heard(self, ids: Sequence[int], reply: Reply) -> None:
         """Score earlier draft tokens against the committed ``ids``, and store the new drafts in ``reply``."""
         for position in range(self._start or len(ids), len(ids)):
             guess = self._open.pop(position, None)
-            self._tried = _FADE * self._tried + (guess is not None)
-            self._right = _FADE * self._right + (guess == ids[position])
+            self._tried = _STATS_DECAY * self._tried + (guess is not None)
+            self._right = _STATS_DECAY * self._right + (guess == ids[position])
             if guess != ids[position]:
                 self._open.clear()
         self.anew = not reply.drafts_follow

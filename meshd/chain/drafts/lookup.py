@@ -17,31 +17,31 @@ from collections.abc import Callable, Sequence
 from itertools import cycle, islice
 from typing import Final, NamedTuple
 
-MAX_MATCH: Final = 64  # Matches longer than this many tokens predict no better.
-_COPY: Final = 4  # This many consecutive correct draft tokens show that the model is copying.
+MAX_MATCH_TOKENS: Final = 64  # Matches longer than this many tokens predict no better.
+_MIN_COPY_STREAK: Final = 4  # This many consecutive correct draft tokens show that the model is copying.
 # A match of 1, 2, 3 or 4 tokens resumes copying if it is within this many tokens of where copying stopped.
-_REACH: Final = (8, 64, 512, 2048)
+_RESUME_DISTANCES: Final = (8, 64, 512, 2048)
 _NEAR_BONUS: Final = 8  # A distant match must exceed a nearby one by more than this many tokens to win.
-_LONGEST_NAME: Final = 8
-_NAME_CONTEXT: Final = 2
-_MOST_RENAMES: Final = 32
-_RESPELL_TOKENS: Final = 256  # The response is retokenized in batches of this many tokens.
+_MAX_IDENTIFIER_TOKENS: Final = 8
+_RENAME_CONTEXT_TOKENS: Final = 2
+_MAX_RENAMES: Final = 32
+_RETOKENIZE_BATCH_TOKENS: Final = 256  # The response is retokenized in batches of this many tokens.
 
 # These are the match-length buckets, followed by the acceptance rates assumed for them until some are measured.
-_LENGTHS: Final = (1, 2, 3, 4, 6, 8, 12, 16, 32, MAX_MATCH)
-_USUAL: Final = (0.15, 0.3, 0.45, 0.55, 0.65, 0.8, 0.93, 0.97, 0.99, 0.995)
-_USUAL_RESUMED: Final = (0.7, 0.91, 0.93, 0.95, 0.96, 0.97, 0.98, 0.985, 0.99, 0.995)
-_USUAL_MISSES: Final = 2.0  # The assumed rate has the weight of a sample with this many rejections.
-_FADE: Final = 0.9  # The counts decay by this factor with each rejected draft token.
+_MATCH_LENGTHS: Final = (1, 2, 3, 4, 6, 8, 12, 16, 32, MAX_MATCH_TOKENS)
+_PRIOR_RATES: Final = (0.15, 0.3, 0.45, 0.55, 0.65, 0.8, 0.93, 0.97, 0.99, 0.995)
+_PRIOR_RATES_AFTER_EDIT: Final = (0.7, 0.91, 0.93, 0.95, 0.96, 0.97, 0.98, 0.985, 0.99, 0.995)
+_PRIOR_REJECTIONS: Final = 2.0  # The assumed rate has the weight of a sample with this many rejections.
+_STATS_DECAY: Final = 0.9  # The counts decay by this factor with each rejected draft token.
 
-_OWN: Final = 0  # This is the index of the original prompt and response in the list of searched texts.
-_RESPELLED: Final = 1
+_ORIGINAL_TEXT: Final = 0  # This is the index of the original prompt and response in the list of searched texts.
+_RETOKENIZED_TEXT: Final = 1
 
 Respell = Callable[[Sequence[int], Callable[[Sequence[int]], None]], None]
 """A function that takes token ids and later calls back with each reformatted variant of them (`spellings.py`)."""
 
 
-class _Place(NamedTuple):
+class _TextPosition(NamedTuple):
     """A position in a searched text. At a renamed identifier, ``done`` counts the new name's tokens already emitted."""
 
     text: int
@@ -69,7 +69,7 @@ class _Rename(NamedTuple):
 class _Match(NamedTuple):
     """A match of the response's last ``length`` tokens, ending at ``place``. It is ``resumed`` if it follows a small edit."""
 
-    place: _Place
+    place: _TextPosition
     length: int
     resumed: bool = False
 
@@ -77,7 +77,7 @@ class _Match(NamedTuple):
 class _Break(NamedTuple):
     """The ``place`` where the response stopped copying, when the sequence was ``written`` tokens long."""
 
-    place: _Place
+    place: _TextPosition
     written: int
 
 
@@ -85,8 +85,8 @@ class _HitRate:
     """The recent acceptance rate for one kind of match."""
 
     def __init__(self, usual: float) -> None:
-        self._wrong = _USUAL_MISSES
-        self._right = _USUAL_MISSES * usual / (1.0 - usual)
+        self._wrong = _PRIOR_REJECTIONS
+        self._right = _PRIOR_REJECTIONS * usual / (1.0 - usual)
 
     @property
     def chance(self) -> float:
@@ -96,8 +96,8 @@ class _HitRate:
         if right:
             self._right += 1.0
         else:
-            self._right *= _FADE
-            self._wrong = _FADE * self._wrong + 1.0
+            self._right *= _STATS_DECAY
+            self._wrong = _STATS_DECAY * self._wrong + 1.0
 
 
 class LookupDrafts:
@@ -117,7 +117,7 @@ class LookupDrafts:
         self._break: _Break | None = None
         self._renames: dict[str, _Rename] = {}  # The key is the first token of the old name.
         self._unproven: _Rename | None = None  # This tentative rename is kept only if the match continues.
-        self._rates = [list(map(_HitRate, usual)) for usual in (_USUAL, _USUAL_RESUMED)]
+        self._rates = [list(map(_HitRate, usual)) for usual in (_PRIOR_RATES, _PRIOR_RATES_AFTER_EDIT)]
 
     def chance(self, ids: Sequence[int], ahead: Sequence[int]) -> float:
         match, known = self._behind(ids, ahead)
@@ -139,57 +139,59 @@ class LookupDrafts:
             return self._match, len(ahead)
         return self._longest(_string(ahead)), 0
 
-    def _read(self, place: _Place, count: int, ahead: Sequence[int] = ()) -> tuple[int, ...]:
+    def _read(self, place: _TextPosition, count: int, ahead: Sequence[int] = ()) -> tuple[int, ...]:
         """Return up to ``count`` draft tokens from ``place``. At the end of the response, the text is assumed to repeat."""
         guesses: list[int] = []
         while len(guesses) < count and place.at < len(self._texts[place.text]):
             token, place = self._step(place)
             guesses.append(ord(token))
-        return tuple(islice(cycle((*guesses, *ahead)), count) if place.text == _OWN else guesses)
+        return tuple(islice(cycle((*guesses, *ahead)), count) if place.text == _ORIGINAL_TEXT else guesses)
 
-    def _step(self, place: _Place) -> tuple[str, _Place]:
+    def _step(self, place: _TextPosition) -> tuple[str, _TextPosition]:
         """Return the draft token at ``place`` (empty at the end of a text) and the next position."""
         text, at, done = place
         rename = self._rename_at(place)
         if rename is None:
-            return self._texts[text][at : at + 1], _Place(text, at + 1)
+            return self._texts[text][at : at + 1], _TextPosition(text, at + 1)
         is_last = done + 1 >= len(rename.new)
-        return rename.new[done], _Place(text, at + len(rename.old)) if is_last else _Place(text, at, done + 1)
+        return rename.new[done], _TextPosition(text, at + len(rename.old)) if is_last else _TextPosition(
+            text, at, done + 1
+        )
 
-    def _rename_at(self, place: _Place) -> _Rename | None:
+    def _rename_at(self, place: _TextPosition) -> _Rename | None:
         text = self._texts[place.text]
         token = text[place.at : place.at + 1]
         rename = self._unproven if self._unproven and self._unproven.old[0] == token else self._renames.get(token)
         return rename if rename and place.done < len(rename.new) and rename.applies(text, place.at) else None
 
     def _rate(self, match: _Match, more: int = 0) -> _HitRate:
-        return self._rates[match.resumed][bisect_right(_LENGTHS, match.length + more) - 1]
+        return self._rates[match.resumed][bisect_right(_MATCH_LENGTHS, match.length + more) - 1]
 
     # --- tracking the response ----------------------------------------------------------------------------------------
 
     def _follow(self, ids: Sequence[int]) -> None:
         """Process newly committed tokens. Retokenized variants are requested only once the response starts copying."""
-        known = len(self._texts[_OWN])
+        known = len(self._texts[_ORIGINAL_TEXT])
         if known == len(ids):
             return
         if known:
             for token in _string(ids[known:]):
                 self._take(token)
         else:
-            self._texts[_OWN] = _string(ids)
+            self._texts[_ORIGINAL_TEXT] = _string(ids)
             self._search()
-        copies = self._match is not None and self._match.length >= _COPY
-        is_due = not self._respelled or len(ids) - self._respelled >= _RESPELL_TOKENS
+        copies = self._match is not None and self._match.length >= _MIN_COPY_STREAK
+        is_due = not self._respelled or len(ids) - self._respelled >= _RETOKENIZE_BATCH_TOKENS
         if self._respell and copies and is_due:
             self._respell(ids[self._respelled :], self._add_spelling)
             self._respelled = len(ids)
 
     def _add_spelling(self, ids: Sequence[int]) -> None:
-        self._texts[_RESPELLED] += _string(ids)
+        self._texts[_RETOKENIZED_TEXT] += _string(ids)
 
     def _take(self, token: str) -> None:
         """Append a committed token, and score the draft token for its position."""
-        self._texts[_OWN] += token
+        self._texts[_ORIGINAL_TEXT] += token
         if match := self._match:
             guess, behind = self._step(match.place)
             self._rate(match).count(right=guess == token)
@@ -199,13 +201,13 @@ class LookupDrafts:
             self._break_off(match)
         self._search()
 
-    def _go_on(self, match: _Match, place: _Place) -> None:
+    def _go_on(self, match: _Match, place: _TextPosition) -> None:
         self._match = _Match(place, match.length + 1, match.resumed)
         self._streak += 1
-        if self._unproven and self._streak == _COPY:
+        if self._unproven and self._streak == _MIN_COPY_STREAK:
             self._renames[self._unproven.old[0]] = self._unproven
             self._unproven = None
-            if len(self._renames) > _MOST_RENAMES:
+            if len(self._renames) > _MAX_RENAMES:
                 del self._renames[next(iter(self._renames))]
 
     def _break_off(self, match: _Match) -> None:
@@ -213,8 +215,8 @@ class LookupDrafts:
             del self._renames[rename.old[0]]
             if not rename.doubted:
                 self._renames[rename.old[0]] = rename._replace(doubted=True)
-        if self._streak >= (_COPY if match.resumed else _LONGEST_NAME):
-            self._break = _Break(match.place, len(self._texts[_OWN]) - 1 - match.place.done)
+        if self._streak >= (_MIN_COPY_STREAK if match.resumed else _MAX_IDENTIFIER_TOKENS):
+            self._break = _Break(match.place, len(self._texts[_ORIGINAL_TEXT]) - 1 - match.place.done)
 
     # --- searching ----------------------------------------------------------------------------------------------------
 
@@ -232,7 +234,7 @@ class LookupDrafts:
 
     def _longest(self, ahead: str = "") -> _Match | None:
         """Return the longest match, preferring the most recent. Each text is scanned backwards once."""
-        tail = (self._texts[_OWN][-MAX_MATCH:] + ahead)[-MAX_MATCH:]
+        tail = (self._texts[_ORIGINAL_TEXT][-MAX_MATCH_TOKENS:] + ahead)[-MAX_MATCH_TOKENS:]
         place = None
         length = 0
         for number, text in enumerate(self._texts):
@@ -240,21 +242,21 @@ class LookupDrafts:
             while length < len(tail) and (start := text.rfind(tail[-length - 1 :], 0, end)) >= 0:
                 length += 1
                 end = start + length
-                place = _Place(number, end)
+                place = _TextPosition(number, end)
         return _Match(place, length) if place else None
 
     def _near(self, broken: _Break) -> _Match | None:
         """Return the longest match near the position where the response stopped copying."""
         number, at, _ = broken.place
-        own = self._texts[_OWN]
+        own = self._texts[_ORIGINAL_TEXT]
         since = len(own) - broken.written
-        end = broken.written if number == _OWN else len(self._texts[number]) - 1
-        for length in range(min(since, len(_REACH)), 0, -1):
-            reach = _REACH[length - 1]
+        end = broken.written if number == _ORIGINAL_TEXT else len(self._texts[number]) - 1
+        for length in range(min(since, len(_RESUME_DISTANCES)), 0, -1):
+            reach = _RESUME_DISTANCES[length - 1]
             start = self._texts[number].find(own[-length:], at, min(end, at + reach + length))
             if start >= 0 and since <= reach + length:
-                is_small_edit = max(start - at, since - length) <= _LONGEST_NAME
-                return _Match(_Place(number, start + length), length, resumed=is_small_edit)
+                is_small_edit = max(start - at, since - length) <= _MAX_IDENTIFIER_TOKENS
+                return _Match(_TextPosition(number, start + length), length, resumed=is_small_edit)
         return None
 
     def _replaced(self, broken: _Break, near: _Match) -> _Rename | None:
@@ -262,7 +264,7 @@ class LookupDrafts:
         text = self._texts[near.place.text]
         at = broken.place.at
         old = text[at : near.place.at - near.length]
-        new = self._texts[_OWN][broken.written : -near.length]
+        new = self._texts[_ORIGINAL_TEXT][broken.written : -near.length]
         if old == new or not near.resumed:
             return None
         # For a pure insertion or deletion, assume that the rarer adjacent token is the rest of the name.
@@ -276,7 +278,7 @@ class LookupDrafts:
 
 
 def _context(text: str, at: int) -> str:
-    return text[max(0, at - _NAME_CONTEXT) : at]
+    return text[max(0, at - _RENAME_CONTEXT_TOKENS) : at]
 
 
 def _string(ids: Sequence[int]) -> str:

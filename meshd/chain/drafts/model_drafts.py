@@ -14,7 +14,7 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from meshd.chain.drafts.drafter import BeginLine, Line, ModelDrafter
+from meshd.chain.drafts.drafter import BeginLine, DraftSequence, ModelDrafter
 from meshd.chain.drafts.guesses import Drafts, Wake
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import tenant_key
@@ -22,14 +22,16 @@ from meshd.errors import MeshdError
 from meshd.vocabulary import NodeId
 
 OVERDUE_S: Final = 1.0  # Other sources are used while a draft token takes longer than this, for example during prefill.
-SILENT_S: Final = 10.0  # A drafter times out after this, plus `_SLOWEST_ROW_S` per token in case it must prefill again.
-_SLOWEST_ROW_S: Final = 0.05
-_FEW_TOKENS: Final = 4  # A response this short finishes before drafting could help.
-_USUAL: Final = 0.7  # This acceptance rate is assumed before any is measured.
-_USUAL_WEIGHT: Final = 4.0  # The assumed rate counts as this many observed draft tokens.
-_FADE: Final = 0.02  # The statistics decay by this fraction per token, scaled by the overall acceptance rate.
+DRAFTER_TIMEOUT_S: Final = (
+    10.0  # A drafter times out after this, plus `_TIMEOUT_PER_TOKEN_S` per token in case it must prefill again.
+)
+_TIMEOUT_PER_TOKEN_S: Final = 0.05
+_SHORT_RESPONSE_TOKENS: Final = 4  # A response this short finishes before drafting could help.
+_PRIOR_ACCEPTANCE_RATE: Final = 0.7  # This acceptance rate is assumed before any is measured.
+_PRIOR_WEIGHT: Final = 4.0  # The assumed rate counts as this many observed draft tokens.
+_STATS_DECAY: Final = 0.02  # The statistics decay by this fraction per token, scaled by the overall acceptance rate.
 # A new request ages the statistics by this many tokens, since acceptance is far higher for code than for prose.
-_NEW_ANSWER_TOKENS: Final = 100
+_NEW_REQUEST_DECAY_TOKENS: Final = 100
 
 
 class DraftModel:
@@ -46,9 +48,9 @@ class DraftModel:
 
     def begin(self, request: GenerationRequest, wake: Wake, drafters: Mapping[NodeId, ModelDrafter]) -> Drafts | None:
         """Start drafting on the first of ``drafters`` that works. Return None if there is none or the response is short."""
-        if not drafters or request.max_tokens - len(request.forced) <= _FEW_TOKENS:
+        if not drafters or request.max_tokens - len(request.forced) <= _SHORT_RESPONSE_TOKENS:
             return None
-        self._fade(_NEW_ANSWER_TOKENS)
+        self._fade(_NEW_REQUEST_DECAY_TOKENS)
         drafts = ModelDrafts(self, request, wake, drafters)
         if self.in_demand:  # Prefill the draft model in parallel with the target model.
             drafts.want(len(request.prompt) + len(request.forced) + 1)
@@ -57,7 +59,7 @@ class DraftModel:
     @property
     def chance(self) -> float:
         """The draft model's recent acceptance rate."""
-        return (self._lately_right + _USUAL * _USUAL_WEIGHT) / (self._lately_tried + _USUAL_WEIGHT)
+        return (self._lately_right + _PRIOR_ACCEPTANCE_RATE * _PRIOR_WEIGHT) / (self._lately_tried + _PRIOR_WEIGHT)
 
     def judge(self, guess: int | None, token: int) -> None:
         """Update the acceptance rate with a final token and the draft token for its position, if there was one."""
@@ -69,7 +71,7 @@ class DraftModel:
 
     def _fade(self, tokens: int) -> None:
         """Decay the acceptance rate towards its prior, so that a poor draft model is retried at growing intervals."""
-        kept = (1.0 - _FADE * (self.right + 1) / (self.tried + 2)) ** tokens
+        kept = (1.0 - _STATS_DECAY * (self.right + 1) / (self.tried + 2)) ** tokens
         self._lately_tried *= kept
         self._lately_right *= kept
 
@@ -162,7 +164,7 @@ class ModelDrafts:
         """Return the deadline for a draft token started now. There is none during prefill, which starves the drafter."""
         if not self._has_answered:
             return math.inf
-        return trio.current_time() + SILENT_S + _SLOWEST_ROW_S * (len(self._ids) + len(self._tail))
+        return trio.current_time() + DRAFTER_TIMEOUT_S + _TIMEOUT_PER_TOKEN_S * (len(self._ids) + len(self._tail))
 
     async def _work(self, scope: trio.CancelScope) -> None:
         with scope:
@@ -179,7 +181,7 @@ class ModelDrafts:
                     line.close(failed=not scope.cancel_called)
         self._failed = True
 
-    async def _extend(self, line: Line) -> None:
+    async def _extend(self, line: DraftSequence) -> None:
         """Wait until another draft token is needed, and compute it."""
         self._overdue_at = math.inf
         while (end := len(self._ids) + len(self._tail)) >= self._wanted:

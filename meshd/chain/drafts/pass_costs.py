@@ -26,41 +26,43 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-from meshd.chain.messages import MAX_GUESS, Trace
+from meshd.chain.messages import MAX_DRAFTS_IN_FLIGHT, Trace
 from meshd.inference.engine import MAX_DRAFTS
 
 NARROW_ROWS: Final = 9  # A narrow window has at most this many tokens: the last token and its drafts.
 # Wide windows come in few sizes, because each needs its own compute graph. Every release accepts the largest, and it
 # fits in a reply with all its logprobs.
-WIDE_ROWS: Final = (12, 16, 24, MAX_GUESS)
-WORTHWHILE: Final = 1.08
+WIDE_ROWS: Final = (12, 16, 24, MAX_DRAFTS_IN_FLIGHT)
+MIN_SPEEDUP: Final = 1.08
 # A token waits for its drafts at most this long, or for one forward pass if that is longer.
-LONGEST_WAIT_S: Final = 0.2
+MAX_DRAFT_WAIT_S: Final = 0.2
 # An extra token is first assumed to cost this small fraction of a pass, so that drafts get tried and measured.
-_CHEAP_ROW: Final = 0.03
-_TRIAL_ROWS: Final = 3
-_FEW_ROWS: Final = 4  # A CPU is memory-bound up to this batch size, and further tokens cost more.
-_USUAL_ROW: Final = 0.25  # On a CPU in a busy room, an extra token typically costs this fraction of a pass.
-_DEAR_ROW: Final = 0.8  # At this relative cost per extra token, highly predictable text is still worth drafting.
+_INITIAL_ROW_COST: Final = 0.03
+_MAX_UNMEASURED_WIDTH: Final = 3
+_MEMORY_BOUND_ROWS: Final = 4  # A CPU is memory-bound up to this batch size, and further tokens cost more.
+_CPU_ROW_COST: Final = 0.25  # On a CPU in a busy room, an extra token typically costs this fraction of a pass.
+_HIGH_ROW_COST: Final = 0.8  # At this relative cost per extra token, highly predictable text is still worth drafting.
 # Until measured, a token in a wide window is assumed to cost this fraction of a pass, as on a CPU.
-_WIDE_ROW: Final = 0.25
-_WIDE_CHANCE: Final = 0.9  # Below this acceptance rate, most of a wide window would be wasted.
-_LONGEST_WIDE_S: Final = 10.0  # No token is streamed during a wide pass, so it must be too short to look like a stall.
-_STEP_S: Final = 0.0005  # The daemons add this much overhead to each step.
-_SUREST: Final = 0.995
-_NEWEST: Final = 0.2
-_NEWEST_WIDE: Final = 0.5  # Wide passes are rare and long, so each sample weighs more in the moving average.
-_NEWEST_OVERLAPPED: Final = 0.1  # The weight is low so that a few slow passes do not disable drafting.
+_INITIAL_WIDE_ROW_COST: Final = 0.25
+_MIN_WIDE_ACCEPTANCE_RATE: Final = 0.9  # Below this acceptance rate, most of a wide window would be wasted.
+_MAX_WIDE_PASS_S: Final = 10.0  # No token is streamed during a wide pass, so it must be too short to look like a stall.
+_STEP_OVERHEAD_S: Final = 0.0005  # The daemons add this much overhead to each step.
+_MAX_ACCEPTANCE_RATE: Final = 0.995
+_EWMA_WEIGHT: Final = 0.2
+_EWMA_WEIGHT_WIDE: Final = 0.5  # Wide passes are rare and long, so each sample weighs more in the moving average.
+_EWMA_WEIGHT_OVERLAPPED: Final = 0.1  # The weight is low so that a few slow passes do not disable drafting.
 # The measured slowdown of overlapping passes decays by this fraction with each pass that runs alone.
-_FORGIVEN: Final = 0.04
+_SLOWDOWN_DECAY: Final = 0.04
 # Costs that are measured only while drafting decay by this fraction per pass, so that drafting is retried.
-_FORGOTTEN: Final = 0.002
-_DOUBTED: Final = 0.007  # Confidence in the cost of an extra token decays by this fraction with each single-token pass.
-_DEAREST_ROW: Final = 1.25
-_DEAREST_REDO: Final = 3.0
+_COST_DECAY: Final = 0.002
+_CONFIDENCE_DECAY: Final = (
+    0.007  # Confidence in the cost of an extra token decays by this fraction with each single-token pass.
+)
+_MAX_ROW_COST: Final = 1.25
+_MAX_ROLLBACK_COST: Final = 3.0
 
 
-class GuessPlan(NamedTuple):
+class DraftPlan(NamedTuple):
     """A plan for how many draft tokens to send.
 
     ``window`` drafts go with the last token, and steps of ``width`` follow until ``depth`` steps are in flight.
@@ -78,15 +80,15 @@ class GuessPlan(NamedTuple):
         return max(self.window, self.depth * self.width - 1)
 
 
-PLAIN: Final = GuessPlan()
-TRIAL: Final = GuessPlan(WORTHWHILE, window=1)
+NO_DRAFTS: Final = DraftPlan()
+TRIAL_PLAN: Final = DraftPlan(MIN_SPEEDUP, window=1)
 
 
 @dataclass(slots=True)
 class RowCost:
     """The measured cost of an extra token in a pass, as a fraction of a single-token pass.
 
-    ``share`` is the basic cost, or None until measured. ``many`` applies to windows larger than `_FEW_ROWS`, ``wide``
+    ``share`` is the basic cost, or None until measured. ``many`` applies to windows larger than `_MEMORY_BOUND_ROWS`, ``wide``
     to wide windows, and ``redo`` is the cost of a rollback. An entry node's sessions share these values, so only the
     first pays to measure them.
 
@@ -138,7 +140,7 @@ class PassCosts:
 
     @property
     def quiet(self) -> bool:
-        """Whether a trial with draft tokens (`TRIAL`) could measure their cost without delaying another request."""
+        """Whether a trial with draft tokens (`TRIAL_PLAN`) could measure their cost without delaying another request."""
         return self._single_rows >= 2 and not self._others
 
     def learn(
@@ -157,7 +159,7 @@ class PassCosts:
         contained a rejected draft. ``drafting`` lists the stages that share a node with the drafter.
         """
         self._others = max(trace.others for trace in trail)
-        self._link_s = _newer(self._link_s, max(0.0, elapsed_s - sum(trace.hold_ms for trace in trail) / 1000.0))
+        self._link_s = _ewma(self._link_s, max(0.0, elapsed_s - sum(trace.hold_ms for trace in trail) / 1000.0))
         computed = [trace.compute_ms / 1000.0 for trace in trail]
         times = _StageTimes(sum(computed), max(computed), sum(computed[stage] for stage in drafting))
         base = (self._overlapped if overlapped else None) or self._alone
@@ -166,62 +168,66 @@ class PassCosts:
             self._learn_wide((longer - 1.0 - redoes * max(0.0, self._row_cost.redo)) / (rows - 1))
             return
         if redoes and longer is not None:
-            self._row_cost.redo = _newer(self._row_cost.redo, min(longer - self._stretch(rows), _DEAREST_REDO))
+            self._row_cost.redo = _ewma(self._row_cost.redo, min(longer - self._stretch(rows), _MAX_ROLLBACK_COST))
             return
-        self._row_cost.redo *= 1.0 - _FORGOTTEN
+        self._row_cost.redo *= 1.0 - _COST_DECAY
         if rows == 1:
             self._learn_row(times, overlapped=overlapped)
         elif longer is not None:
             self._learn_share(max(0.0, longer - 1.0) / (rows - 1), rows)
 
     def _learn_share(self, share: float, rows: int) -> None:
-        self._row_cost.many *= 1.0 - _FORGOTTEN
-        if rows > _FEW_ROWS:
-            self._row_cost.many = _newer(self._row_cost.many or None, min(share, _DEAR_ROW), _NEWEST_WIDE)
-            if self._row_cost.share is not None and self._row_cost.share < share < _DEAR_ROW:
+        self._row_cost.many *= 1.0 - _COST_DECAY
+        if rows > _MEMORY_BOUND_ROWS:
+            self._row_cost.many = _ewma(self._row_cost.many or None, min(share, _HIGH_ROW_COST), _EWMA_WEIGHT_WIDE)
+            if self._row_cost.share is not None and self._row_cost.share < share < _HIGH_ROW_COST:
                 return  # Keep the estimate for small batches, which may still be cheap.
-        self._row_share = _newer(self._row_share, share, max(_NEWEST, 1.0 - self._row_cost.trust))
-        self._row_cost.share = min(self._row_share, _DEAR_ROW)  # The cap keeps one slow pass from disabling drafting.
+        self._row_share = _ewma(self._row_share, share, max(_EWMA_WEIGHT, 1.0 - self._row_cost.trust))
+        self._row_cost.share = min(
+            self._row_share, _HIGH_ROW_COST
+        )  # The cap keeps one slow pass from disabling drafting.
         self._row_cost.trust = 1.0
 
     def _learn_wide(self, share: float) -> None:
         """Record the cost per token of a wide window. Only two consecutive slow passes suspend wide windows."""
         known = self._row_cost.wide
-        was_dear = known is not None and known >= _DEAR_ROW
-        self._row_cost.wide = min(_newer(known, max(0.0, share), _NEWEST_WIDE), _DEAREST_ROW if was_dear else _DEAR_ROW)
+        was_dear = known is not None and known >= _HIGH_ROW_COST
+        self._row_cost.wide = min(
+            _ewma(known, max(0.0, share), _EWMA_WEIGHT_WIDE), _MAX_ROW_COST if was_dear else _HIGH_ROW_COST
+        )
 
     def _learn_row(self, times: _StageTimes, *, overlapped: bool) -> None:
         self._single_rows += 1
         if not (overlapped or self._others):
-            self._row_cost.trust *= 1.0 - _DOUBTED
-            if (wide := self._row_cost.wide) is not None and wide > _DEAR_ROW:
-                self._row_cost.wide = wide * (1.0 - _FORGOTTEN)
+            self._row_cost.trust *= 1.0 - _CONFIDENCE_DECAY
+            if (wide := self._row_cost.wide) is not None and wide > _HIGH_ROW_COST:
+                self._row_cost.wide = wide * (1.0 - _COST_DECAY)
         if self._alone is None or (self._single_rows == 2 and times.total_s < self._alone.total_s):
             self._alone = times  # The second sample may replace the first, which includes building a graph.
         elif not overlapped:
             before_s = self._alone.total_s
-            self._alone.approach(times, _NEWEST)
+            self._alone.approach(times, _EWMA_WEIGHT)
             if self._overlapped is not None:
                 if self._alone.total_s < before_s:  # Outside load has dropped, which speeds up overlapping passes too.
                     self._overlapped.scale(self._alone.total_s / before_s)
-                self._overlapped.approach(self._alone, _FORGIVEN)
+                self._overlapped.approach(self._alone, _SLOWDOWN_DECAY)
         else:
             self._overlapped = self._overlapped or replace(self._alone)
-            self._overlapped.approach(times, _NEWEST_OVERLAPPED)
+            self._overlapped.approach(times, _EWMA_WEIGHT_OVERLAPPED)
 
     def best(
         self, chance: float, guess_s: float, *, pipelines: bool, at_exit: bool = False, anew: bool = False
-    ) -> GuessPlan:
+    ) -> DraftPlan:
         """Return the fastest plan for draft tokens that have acceptance rate ``chance`` and take ``guess_s`` each.
 
         Without ``pipelines``, the depth is 1. ``at_exit`` means that an MTP head on the last stage extends its drafts
         after each reply. ``anew`` means that it computes them all before each reply, as older releases do.
         """
-        chance = min(chance, _SUREST)
-        if self._alone is None or chance < 1.0 - 1.0 / WORTHWHILE:
-            return PLAIN
-        best, before = GuessPlan(WORTHWHILE), 0.0
-        widest = 1 if self._single_rows < 2 else _TRIAL_ROWS if self._row_cost.share is None else NARROW_ROWS
+        chance = min(chance, _MAX_ACCEPTANCE_RATE)
+        if self._alone is None or chance < 1.0 - 1.0 / MIN_SPEEDUP:
+            return NO_DRAFTS
+        best, before = DraftPlan(MIN_SPEEDUP), 0.0
+        widest = 1 if self._single_rows < 2 else _MAX_UNMEASURED_WIDTH if self._row_cost.share is None else NARROW_ROWS
         for width in range(1, widest + 1):
             plan = self._windows(self._alone, chance, guess_s, width)
             deepest = (MAX_DRAFTS + 1) // width  # This depth limit applies only to an MTP head.
@@ -245,17 +251,17 @@ class PassCosts:
                 break
             best, before = max(best, plan), plan.gain
         is_at_hand = not (guess_s or at_exit)
-        if is_at_hand and self.quiet and chance >= _WIDE_CHANCE:
+        if is_at_hand and self.quiet and chance >= _MIN_WIDE_ACCEPTANCE_RATE:
             for width in WIDE_ROWS:
-                if self._pass_s(self._alone, width) <= _LONGEST_WIDE_S:
+                if self._pass_s(self._alone, width) <= _MAX_WIDE_PASS_S:
                     best = max(best, self._windows(self._alone, chance, 0.0, width))
-        return best if best.gain > WORTHWHILE else PLAIN
+        return best if best.gain > MIN_SPEEDUP else NO_DRAFTS
 
-    def _windows(self, alone: _StageTimes, chance: float, guess_s: float, width: int) -> GuessPlan:
+    def _windows(self, alone: _StageTimes, chance: float, guess_s: float, width: int) -> DraftPlan:
         wait_s = self._wait_s(alone, guess_s, width)
         tokens = (1.0 - chance**width) / (1.0 - chance)
         taken_s = wait_s + self._pass_s(alone, width) + (1.0 - chance ** (width - 1)) * self._redo_s(alone)
-        return GuessPlan(tokens * self._pass_s(alone, 1) / taken_s, width - 1)
+        return DraftPlan(tokens * self._pass_s(alone, 1) / taken_s, width - 1)
 
     def _pipelined(
         self,
@@ -265,10 +271,10 @@ class PassCosts:
         width: int,
         *,
         first: int,
-        deepest: int = MAX_GUESS,
+        deepest: int = MAX_DRAFTS_IN_FLIGHT,
         exit_s: float = 0.0,
         lag_s: float = 0.0,
-    ) -> GuessPlan:
+    ) -> DraftPlan:
         """Return the plan for pipelined steps of ``width`` draft tokens, with its expected speedup.
 
         The step with the last token has ``first`` rows. ``exit_s`` is the time that the last stage adds to each step,
@@ -277,25 +283,25 @@ class PassCosts:
         times = self._overlapped or alone
         pass_s = self._pass_s(times, width) + exit_s
         drafting_s = times.drafting_s * self._stretch(width) + width * guess_s
-        interval_s = max(times.slowest_s * self._stretch(width) + exit_s + _STEP_S, drafting_s)
-        depth = min(math.ceil((pass_s + lag_s) / interval_s - 0.1), MAX_GUESS // width, deepest)
+        interval_s = max(times.slowest_s * self._stretch(width) + exit_s + _STEP_OVERHEAD_S, drafting_s)
+        depth = min(math.ceil((pass_s + lag_s) / interval_s - 0.1), MAX_DRAFTS_IN_FLIGHT // width, deepest)
         if self._others:  # Use half of a fair share, to leave the stages mostly free for other requests.
             depth //= 2 * (1 + self._others)
         if depth < 2:
-            return GuessPlan(0.0)
+            return DraftPlan(0.0)
         interval_s = max(interval_s, (pass_s + lag_s) / depth)
         first_s = self._pass_s(times, first) + exit_s
         taken_s = first_s + chance**first * (pass_s - first_s + interval_s / (1.0 - chance**width))
         taken_s += self._wait_s(alone, guess_s, first) + (1.0 - 1.0 / width) * self._redo_s(times)
-        return GuessPlan(self._pass_s(alone, 1) / (1.0 - chance) / taken_s, first - 1, width, depth)
+        return DraftPlan(self._pass_s(alone, 1) / (1.0 - chance) / taken_s, first - 1, width, depth)
 
     def _wait_s(self, alone: _StageTimes, guess_s: float, rows: int) -> float:
         """Return how long the last token waits for the drafts of a window of ``rows``, or infinity if that is too long."""
         wait_s = (rows - 1) * guess_s * (1 + self._others)
-        return wait_s if wait_s <= max(LONGEST_WAIT_S, alone.total_s) else math.inf
+        return wait_s if wait_s <= max(MAX_DRAFT_WAIT_S, alone.total_s) else math.inf
 
     def _pass_s(self, times: _StageTimes, rows: int) -> float:
-        return (self._link_s or 0.0) + _STEP_S + times.total_s * self._stretch(rows)
+        return (self._link_s or 0.0) + _STEP_OVERHEAD_S + times.total_s * self._stretch(rows)
 
     def _redo_s(self, times: _StageTimes) -> float:
         return times.total_s * max(0.0, self._row_cost.redo)
@@ -308,13 +314,13 @@ class PassCosts:
         """
         share = self._row_cost.share if self._row_share is None else self._row_share
         if rows > NARROW_ROWS:
-            assumed = _WIDE_ROW if share is None else min(share, _WIDE_ROW)
+            assumed = _INITIAL_WIDE_ROW_COST if share is None else min(share, _INITIAL_WIDE_ROW_COST)
             share = assumed if self._row_cost.wide is None else self._row_cost.wide
         elif share is None:
-            share = _DEAR_ROW if self._others else _CHEAP_ROW
+            share = _HIGH_ROW_COST if self._others else _INITIAL_ROW_COST
         elif not self._others:
             share *= self._row_cost.trust
-        if _FEW_ROWS < rows <= NARROW_ROWS:
+        if _MEMORY_BOUND_ROWS < rows <= NARROW_ROWS:
             share = max(share, self._row_cost.many * self._row_cost.trust)
         return 1.0 + (rows - 1) * share * (1 + self._others)
 
@@ -324,7 +330,7 @@ def expected_gain(stages_s: Sequence[float], links_s: float, chance: float, gues
 
     The drafter runs on the lightest stage, or on the last stage if ``at_exit`` is set.
     """
-    costs = PassCosts(RowCost(_USUAL_ROW))
+    costs = PassCosts(RowCost(_CPU_ROW_COST))
     trail = [Trace(1000 * each, 1000 * each, 0, windows=True) for each in stages_s]
     drafting = [-1 if at_exit else stages_s.index(min(stages_s))]
     for _ in range(2):  # The cost model treats the first pass as a warm-up.
@@ -332,5 +338,5 @@ def expected_gain(stages_s: Sequence[float], links_s: float, chance: float, gues
     return costs.best(chance, guess_s, pipelines=len(trail) > 1, at_exit=at_exit).gain
 
 
-def _newer(old: float | None, new: float, weight: float = _NEWEST) -> float:
+def _ewma(old: float | None, new: float, weight: float = _EWMA_WEIGHT) -> float:
     return new if old is None else old + weight * (new - old)

@@ -21,15 +21,15 @@ from typing import Final
 
 from meshd.chain.drafts.guesses import Drafts
 from meshd.chain.drafts.head_drafts import HeadDrafts
-from meshd.chain.drafts.pass_costs import NARROW_ROWS, PLAIN, TRIAL, GuessPlan, PassCosts, RowCost
-from meshd.chain.messages import MAX_GUESS, Reply, guesses_held
+from meshd.chain.drafts.pass_costs import NARROW_ROWS, NO_DRAFTS, TRIAL_PLAN, DraftPlan, PassCosts, RowCost
+from meshd.chain.messages import MAX_DRAFTS_IN_FLIGHT, Reply, drafts_accepted
 from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.engine import MAX_DRAFTS
 from meshd.vocabulary import NodeId
 
-LEAST_CHANCE: Final = 0.05  # A speculative step that is less likely than this to be accepted is not sent.
-_GRACE_S: Final = 0.02
-_EDIT_TOKENS: Final = (
+MIN_STEP_ACCEPTANCE: Final = 0.05  # A speculative step that is less likely than this to be accepted is not sent.
+_DRAFT_WAIT_MARGIN_S: Final = 0.02
+_DRAFT_MODEL_PAUSE_TOKENS: Final = (
     16  # The draft model pauses for this many tokens after a wide window, since prompt lookup usually resumes by then.
 )
 
@@ -47,7 +47,7 @@ class Speculation:
     row_costs: defaultdict[str, RowCost] = field(default_factory=lambda: defaultdict(RowCost))
 
 
-def wide_guesses(attempt: Attempt) -> int:
+def wide_draft_count(attempt: Attempt) -> int:
     """Return the number of draft tokens in an in-flight wide window, or 0. Such a step takes as long as a short prefill."""
     has_many_rows = bool(attempt.unacked) and attempt.unacked[0].rows > NARROW_ROWS
     return len(attempt.guesses) if has_many_rows else 0
@@ -96,7 +96,7 @@ class Pipeline:
             most = min(plan.window, self._steps.left - 1)
             guess = source.propose(self._steps.ids, (), most) if most > 0 else ()
             if most > 0 and source.guess_s and not guess:
-                self.waits_until = min(self.waits_until, now + 2 * most * source.guess_s + _GRACE_S)
+                self.waits_until = min(self.waits_until, now + 2 * most * source.guess_s + _DRAFT_WAIT_MARGIN_S)
                 if now < self.waits_until:
                     return False
             self._add(attempt, guess, source, chance)
@@ -106,13 +106,13 @@ class Pipeline:
     def follow(self, attempt: Attempt) -> tuple[int, ...]:
         """Add the next speculative step's draft tokens to ``attempt`` and return them; () if no step is due."""
         ids, ahead = self._steps.ids, attempt.guesses
-        if wide_guesses(attempt):
+        if wide_draft_count(attempt):
             return ()  # A wide window may use the bulk connection, so a later step could overtake it.
         if not attempt.pipelines or attempt.skipped or attempt.sent < len(ids) or not (best := self._best(attempt)):
             return ()
         plan, source, chance = best
-        most = min(plan.width, min(MAX_GUESS, self._steps.left - 1) - len(ahead))
-        if most < 1 or chance * math.prod(attempt.chances) < LEAST_CHANCE:
+        most = min(plan.width, min(MAX_DRAFTS_IN_FLIGHT, self._steps.left - 1) - len(ahead))
+        if most < 1 or chance * math.prod(attempt.chances) < MIN_STEP_ACCEPTANCE:
             return ()
         # Request drafts even if the pipeline is full, so that they are ready in time.
         guess = source.propose(ids, ahead, most)
@@ -145,7 +145,7 @@ class Pipeline:
         if self._head is not None:
             self._head.heard(self._steps.ids, reply)
         if is_wide(reply):
-            self._model_rests_until = len(self._steps.ids) + _EDIT_TOKENS
+            self._model_rests_until = len(self._steps.ids) + _DRAFT_MODEL_PAUSE_TOKENS
         sent = attempt.answered
         if self._sources and attempt.windows and sent is not None and sent.seq == reply.seq:
             attempt.pipelines = attempt.pipelines or all(map(self._pipelines, attempt.nodes))
@@ -160,7 +160,7 @@ class Pipeline:
                     redoes=self._missed,
                     drafting=[-1] if source is self._head else beside_model,
                 )
-            self._missed = not guesses_held(reply.guess, reply.choices)
+            self._missed = not drafts_accepted(reply.guess, reply.choices)
 
     def _tells_of(self, source: Drafts, rows: int) -> bool:
         """Return whether a pass of ``rows`` tokens is a valid cost sample for ``source``.
@@ -174,19 +174,19 @@ class Pipeline:
         widths.add(rows)
         return not is_first
 
-    def _best(self, attempt: Attempt) -> tuple[GuessPlan, Drafts, float] | None:
-        best: tuple[GuessPlan, Drafts, float] | None = None
+    def _best(self, attempt: Attempt) -> tuple[DraftPlan, Drafts, float] | None:
+        best: tuple[DraftPlan, Drafts, float] | None = None
         for source in self._sources if attempt.windows else ():
             is_model = bool(source.guess_s) and source is not self._head
             if is_model and len(self._steps.ids) < self._model_rests_until:
                 continue
             chance = source.chance(self._steps.ids, attempt.guesses)
             plan = self._plan(attempt, source, chance)
-            if plan.gain > (best[0] if best else PLAIN).gain:
+            if plan.gain > (best[0] if best else NO_DRAFTS).gain:
                 best = plan, source, chance
         return best
 
-    def _plan(self, attempt: Attempt, source: Drafts, chance: float) -> GuessPlan:
+    def _plan(self, attempt: Attempt, source: Drafts, chance: float) -> DraftPlan:
         """Return the fastest plan for sending the draft tokens of ``source``.
 
         An MTP head is tried once per request, because its latency is measured only when it is used.
@@ -196,7 +196,7 @@ class Pipeline:
         anew = isinstance(source, HeadDrafts) and source.anew
         plan = costs.best(chance, source.guess_s, pipelines=attempt.pipelines, at_exit=is_head, anew=anew)
         untried = is_head and chance > 0.0 and not self._proposed[source.source]
-        return max(plan, TRIAL) if untried and costs.quiet else plan
+        return max(plan, TRIAL_PLAN) if untried and costs.quiet else plan
 
     def _add(self, attempt: Attempt, guess: tuple[int, ...], source: Drafts, chance: float) -> tuple[int, ...]:
         """Record draft tokens as in flight, stopping before any end token, and return the recorded ones.

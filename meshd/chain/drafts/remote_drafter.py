@@ -13,13 +13,13 @@ from typing import Annotated, Final
 import trio
 from msgspec import Meta
 
-from meshd.chain.drafts.drafter import BeginLine, Guess, GuessTime, LocalDrafter
+from meshd.chain.drafts.drafter import BeginLine, DraftLatency, Guess, LocalDrafter
 from meshd.errors import BadFrame, LinkLost, MeshdError
 from meshd.links.codec import Amount, Packed, Position, TokenId
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import NodeId
 
-IDLE_S: Final = 3600.0  # The timeout is long because the stream is idle during the target model's prefill.
+IDLE_TIMEOUT_S: Final = 3600.0  # The timeout is long because the stream is idle during the target model's prefill.
 
 
 class DraftInvite(Packed, frozen=True):
@@ -39,7 +39,7 @@ class Ready(Packed, frozen=True):
 
 
 class ChangeLine(Packed, frozen=True):
-    """The message that carries a `Line.change` to a peer, and asks for the next draft token."""
+    """The message that carries a `DraftSequence.change` to a peer, and asks for the next draft token."""
 
     KIND = "draft.change"
 
@@ -50,12 +50,12 @@ class ChangeLine(Packed, frozen=True):
 class RemoteDrafter:
     """A `ModelDrafter` on ``node``. Any error closes it, after which the node must be invited again."""
 
-    def __init__(self, links: Links, node: NodeId, time: GuessTime, vocab_size: int) -> None:
+    def __init__(self, links: Links, node: NodeId, time: DraftLatency, vocab_size: int) -> None:
         self.links, self.node, self.time, self.vocab_size = links, node, time, vocab_size
         self.closed = False
 
-    def line(self, begin: BeginLine) -> RemoteLine:
-        return RemoteLine(self, begin)
+    def line(self, begin: BeginLine) -> RemoteSequence:
+        return RemoteSequence(self, begin)
 
 
 async def invite(links: Links, node: NodeId, model: str) -> Ready:
@@ -70,8 +70,8 @@ async def invite(links: Links, node: NodeId, model: str) -> Ready:
     return Ready.read_untrusted(answer)
 
 
-class RemoteLine:
-    """A token sequence (`Line`) that a peer's draft model continues, reached over a stream."""
+class RemoteSequence:
+    """A token sequence (`DraftSequence`) that a peer's draft model continues, reached over a stream."""
 
     def __init__(self, drafter: RemoteDrafter, begin: BeginLine) -> None:
         self._drafter, self._begin = drafter, begin
@@ -99,21 +99,21 @@ class RemoteLine:
             self._stream.cancel()
 
 
-async def serve_line(drafter: LocalDrafter, begin: BeginLine, stream: Stream, context: int) -> None:
+async def serve_drafts(drafter: LocalDrafter, begin: BeginLine, stream: Stream, context: int) -> None:
     """Compute draft tokens for a peer until it ends the stream. ``context`` is the target model's context length."""
     line, running = drafter.line(begin), trio.CancelScope()
     put, changes = trio.open_memory_channel[ChangeLine](0)
 
     async def read() -> None:
         while (message := await stream.receive()) is not None:
-            nursery.cancel_scope.deadline = trio.current_time() + IDLE_S
+            nursery.cancel_scope.deadline = trio.current_time() + IDLE_TIMEOUT_S
             running.cancel()
             await put.send(ChangeLine.read_untrusted(message))
         nursery.cancel_scope.cancel()
 
     try:
         async with trio.open_nursery() as nursery:
-            nursery.cancel_scope.deadline = trio.current_time() + IDLE_S
+            nursery.cancel_scope.deadline = trio.current_time() + IDLE_TIMEOUT_S
             nursery.start_soon(read)
             async for change in changes:
                 if change.keep > len(line.ids) or not 0 < change.keep + len(change.ids) <= context:

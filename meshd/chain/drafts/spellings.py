@@ -18,7 +18,7 @@ import trio
 from meshd.errors import MeshdError
 from meshd.inference.text.text import Text, encode_piece
 
-MOST_TOKENS: Final = 32_768  # Only this many of the most recent tokens are retokenized.
+MAX_RETOKENIZED_TOKENS: Final = 32_768  # Only this many of the most recent tokens are retokenized.
 BLOCK_TOKENS: Final = 2048  # Text is processed in blocks, so that neither the event loop nor another prompt waits long.
 # Some templates render a tool result as a JSON string, so a line may also start after an escaped newline.
 _LINE_NUMBER: Final = re.compile(r"(^|\n|\\n) {0,8}L?\d{1,6}(?:\t|\\t|\u2192|\u2502| ?\| ?|: ?)")
@@ -33,7 +33,7 @@ async def respell(text: Text, ids: Sequence[int], add: Callable[[Sequence[int]],
     unnumbered = array("I")
     escaped = array("I")
     with suppress(MeshdError):
-        for start in range(max(0, len(ids) - MOST_TOKENS), len(ids), BLOCK_TOKENS):
+        for start in range(max(0, len(ids) - MAX_RETOKENIZED_TOKENS), len(ids), BLOCK_TOKENS):
             await trio.lowlevel.checkpoint()
             if over.is_set():
                 return

@@ -1,7 +1,7 @@
 """One model's embedding service: distributes this node's requests, and computes batches for peers.
 
 Each batch uses one stream, which sends `PoolInputs` and receives the results. A request fails only if there is no
-replica for `GAP_S`, if it makes no progress for a long time, or if one batch repeatedly fails in engines.
+replica for `NO_REPLICA_TIMEOUT_S`, if it makes no progress for a long time, or if one batch repeatedly fails in engines.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.embeddings.spread import Call, InputBatch, PoolReplica, Spread
+from meshd.chain.embeddings.spread import BatchScheduler, Call, InputBatch, PoolReplica
 from meshd.chain.routing.gone import explained
 from meshd.directory import Member, Roster
 from meshd.errors import (
@@ -39,11 +39,11 @@ from meshd.vocabulary import Loading, NodeId, NodeStatus
 
 POLL_S: Final = 0.1
 # A request survives this long without a replica, so an engine can restart or another node can take over.
-GAP_S: Final = 15.0
+NO_REPLICA_TIMEOUT_S: Final = 15.0
 # A request fails after this long without progress, plus the slowest replica's time for the longest input.
-STALL_S: Final = 120.0
-ENGINE_FAILURES: Final = 3  # Retries of a batch are limited, so that a bad input cannot keep crashing engines.
-_SLOWER: Final = 20.0  # A long input on a busy device may be this many times slower than advertised.
+STALL_TIMEOUT_S: Final = 120.0
+MAX_ENGINE_FAILURES: Final = 3  # Retries of a batch are limited, so that a bad input cannot keep crashing engines.
+_MAX_SLOWDOWN: Final = 20.0  # A long input on a busy device may be this many times slower than advertised.
 _RELAY_MS_PER_TOKEN: Final = 0.001  # This small penalty for peers breaks ties in favour of the local node.
 
 
@@ -151,9 +151,11 @@ class EmbeddingService:
             )  # Only new loading states count, so a load that keeps failing is not progress.
         if fitting or loads or request.spread.calls:
             request.served_at = now
-        if now - request.served_at > GAP_S:
+        if now - request.served_at > NO_REPLICA_TIMEOUT_S:
             return explained(StageUnavailable([spec.whole]), self._roster.directory, spec.digest)
-        limit_s = STALL_S + _SLOWER * request.longest * max((replica.token_s for replica in fitting), default=0.0)
+        limit_s = STALL_TIMEOUT_S + _MAX_SLOWDOWN * request.longest * max(
+            (replica.token_s for replica in fitting), default=0.0
+        )
         if now - request.moved_at > limit_s:
             return request.last_failure or DeadlineExceeded(f"no replica of {spec.name} answered in {limit_s:.0f} s")
         return None
@@ -187,7 +189,7 @@ class EmbeddingService:
         request.spread.failed(call, trio.current_time())
         request.last_failure = error
         request.failures[batch] += isinstance(error, EngineFailed | BadTensor)
-        if request.failures[batch] >= ENGINE_FAILURES + len(self._replicas()):
+        if request.failures[batch] >= MAX_ENGINE_FAILURES + len(self._replicas()):
             request.error = error
         self._retried += 1
         if node not in request.blamed:
@@ -246,7 +248,7 @@ class _Request:
     def __init__(self, inputs: Sequence[TokenInput], tenant: str) -> None:
         self.inputs, self.tenant = inputs, tenant
         lengths = [each.tokens for each in inputs]
-        self.spread, self.longest = Spread(lengths), max(lengths, default=0)
+        self.spread, self.longest = BatchScheduler(lengths), max(lengths, default=0)
         self.results = [b""] * len(inputs)
         self.news = trio.Event()
         self.served_at = trio.current_time()  # This is the last time that a replica was available.

@@ -18,13 +18,15 @@ from meshd.inference.pooling import MAX_BATCH_INPUTS
 from meshd.vocabulary import NodeId
 
 BATCH_TOKENS: Final = 1024
-DEPTH: Final = 2  # A replica holds this many batches of a request, so the next is ready when one finishes.
-HEDGE_S: Final = 0.5
-PAUSE_S: Final = 0.5  # A replica gets no work for this long after a failed call.
+BATCHES_PER_REPLICA: Final = (
+    2  # A replica holds this many batches of a request, so the next is ready when one finishes.
+)
+MIN_HEDGE_DELAY_S: Final = 0.5
+FAILURE_BACKOFF_S: Final = 0.5  # A replica gets no work for this long after a failed call.
 # A batch is overdue after this multiple of the fastest replica's expected time, including queueing.
-_PATIENCE: Final = 3.0
-_FEWEST_BATCHES: Final = 8  # Batches shrink to reach this count, so that small requests are distributed too.
-_SMALLEST_TOKENS: Final = 64
+_HEDGE_FACTOR: Final = 3.0
+_MIN_BATCHES: Final = 8  # Batches shrink to reach this count, so that small requests are distributed too.
+_MIN_BATCH_TOKENS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,7 @@ Call = tuple[InputBatch, NodeId]
 
 def batches_of(lengths: Sequence[int]) -> list[InputBatch]:
     """Cut inputs of these lengths into batches, in their order."""
-    most = min(BATCH_TOKENS, max(_SMALLEST_TOKENS, sum(lengths) // _FEWEST_BATCHES))
+    most = min(BATCH_TOKENS, max(_MIN_BATCH_TOKENS, sum(lengths) // _MIN_BATCHES))
     found, start, tokens = [], 0, 0
     for end, length in enumerate(lengths, 1):
         tokens += length
@@ -63,7 +65,7 @@ def batches_of(lengths: Sequence[int]) -> list[InputBatch]:
     return found
 
 
-class Spread:
+class BatchScheduler:
     """Assigns the batches of one request to replicas.
 
     ``calls`` maps each running call to its due time. The caller must cancel calls that are removed from it.
@@ -83,13 +85,13 @@ class Spread:
         held = Counter(node for _, node in self.calls)
         ready = [replica for replica in replicas if self._paused.get(replica.node, -math.inf) <= now]
         ready = [replica for replica in ready if not replica.last_resort] or ready
-        ready.sort(key=lambda replica: (replica.queued_tokens + _SMALLEST_TOKENS) * replica.token_s)
+        ready.sort(key=lambda replica: (replica.queued_tokens + _MIN_BATCH_TOKENS) * replica.token_s)
         started = []
-        for depth in range(DEPTH):
+        for depth in range(BATCHES_PER_REPLICA):
             for replica in ready:
                 if held[replica.node] == depth and (batch := self._next_for(replica, now, idle=not depth)):
                     usual_s = (replica.queued_tokens + batch.tokens) * min(each.token_s for each in ready)
-                    self.calls[batch, replica.node] = now + max(HEDGE_S, _PATIENCE * usual_s)
+                    self.calls[batch, replica.node] = now + max(MIN_HEDGE_DELAY_S, _HEDGE_FACTOR * usual_s)
                     held[replica.node] += 1
                     started.append((batch, replica.node))
         return started
@@ -101,7 +103,7 @@ class Spread:
     def failed(self, call: Call, now: float) -> None:
         """Pause the replica of a call that failed or lost its node, and queue the batch again unless another call has it."""
         batch, node = call
-        self._paused[node] = now + PAUSE_S
+        self._paused[node] = now + FAILURE_BACKOFF_S
         if self.calls.pop(call, None) is not None and not any(other == batch for other, _ in self.calls):
             self._waiting.appendleft(batch)
 
@@ -115,5 +117,5 @@ class Spread:
         # The latest call for a batch determines its due time.
         newest = {batch: due for (batch, _), due in self.calls.items()}
         # Allow more time before hedging if this replica is busy too.
-        since = now - _PATIENCE * replica.queued_tokens * replica.token_s
+        since = now - _HEDGE_FACTOR * replica.queued_tokens * replica.token_s
         return next((batch for batch, due in newest.items() if due <= since and batch.longest <= replica.longest), None)

@@ -81,7 +81,7 @@ log = logging.getLogger(__name__)
 
 EVENT_SLACK: Final = 16  # The event queue has this many extra slots for events other than tokens.
 # This node suspects a partition if all peers are silent this long. They normally answer a PING every 0.25 s.
-DEAF_S: Final = 0.75
+PARTITION_TIMEOUT_S: Final = 0.75
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,7 @@ class EntryParts:
     planned_context: Callable[[], int]
 
 
-class _Answer:
+class _ResponseStream:
     """One request as its client sees it: an iterator of events."""
 
     def __init__(self, session: SessionId, request: GenerationRequest, spec: ModelSpec, observed: Observed) -> None:
@@ -203,10 +203,10 @@ def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
     return lone_chunk_rows(block_rows, holders[0].advert.capability.layer_ms_64 * spec.num_layers / 1000.0)
 
 
-class _Driven:
+class _RunningSession:
     """A running `Session` with its I/O state: the response stream, tasks, monitored nodes and outcome."""
 
-    def __init__(self, core: Session, answer: _Answer, nursery: trio.Nursery) -> None:
+    def __init__(self, core: Session, answer: _ResponseStream, nursery: trio.Nursery) -> None:
         self.core = core
         self.answer = answer
         self.nursery = nursery
@@ -235,7 +235,7 @@ class Entry:
 
     def __init__(self, parts: EntryParts) -> None:
         self._parts = parts
-        self._driven: dict[SessionId, _Driven] = {}
+        self._driven: dict[SessionId, _RunningSession] = {}
         self._limit = RequestLimit(parts.max_sessions)
         self._context = AnnouncedContext(parts.planned_context)
         parts.roster.changed.subscribe(self._update_context)
@@ -284,7 +284,7 @@ class Entry:
             return False  # If only one peer is silent, assume that the peer is at fault.
         links = [link for node in awaited if (link := self._parts.links.live(node)) is not None]
         heard = max(driven.began for driven in self._driven.values())
-        return trio.current_time() > max([heard, *(link.last_heard for link in links)]) + DEAF_S
+        return trio.current_time() > max([heard, *(link.last_heard for link in links)]) + PARTITION_TIMEOUT_S
 
     def serves(self, session: SessionId) -> bool:
         """True while a request of this entry runs as that session."""
@@ -322,7 +322,7 @@ class Entry:
         finally:
             observed.emit(Closed(outcome))
 
-    def _begin(self, request: GenerationRequest, observed: Observed) -> _Answer:
+    def _begin(self, request: GenerationRequest, observed: Observed) -> _ResponseStream:
         if self._nursery is None:
             raise NotReady("the chain is not running yet")
         spec = self._parts.served.spec
@@ -334,7 +334,7 @@ class Entry:
             # failover cannot change the tokens.
             request = replace(request, sampling=structs.replace(request.sampling, penalty_window=0))
         request = replace(request, rank=self._limit.take(request.tenant, time.time()))
-        answer = _Answer(self._new_id(), request, spec, observed)
+        answer = _ResponseStream(self._new_id(), request, spec, observed)
         answer.prefilled(0, 0, ())
         self._prewarmer.give_way()
         self._nursery.start_soon(self._run_answer, answer)
@@ -352,7 +352,7 @@ class Entry:
             # A list of nodes cannot describe a split route, so let the cache lookup find it.
             request = replace(request, pinned=())
         if (spec := self._parts.served.spec) is not None:
-            answer = _Answer(self._new_id(), self._checked(request, spec), spec, Signal())
+            answer = _ResponseStream(self._new_id(), self._checked(request, spec), spec, Signal())
             await self._one_session(answer, answer.request, answer.session)
 
     def deliver(self, source: NodeId, message: ChainMessage) -> bool:
@@ -401,7 +401,7 @@ class Entry:
     def _new_id(self) -> SessionId:
         return SessionId(f"{self._parts.rng.getrandbits(128):032x}")
 
-    async def _run_answer(self, answer: _Answer) -> None:
+    async def _run_answer(self, answer: _ResponseStream) -> None:
         """Run one request, from its first route to its last event."""
         try:
             with answer.scope:
@@ -420,7 +420,7 @@ class Entry:
             self._limit.leave(answer.request.tenant)
             answer.close()
 
-    async def _one_session(self, answer: _Answer, request: GenerationRequest, session: SessionId) -> None:
+    async def _one_session(self, answer: _ResponseStream, request: GenerationRequest, session: SessionId) -> None:
         parts = self._parts
         if not parts.routes.warm.is_worth_sharing(answer.spec, request):
             await self._from_state(answer, request, session, await parts.routes.warm.locate(answer.spec, request))
@@ -433,7 +433,7 @@ class Entry:
             await self._from_state(answer, request, session, warm)
 
     async def _from_state(
-        self, answer: _Answer, request: GenerationRequest, session: SessionId, warm: WarmRoute
+        self, answer: _ResponseStream, request: GenerationRequest, session: SessionId, warm: WarmRoute
     ) -> None:
         """Run a request as one session, on the ``warm`` route if that is best."""
         planned = await self._parts.routes.choose(answer.spec, request, answer.wait, warm)
@@ -442,7 +442,7 @@ class Entry:
         core, reason = await self._run_session(answer, request, session, planned)
         answer.put(self._finished(answer, core, planned, reason))
 
-    async def _session_a_token(self, answer: _Answer) -> None:
+    async def _session_a_token(self, answer: _ResponseStream) -> None:
         request = answer.request
         forced, started = request.forced, False
         while True:
@@ -459,7 +459,7 @@ class Entry:
                 return
 
     async def _run_session(
-        self, answer: _Answer, request: GenerationRequest, session: SessionId, planned: PlannedRoute
+        self, answer: _ResponseStream, request: GenerationRequest, session: SessionId, planned: PlannedRoute
     ) -> tuple[Session, str]:
         """Run one session to its end; raise its error if it fails."""
         parts, spec, began = self._parts, answer.spec, trio.current_time()
@@ -503,7 +503,7 @@ class Entry:
         failure: MeshdError | None = None
         try:
             async with trio.open_nursery() as nursery:
-                driven = self._driven[session] = _Driven(core, answer, nursery)
+                driven = self._driven[session] = _RunningSession(core, answer, nursery)
                 answer.on_stop = lambda: self._carry(driven, core.stop())
                 if answer.prefill is not None:
                     self._lead(driven, answer.prefill)
@@ -543,7 +543,7 @@ class Entry:
             raise failure
         return core, driven.finished or "length"
 
-    def _lead(self, driven: _Driven, prefill: LongPrefill) -> None:
+    def _lead(self, driven: _RunningSession, prefill: LongPrefill) -> None:
         """Make a session pause its prefill where the prompts of requests that share its prefix diverge."""
         prefill.on_forks = lambda: self._carry(driven, driven.core.pause_at(prefill.forks, trio.current_time()))
         prefill.on_forks()
@@ -567,7 +567,7 @@ class Entry:
             [spec.whole], why=f"the nodes that are left hold only {tokens} tokens; others may return"
         )
 
-    async def _drive(self, driven: _Driven) -> MeshdError | None:
+    async def _drive(self, driven: _RunningSession) -> MeshdError | None:
         """Tick a session at its deadlines until it is over; return its error, if any."""
         core = driven.core
         while not core.over:
@@ -583,13 +583,13 @@ class Entry:
                 self._carry(driven, core.tick(now))
         return driven.failure
 
-    def _hear(self, driven: _Driven) -> None:
+    def _hear(self, driven: _RunningSession) -> None:
         for node in driven.watched:
             link = self._parts.links.live(node)
             if link is not None:
                 driven.core.heard(node, link.last_heard)
 
-    def _begin_watch(self, driven: _Driven, watch: Watch) -> None:
+    def _begin_watch(self, driven: _RunningSession, watch: Watch) -> None:
         """Start monitoring a node, replacing any earlier monitor for it."""
         if earlier := driven.watched.get(watch.node):
             earlier.cancel()
@@ -601,7 +601,7 @@ class Entry:
 
         driven.nursery.start_soon(run)
 
-    async def _watch(self, driven: _Driven, watch: Watch) -> None:
+    async def _watch(self, driven: _RunningSession, watch: Watch) -> None:
         """Keep pinging a hop; report when its link closes or cannot be opened, and dial again while it may return."""
         while True:
             why = await self._until_lost(watch.node)
@@ -622,7 +622,7 @@ class Entry:
                     closed = await link.closed()
         return why
 
-    def _finished(self, answer: _Answer, core: Session, planned: PlannedRoute, reason: str) -> Finished:
+    def _finished(self, answer: _ResponseStream, core: Session, planned: PlannedRoute, reason: str) -> Finished:
         return Finished(
             reason=reason,
             route=core.report(),
@@ -639,7 +639,7 @@ class Entry:
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
-    def _carry(self, driven: _Driven, effects: Iterable[SessionEffect]) -> None:
+    def _carry(self, driven: _RunningSession, effects: Iterable[SessionEffect]) -> None:
         if self._streams is None:
             raise RuntimeError("the entry is not running")
         answer = driven.answer

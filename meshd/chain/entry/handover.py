@@ -14,9 +14,9 @@ from meshd.chain.request import Recovery
 from meshd.chain.steps import Attempt
 from meshd.vocabulary import NodeId
 
-PREPARE_S: Final = 10.0
-_AGAIN_S: Final = 1.0
-_AGAIN_ON_DISK_S: Final = 0.25
+PREPARE_TIMEOUT_S: Final = 10.0
+_SEARCH_INTERVAL_S: Final = 1.0
+_SEARCH_INTERVAL_ON_DISK_S: Final = 0.25
 
 
 @dataclass(slots=True)
@@ -53,17 +53,17 @@ class Handover:
         if self._prepared or now < self._search_at or current.dead:
             return None
         if draining := {node for node in current.nodes if self._replicas.draining(node)}:
-            self._search_at = now + _AGAIN_S
+            self._search_at = now + _SEARCH_INTERVAL_S
             return self._replacements.before(current.route, draining, now)
         if any(hop.from_disk for hop in current.route):
-            self._search_at = now + _AGAIN_ON_DISK_S
+            self._search_at = now + _SEARCH_INTERVAL_ON_DISK_S
             kept_its_tokens = bool(recoveries) and all(each.exact for each in recoveries)
             return self._replacements.into_memory(current.route, now, exactly=kept_its_tokens)
         return None
 
     def prepare(self, number: int, rerouted: Rerouted, now: float) -> None:
         """Record that a route was asked to build its KV state as attempt ``number``."""
-        self._prepared = _Prepared(number, rerouted, now + PREPARE_S)
+        self._prepared = _Prepared(number, rerouted, now + PREPARE_TIMEOUT_S)
 
     def prepared(self, number: int) -> None:
         """Record the exit stage's confirmation that attempt ``number`` has built its KV state."""
@@ -80,7 +80,7 @@ class Handover:
         if not is_over:
             return None
         self._prepared = None
-        self._search_at = now + _AGAIN_S
+        self._search_at = now + _SEARCH_INTERVAL_S
         return prepared.rerouted if prepared.is_ready else None
 
     def lose(self, nodes: Set[NodeId]) -> None:

@@ -17,24 +17,24 @@ from meshd.chain.recovery import Replicas, Rerouted, Stamp, Swap
 from meshd.hope import RETURN_S, Hope
 from meshd.vocabulary import LayerRange, NodeId, Route
 
-_LISTEN_S: Final = 0.1
-_LONGEST_S: Final = 60.0  # After an outage this long, the hop has discarded the session.
+_POLL_INTERVAL_S: Final = 0.1
+_MAX_OUTAGE_S: Final = 60.0  # After an outage this long, the hop has discarded the session.
 
 
 @dataclass(slots=True)
-class _Absence:
+class _Outage:
     since: float
     stamp: Stamp | None
     is_hearsay: bool  # This is True if another hop reported the loss, so the entry node may still reach the node.
     is_over: bool = False
 
 
-class Hiccups:
+class OutageTracker:
     """Tracks a request's unreachable nodes, how long to wait for them, and the route to resume when they return."""
 
     def __init__(self, replicas: Replicas, route: Route) -> None:
         self._replicas = replicas
-        self._absences: dict[NodeId, _Absence] = {}
+        self._absences: dict[NodeId, _Outage] = {}
         # The home route holds the KV state. Its swaps have not been reported to the client yet.
         self._home: Rerouted | None = Rerouted(route, ())
         # This is True if the request has returned to its home route since it last made progress.
@@ -60,7 +60,7 @@ class Hiccups:
 
     def lost(self, node: NodeId, now: float, *, is_hearsay: bool, was_silent: bool) -> None:
         """Record that a node cannot be reached."""
-        self._absences[node] = _Absence(now, self._replicas.stamp(node), is_hearsay)
+        self._absences[node] = _Outage(now, self._replicas.stamp(node), is_hearsay)
         self.listen_at = min(self.listen_at, now + RETURN_S)
         self._hope.lost(node, now, anew=was_silent and not is_hearsay)
 
@@ -100,7 +100,7 @@ class Hiccups:
 
         A link between two other hops can be tested only by retrying it, which is done only if no route is working.
         """
-        self._absences = {node: each for node, each in self._absences.items() if now < each.since + _LONGEST_S}
+        self._absences = {node: each for node, each in self._absences.items() if now < each.since + _MAX_OUTAGE_S}
         back = {
             node
             for node, absence in self._absences.items()
@@ -109,7 +109,7 @@ class Hiccups:
         }
         for node in back:
             del self._absences[node]
-        self.listen_at = now + _LISTEN_S if self.unheard else math.inf
+        self.listen_at = now + _POLL_INTERVAL_S if self.unheard else math.inf
         return back
 
     def way_home(self, back: Collection[NodeId], *, has_route: bool) -> Rerouted | None:

@@ -15,12 +15,14 @@ from meshd.chain.messages import Opened, Transcribe
 from meshd.chain.recovery import Replicas, Swap
 from meshd.chain.request import GenerationRequest, HopReport
 from meshd.chain.reuse import thresholds
-from meshd.chain.reuse.prefix_lookup import Place, PrefixLookup
+from meshd.chain.reuse.prefix_lookup import HopAddress, PrefixLookup
 from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.pictures import cut_before
 from meshd.vocabulary import Hop, NodeId, Route
 
-TRANSCRIBE_S: Final = 0.25  # Hops receive the generated tokens at this interval. A resume recomputes any later ones.
+TRANSCRIPT_INTERVAL_S: Final = (
+    0.25  # Hops receive the generated tokens at this interval. A resume recomputes any later ones.
+)
 
 
 class HopCaches:
@@ -33,12 +35,12 @@ class HopCaches:
         self._steps = steps
         self._replicas = replicas
         self._may_reuse = request.sticky and not steps.scoring
-        self._warm: frozenset[Place] = frozenset()  # These hops started with ``cached`` tokens in their caches.
+        self._warm: frozenset[HopAddress] = frozenset()  # These hops started with ``cached`` tokens in their caches.
         self._has_failed_over = False
         self._transcribed: dict[NodeId, int] = {}  # This counts the token ids sent to each node.
         # Prompt scoring uses different chunks, which may round differently. Sending no transcript prevents reuse of its
         # state.
-        self._transcribe_at = math.inf if request.score_prompt else now + TRANSCRIBE_S
+        self._transcribe_at = math.inf if request.score_prompt else now + TRANSCRIPT_INTERVAL_S
 
     # --- the lookup ---------------------------------------------------------------------------------------------------
 
@@ -64,7 +66,7 @@ class HopCaches:
             self._transcribed[hop.node_id] = len(self._steps.ids) if with_answer else self._steps.prompt_len
         return sends
 
-    def fetches(self, place: Place, now: float) -> bool:
+    def fetches(self, place: HopAddress, now: float) -> bool:
         """Wait longer for a queried hop that reports progress, since it is fetching state. Return False for any other hop."""
         if self.lookup is None or place not in self.lookup.places:
             return False
@@ -124,7 +126,7 @@ class HopCaches:
 
     def transcribe(self, nodes: Iterable[NodeId], attempt: int, now: float) -> list[Send]:
         """Send the transcript's new tokens to those of ``nodes`` that replicate their KV state."""
-        self._transcribe_at = now + TRANSCRIBE_S
+        self._transcribe_at = now + TRANSCRIPT_INTERVAL_S
         keeping = filter(self._replicas.copies, nodes)
         if self._steps.answers:
             keeping = filter(self._replicas.follows_turns, keeping)

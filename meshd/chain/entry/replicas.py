@@ -16,8 +16,8 @@ from meshd.status.coverage import Arrival, absent, mean_progress
 from meshd.status.coverage import missing as uncovered
 from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, NodeStatus, Route, slowest_s
 
-AGAIN_S: Final = 5.0  # This retry delay is suggested when no loading progress has been observed.
-LONGEST_S: Final = 60.0
+DEFAULT_RETRY_AFTER_S: Final = 5.0  # This retry delay is suggested when no loading progress has been observed.
+MAX_RETRY_AFTER_S: Final = 60.0
 
 
 def arriving(directory: Directory, digest: str, missing: Iterable[LayerRange]) -> float | None:
@@ -78,7 +78,7 @@ def spare_start_s(directory: Directory, spec: ModelSpec, missing: Collection[Lay
     return slowest_s(sum(map(spec.weight_bytes, starting)))
 
 
-def undecided(directory: Directory, spec: ModelSpec) -> bool:
+def awaits_placement(directory: Directory, spec: ModelSpec) -> bool:
     """Return whether some node could hold a layer but has none yet, because it is starting or awaiting placement."""
     layer_mb = min(spec.layer_bytes, default=0) / MB
     return any(
@@ -104,7 +104,11 @@ class LoadingPace:
         if tuple(missing) != self._missing or progress < self._from:
             self._missing, self._from, self._since = tuple(missing), progress, now
         done = progress - self._from
-        return AGAIN_S if done <= 0.0 else min(LONGEST_S, max(1.0, (1.0 - progress) * (now - self._since) / done))
+        return (
+            DEFAULT_RETRY_AFTER_S
+            if done <= 0.0
+            else min(MAX_RETRY_AFTER_S, max(1.0, (1.0 - progress) * (now - self._since) / done))
+        )
 
 
 def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
@@ -117,7 +121,7 @@ def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
     }
 
 
-def blind_nodes(directory: Directory) -> set[NodeId]:
+def nodes_without_vision(directory: Directory) -> set[NodeId]:
     """Return the nodes whose release does not support image inputs."""
     return {node for node, member in directory.members.items() if not member.advert.offer.takes_pictures}
 
@@ -155,7 +159,7 @@ class DirectoryReplicas:
         if self._guided:
             avoid = {*avoid, *unguided_exits(self._directory(), layers)}
         if self._pictures:
-            avoid = {*avoid, *blind_nodes(self._directory())}
+            avoid = {*avoid, *nodes_without_vision(self._directory())}
         released = {node for node in self._directory().members if self._misreads(node)}.difference(avoid)
         if released and (found := self.replace(layers, avoid={*avoid, *released}, arith=arith, now=now)):
             return found

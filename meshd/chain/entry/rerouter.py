@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Set
 from dataclasses import dataclass, replace
 from typing import Final
 
-from meshd.chain.entry.hiccups import Hiccups
+from meshd.chain.entry.hiccups import OutageTracker
 from meshd.chain.entry.request_clock import RequestClock
 from meshd.chain.messages import LossReason
 from meshd.chain.recovery import ReplacementPolicy, Replicas, Rerouted
@@ -19,13 +19,13 @@ from meshd.chain.steps import Attempt, StepBuilder
 from meshd.errors import Busy, MeshdError, StageUnavailable
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
-PENDING_S: Final = 1.0  # A request waits this long for layers that are about to be verified.
+VERIFICATION_WAIT_S: Final = 1.0  # A request waits this long for layers that are about to be verified.
 RETRY_S: Final = 0.05
 # The wait for a slot exceeds the time that a hop takes to free a session whose entry node is unresponsive.
-PLACE_S: Final = 2.0
-PLACE_AGAIN_S: Final = 0.4
+SLOT_WAIT_S: Final = 2.0
+SLOT_RETRY_S: Final = 0.4
 # These failures may be caused by the network rather than the node.
-_UNREACHED: Final = (LossReason.SILENT, LossReason.RESET, LossReason.REFUSED)
+_NETWORK_FAILURES: Final = (LossReason.SILENT, LossReason.RESET, LossReason.REFUSED)
 _REASONS: Final = {
     LossReason.RESET: "reset",
     LossReason.REFUSED: "reset",
@@ -38,7 +38,7 @@ _REASONS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Stuck:
+class BlockedFailover:
     """A failover that is waiting for a node to be verified, start a spare, free a slot or reconnect."""
 
     bad: frozenset[NodeId]
@@ -67,8 +67,8 @@ class Rerouter:
         context: Callable[[], int],
         spare_start_s: Callable[[Collection[LayerRange]], float],
     ) -> None:
-        self.hiccups = Hiccups(replicas, route)
-        self.stuck: Stuck | None = None  # This is set while the request has no route but expects one.
+        self.hiccups = OutageTracker(replicas, route)
+        self.stuck: BlockedFailover | None = None  # This is set while the request has no route but expects one.
         self.resend_at = math.inf  # This is set when a dropped connection may have lost messages.
         self._self = steps.entry
         self._steps = steps
@@ -90,7 +90,7 @@ class Rerouter:
         """Record that ``reporter`` has lost ``nodes``, while the request is on ``route``."""
         for node in nodes:
             self._replacements.lost(node, why, reporter, now)
-            if why in _UNREACHED:
+            if why in _NETWORK_FAILURES:
                 self.hiccups.lost(node, now, is_hearsay=reporter != self._self, was_silent=why is LossReason.SILENT)
             else:
                 self.hiccups.failed(node)
@@ -184,14 +184,14 @@ class Rerouter:
         if self._replacements.full(route, bad, now):
             return self._wait_for_room(route, bad, reason, missing, now)
         if any(map(self._replicas.pending, missing)) or self._replacements.awaits_spares(missing):
-            self.stuck = Stuck(bad, reason, now + PENDING_S, now + RETRY_S)
+            self.stuck = BlockedFailover(bad, reason, now + VERIFICATION_WAIT_S, now + RETRY_S)
         elif self.hiccups.hopes(missing, now):
-            self.stuck = Stuck(bad, reason, now, now + RETRY_S, pending=False)
+            self.stuck = BlockedFailover(bad, reason, now, now + RETRY_S, pending=False)
         else:
             return StageUnavailable(list(missing))
         return None
 
-    def retry(self, stuck: Stuck, route: Route, now: float) -> Rerouted | MeshdError | None:
+    def retry(self, stuck: BlockedFailover, route: Route, now: float) -> Rerouted | MeshdError | None:
         """Retry a blocked failover. Return the new route, an error if the wait has timed out, or None to keep waiting."""
         if now < stuck.again_at:
             return None
@@ -216,14 +216,14 @@ class Rerouter:
             steps.shorten(self._context())
             if steps.finished:
                 return None
-        patience_s = max(PLACE_S, self._clock.stall_s - PLACE_S) if steps.begun else PLACE_S
+        patience_s = max(SLOT_WAIT_S, self._clock.stall_s - SLOT_WAIT_S) if steps.begun else SLOT_WAIT_S
         self._place_by = min(math.inf if self._passing else self._place_by, now + patience_s)
-        again_s = RETRY_S if self._passing and not steps.queues else PLACE_AGAIN_S
+        again_s = RETRY_S if self._passing and not steps.queues else SLOT_RETRY_S
         steps.queues = True
         self._passing = False
         if now + again_s > self._place_by and not self.hiccups.hopes(missing, now):
             return self._unavailable(route, bad, missing, now, pending=False)
-        self.stuck = Stuck(bad, reason, self._place_by, now + again_s)
+        self.stuck = BlockedFailover(bad, reason, self._place_by, now + again_s)
         return None
 
     def _unavailable(

@@ -24,18 +24,18 @@ from meshd.chain.entry.replicas import (
     DirectoryReplicas,
     LoadingPace,
     arriving,
-    blind_nodes,
-    undecided,
+    awaits_placement,
+    nodes_without_vision,
     unguided_exits,
 )
-from meshd.chain.entry.rerouter import PENDING_S, RETRY_S
+from meshd.chain.entry.rerouter import RETRY_S, VERIFICATION_WAIT_S
 from meshd.chain.request import GenerationRequest
-from meshd.chain.reuse.affinity import expected_s, goes_back, holds_the_only_state, is_busy
+from meshd.chain.reuse.affinity import expected_s, holds_the_only_state, is_busy, prefers_warm_route
 from meshd.chain.reuse.kv_space import KvSpace
 from meshd.chain.reuse.warm_routes import COLD, WarmRoute, WarmRoutes
 from meshd.chain.routing.bandit import label
 from meshd.chain.routing.planner import PlannedRoute, Planner
-from meshd.chain.routing.splits import USUAL_ANSWER_TOKENS, Guessing, RequestShape, head_layers
+from meshd.chain.routing.splits import TYPICAL_RESPONSE_TOKENS, DraftEstimate, RequestShape, head_layers
 from meshd.chain.steps import RESERVE_TOKENS
 from meshd.directory import Roster
 from meshd.errors import DeadlineExceeded, StageUnavailable
@@ -45,10 +45,10 @@ from meshd.models.dtypes import chunk_rows_of
 from meshd.vocabulary import ModelSpec, Route
 
 # A route with free KV memory may be this many times slower, since an eviction roughly doubles the cost anyway.
-_MOST_SLOWING: Final = 2.0
+_MAX_SLOWDOWN: Final = 2.0
 # A request spends at most this fraction of its remaining time waiting for verification, and then uses spares.
-_ADMISSION_SHARE: Final = 0.3
-SETTLE_S: Final = 15.0  # Layer placement takes 2 to 4 s, and several times longer on a busy device.
+_ADMISSION_WAIT_FRACTION: Final = 0.3
+PLACEMENT_WAIT_S: Final = 15.0  # Layer placement takes 2 to 4 s, and several times longer on a busy device.
 
 
 class RouteWait:
@@ -59,7 +59,9 @@ class RouteWait:
         self._deadline_s = deadline_s
         # Once the missing layers were seen loading, the request also waits for their verification.
         self.waits_for_load = False
-        self.settles_by = began + SETTLE_S  # Until this time, a node without layers may still start loading some.
+        self.settles_by = (
+            began + PLACEMENT_WAIT_S
+        )  # Until this time, a node without layers may still start loading some.
         self.hope = Hope()
 
     def left_s(self) -> float | None:
@@ -71,18 +73,20 @@ class RouteWait:
     def admission_s(self) -> float:
         """Return how long the request may wait for a replica's admission while spares could run it."""
         left_s = self.left_s()
-        return ADMISSION_WAIT_S if left_s is None else min(ADMISSION_WAIT_S, _ADMISSION_SHARE * left_s)
+        return ADMISSION_WAIT_S if left_s is None else min(ADMISSION_WAIT_S, _ADMISSION_WAIT_FRACTION * left_s)
 
     def saw_layers_arrive(self, progress: float, now: float) -> None:
         """Extend the wait because the missing layers are loading. ``progress`` is 1 when only verification remains."""
         self.waits_for_load |= progress < 1.0
-        self.settles_by = now + SETTLE_S
+        self.settles_by = now + PLACEMENT_WAIT_S
 
 
 class RouteChooser:
     """Chooses the first route of each request of one entry."""
 
-    def __init__(self, roster: Roster, planner: Planner, served: ServedModel, guessing: Callable[[], Guessing]) -> None:
+    def __init__(
+        self, roster: Roster, planner: Planner, served: ServedModel, guessing: Callable[[], DraftEstimate]
+    ) -> None:
         self._roster = roster
         self._planner = planner
         self._served = served
@@ -95,7 +99,7 @@ class RouteChooser:
         self, spec: ModelSpec, request: GenerationRequest, wait: RouteWait, warm: WarmRoute = COLD
     ) -> PlannedRoute:
         """Return a route, after a wait for missing layers if that is worth it. Raises StageUnavailable, DeadlineExceeded."""
-        proven_by = trio.current_time() + PENDING_S
+        proven_by = trio.current_time() + VERIFICATION_WAIT_S
         admitted_by = trio.current_time() + wait.admission_s()
         while True:
             now = trio.current_time()
@@ -126,7 +130,9 @@ class RouteChooser:
         )
         if request.pinned:
             return chosen
-        space = KvSpace(directory, spec, warm.loads, len(request.prompt) + min(request.max_tokens, USUAL_ANSWER_TOKENS))
+        space = KvSpace(
+            directory, spec, warm.loads, len(request.prompt) + min(request.max_tokens, TYPICAL_RESPONSE_TOKENS)
+        )
         may_stay = space.keeps(warm.hops, warm.cached)
         if warm.hops == chosen.hops and may_stay:
             return chosen
@@ -139,7 +145,7 @@ class RouteChooser:
         if is_outgrown or (warm.if_idle and is_busy(directory, warm.hops, running)):
             return chosen
         sizes = {"rows": len(request.prompt), "cached": warm.cached, "max_tokens": request.max_tokens}
-        if warm.hops != chosen.hops and goes_back(directory, warm.hops, chosen.hops, running, **sizes):
+        if warm.hops != chosen.hops and prefers_warm_route(directory, warm.hops, chosen.hops, running, **sizes):
             return self._if_usable(spec, warm.hops) or chosen
         return chosen
 
@@ -158,7 +164,7 @@ class RouteChooser:
         avoid = space.full_nodes() | unwell | (directory.members.keys() - space.loads.keys())
         free = self._planner.replace(directory, spec.digest, spec.whole, avoid=avoid, arith=arith, now=now)
         work = len(request.prompt), request.max_tokens, self._planner.running
-        if free and expected_s(directory, free, *work) <= _MOST_SLOWING * expected_s(directory, fastest.hops, *work):
+        if free and expected_s(directory, free, *work) <= _MAX_SLOWDOWN * expected_s(directory, fastest.hops, *work):
             return self._if_usable(spec, free) or fastest
         return fastest
 
@@ -187,7 +193,7 @@ class RouteChooser:
             chunk_rows=chunk_rows_of(spec.dtype),
             stride=local.stride,
             head_layers=head_layers(spec),
-            guessing=self._guessing() if request.drafts else Guessing(),
+            guessing=self._guessing() if request.drafts else DraftEstimate(),
             cached=cached,
         )
 
@@ -197,7 +203,7 @@ class RouteChooser:
         """Return ``planned``, or another route if a node's version lacks what the request needs. Raises StageUnavailable."""
         directory = self._roster.directory
         if request.pictures:
-            too_old = blind_nodes(directory)
+            too_old = nodes_without_vision(directory)
             needed = planned.hops
             lacks = "image input"
         elif request.guided:
@@ -232,7 +238,7 @@ class RouteChooser:
         if may_return or (pending and now < proven_by):
             return
         room_may_settle = bool(left_s) and now < wait.settles_by
-        if room_may_settle and undecided(self._roster.directory, spec):
+        if room_may_settle and awaits_placement(self._roster.directory, spec):
             return
         if progress is None or not wait.waits_for_load:
             raise StageUnavailable(gap.missing, pending=True) if pending else gap

@@ -21,12 +21,12 @@ Invariants:
   engine that is serving other sessions, or for a spare to start, is not a stall.
 * Time during which this process is suspended counts neither as a peer's silence nor as a stall.
 * If every replica is full, the step is resent to wait in a hop's queue (`hops.py`). If the hop does not queue it, a new
-  request is retried for `PLACE_S`, and one that is already decoding for ``stall_s``.
+  request is retried for `SLOT_WAIT_S`, and one that is already decoding for ``stall_s``.
 * A node that takes over a second hop runs both separately, which needs no replay. If it lacks the memory, they are
   merged.
 * A spare runs only layers that no replica can. Once a replica is available, the request migrates to it as it would from
   a draining node.
-* Prefill pauses for at most about `FORK_S` at the end of a shared prefix (`shared_prefill.py`).
+* Prefill pauses for at most about `MAX_PREFILL_PAUSE_S` at the end of a shared prefix (`shared_prefill.py`).
 * Draft tokens (`pipeline.py`) count as sent only once they are accepted. A new attempt starts without any.
 * The session ends with exactly one Finish or Fail, and sends `End` to every node that it contacted.
 
@@ -48,17 +48,17 @@ import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from meshd.chain.drafts.pipeline import Pipeline, Speculation, is_wide, wide_guesses
+from meshd.chain.drafts.pipeline import Pipeline, Speculation, is_wide, wide_draft_count
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send
 from meshd.chain.effects import SessionEffect as Effect
 from meshd.chain.entry.attempts import Attempts, recovery_of, with_inexact
 from meshd.chain.entry.contacts import Contacts
-from meshd.chain.entry.handover import PREPARE_S, Handover
+from meshd.chain.entry.handover import PREPARE_TIMEOUT_S, Handover
 from meshd.chain.entry.hop_caches import HopCaches
 from meshd.chain.entry.request_clock import RequestClock
-from meshd.chain.entry.rerouter import Rerouter, Stuck
+from meshd.chain.entry.rerouter import BlockedFailover, Rerouter
 from meshd.chain.entry.step_window import StepWindow
-from meshd.chain.entry.timing import HEDGE_S, HedgeTimer, HopTimings
+from meshd.chain.entry.timing import MIN_HEDGE_DELAY_S, HedgeTimer, HopTimings
 from meshd.chain.messages import (
     Ask,
     ChainMessage,
@@ -84,8 +84,8 @@ from meshd.links.codec import MAX_POSITION
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
-MAX_LIVE: Final = 3  # At most this many attempts (the original and its hedges) run at once.
-FORK_S: Final = 0.9  # A prefill pause must end before the hops treat the silent session as abandoned.
+MAX_LIVE_ATTEMPTS: Final = 3  # At most this many attempts (the original and its hedges) run at once.
+MAX_PREFILL_PAUSE_S: Final = 0.9  # A prefill pause must end before the hops treat the silent session as abandoned.
 LONG_PREFILL_S: Final = 10.0
 _IN_ENGINE: Final = (Phase.QUEUED, Phase.COMPUTING)
 
@@ -545,7 +545,7 @@ class Session:
             return []
         voids = self._verify(attempt)
         known = self._window.send_known(attempt, now)
-        if known and wide_guesses(attempt):
+        if known and wide_draft_count(attempt):
             self._progress(now)
         guessed = [] if self._handover.is_ready else self._window.send_guessed(attempt, now)
         return [*voids, *known, *guessed]
@@ -570,7 +570,7 @@ class Session:
         """Have the replacement hops build their KV state while the old route keeps running."""
         number = self._attempts.next_number()
         self._handover.prepare(number, found, now)
-        step = self._steps.step(number, found.route, self._window.acked, 0, PREPARE_S)
+        step = self._steps.step(number, found.route, self._window.acked, 0, PREPARE_TIMEOUT_S)
         return [*self._contact(found.route, now), Send(found.route[0].node_id, step)]
 
     # --- node failures ------------------------------------------------------------------------------------------------
@@ -599,7 +599,7 @@ class Session:
             return self._fail(error)
         return self._done(self._steps.finished) if self._steps.finished else []
 
-    def _retry(self, stuck: Stuck, now: float) -> list[Effect]:
+    def _retry(self, stuck: BlockedFailover, now: float) -> list[Effect]:
         """Retry a failover that is waiting for layers, and fail the request if the wait has run out."""
         outcome = self._rerouter.retry(stuck, self.route, now)
         if outcome is None:
@@ -643,7 +643,7 @@ class Session:
     # --- stalls -------------------------------------------------------------------------------------------------------
 
     def _progress(self, now: float) -> None:
-        self._hedge_timer.guesses = wide_guesses(self._current)
+        self._hedge_timer.guesses = wide_draft_count(self._current)
         self._hedge_timer.progressed(now, self._window.rows_ahead(self._current), self._clock.remaining_s(now))
 
     def _stall_cause(self) -> str:
@@ -663,7 +663,7 @@ class Session:
             return self._end_lookup(lookup, now)
         effects = self._pump(now) if now >= self.pipeline.waits_until else []
         if self._window.is_paused(self._current):
-            is_over = now >= self._clock.computed_at + FORK_S
+            is_over = now >= self._clock.computed_at + MAX_PREFILL_PAUSE_S
             effects += self.pause_at([fork for fork in self._window.forks if fork > self.computed or not is_over], now)
         if now >= self._hedge_timer.ask_at:
             effects += self._ask(now)
@@ -687,7 +687,7 @@ class Session:
         prefill_s = (self._steps.prompt_len - self.cached) * self._hedge_timer.row_s
         if self._window.is_in_prefill and prefill_s >= LONG_PREFILL_S:
             quiet -= self._contacts.reached(quiet)
-        return self._hedge(quiet, "silent", now) if now >= self._hedge_timer.progress_at + HEDGE_S else []
+        return self._hedge(quiet, "silent", now) if now >= self._hedge_timer.progress_at + MIN_HEDGE_DELAY_S else []
 
     def _suspect(self, now: float) -> list[Effect]:
         """Find the hop that causes a stall, then hedge or re-send."""
@@ -728,7 +728,7 @@ class Session:
         return self._begin(old.route, old.swaps, now, replayed=old.replayed)
 
     def _hedge(self, slow: set[NodeId], reason: str, now: float) -> list[Effect]:
-        if self._current.dead or not slow or len(self._attempts.live) >= MAX_LIVE:
+        if self._current.dead or not slow or len(self._attempts.live) >= MAX_LIVE_ATTEMPTS:
             return []
         found = self._rerouter.beside(self.route, slow, reason, now)
         if found is None:

@@ -16,7 +16,7 @@ from meshd.inference.pictures import cut_after
 from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import Route
 
-LONGEST_S: Final = 86_400.0  # A step waits at a hop for at most this long, whatever the request's deadline.
+MAX_STEP_TIMEOUT_S: Final = 86_400.0  # A step waits at a hop for at most this long, whatever the request's deadline.
 
 
 class StepWindow:
@@ -98,7 +98,7 @@ class StepWindow:
         return sends
 
     def _send(self, attempt: Attempt, start: int, n: int, now: float) -> Send:
-        remaining_s = min(LONGEST_S, self._expires - now)
+        remaining_s = min(MAX_STEP_TIMEOUT_S, self._expires - now)
         guess = tuple(attempt.guesses)
         drafts, width = self._pipeline.drafts_wanted(attempt)
         step = self._steps.step(

@@ -17,15 +17,15 @@ from meshd.chain.routing.splits import Pace
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
-HEDGE_S: Final = 0.6
+MIN_HEDGE_DELAY_S: Final = 0.6
 HEDGE_FACTOR: Final = 8.0
 # A backlog gets this multiple of its estimated time, because nodes advertise their idle speed.
 BACKLOG_FACTOR: Final = 3.0
-FEW_ROWS: Final = 64
-FEW_PASSES: Final = 8
-_MOST_PASSES: Final = 64
-ASK_AFTER_S: Final = 0.3
-ASK_EVERY_S: Final = 0.25
+MIN_PREFILL_SAMPLE_TOKENS: Final = 64
+MIN_DECODE_SAMPLES: Final = 8
+_MAX_DECODE_SAMPLES: Final = 64
+PROGRESS_POLL_DELAY_S: Final = 0.3
+PROGRESS_POLL_INTERVAL_S: Final = 0.25
 TRIES_LEFT: Final = 4  # One wait uses at most a quarter of the request's remaining time.
 
 
@@ -54,8 +54,10 @@ class HedgeTimer:
         """Restart the timers; ``left_s`` remain until the request times out."""
         self.progress_at = now
         wait_s = self._wait_s(rows, left_s)
-        is_slow_anyway = wait_s >= 2 * HEDGE_S  # Poll slow devices later, so that they are not polled for every token.
-        self.ask_at = now + (HEDGE_S if is_slow_anyway else ASK_AFTER_S)
+        is_slow_anyway = (
+            wait_s >= 2 * MIN_HEDGE_DELAY_S
+        )  # Poll slow devices later, so that they are not polled for every token.
+        self.ask_at = now + (MIN_HEDGE_DELAY_S if is_slow_anyway else PROGRESS_POLL_DELAY_S)
         self.hedge_at = now + wait_s
 
     def token(self) -> None:
@@ -63,7 +65,7 @@ class HedgeTimer:
         self._factor = 1.0
 
     def asked(self, now: float) -> None:
-        self.ask_at = now + ASK_EVERY_S
+        self.ask_at = now + PROGRESS_POLL_INTERVAL_S
 
     def queued(self, backlog_s: float, chunk_ends_at: float, rows: int, left_s: float) -> None:
         """Postpone the hedge, because the step shares an engine with prefills that should take ``backlog_s``.
@@ -83,7 +85,7 @@ class HedgeTimer:
 
     def learn_prompt(self, elapsed_s: float, rows: int) -> None:
         """Record a prefill time. For a short prompt it is mostly pass overhead or a fault, not per-row cost."""
-        self.row_s = max(self.row_s, elapsed_s / max(FEW_ROWS, rows))
+        self.row_s = max(self.row_s, elapsed_s / max(MIN_PREFILL_SAMPLE_TOKENS, rows))
 
     def learn_step(self, elapsed_s: float) -> None:
         """Record a plain step's time."""
@@ -92,9 +94,9 @@ class HedgeTimer:
     def _wait_s(self, rows: int, left_s: float, factor: float = 1.0) -> float:
         """Return the hedge delay: short enough to leave the hedge time to work, long enough for the next prompt chunk to
         arrive."""
-        limit_s = max(HEDGE_S, HEDGE_FACTOR * (self.step_s + rows * self.row_s)) * factor
+        limit_s = max(MIN_HEDGE_DELAY_S, HEDGE_FACTOR * (self.step_s + rows * self.row_s)) * factor
         next_s = self.step_s + min(rows, CHUNK_ROWS) * self.row_s
-        return min(limit_s, max(HEDGE_S, next_s, left_s / TRIES_LEFT)) + self.guesses * self.step_s
+        return min(limit_s, max(MIN_HEDGE_DELAY_S, next_s, left_s / TRIES_LEFT)) + self.guesses * self.step_s
 
 
 # --- where the time went ----------------------------------------------------------------------------------------------
@@ -108,7 +110,7 @@ class _Work:
 
     rows: int = 0
     rows_s: float = 0.0
-    passes_s: deque[float] = field(default_factory=lambda: deque(maxlen=_MOST_PASSES))
+    passes_s: deque[float] = field(default_factory=lambda: deque(maxlen=_MAX_DECODE_SAMPLES))
 
 
 class HopTimings:
@@ -139,10 +141,10 @@ class HopTimings:
         paces = {}
         for hop in route:
             work, layers = self._work[hop], len(hop.layers)
-            row_s = work.rows_s / work.rows / layers if work.rows >= FEW_ROWS else 0.0
+            row_s = work.rows_s / work.rows / layers if work.rows >= MIN_PREFILL_SAMPLE_TOKENS else 0.0
             # Use the median, so that one stall does not shift the shard boundaries for minutes.
             passes_s = sorted(work.passes_s)
-            pass_s = passes_s[len(passes_s) // 2] if len(passes_s) >= FEW_PASSES else 0.0
+            pass_s = passes_s[len(passes_s) // 2] if len(passes_s) >= MIN_DECODE_SAMPLES else 0.0
             if row_s or pass_s:
                 paces[hop.node_id] = Pace(row_s, pass_s / (layers + head_layers * (hop is route[-1])))
         return paces

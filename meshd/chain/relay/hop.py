@@ -51,7 +51,7 @@ from meshd.chain.messages import (
     Step,
     Trace,
     Void,
-    guesses_held,
+    drafts_accepted,
 )
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Ran, Restore, Run
@@ -120,8 +120,8 @@ class HeldSteps:
 
 # --- one session ------------------------------------------------------------------------------------------------------
 
-MAX_QUEUE: Final = 64
-MAX_OWED: Final = 8  # At most this many downstream `Need` requests can wait for rows from upstream.
+MAX_QUEUED_STEPS: Final = 64
+MAX_PENDING_NEEDS: Final = 8  # At most this many downstream `Need` requests can wait for rows from upstream.
 FILL_ROWS: Final = 256  # One `Fill` message carries at most this many token positions.
 # One `Need` asks for at most this many rows, since they are all sent at once and must fit the send queue.
 NEED_ROWS: Final = 16 * FILL_ROWS
@@ -129,7 +129,7 @@ NEED_ROWS: Final = 16 * FILL_ROWS
 NEED_BYTES: Final = 32 << 20
 # The first retry timeout of a `Need` assumes this bandwidth, which is that of poor Wi-Fi.
 _SLOW_BYTES_PER_S: Final = 2 << 20
-NEED_AGAIN_S: Final = 1.0  # An unanswered `Need` is first retried after this delay, and then with exponential backoff.
+NEED_RETRY_S: Final = 1.0  # An unanswered `Need` is first retried after this delay, and then with exponential backoff.
 
 
 def fill_pieces(need: Need, spans: Spans) -> list[tuple[int, int]]:
@@ -141,7 +141,7 @@ def fill_pieces(need: Need, spans: Spans) -> list[tuple[int, int]]:
 
 def _continuation(step: Step, ran: Ran) -> tuple[int, int] | None:
     """Return the position after ``step`` and the token sampled for it; None if one of its draft tokens was wrong."""
-    if not ran.choices or not guesses_held(step.guess, ran.choices):
+    if not ran.choices or not drafts_accepted(step.guess, ran.choices):
         return None
     return ran.choices[-1].position, ran.choices[-1].token
 
@@ -154,7 +154,7 @@ class _Queued(Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class _Want:
+class _RowRequest:
     """The progress of a request to the previous hop or the entry node for missing rows.
 
     The next `Fill` must start at ``next``, and rows before ``asked`` have been requested. ``since`` is the time of the
@@ -216,7 +216,7 @@ class HopSession:
         self._guessing: tuple[int, _Queued] | None = None
         # The current engine run includes these missing rows, possibly followed by a step's own.
         self._filling: Fill | None = None
-        self._want: _Want | None = None  # This is the outstanding request for rows from upstream.
+        self._want: _RowRequest | None = None  # This is the outstanding request for rows from upstream.
         # These downstream requests are waiting for rows that this hop does not have yet.
         self._owed: list[tuple[Need, NodeId]] = []
         self._reads: dict[int, tuple[Need, NodeId]] = {}  # Pending reads of the boundary log are keyed by ticket.
@@ -296,7 +296,7 @@ class HopSession:
                 self.supersede(step.attempt)
             self._last = key
             self._adopt(item)
-        if len(self._queue) >= MAX_QUEUE:
+        if len(self._queue) >= MAX_QUEUED_STEPS:
             return [self._lost(step.attempt, LossReason.FULL, "too many steps are queued at this hop")]
         self._queue.append(item)
         return self._go(now)
@@ -323,7 +323,7 @@ class HopSession:
             return []
         want.next = fill.end
         # Adapt the timeout, so that a slow link does not cause repeated retransmissions.
-        want.wait_s = max(NEED_AGAIN_S, 2.0 * (now - want.since))
+        want.wait_s = max(NEED_RETRY_S, 2.0 * (now - want.since))
         want.since, want.again_at = now, now + want.wait_s
         self._fills.append(fill)
         return [*self._ask_for_more(now), *self._go(now)]
@@ -481,7 +481,7 @@ class HopSession:
         if asked is None:
             return []
         need, source = asked
-        if len(self._owed) < MAX_OWED:
+        if len(self._owed) < MAX_PENDING_NEEDS:
             self._owed.append((need, source))
         if self.computing:
             return []  # Wait for the running computation, whose result shows where the log really ends.
@@ -745,8 +745,8 @@ class HopSession:
         self, key: tuple[int, int], source: NodeId, origin: LayerRange | None, upto: int, now: float
     ) -> list[Effect]:
         first_bytes = min(upto - self.have, FILL_ROWS) * self.row_bytes if origin else 0
-        wait_s = max(NEED_AGAIN_S, first_bytes / _SLOW_BYTES_PER_S)
-        self._want = _Want(key, source, origin, self.have, self.have, upto, now, now + wait_s, wait_s)
+        wait_s = max(NEED_RETRY_S, first_bytes / _SLOW_BYTES_PER_S)
+        self._want = _RowRequest(key, source, origin, self.have, self.have, upto, now, now + wait_s, wait_s)
         return self._ask_upstream(self._want, now)
 
     def _ask_for_more(self, now: float) -> list[Effect]:
@@ -760,7 +760,7 @@ class HopSession:
             return []
         return self._ask_upstream(want, now)
 
-    def _ask_upstream(self, want: _Want, now: float) -> list[Effect]:
+    def _ask_upstream(self, want: _RowRequest, now: float) -> list[Effect]:
         want.again_at = now + want.wait_s
         if want.next >= want.upto:  # The missing rows have become available in the meantime.
             self._want = None

@@ -4,7 +4,7 @@ It owns every `HopSession` and validates steps (model digest, layer range, engin
 on the entry node's `End`, after 60 s of silence, or 30 s after its entry node failed. Ended ids are kept as tombstones,
 so a late message cannot revive a session. This module is pure, and times are monotonic seconds.
 
-A session is *abandoned* if its entry node failed or was silent for `QUIET_S`; a live one sends a step or an `Ask` more
+A session is *abandoned* if its entry node failed or was silent for `ABANDONED_AFTER_S`; a live one sends a step or an `Ask` more
 often. Abandoned sessions are evicted on demand:
 
 1. A new request, which may be a retry, ends the sessions of failed entry nodes, and the engine caches their prompts.
@@ -54,11 +54,11 @@ from meshd.inference.engine import Computed, Ran
 from meshd.signals import Signal
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
-SILENCE_S: Final = 60.0
-ORPHAN_S: Final = 30.0
-QUIET_S: Final = 1.5
-MAX_ENDED: Final = 1024
-MAX_EXPECTED_BYTES: Final = 8 << 20
+SESSION_IDLE_TIMEOUT_S: Final = 60.0
+ORPHAN_TIMEOUT_S: Final = 30.0
+ABANDONED_AFTER_S: Final = 1.5
+MAX_TOMBSTONES: Final = 1024
+MAX_PENDING_TRANSCRIPT_BYTES: Final = 8 << 20
 
 
 class HeldLayers(Struct, frozen=True):
@@ -91,7 +91,7 @@ class RunFailed(Struct, frozen=True):
     detail: str = ""
 
 
-class Kept(Struct, frozen=True):
+class CachedPrefix(Struct, frozen=True):
     """The outcome of opening a session: the engine began it with ``have`` cached positions."""
 
     have: int
@@ -101,7 +101,7 @@ class Kept(Struct, frozen=True):
     lost: str = ""  # This is the reason for a cache miss, as in `Reuse`.
 
 
-Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
+Outcome = Ran | LoggedRows | Missing | RunFailed | CachedPrefix
 
 
 class _SessionHops:
@@ -121,10 +121,10 @@ class _SessionHops:
 
     def hear(self, now: float) -> None:
         """Postpone the session's expiry, because a message came."""
-        self.heard_at, self.forget_at, self.orphaned = now, now + SILENCE_S, False
+        self.heard_at, self.forget_at, self.orphaned = now, now + SESSION_IDLE_TIMEOUT_S, False
 
     def abandoned(self, now: float) -> bool:
-        return self.orphaned or now >= self.heard_at + QUIET_S
+        return self.orphaned or now >= self.heard_at + ABANDONED_AFTER_S
 
     @property
     def computing(self) -> bool:
@@ -147,7 +147,7 @@ class _SessionHops:
         return Computed(known.tenant, known.ids, known.prompt_len, known.answers, final)
 
 
-def _rest_spares(state: _SessionHops, step: Step) -> None:
+def _stop_unused_spares(state: _SessionHops, step: Step) -> None:
     """Drop the queued work of spares that the new attempt no longer uses."""
     for hop in state.hops.values():
         if step.n and hop.stage.from_disk and 0 <= hop.attempt < step.attempt and hop.stage not in step.plan.route:
@@ -265,7 +265,7 @@ class HopTable:
 
     def _settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
         state = self._sessions.get(job.session)
-        if state is not None and isinstance(outcome, Kept):
+        if state is not None and isinstance(outcome, CachedPrefix):
             state.transcript.foreign = state.transcript.foreign or outcome.foreign
         if isinstance(job, Begin):
             return [self._begun(job, outcome, state)] if state else []
@@ -273,7 +273,7 @@ class HopTable:
         if hop is None:
             return []
         if isinstance(job, TakeOver):
-            return hop.restored(job.ticket, outcome.have if isinstance(outcome, Kept) else 0, now)
+            return hop.restored(job.ticket, outcome.have if isinstance(outcome, CachedPrefix) else 0, now)
         effects: list[Effect]
         match outcome:
             case Ran():
@@ -320,7 +320,7 @@ class HopTable:
         """Handle a closed link to ``entry``: its sessions expire after 30 s of silence."""
         for state in self._sessions.values():
             if state.entry == entry:
-                state.forget_at = min(state.forget_at, now + ORPHAN_S)
+                state.forget_at = min(state.forget_at, now + ORPHAN_TIMEOUT_S)
                 state.orphaned = True
 
     def tick(self, now: float) -> list[Effect]:
@@ -352,7 +352,8 @@ class HopTable:
         if not told.tokens.start and told.attempt > self._ended.get(told.session, -1):
             expected[told.session, entry] = told.tokens
         while (
-            len(expected) > self._max_sessions or sum(len(each.ids) for each in expected.values()) > MAX_EXPECTED_BYTES
+            len(expected) > self._max_sessions
+            or sum(len(each.ids) for each in expected.values()) > MAX_PENDING_TRANSCRIPT_BYTES
         ):
             del expected[next(iter(expected))]
 
@@ -379,7 +380,7 @@ class HopTable:
         return [*freed, Begin(ask.session, layers, ask.attempt, opening, wanted, ask.hop.generation)]
 
     def _begun(self, job: Begin, outcome: Outcome, state: _SessionHops) -> Send:
-        kept = outcome if isinstance(outcome, Kept) else Kept(0)
+        kept = outcome if isinstance(outcome, CachedPrefix) else CachedPrefix(0)
         state.transcript.mark(kept.parted_at)
         if job.layers not in state.hops:
             state.begun[job.layers] = kept.have
@@ -421,7 +422,7 @@ class HopTable:
             hop.copy_ends = self.copied(step.session, step.layers)
             state.queues = step.plan.queues
             self._retire_overlapped(state, step)
-            _rest_spares(state, step)
+            _stop_unused_spares(state, step)
         # An older release computed these rows, so their numerics may differ.
         if state.transcript.answers and not step.plan.answers:
             state.transcript.foreign = state.transcript.foreign or source
@@ -630,7 +631,7 @@ class HopTable:
     def _ignore_until(self, session: SessionId, attempt: int) -> None:
         self._ended[session] = max(attempt, self._ended.get(session, -1))
         self._ended.move_to_end(session)
-        while len(self._ended) > MAX_ENDED:
+        while len(self._ended) > MAX_TOMBSTONES:
             self._ended.popitem(last=False)
 
     def _end(self, end: End) -> list[Effect]:

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from meshd.chain.effects import Abort, Begin, Compute, Forget, HopEffect, ReadLog, Send, TakeOver, Vacate
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase, Progress
-from meshd.chain.relay.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
+from meshd.chain.relay.hops import CachedPrefix, HeldLayers, HopTable, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.reuse.kv_space import KvLoad
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
@@ -26,7 +26,7 @@ from meshd.signals import Signal
 from meshd.vocabulary import FIRST_SPARE, LayerRange, ModelSpec, NodeId, Route, SessionId
 
 TICK_S: Final = 0.5  # The timer runs only while sessions exist, and can be coarse because hop timeouts are in seconds.
-WAKING_S: Final = 0.1  # A spare sends keepalives at this interval while it opens a session.
+KEEPALIVE_INTERVAL_S: Final = 0.1  # A spare sends keepalives at this interval while it opens a session.
 _NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any more")
 
 
@@ -53,11 +53,13 @@ class StateSource(Protocol):
         """Return how many positions of a session's ``layers`` `take_over` may restore from the replicated KV cache."""
         ...
 
-    async def take_over(self, engine: Engine, ask: Restore) -> Kept:
+    async def take_over(self, engine: Engine, ask: Restore) -> CachedPrefix:
         """Restore a session from its replicated KV cache, and look up any missing part of the prompt as `open` does."""
         ...
 
-    async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
+    async def open(
+        self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]
+    ) -> CachedPrefix:
         """Open a session in the engine with the longest prefix of ``wanted`` that is cached in the room.
 
         ``alive`` is called periodically as a keepalive.
@@ -223,7 +225,7 @@ class Relay:
         def settle(result: Ran | MeshdError) -> None:
             settled.append(result)
             self._take_stop(job.session, job.ticket)
-            outcome = result if isinstance(result, Ran) else _trouble(result)
+            outcome = result if isinstance(result, Ran) else _outcome_of_error(result)
             if self._streams is not None:
                 self._streams.at_once(lambda: self._carry(self.hops.settle(job, outcome, trio.current_time())))
             if not job.run.only_guesses:  # Notify observers only after the result has been sent on.
@@ -272,7 +274,7 @@ class Relay:
 
         async def keep_waiting() -> None:
             while True:
-                await trio.sleep(WAKING_S)
+                await trio.sleep(KEEPALIVE_INTERVAL_S)
                 self._still_opening(job)
 
         async with trio.open_nursery() as nursery:
@@ -288,16 +290,16 @@ class Relay:
             if engine is None:
                 outcome = _NO_ENGINE
             elif isinstance(job, TakeOver):
-                outcome = await self.states.take_over(engine, job.restore) if self.states else Kept(0)
+                outcome = await self.states.take_over(engine, job.restore) if self.states else CachedPrefix(0)
             elif isinstance(job, Begin) and self.states is not None and self._served.layout_of(engine):
                 outcome = await self.states.open(engine, job.opening, job.wanted, partial(self._still_opening, job))
             elif isinstance(job, Begin):
                 have, lost = await engine.open(job.opening)
-                outcome = Kept(have, lost=lost)
+                outcome = CachedPrefix(have, lost=lost)
             else:
                 outcome = LoggedRows(await engine.boundary(job.session, job.layers, job.start, job.end))
         except MeshdError as error:
-            outcome = _trouble(error)
+            outcome = _outcome_of_error(error)
         return outcome
 
     def _still_opening(self, job: Begin) -> None:
@@ -312,7 +314,7 @@ def _held_by(engine: Engine) -> HeldLayers:
     return HeldLayers(info.spec.digest, info.layers, info.generation, info.deterministic, info.kv_tokens, row_bytes)
 
 
-def _trouble(error: MeshdError) -> Missing | RunFailed:
+def _outcome_of_error(error: MeshdError) -> Missing | RunFailed:
     """Map an engine error to a hop outcome."""
     if isinstance(error, NeedRows):
         return Missing(error.have)

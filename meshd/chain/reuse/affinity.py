@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from meshd.chain.routing.splits import USUAL_ANSWER_TOKENS, outgrown
+from meshd.chain.routing.splits import TYPICAL_RESPONSE_TOKENS, outgrown
 from meshd.directory import Directory, Member
 from meshd.vocabulary import NodeId, Route
 
@@ -19,7 +19,7 @@ def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int, r
     node. After the first block, all stages prefill in parallel.
     """
     blocks_ms = [0.0]
-    steps = min(max_tokens, USUAL_ANSWER_TOKENS)
+    steps = min(max_tokens, TYPICAL_RESPONSE_TOKENS)
     total_ms = steps * directory.crossing_ms(hop.node_id for hop in route)
     for hop in route:
         if (member := directory.get(hop.node_id)) is not None:
@@ -59,7 +59,7 @@ def holds_the_only_state(directory: Directory, route: Route) -> bool:
     return is_ready and any(not member.advert.offer.layout for member in members)
 
 
-def goes_back(
+def prefers_warm_route(
     directory: Directory,
     warm: Route,
     cold: Route,

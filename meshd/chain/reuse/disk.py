@@ -39,9 +39,9 @@ FOLDER: Final = "kv-cache"  # This path is relative to the node's state folder.
 _SUFFIX: Final = ".span"
 _NAME: Final = re.compile(r"[0-9a-f]{24}(\.span)?")
 _LENGTH: Final = struct.Struct("<I")
-_END: Final = struct.Struct("<I32s")
-_MOST_SPAN_BYTES: Final = 8 << 20  # This limits a file's metadata, which includes the token ids.
-_KEPT_FREE_BYTES: Final = 1 << 30  # Nothing is written if the disk has less free space than this.
+_FOOTER: Final = struct.Struct("<I32s")
+_MAX_METADATA_BYTES: Final = 8 << 20  # This limits a file's metadata, which includes the token ids.
+_MIN_FREE_DISK_BYTES: Final = 1 << 30  # Nothing is written if the disk has less free space than this.
 
 
 class Span(Struct, frozen=True):
@@ -150,8 +150,8 @@ def open_untrusted(path: Path) -> SpanFile:
     """Read and validate the metadata at the end of a cache file."""
     with path.open("rb") as file:
         size, digest = _end_of(file)
-        file.seek(-_END.size - min(size, _MOST_SPAN_BYTES), os.SEEK_END)
-        data, status = _exactly(file, min(size, _MOST_SPAN_BYTES)), os.fstat(file.fileno())
+        file.seek(-_FOOTER.size - min(size, _MAX_METADATA_BYTES), os.SEEK_END)
+        data, status = _exactly(file, min(size, _MAX_METADATA_BYTES)), os.fstat(file.fileno())
     if path.suffix != _SUFFIX or hashlib.sha256(data).digest() != digest:
         raise BadFrame(f"{path.name} is damaged")
     return SpanFile(path, unpack_untrusted(data, Span), status.st_size, status.st_mtime, digest)
@@ -159,8 +159,8 @@ def open_untrusted(path: Path) -> SpanFile:
 
 def _end_of(file: BinaryIO) -> tuple[int, bytes]:
     """Return the length and the hash of a file's metadata."""
-    file.seek(-_END.size, os.SEEK_END)
-    size, digest = _END.unpack(_exactly(file, _END.size))
+    file.seek(-_FOOTER.size, os.SEEK_END)
+    size, digest = _FOOTER.unpack(_exactly(file, _FOOTER.size))
     return size, digest
 
 
@@ -175,7 +175,7 @@ class SpanWriter(contextlib.AbstractContextManager["SpanWriter"]):
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
-        if shutil.disk_usage(folder).free < _KEPT_FREE_BYTES:
+        if shutil.disk_usage(folder).free < _MIN_FREE_DISK_BYTES:
             raise OSError("less than 1 GB of the disk is free")
         self._path = folder / secrets.token_hex(12)
         self._file = open(self._path, "xb", opener=lambda path, flags: os.open(path, flags, 0o600))  # noqa: SIM115 - see __exit__
@@ -189,7 +189,7 @@ class SpanWriter(contextlib.AbstractContextManager["SpanWriter"]):
         """Finish the file, and drop it from the page cache to leave that memory for the model."""
         data = pack(span)
         digest = hashlib.sha256(data).digest()
-        self.size_bytes += self._file.write(data + _END.pack(len(data), digest))
+        self.size_bytes += self._file.write(data + _FOOTER.pack(len(data), digest))
         self._file.flush()
         if advise := getattr(os, "posix_fadvise", None):
             os.fsync(self._file.fileno())

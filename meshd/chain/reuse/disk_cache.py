@@ -40,20 +40,20 @@ from meshd.models.sizes.kv_budget import in_kv_type
 from meshd.vocabulary import MB, LayerRange, SessionId
 
 AUTO_BYTES: Final = 4000 * MB  # This is the default cache size, used when only system prompts are kept.
-_AUTO_PART: Final = 10  # The default size is also capped at a tenth of the disk.
+_AUTO_DISK_DIVISOR: Final = 10  # The default size is also capped at a tenth of the disk.
 # A file's contents are held in memory alongside the session while it loads, so files are kept small.
 SPAN_BYTES: Final = 32 * MB
 PIECE_BYTES: Final = 2 * MB
-GAIN: Final = 2.0  # The cache is used only if loading is this many times as fast as recomputing.
-UNUSED_S: Final = 30 * 86400.0
+MIN_SPEEDUP: Final = 2.0  # The cache is used only if loading is this many times as fast as recomputing.
+MAX_UNUSED_S: Final = 30 * 86400.0
 DAILY_WRITES: Final = 2  # Writes per day are limited to this multiple of the cache size.
-PROPOSED_S: Final = 30.0  # A prefill that takes this long triggers a suggestion to enable the cache.
-_QUESTION_TOKENS: Final = 256  # A user message is assumed to have at most this many tokens.
+SUGGEST_CACHE_S: Final = 30.0  # A prefill that takes this long triggers a suggestion to enable the cache.
+_USER_MESSAGE_TOKENS: Final = 256  # A user message is assumed to have at most this many tokens.
 _DAY_S: Final = 86400.0
-_TIDY_S: Final = 2.0
-_STALL_S: Final = 5.0
-_REHEARSAL_ARITH: Final = "hash"
-_MOST_WAITING: Final = 32
+_CLEANUP_INTERVAL_S: Final = 2.0
+_STALL_TIMEOUT_S: Final = 5.0
+_TEST_MODEL_ARITH: Final = "hash"
+_MAX_QUEUED_SAVES: Final = 32
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -127,18 +127,18 @@ class DiskCache:
         await self._tidy()
         while self._most_bytes:
             if not self._waiting:
-                with trio.move_on_after(_TIDY_S if self._files else math.inf):
+                with trio.move_on_after(_CLEANUP_INTERVAL_S if self._files else math.inf):
                     await self._noted.wait()
                 self._noted = trio.Event()
             elif (unsaved := self._waiting[0]).idle() and await self._save_if_new(unsaved):
                 self._waiting = [each for each in self._waiting if each is not unsaved]
             else:
-                await trio.sleep(_TIDY_S / 4)
+                await trio.sleep(_CLEANUP_INTERVAL_S / 4)
             await self._tidy()
 
     async def _tidy(self) -> None:
         """Delete the files that are too old, exceed the size limit, or may no longer be kept."""
-        oldest = time.time() - UNUSED_S
+        oldest = time.time() - MAX_UNUSED_S
         keys = self._keys()
         await self._remove(
             [file for file in self._files if file.used < oldest or not self._may_keep(file.span.transcript, keys)]
@@ -149,7 +149,7 @@ class DiskCache:
         await self._remove(disk.least_used(self._files, self._most_bytes))
 
     def _is_of_deleted_model(self, digest: str, arithmetic: str) -> bool:
-        return self._is_deleted(digest, arithmetic.partition(" ")[0] == _REHEARSAL_ARITH)
+        return self._is_deleted(digest, arithmetic.partition(" ")[0] == _TEST_MODEL_ARITH)
 
     def _may_keep(self, transcript: Transcript, keys: Collection[str]) -> bool:
         """Return whether this conversation may be stored on disk.
@@ -220,7 +220,7 @@ class DiskCache:
         if not chain or chain[-1][1] - have < thresholds.APPEND_TOKENS // 4:
             return
         session, now = _session_of(engine), time.time()
-        with trio.move_on_after(_STALL_S) as stalled, contextlib.suppress(MeshdError):
+        with trio.move_on_after(_STALL_TIMEOUT_S) as stalled, contextlib.suppress(MeshdError):
             async with self._loading:
                 try:
                     for file, end in chain:
@@ -229,7 +229,7 @@ class DiskCache:
                         await engine.begin_copy(
                             BeginCopy(session, file.span.layers, file.span.start, session, have, passing=True)
                         )
-                        await self._read(engine, file, now, lambda: _go_on(stalled, alive))
+                        await self._read(engine, file, now, lambda: _note_progress(stalled, alive))
                         have = end
                         if engine.info.snapshot_bytes and file is not chain[-1][0]:
                             continue  # The KV data is unusable until the recurrent state is loaded too.
@@ -269,7 +269,7 @@ class DiskCache:
             self._queue(replace(unsaved, transcript=kept))
         elif self._most_bytes and not self._only_instructions:
             self._queue(unsaved)
-        elif (took_s := unsaved.transcript.prompt_len * info.prompt_row_s(unsaved.layers)) >= PROPOSED_S:
+        elif (took_s := unsaved.transcript.prompt_len * info.prompt_row_s(unsaved.layers)) >= SUGGEST_CACHE_S:
             token_bytes = in_kv_type(info.spec, info.spec.kv_bytes_per_token_layer) * len(unsaved.layers)
             size_bytes = have * token_bytes + _snapshots_bytes(unsaved)
             size_mb = -(-4 * size_bytes // MB)
@@ -283,14 +283,14 @@ class DiskCache:
         for earlier in [each for each in self._waiting if each.goes_on_in(unsaved)]:
             unsaved.transcript.mark(*earlier.transcript.marks)
             self._waiting.remove(earlier)
-        if len(self._waiting) < _MOST_WAITING:
+        if len(self._waiting) < _MAX_QUEUED_SAVES:
             self._waiting.append(unsaved)
             self._noted.set()
         else:
             self._unsaved_count += 1
             self._warnings["queue"] = (
                 f"conversations that were not written to the disk: {self._unsaved_count}. It is written only "
-                f"between requests, and {_MOST_WAITING} were waiting for that. Their next turns queue them again"
+                f"between requests, and {_MAX_QUEUED_SAVES} were waiting for that. Their next turns queue them again"
             )
 
     def give_way(self, engine: Engine) -> None:
@@ -392,7 +392,7 @@ class DiskCache:
         latest = partial(snapshot_position, engine, _session_of(engine), unsaved.layers)
         positions = {mark for mark in marks_up_to(unsaved.transcript.marks, end) if await latest(mark) == mark}
         last = await latest(end)
-        before = await latest(max(0, last - _QUESTION_TOKENS))
+        before = await latest(max(0, last - _USER_MESSAGE_TOKENS))
         if before - saved >= thresholds.SAVE_TOKENS and not positions:
             positions.add(before)
         if last - saved >= thresholds.APPEND_TOKENS:
@@ -449,7 +449,7 @@ class DiskCache:
         await trio.to_thread.run_sync(lambda: sum(map(len, file.pieces())), limiter=self._disk)
         reading_s = trio.current_time() - began
         computing_s = (file.span.end - file.span.start) * unsaved.engine.info.prompt_row_s(unsaved.layers)
-        if reading_s * GAIN <= computing_s:
+        if reading_s * MIN_SPEEDUP <= computing_s:
             return True
         name = unsaved.engine.info.spec.name
         self._warnings[name] = (
@@ -487,7 +487,7 @@ async def _lacking_windows(unsaved: Unsaved, chain: list[tuple[SpanFile, int]], 
 
 def _auto_bytes(folder: Path) -> int:
     """Return the default cache size in bytes. Raises OSError."""
-    return min(AUTO_BYTES, shutil.disk_usage(folder if folder.exists() else folder.parent).total // _AUTO_PART)
+    return min(AUTO_BYTES, shutil.disk_usage(folder if folder.exists() else folder.parent).total // _AUTO_DISK_DIVISOR)
 
 
 def _session_of(engine: Engine) -> SessionId:
@@ -504,6 +504,6 @@ def _snapshots_bytes(unsaved: Unsaved) -> int:
     return 2 * unsaved.engine.info.snapshot_bytes
 
 
-def _go_on(stalled: trio.CancelScope, alive: Callable[[], None]) -> None:
-    stalled.deadline = trio.current_time() + _STALL_S
+def _note_progress(stalled: trio.CancelScope, alive: Callable[[], None]) -> None:
+    stalled.deadline = trio.current_time() + _STALL_TIMEOUT_S
     alive()

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from meshd.chain.copies.placement import StateAt
+from meshd.chain.copies.placement import KvLocation
 from meshd.chain.reuse import thresholds
 from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.errors import MeshdError
@@ -25,12 +25,12 @@ from meshd.inference.engine import EngineInfo
 from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import MB, LayerRange, NodeId
 
-GRACE: Final = 0.25  # A lookup may waste at most this fraction of the time that recomputing would take.
+GRACE_FRACTION: Final = 0.25  # A lookup may waste at most this fraction of the time that recomputing would take.
 STALL_S: Final = 5.0  # Twice this value must stay below the entry node's lookup timeout.
 SPAN_BYTES: Final = 8 * MB
 
-Parts = Sequence[tuple[LayerRange, StateAt]]
-Bring = Callable[[LayerRange, StateAt], Awaitable[None]]
+Parts = Sequence[tuple[LayerRange, KvLocation]]
+FetchPart = Callable[[LayerRange, KvLocation], Awaitable[None]]
 
 
 class FetchFailure(NamedTuple):
@@ -40,7 +40,7 @@ class FetchFailure(NamedTuple):
     reason: str
 
 
-def _can_come_together(parts: Parts, here: NodeId) -> bool:
+def _can_fetch_in_parallel(parts: Parts, here: NodeId) -> bool:
     """Return whether all parts can be fetched in parallel.
 
     A peer serves one part at a time, and the local node any number whose layers do not overlap.
@@ -78,9 +78,11 @@ class SpanFetch:
         self._restored = start
         self._restoring = trio.Lock()
         self._here = here
-        self._is_side_by_side = not info.snapshot_bytes and _can_come_together(parts, here)
+        self._is_side_by_side = not info.snapshot_bytes and _can_fetch_in_parallel(parts, here)
         self._span = max(BLOCK_TOKENS, SPAN_BYTES // token_bytes(info.spec, layers))
-        self._grace_s = min(STALL_S, max(thresholds.FETCH_S, GRACE * info.prompt_row_s(layers) * (end - start)))
+        self._grace_s = min(
+            STALL_S, max(thresholds.FETCH_S, GRACE_FRACTION * info.prompt_row_s(layers) * (end - start))
+        )
         self._due = math.inf
         self._race = trio.CancelScope()
         self._advanced = trio.Event()
@@ -90,7 +92,7 @@ class SpanFetch:
         """The position that all parts have reached."""
         return min(self.end, *self.have.values())
 
-    async def run(self, bring: Bring) -> set[NodeId]:
+    async def run(self, bring: FetchPart) -> set[NodeId]:
         """Fetch each part with ``bring`` and restore the session. Return the peers that were too slow. Raises MeshdError."""
         if any(place.node != self._here for _, place in self._parts):
             self._due = self._race.deadline = trio.current_time() + self._grace_s
@@ -121,7 +123,7 @@ class SpanFetch:
             return FetchFailure(place.node, "the rest was evicted, or had no checkpoint")
         return FetchFailure(self._here, "the session had begun meanwhile, or could not start from that state")
 
-    async def _bring(self, bring: Bring, part: LayerRange, place: StateAt) -> None:
+    async def _bring(self, bring: FetchPart, part: LayerRange, place: KvLocation) -> None:
         self._under_way[part] = place.node
         try:
             await bring(part, place)

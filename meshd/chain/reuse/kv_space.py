@@ -18,9 +18,9 @@ from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.vocabulary import ModelSpec, NodeId, Route
 
 # A new chat is split only while a node's KV usage stays below this fraction, to leave space for unsplit chats.
-MOST_SPLIT_SHARE: Final = 0.5
+MAX_USAGE_TO_SPLIT: Final = 0.5
 # Above this KV usage, a split chat moves to a single node while one still has space.
-_MOST_KEPT_SPLIT_SHARE: Final = 0.6
+_MAX_USAGE_TO_STAY_SPLIT: Final = 0.6
 
 
 class KvLoad(Struct, frozen=True):
@@ -46,12 +46,12 @@ class KvSpace:
 
     def keeps(self, route: Route, cached: int) -> bool:
         """Whether ``route``, which has the first ``cached`` tokens, has memory for the rest."""
-        is_wasteful = any(self._share_with(node, cached) > _MOST_KEPT_SPLIT_SHARE for node in self._with_parts(route))
+        is_wasteful = any(self._share_with(node, cached) > _MAX_USAGE_TO_STAY_SPLIT for node in self._with_parts(route))
         return not is_wasteful and all(self._share_with(hop.node_id, cached) <= 1.0 for hop in route)
 
     def is_wasted_by(self, route: Route) -> bool:
         """Whether ``route`` uses only a part of some node's layers, and would leave that node too little for whole chats."""
-        return any(self._share_with(node) > MOST_SPLIT_SHARE for node in self._with_parts(route))
+        return any(self._share_with(node) > MAX_USAGE_TO_SPLIT for node in self._with_parts(route))
 
     def full_nodes(self) -> set[NodeId]:
         """Return the nodes on which this chat would evict an active one."""

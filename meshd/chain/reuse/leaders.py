@@ -16,7 +16,7 @@ from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.inference.schedule import ID_BYTES, same_ids
 from meshd.vocabulary import NodeId, Route
 
-_MOST_FOLLOWERS: Final = 256  # This limit applies to each leader.
+_MAX_FOLLOWERS: Final = 256  # This limit applies to each leader.
 
 
 def _block_hashes(request: GenerationRequest) -> bytes:
@@ -135,7 +135,7 @@ def best_leader(prefills: Iterable[LongPrefill], here: NodeId, ask: Follow, entr
     for prefill in prefills:
         may_lead = prefill.cached is not None or (prefill.request.rank, here) < (ask.rank, entry)
         tokens = BLOCK_TOKENS * same_ids(prefill.blocks, ask.blocks)
-        has_place = len(prefill.forks) < _MOST_FOLLOWERS
+        has_place = len(prefill.forks) < _MAX_FOLLOWERS
         if may_lead and tokens >= least and has_place and not prefill.report(tokens).ready:
             shared[prefill] = tokens
     best = max(shared, key=shared.__getitem__, default=None)

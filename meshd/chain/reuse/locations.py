@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from meshd.chain.copies.placement import StateAt, cover
+from meshd.chain.copies.placement import KvLocation, cover
 from meshd.chain.reuse.messages import Located
 from meshd.directory import Directory, Member
 from meshd.status.coverage import missing
 from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
 
-def states_of(answers: Mapping[NodeId, Located]) -> list[StateAt]:
+def states_of(answers: Mapping[NodeId, Located]) -> list[KvLocation]:
     """Return the KV state locations listed in the nodes' replies."""
     return [
-        StateAt(node, part, have, part in answer.copied)
+        KvLocation(node, part, have, part in answer.copied)
         for node, answer in answers.items()
         for part, have in answer.places
     ]
@@ -32,7 +32,7 @@ def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Membe
     ]
 
 
-def route_over(directory: Directory, digest: str, found: Sequence[StateAt], layers: LayerRange) -> tuple[Route, int]:
+def route_over(directory: Directory, digest: str, found: Sequence[KvLocation], layers: LayerRange) -> tuple[Route, int]:
     """Return the route over ``layers`` with the most cached positions, and their number.
 
     Spares count where no replica has any.

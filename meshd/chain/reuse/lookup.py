@@ -21,18 +21,18 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from meshd.chain.copies.catalog import Catalog, Holding, matches
+from meshd.chain.copies.catalog import Catalog, CatalogEntry, matches
 from meshd.chain.copies.pacing import RateLimit
-from meshd.chain.copies.placement import StateAt, compatible, cover
+from meshd.chain.copies.placement import KvLocation, compatible, cover
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import export_snapshot, snapshot_position
 from meshd.chain.copies.standby import Standby
-from meshd.chain.relay.hops import HopTable, Kept
+from meshd.chain.relay.hops import CachedPrefix, HopTable
 from meshd.chain.reuse import thresholds
 from meshd.chain.reuse.disk_cache import DiskCache
-from meshd.chain.reuse.fetch import GRACE, STALL_S, FetchFailure, Parts, SpanFetch
+from meshd.chain.reuse.fetch import GRACE_FRACTION, STALL_S, FetchFailure, Parts, SpanFetch
 from meshd.chain.reuse.locations import holders, states_of
-from meshd.chain.reuse.messages import MAX_PLACES, FetchState, Locate, Located, StatePiece
+from meshd.chain.reuse.messages import MAX_REPORTED_RANGES, FetchState, Locate, Located, StatePiece
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Member, Roster
 from meshd.errors import Busy, MeshdError
@@ -42,17 +42,17 @@ from meshd.inference.schedule import same_ids
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
-ANSWERS_S: Final = 0.25  # A lookup normally waits this long for the peers' replies.
+REPLY_TIMEOUT_S: Final = 0.25  # A lookup normally waits this long for the peers' replies.
 # Until a peer reports a hit, a lookup waits up to this fraction of the time that recomputing would take.
-PATIENCE: Final = 0.05
-SLOW_S: Final = 60.0  # After a fetch that was too slow, the peer is skipped for this long.
-MAX_ASKED: Final = 16
-MAX_TRIED: Final = 4  # Several local matches are tried, because the engine may have evicted some.
-MAX_SERVED: Final = 4  # This node serves at most this many fetches at once.
+LOOKUP_WAIT_FRACTION: Final = 0.05
+SLOW_PEER_BACKOFF_S: Final = 60.0  # After a fetch that was too slow, the peer is skipped for this long.
+MAX_QUERIED_PEERS: Final = 16
+MAX_LOCAL_MATCHES: Final = 4  # Several local matches are tried, because the engine may have evicted some.
+MAX_CONCURRENT_FETCHES: Final = 4  # This node serves at most this many fetches at once.
 # Pieces grow from the first size to the second, so that a slow link is detected early.
 _PIECE_BYTES: Final = (128 << 10, 4 * MB)
-_SEND_S: Final = 20.0
-_CROWDED_S: Final = 45.0  # The wait for memory must end before the hop expires the idle session.
+_SEND_TIMEOUT_S: Final = 20.0
+_MAX_MEMORY_WAIT_S: Final = 45.0  # The wait for memory must end before the hop expires the idle session.
 _POLL_S: Final = 0.1
 
 _Send = Callable[[bytes], Awaitable[bool]]
@@ -81,10 +81,12 @@ class StateLookup:
         self._log = log
         self._disk = disk
         self._slow_until: dict[NodeId, float] = {}
-        self._serving = trio.CapacityLimiter(MAX_SERVED)
+        self._serving = trio.CapacityLimiter(MAX_CONCURRENT_FETCHES)
         self._rng = random.SystemRandom()
 
-    async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
+    async def open(
+        self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]
+    ) -> CachedPrefix:
         """Open a session with the longest cached prefix from memory, disk or peers.
 
         ``alive`` is called while a fetch makes progress.
@@ -102,7 +104,7 @@ class StateLookup:
             return self._reuses(wanted) and (wanted.end - kept.have - BLOCK_TOKENS) * row_s >= thresholds.FETCH_S
 
         if not is_worth_looking():
-            return _with_parting(kept, same)
+            return _with_breakpoint(kept, same)
         own = self._own_parts(engine, layers, wanted)
         is_takeover = self._hops.hop(opening.session, layers) is not None
         # Reading replicated state takes a session's worth of memory, so try peers first, except during a failover.
@@ -114,7 +116,7 @@ class StateLookup:
             found = [*own, *await self._peers_parts(engine, layers, wanted, kept.have)]
             if (parts := cover(found, layers)) != tried:
                 kept = await self._fetch(engine, opening, wanted, parts, kept=kept, alive=alive)
-        return _with_parting(kept, max([same, *(place.have for place in found)]))
+        return _with_breakpoint(kept, max([same, *(place.have for place in found)]))
 
     def _most_shared(self, engine: Engine, session: SessionId, wanted: Transcript) -> int:
         """Return the longest prefix that the prompt shares with any known session, even one whose state was evicted."""
@@ -124,14 +126,14 @@ class StateLookup:
         return max((transcript.shared(wanted) for transcript in known), default=0)
 
     async def _wait_for_memory(
-        self, engine: Engine, opening: Opening, wanted: Transcript, kept: Kept, alive: Callable[[], None]
-    ) -> Kept:
+        self, engine: Engine, opening: Opening, wanted: Transcript, kept: CachedPrefix, alive: Callable[[], None]
+    ) -> CachedPrefix:
         """Retry opening a session while there is no memory to copy its prefix from a running session.
 
         The wait lasts at most as long as a prefill would. Without it, the first step would wait for memory anyway and
         then miss the cache.
         """
-        wait_s = min(_CROWDED_S, kept.crowded * engine.info.prompt_row_s(engine.info.spec.whole))
+        wait_s = min(_MAX_MEMORY_WAIT_S, kept.crowded * engine.info.prompt_row_s(engine.info.spec.whole))
         until = trio.current_time() + wait_s
         is_new = not (wanted.answered or self._hops.has_begun(opening.session))
         while is_new and kept.crowded >= thresholds.WAIT_TOKENS and trio.current_time() < until:
@@ -145,17 +147,17 @@ class StateLookup:
     def _reuses(self, wanted: Transcript) -> bool:
         return wanted.answered or self._settings.keep_s > 0
 
-    def _running(self) -> list[Holding]:
-        return [Holding(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in self._hops]
+    def _running(self) -> list[CatalogEntry]:
+        return [CatalogEntry(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in self._hops]
 
-    async def _open_here(self, engine: Engine, opening: Opening, wanted: Transcript, *, adopt: bool) -> Kept:
+    async def _open_here(self, engine: Engine, opening: Opening, wanted: Transcript, *, adopt: bool) -> CachedPrefix:
         ran = set(self._hops)
         kept = await _from_cache(engine, opening)
         layers = opening.layers
         arith = engine.info.arith
         running = [one for one in self._running() if layers in one.parts]
         holdings = [*running, *self._standby.catalog.values()] if self._reuses(wanted) else []
-        for have, found in matches(holdings, wanted, layers, arith)[:MAX_TRIED]:
+        for have, found in matches(holdings, wanted, layers, arith)[:MAX_LOCAL_MATCHES]:
             same = have
             if found in running and opening.cuts_anywhere:
                 same = min(same_ids(found.transcript.ids, wanted.ids), found.have(layers))
@@ -172,7 +174,7 @@ class StateLookup:
                     break
             else:
                 if ask.running and not kept.have:
-                    kept = Kept(0, crowded=max(end, kept.crowded))
+                    kept = CachedPrefix(0, crowded=max(end, kept.crowded))
         ended = ran.difference(self._hops)  # These hops finished meanwhile, so their state is now in the prefix cache.
         if ended and not kept.have:
             again = await _from_cache(engine, opening)
@@ -197,8 +199,8 @@ class StateLookup:
         return 0 if kept.foreign else kept.have
 
     async def _load(
-        self, engine: Engine, opening: Opening, wanted: Transcript, kept: Kept, alive: Callable[[], None]
-    ) -> Kept:
+        self, engine: Engine, opening: Opening, wanted: Transcript, kept: CachedPrefix, alive: Callable[[], None]
+    ) -> CachedPrefix:
         async def restore(source: SessionId, end: int) -> int:
             nonlocal kept
             ask = _restoring(opening, wanted, source, kept.have, min(end, wanted.end - 1))
@@ -209,21 +211,21 @@ class StateLookup:
             await self._disk.load(engine, opening.layers, wanted, have=kept.have, restore=restore, alive=alive)
         return kept
 
-    async def _restore(self, engine: Engine, ask: Restore, kept: Kept, foreign: NodeId | None) -> Kept:
+    async def _restore(self, engine: Engine, ask: Restore, kept: CachedPrefix, foreign: NodeId | None) -> CachedPrefix:
         hop = self._hops.hop(ask.session, ask.layers)
         if hop is not None and not hop.takes_over:  # The entry node stopped waiting and has already sent steps.
             return kept
         if ask.move:
             self._hops.retire(ask.source, ask.layers)
         have = await engine.restore(structs.replace(ask, foreign=foreign is not None))
-        return Kept(have, foreign or kept.foreign, lost=kept.lost) if have else kept
+        return CachedPrefix(have, foreign or kept.foreign, lost=kept.lost) if have else kept
 
     # --- asking peers ---------------------------------------------------------------------------------------------------
 
     async def locate(self, members: Iterable[Member], ask: Locate, limit_s: float) -> dict[NodeId, Located]:
         """Ask ``members`` which KV state they have.
 
-        Replies count if they arrive within ``limit_s``, and within `ANSWERS_S` of the first hit.
+        Replies count if they arrive within ``limit_s``, and within `REPLY_TIMEOUT_S` of the first hit.
         """
         found: dict[NodeId, Located] = {}
         message = ask.message()
@@ -236,22 +238,22 @@ class StateLookup:
                     if answer := await stream.receive():
                         found[node] = Located.read_untrusted(answer)
                         if found[node].places:
-                            waiting.deadline = min(waiting.deadline, trio.current_time() + ANSWERS_S)
+                            waiting.deadline = min(waiting.deadline, trio.current_time() + REPLY_TIMEOUT_S)
                 finally:
                     stream.cancel()
 
         with trio.move_on_after(limit_s) as waiting:
             async with trio.open_nursery() as nursery:
-                for member in asked[:MAX_ASKED]:
+                for member in asked[:MAX_QUERIED_PEERS]:
                     nursery.start_soon(one, member.node_id)
         return found
 
-    def _own_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript) -> list[StateAt]:
+    def _own_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript) -> list[KvLocation]:
         """Return this node's matching KV state that is stored under different shard boundaries."""
         own = self.places(engine, Locate(engine.info.spec.digest, wanted))
         return [place for place in states_of({self._roster.self_id: own}) if place.layers != layers]
 
-    async def _peers_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int) -> list[StateAt]:
+    async def _peers_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int) -> list[KvLocation]:
         """Return the matching KV state on the other replicas of ``layers``."""
         directory, info, now = self._roster.directory, engine.info, trio.current_time()
         self._slow_until = {node: until for node, until in self._slow_until.items() if now < until}
@@ -263,7 +265,9 @@ class StateLookup:
             if wanted.answered or member.advert.offer.arith == info.arith
         ]
         computing_s = info.prompt_row_s(layers) * (wanted.end - have)
-        limit_s = max(min(ANSWERS_S, GRACE * computing_s), min(STALL_S, PATIENCE * computing_s))
+        limit_s = max(
+            min(REPLY_TIMEOUT_S, GRACE_FRACTION * computing_s), min(STALL_S, LOOKUP_WAIT_FRACTION * computing_s)
+        )
         return states_of(await self.locate(peers, Locate(info.spec.digest, wanted), limit_s))
 
     async def _fetch(
@@ -273,9 +277,9 @@ class StateLookup:
         wanted: Transcript,
         parts: Parts,
         *,
-        kept: Kept,
+        kept: CachedPrefix,
         alive: Callable[[], None],
-    ) -> Kept:
+    ) -> CachedPrefix:
         """Extend a session with the state of ``parts`` if that saves time. On failure, it keeps what has arrived."""
         layers = opening.layers
         me = self._roster.self_id
@@ -293,7 +297,7 @@ class StateLookup:
             nonlocal kept
             kept = await self._restore(engine, _restoring(opening, wanted, session, kept.have, position), kept, foreign)
 
-        async def bring(part: LayerRange, place: StateAt) -> None:
+        async def bring(part: LayerRange, place: KvLocation) -> None:
             ask = FetchState(session, wanted, place.layers, part, start, fetch.end)
             store = engine.store if place.node == me else partial(self._standby.store, engine)
 
@@ -313,7 +317,7 @@ class StateLookup:
         fetch = SpanFetch(engine.info, parts, start, asked, here=me, restore=restore)
         try:
             await engine.begin_copy(BeginCopy(session, layers, first=start, passing=True))
-            self._slow_until |= dict.fromkeys(await fetch.run(bring), trio.current_time() + SLOW_S)
+            self._slow_until |= dict.fromkeys(await fetch.run(bring), trio.current_time() + SLOW_PEER_BACKOFF_S)
         except MeshdError as error:  # The engine is full or has failed, which the first step will detect.
             fetch.failure = FetchFailure(me, error.message)
         finally:
@@ -352,7 +356,9 @@ class StateLookup:
             return Located([])
         own = _most_positions((*self._running(), *self.prompts.values()), engine, ask.transcript)
         own |= Counter(self._disk.places(engine, ask.transcript) if self._disk else {})
-        places = (own | _most_positions(self._standby.catalog.values(), engine, ask.transcript)).most_common(MAX_PLACES)
+        places = (own | _most_positions(self._standby.catalog.values(), engine, ask.transcript)).most_common(
+            MAX_REPORTED_RANGES
+        )
         return Located(places, [part for part, have in places if have > own[part]])
 
     async def serve(self, engine: Engine, ask: FetchState, stream: Stream) -> None:
@@ -362,7 +368,7 @@ class StateLookup:
 
         async def send(piece: bytes) -> bool:
             await trio.sleep_until(self._limit.book(len(piece), trio.current_time()))
-            with trio.fail_after(_SEND_S):
+            with trio.fail_after(_SEND_TIMEOUT_S):
                 await stream.send(StatePiece(piece).message())
             self._counters["copy_sent_bytes"] += len(piece)
             return True
@@ -404,7 +410,7 @@ class StateLookup:
             )
 
 
-def _most_positions(holdings: Iterable[Holding], engine: Engine, wanted: Transcript) -> Counter[LayerRange]:
+def _most_positions(holdings: Iterable[CatalogEntry], engine: Engine, wanted: Transcript) -> Counter[LayerRange]:
     """Return the longest cached prefix of ``wanted`` among ``holdings``, for each layer range that the engine covers."""
     most: Counter[LayerRange] = Counter()
     for one in holdings:
@@ -415,14 +421,14 @@ def _most_positions(holdings: Iterable[Holding], engine: Engine, wanted: Transcr
     return most
 
 
-def _with_parting(kept: Kept, same: int) -> Kept:
+def _with_breakpoint(kept: CachedPrefix, same: int) -> CachedPrefix:
     """Suggest a cache breakpoint at ``same``, the end of a shared prefix, if much of that prefix must be recomputed."""
     return structs.replace(kept, parted_at=same) if same - kept.have >= thresholds.MARK_TOKENS else kept
 
 
-async def _from_cache(engine: Engine, opening: Opening) -> Kept:
+async def _from_cache(engine: Engine, opening: Opening) -> CachedPrefix:
     have, lost = await engine.open(opening)
-    return Kept(have, lost=lost)
+    return CachedPrefix(have, lost=lost)
 
 
 def _restoring(opening: Opening, wanted: Transcript, source: SessionId, start: int, end: int) -> Restore:

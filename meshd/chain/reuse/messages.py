@@ -19,7 +19,7 @@ from meshd.inference.schedule import ID_BYTES
 from meshd.links.codec import Count, Digest, HexSessionId, Packed, Position
 from meshd.vocabulary import LayerRange, Route
 
-MAX_PLACES: Final = 16
+MAX_REPORTED_RANGES: Final = 16
 
 
 class Locate(Packed, frozen=True):
@@ -39,8 +39,8 @@ class Located(Packed, frozen=True):
 
     KIND = "copy.located"
 
-    places: Annotated[list[tuple[LayerRange, Position]], Meta(max_length=MAX_PLACES)]
-    copied: Annotated[list[LayerRange], Meta(max_length=MAX_PLACES)] = []  # noqa: RUF012  # msgspec copies it
+    places: Annotated[list[tuple[LayerRange, Position]], Meta(max_length=MAX_REPORTED_RANGES)]
+    copied: Annotated[list[LayerRange], Meta(max_length=MAX_REPORTED_RANGES)] = []  # noqa: RUF012  # msgspec copies it
     load: KvLoad | None = None
 
 

@@ -12,21 +12,23 @@ from meshd.chain.recovery import Swap
 from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
-OPEN_S: Final = 0.25  # A lookup waits at least this long. Replies after the timeout count as cache misses.
-LONGEST_S: Final = 15.0  # The longest timeout exceeds the duration of any prefill chunk.
-_PATIENCE: Final = 0.5  # A lookup waits this fraction of the expected prefill time for a busy engine.
+MIN_LOOKUP_TIMEOUT_S: Final = (
+    0.25  # A lookup waits at least this long. Replies after the timeout count as cache misses.
+)
+MAX_LOOKUP_TIMEOUT_S: Final = 15.0  # The longest timeout exceeds the duration of any prefill chunk.
+_LOOKUP_WAIT_FRACTION: Final = 0.5  # A lookup waits this fraction of the expected prefill time for a busy engine.
 
-Place = tuple[NodeId, LayerRange]
+HopAddress = tuple[NodeId, LayerRange]
 
 
 class PrefixLookup:
     """Collects the hops' prefix cache answers until ``until`` (monotonic seconds). ``prompt_s`` is the expected prefill time."""
 
     def __init__(self, route: Route, now: float, prompt_s: float) -> None:
-        self.wait_s = min(LONGEST_S, max(OPEN_S, _PATIENCE * prompt_s))
+        self.wait_s = min(MAX_LOOKUP_TIMEOUT_S, max(MIN_LOOKUP_TIMEOUT_S, _LOOKUP_WAIT_FRACTION * prompt_s))
         self.until = now + self.wait_s
         self.inexact: list[Swap] = []  # These hops reused state that was computed with different numerics.
-        self._kept: dict[Place, int | None] = dict.fromkeys(((hop.node_id, hop.layers) for hop in route), None)
+        self._kept: dict[HopAddress, int | None] = dict.fromkeys(((hop.node_id, hop.layers) for hop in route), None)
 
     def reroute(self, route: Route, lost: Collection[NodeId], now: float) -> list[Hop]:
         """Switch the lookup to ``route``, and return the hops that have not been asked yet."""
@@ -44,7 +46,7 @@ class PrefixLookup:
         self._kept = {place: kept for place, kept in self._kept.items() if place[0] != node}
         return None not in self._kept.values()
 
-    def heard(self, place: Place, kept_tokens: int) -> bool:
+    def heard(self, place: HopAddress, kept_tokens: int) -> bool:
         """Record an answer; return True if it was the last. Ignores unsolicited ones."""
         if place not in self._kept:
             return False
@@ -73,6 +75,6 @@ class PrefixLookup:
         return max(kept[-1], kept[0] - kept[0] % BLOCK_TOKENS) if was_cut_short else self.cached_tokens
 
     @property
-    def places(self) -> Iterable[Place]:
+    def places(self) -> Iterable[HopAddress]:
         """The queried hops."""
         return self._kept

@@ -20,8 +20,8 @@ from meshd.errors import MeshdError
 
 log = logging.getLogger(__name__)
 
-PAUSE_S: Final = 0.2  # Warming is delayed so that a client's immediate follow-up request finds the room idle.
-LAST_RANK: Final = (1 << 62) - 1
+PREWARM_DELAY_S: Final = 0.2  # Warming is delayed so that a client's immediate follow-up request finds the room idle.
+LOWEST_PRIORITY_RANK: Final = (1 << 62) - 1
 
 
 def has_time(directory: Directory, request: GenerationRequest) -> bool:
@@ -54,11 +54,11 @@ class Prewarmer:
 
     async def _warm(self, next_turn: NextTurn, scope: trio.CancelScope) -> None:
         with scope:
-            await trio.sleep(PAUSE_S)
+            await trio.sleep(PREWARM_DELAY_S)
             try:
                 request = None if self._busy() else await next_turn()
                 if request is not None and has_time(self._roster.directory, request):
-                    await self._read(replace(request, rank=LAST_RANK))
+                    await self._read(replace(request, rank=LOWEST_PRIORITY_RANK))
             except MeshdError as error:  # The next turn repeats the prefill and reports any error.
                 log.debug("the next turn is not prepared: %s", error.message)
             except Exception:  # A bug here must not terminate running requests.

@@ -8,17 +8,17 @@ from functools import partial
 import trio
 from msgspec import structs
 
-from meshd.chain.copies.catalog import Holding
+from meshd.chain.copies.catalog import CatalogEntry
 from meshd.chain.copies.service import CopyService
 from meshd.chain.recovery import merged
 from meshd.chain.relay.hop import HopSession
-from meshd.chain.relay.hops import Kept
+from meshd.chain.relay.hops import CachedPrefix
 from meshd.chain.relay.relay import RoomState
 from meshd.chain.reuse.disk_cache import DiskCache, Unsaved
 from meshd.chain.reuse.kv_space import KvLoad, KvSpace
 from meshd.chain.reuse.locations import holders, route_over, states_of
-from meshd.chain.reuse.lookup import ANSWERS_S, StateLookup
-from meshd.chain.reuse.messages import MAX_PLACES, FetchState, Locate, Located
+from meshd.chain.reuse.lookup import REPLY_TIMEOUT_S, StateLookup
+from meshd.chain.reuse.messages import MAX_REPORTED_RANGES, FetchState, Locate, Located
 from meshd.chain.service import ChainService
 from meshd.chain.steps import RESERVE_TOKENS
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
@@ -95,7 +95,7 @@ class ReuseService:
         if (engine := self._served.engine) is not None:
             health = engine.health()
             load = KvLoad(health.kv_kept_bytes, health.kv_total_bytes, min(engine.info.kv_tokens, MAX_POSITION))
-        return Located(list(dict.fromkeys(places))[:MAX_PLACES], copied[:MAX_PLACES], load)
+        return Located(list(dict.fromkeys(places))[:MAX_REPORTED_RANGES], copied[:MAX_REPORTED_RANGES], load)
 
     # --- for the chain --------------------------------------------------------------------------------------------------
 
@@ -122,22 +122,24 @@ class ReuseService:
         known = hop.transcript
         return structs.replace(known, ids=known.ids[: 4 * known.prompt_len])
 
-    async def take_over(self, engine: Engine, ask: Restore) -> Kept:
+    async def take_over(self, engine: Engine, ask: Restore) -> CachedPrefix:
         prompt = self._prompt_to_find(ask.session, ask.layers)
         self._give_way(engine, prompt)
-        found = Kept(0)
+        found = CachedPrefix(0)
         if self._in_own_copy(ask.session, ask.layers) < min(ask.end, prompt.end):
             opening = prompt.opening(ask.session, ask.layers, ask.reserve_tokens)
             found = await self._lookup.open(engine, opening, prompt, lambda: None)
-            found = Kept(min(found.have, ask.end), found.foreign)
+            found = CachedPrefix(min(found.have, ask.end), found.foreign)
         holding = self._copies.standby.catalog.get(ask.source)
         if holding is None:
             return found
         foreign = holding.foreign(engine.info.arith)
         rest = structs.replace(ask, start=max(ask.start, found.have), foreign=foreign is not None)
-        return Kept(await engine.restore(rest) or found.have, foreign or found.foreign)
+        return CachedPrefix(await engine.restore(rest) or found.have, foreign or found.foreign)
 
-    async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
+    async def open(
+        self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]
+    ) -> CachedPrefix:
         self._give_way(engine, wanted)
         return await self._lookup.open(engine, opening, wanted, alive)
 
@@ -148,7 +150,7 @@ class ReuseService:
 
     async def route_to(self, spec: ModelSpec, wanted: Transcript, preferred: Route) -> RoomState:
         directory, ask = self._roster.directory, Locate(spec.digest, wanted)
-        answers = await self._lookup.locate(holders(directory, spec.digest, spec.whole), ask, ANSWERS_S)
+        answers = await self._lookup.locate(holders(directory, spec.digest, spec.whole), ask, REPLY_TIMEOUT_S)
         answers[directory.self_id] = self._located(ask)
         loads = {node: answer.load for node, answer in answers.items() if answer.load}
         found = states_of(answers)
@@ -164,7 +166,9 @@ class ReuseService:
     def _note_prompt(self, hop: HopSession) -> None:
         if hop.transcript.chat or hop.reusable >= BLOCK_TOKENS:
             until = trio.current_time() + self._copies.settings.keep_s
-            holding = self._lookup.prompts.setdefault(hop.session, Holding(hop.session, hop.transcript, until=until))
+            holding = self._lookup.prompts.setdefault(
+                hop.session, CatalogEntry(hop.session, hop.transcript, until=until)
+            )
             holding.parts[hop.layers] = hop.reusable
 
     def _save(self, hop: HopSession) -> None:

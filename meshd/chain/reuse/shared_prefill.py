@@ -31,10 +31,10 @@ from meshd.inference.schedule import ID_BYTES
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import NodeId, NodeStatus, Route
 
-_ASK_S: Final = 0.25  # Replies from other entry nodes are ignored after this long.
-_MOST_ASKED: Final = 16
-_REPORT_S: Final = 1.0  # Progress is reported to a remote follower at least this often.
-_SILENT_S: Final = 3.0  # A remote leader that sends no report for this long is abandoned.
+_QUERY_TIMEOUT_S: Final = 0.25  # Replies from other entry nodes are ignored after this long.
+_MAX_QUERIED_PEERS: Final = 16
+_REPORT_INTERVAL_S: Final = 1.0  # Progress is reported to a remote follower at least this often.
+_REPORT_TIMEOUT_S: Final = 3.0  # A remote leader that sends no report for this long is abandoned.
 
 
 class _RemoteLeader:
@@ -46,7 +46,7 @@ class _RemoteLeader:
 
     async def wait(self) -> bool:
         """Wait for the next report. False if the leader has ended, or its entry is dead or silent."""
-        with trio.move_on_after(_SILENT_S), suppress(MeshdError):
+        with trio.move_on_after(_REPORT_TIMEOUT_S), suppress(MeshdError):
             if message := await self.stream.receive():
                 self.latest = ReadSoFar.read_untrusted(message)
                 return True
@@ -144,9 +144,9 @@ class SharedPrefills:
 
         best = None
         try:
-            with trio.move_on_after(_ASK_S):
+            with trio.move_on_after(_QUERY_TIMEOUT_S):
                 async with trio.open_nursery() as nursery:
-                    for member in peers[:_MOST_ASKED]:
+                    for member in peers[:_MAX_QUERIED_PEERS]:
                         nursery.start_soon(ask_one, member.node_id)
             best = max(found, key=lambda leader: (leader.latest.shared, -leader.latest.rank), default=None)
         finally:
@@ -158,12 +158,12 @@ class SharedPrefills:
 
 async def _report(leader: LocalLeader, stream: Stream) -> None:
     """Send a leader's reports, also while they do not change, and then wait for the follower to begin."""
-    with trio.move_on_after(_SILENT_S) as silence:
+    with trio.move_on_after(_REPORT_TIMEOUT_S) as silence:
         await stream.send(leader.latest.message())
         while not leader.latest.ready:
-            with trio.move_on_after(_REPORT_S):
+            with trio.move_on_after(_REPORT_INTERVAL_S):
                 if not await leader.wait():
                     return
             await stream.send(leader.latest.message())
-            silence.deadline = trio.current_time() + _SILENT_S
+            silence.deadline = trio.current_time() + _REPORT_TIMEOUT_S
         await stream.receive()

@@ -16,7 +16,7 @@ from meshd.chain.transcript import Transcript
 from meshd.directory import Roster
 from meshd.vocabulary import ModelSpec, NodeId, Route
 
-_MOST_UNFINISHED: Final = 256
+_MAX_UNFINISHED_PREFILLS: Final = 256
 
 
 class WarmRoute(NamedTuple):
@@ -85,7 +85,7 @@ class WarmRoutes:
         key = _retry_key(spec, request)
         self._unfinished[key] = route
         self._unfinished.move_to_end(key)
-        if len(self._unfinished) > _MOST_UNFINISHED:
+        if len(self._unfinished) > _MAX_UNFINISHED_PREFILLS:
             self._unfinished.popitem(last=False)
 
     def take_last_try(self, spec: ModelSpec, request: GenerationRequest) -> Route:

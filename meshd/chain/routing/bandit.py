@@ -20,12 +20,20 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, Final
 
-from meshd.chain.routing.candidates import GONE, SLOW, Holder, cover, layer_ms, routes, tokens_per_s
+from meshd.chain.routing.candidates import (
+    SLOW_PENALTY,
+    UNREACHABLE_PENALTY,
+    Holder,
+    cover,
+    layer_ms,
+    routes,
+    tokens_per_s,
+)
 from meshd.chain.routing.crossings import routes_by_site, worth_crossing
-from meshd.chain.routing.hearsay import Hearsay, RouteSample, report_of
+from meshd.chain.routing.hearsay import PeerRouteStats, RouteSample, report_of
 from meshd.chain.routing.planner import PlannedRoute
-from meshd.chain.routing.policy import Candidate, Draw, RoundRobin, draw_of
-from meshd.chain.routing.splits import Pace, Paces, RequestShape, Split, best_split, can_split, divided_split
+from meshd.chain.routing.policy import Candidate, RoundRobin, RouteDistribution, route_distribution
+from meshd.chain.routing.splits import Pace, Paces, RequestShape, Split, best_split, can_split, sharded_split
 from meshd.chain.routing.stats import ArmStats, Topology
 from meshd.directory import Directory, Member
 from meshd.errors import BadRoute, StageUnavailable
@@ -176,13 +184,13 @@ def _row(directory: Directory, digest: str, candidate: Candidate, share: float, 
 
 # --- the planner ------------------------------------------------------------------------------------------------------
 
-CANDIDATES: Final = 8
+MAX_CANDIDATES: Final = 8
 # An idle room has no load to spread, so this high exponent sends nearly every request to the fastest route.
-_QUIET_ALPHA: Final = 16.0
+_IDLE_ALPHA: Final = 16.0
 # A split route is judged after this many samples, since the first has a cold draft model and texts vary.
 _SPLIT_TRIALS: Final = 4.5
 # Each unhealthy hop scales a route's prior speed by this factor, so the route is listed but rarely best.
-_DOUBT: Final = 0.1
+_UNHEALTHY_HOP_FACTOR: Final = 0.1
 
 
 @dataclass(slots=True)
@@ -228,7 +236,7 @@ class BanditPlanner:
         self._stats = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
         # These statistics cover only uncontended decoding, so that different requests are comparable.
         self._decoding = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
-        self.hearsay = Hearsay(half_life_s)
+        self.hearsay = PeerRouteStats(half_life_s)
         self._penalties = Penalties()
         self._outstanding: dict[NodeId, int] = {}
         self._models: dict[str, _ModelRouting] = {}
@@ -404,7 +412,7 @@ class BanditPlanner:
                 generation=m.advert.offer.generation,
                 arith=m.advert.offer.arith,
                 layer_ms=layer_ms(m, self._outstanding.get(m.node_id, 0), own=m.node_id == directory.self_id),
-                doubt=_doubt(m, m.node_id in penalised),
+                doubt=_health_penalty(m, m.node_id in penalised),
                 far_ms=m.far_ms,
             )
             for m in members
@@ -442,10 +450,10 @@ class BanditPlanner:
             doubts = sum(by_id[hop.node_id].doubtful for hop in route)
             running = [self._outstanding.get(hop.node_id, 0) for hop in route]
             crossing_s = directory.crossing_ms(hop.node_id for hop in route) / 1000
-            prior_tps = slowest / (1 + slowest * crossing_s) * arm.success * _DOUBT**doubts
+            prior_tps = slowest / (1 + slowest * crossing_s) * arm.success * _UNHEALTHY_HOP_FACTOR**doubts
             scored.append(Candidate(route, prior_tps, arm, max(running), sum(running), model.begun[route]))
         scored.sort(key=lambda candidate: -candidate.prior)
-        return scored[:CANDIDATES]
+        return scored[:MAX_CANDIDATES]
 
     def _on_idle_nodes(
         self,
@@ -471,7 +479,7 @@ class BanditPlanner:
         paces = model.paces.known(now)
         split = best_split(team, work, paces, model.split.hops if model.split else ())
         if work.is_long and len(team) < len(idle):
-            split = divided_split(directory, idle, split.hops if split else lanes[0].hops, work, paces) or split
+            split = sharded_split(directory, idle, split.hops if split else lanes[0].hops, work, paces) or split
         if split and self._crosses_penalty(directory.self_id, split.hops, now):
             split = None
         model.split = split or model.split
@@ -488,8 +496,8 @@ class BanditPlanner:
         lanes_tps = [each.speed for each in candidates[1:] if each.arm.status == "proven"]
         if split and lanes_tps and candidates[0].speed >= max(lanes_tps):
             return split.hops, "exploit"
-        alpha = max(self._alpha, _QUIET_ALPHA)
-        index, mode = draw_of(candidates, explore_share=self._explore_share, alpha=alpha).pick(self._rng)
+        alpha = max(self._alpha, _IDLE_ALPHA)
+        index, mode = route_distribution(candidates, explore_share=self._explore_share, alpha=alpha).pick(self._rng)
         return candidates[index].hops, mode
 
     def _busy_nodes(self, directory: Directory, last: Split | None, work: RequestShape) -> set[NodeId]:
@@ -514,8 +522,8 @@ class BanditPlanner:
         alone_tps = tokens_per_s(first.layer_ms, len(first.layers))
         return replace(candidate, prior_tps=alone_tps * split.gain * candidate.arm.success)
 
-    def _draw(self, candidates: list[Candidate]) -> Draw:
-        return draw_of(candidates, explore_share=self._explore_share, alpha=self._alpha)
+    def _draw(self, candidates: list[Candidate]) -> RouteDistribution:
+        return route_distribution(candidates, explore_share=self._explore_share, alpha=self._alpha)
 
     def _crosses_penalty(self, entry: NodeId, route: Route, now: float) -> bool:
         senders = (entry, *(hop.node_id for hop in route))
@@ -559,7 +567,7 @@ class BanditPlanner:
         split, present = self._routing_of(digest).split, {holder.node_id for holder in holders}
         if shown and split and present.issuperset(hop.node_id for hop in split.hops):
             shown.append(self._split_candidate(directory, digest, split, holders, now))
-        if len(shown) < CANDIDATES:
+        if len(shown) < MAX_CANDIDATES:
             taken = {candidate.hops for candidate in shown}
             # Use a separate generator, so that reading the table does not affect a seeded planner's next choice.
             others = routes(holders, num_layers, Random(0))  # noqa: S311 - orders equals
@@ -568,7 +576,7 @@ class BanditPlanner:
                 shown = self._scored(directory, digest, [fallback], holders, now)
                 taken = {fallback}
             shown += self._scored(directory, digest, [route for route in others if route not in taken], holders, now)
-        shown = shown[:CANDIDATES]
+        shown = shown[:MAX_CANDIDATES]
         return shown, shares + [0.0] * (len(shown) - len(shares))
 
 
@@ -585,23 +593,23 @@ def _unavailable(directory: Directory, digest: str, gaps: list[LayerRange]) -> S
     return StageUnavailable(gaps, pending=pending, why="admission is pending" if pending else "")
 
 
-def _doubt(member: Member, penalised: bool) -> float:
+def _health_penalty(member: Member, penalised: bool) -> float:
     """Return a member's health penalty as a hop. Members with higher values are tried later.
 
     A jammed node responds late, and a lost one may not respond at all. A node that gossip suspects is tried last.
     """
     if member.state is NodeStatus.SUSPECT:
-        return 2 * GONE
+        return 2 * UNREACHABLE_PENALTY
     if penalised:
-        return GONE
+        return UNREACHABLE_PENALTY
     if member.health.yielding:  # Prefer even a jammed replica to a device that its owner is using.
-        return 2 * SLOW
-    return SLOW if member.last_resort else 0.0
+        return 2 * SLOW_PENALTY
+    return SLOW_PENALTY if member.last_resort else 0.0
 
 
 def _after_losses(holder: Holder, lost: Collection[NodeId]) -> float:
     """Return a node's health penalty, raised if it was recently reported lost."""
-    return max(holder.doubt, GONE if holder.node_id in lost else 0.0)
+    return max(holder.doubt, UNREACHABLE_PENALTY if holder.node_id in lost else 0.0)
 
 
 def _may_become_routable(member: Member) -> bool:

@@ -3,7 +3,8 @@
 Randomness is an argument and only breaks ties, so that entries do not all pick the same replica.
 
 A hop runs from the previous hop's end to the end of its node's range. So a node with 0..40 serves 22..40 after a 0..22 hop, and
-no node appears twice. Up to `ENUMERATED` routes are listed in full. A larger room yields `SPREAD` to `ENUMERATED` routes over as
+no node appears twice. Up to `MAX_ENUMERATED_ROUTES` routes are listed in full.
+A larger room yields `MIN_SAMPLED_ROUTES` to `MAX_ENUMERATED_ROUTES` routes over as
 many different nodes as possible.
 """
 
@@ -18,18 +19,19 @@ from typing import Final
 from meshd.directory import Member
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
-ENUMERATED: Final = 64
-SPREAD: Final = 16
-SLOW: Final = 1.0
-GONE: Final = 1000.0  # This penalty outweighs any number of slow hops on a route.
-_STEPS: Final = 50_000  # One search visits about this many edges, which takes about 20 ms.
+MAX_ENUMERATED_ROUTES: Final = 64
+MIN_SAMPLED_ROUTES: Final = 16
+SLOW_PENALTY: Final = 1.0
+UNREACHABLE_PENALTY: Final = 1000.0  # This penalty outweighs any number of slow hops on a route.
+_SEARCH_EDGE_BUDGET: Final = 50_000  # One search visits about this many edges, which takes about 20 ms.
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
     """A node that may serve layers.
 
-    ``doubt`` is its health penalty: 0, `SLOW` (jammed) or `GONE` (suspect or penalised). Nodes with a penalty are a
+    ``doubt`` is its health penalty: 0, `SLOW_PENALTY` (jammed) or `UNREACHABLE_PENALTY` (suspect or penalised).
+    Nodes with a penalty are a
     last resort.
     """
 
@@ -53,12 +55,12 @@ class Holder:
 def routes(holders: Sequence[Holder], num_layers: int, rng: Random) -> list[Route]:
     """Return routes over the whole model: the best first, then those over the least used nodes, to spread the load.
 
-    All of them if there are at most `ENUMERATED`, else some that differ in as many nodes as possible.
+    All of them if there are at most `MAX_ENUMERATED_ROUTES`, else some that differ in as many nodes as possible.
     """
     graph = _Graph(_shuffled(holders, rng), LayerRange(0, num_layers))
     if graph.count() == 0:
         return []
-    if graph.count() > ENUMERATED:
+    if graph.count() > MAX_ENUMERATED_ROUTES:
         return _spread(graph)
     return _ordered(graph.all(), graph.layer_ms)
 
@@ -176,7 +178,7 @@ class _Graph:
 def _spread(graph: _Graph) -> list[Route]:
     uses: dict[NodeId, int] = {}
     found: dict[Route, None] = {}
-    for _ in range(max(SPREAD, min(ENUMERATED, _STEPS // graph.steps()))):
+    for _ in range(max(MIN_SAMPLED_ROUTES, min(MAX_ENUMERATED_ROUTES, _SEARCH_EDGE_BUDGET // graph.steps()))):
         route = graph.widest(uses)
         found[route] = None
         for hop in route:
@@ -209,9 +211,9 @@ def _ordered(found: list[Route], layer_ms: dict[NodeId, float]) -> list[Route]:
 # invalid values count as `UNKNOWN_LAYER_MS`.
 
 UNKNOWN_LAYER_MS: Final = 5.0  # This is a slow laptop's decode time per layer. It only needs to be plausible.
-_FASTEST_LAYER_MS: Final = 1e-4
+_MIN_LAYER_MS: Final = 1e-4
 # The ratio of measured to advertised speed is clamped to this range, to limit the effect of outliers.
-_CLAIM_RATIO: Final = (0.01, 4.0)
+_SPEED_RATIO_BOUNDS: Final = (0.01, 4.0)
 
 
 def layer_ms(member: Member, own_outstanding: int = 0, *, own: bool = False) -> float:
@@ -228,13 +230,13 @@ def idle_layer_ms(member: Member) -> float:
     """Return the milliseconds per layer and decode row while the member has no other work."""
     claimed = member.advert.capability.layer_ms_1
     unknown = not math.isfinite(claimed) or claimed <= 0.0
-    base = UNKNOWN_LAYER_MS if unknown else max(claimed, _FASTEST_LAYER_MS)
+    base = UNKNOWN_LAYER_MS if unknown else max(claimed, _MIN_LAYER_MS)
     ratio = member.claim_ratio
     if ratio is not None and math.isfinite(ratio) and ratio > 0.0:
-        base /= min(max(ratio, _CLAIM_RATIO[0]), _CLAIM_RATIO[1])
+        base /= min(max(ratio, _SPEED_RATIO_BOUNDS[0]), _SPEED_RATIO_BOUNDS[1])
     return base
 
 
 def tokens_per_s(ms_per_layer: float, layers: int) -> float:
     """Return the tokens per second that a hop of ``layers`` layers delivers alone."""
-    return 1000.0 / (max(ms_per_layer, _FASTEST_LAYER_MS) * max(layers, 1))
+    return 1000.0 / (max(ms_per_layer, _MIN_LAYER_MS) * max(layers, 1))

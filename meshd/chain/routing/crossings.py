@@ -14,9 +14,9 @@ from meshd.chain.routing.candidates import Holder, cover, routes
 from meshd.directory import Directory
 from meshd.vocabulary import LayerRange, NodeId, Route
 
-_SITES: Final = 4  # Single-site routes are searched in this many of the nearest sites.
+_MAX_SEARCHED_SITES: Final = 4  # Single-site routes are searched in this many of the nearest sites.
 # Cross-site latency counts as lower only below this fraction of another route's, since round-trip times vary.
-_SAME_WAY: Final = 0.8
+_LOWER_LATENCY_RATIO: Final = 0.8
 
 
 def routes_by_site(directory: Directory, holders: Sequence[Holder], num_layers: int, rng: Random) -> list[Route]:
@@ -30,7 +30,7 @@ def routes_by_site(directory: Directory, holders: Sequence[Holder], num_layers: 
     for holder in sorted(holders, key=lambda holder: holder.far_ms):
         sites.setdefault(directory.site_of(holder.node_id), []).append(holder)
     if len(sites) > 1:
-        for local in list(sites.values())[:_SITES]:
+        for local in list(sites.values())[:_MAX_SEARCHED_SITES]:
             found += routes(local, num_layers, rng)
         if nearest := cover(holders, LayerRange(0, num_layers), rng, lambda holder, _: (holder.far_ms, 1.0)):
             found.append(nearest)
@@ -54,5 +54,5 @@ def worth_crossing(
     return [
         route
         for route, (crossing_ms, token_ms) in zip(found, times, strict=True)
-        if not any(other[0] < _SAME_WAY * crossing_ms and other[1] <= token_ms for other in times)
+        if not any(other[0] < _LOWER_LATENCY_RATIO * crossing_ms and other[1] <= token_ms for other in times)
     ]

@@ -17,7 +17,7 @@ from meshd.errors import NO_REPLICA, StageUnavailable
 from meshd.status.documents import GoneReport
 from meshd.vocabulary import LayerRange, NodeStatus
 
-_NAMED: Final = 3  # A message names this many devices and only counts the rest.
+_MAX_NAMED_DEVICES: Final = 3  # A message names this many devices and only counts the rest.
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +59,8 @@ def _is_silent_gateway(member: Member) -> bool:
 
 def gone_words(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:
     """Return a phrase that lists the dead or departed devices, without the remedy."""
-    more = [f"and {len(gone) - _NAMED} more"] if len(gone) > _NAMED else []
-    return "; ".join([*(each.words(address=addresses) for each in gone[:_NAMED]), *more])
+    more = [f"and {len(gone) - _MAX_NAMED_DEVICES} more"] if len(gone) > _MAX_NAMED_DEVICES else []
+    return "; ".join([*(each.words(address=addresses) for each in gone[:_MAX_NAMED_DEVICES]), *more])
 
 
 def remedy(gone: Sequence[GoneHolder]) -> str:

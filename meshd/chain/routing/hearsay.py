@@ -4,8 +4,8 @@ An entry node reports only its own measurements, and each report replaces its pr
 idempotent and order-independent, and no sample is counted twice. The effect of a false report is bounded:
 
 1. A route's speed is the median over reporters, each of which has one vote regardless of its claimed weight.
-2. A current local measurement overrides all reports. An outdated one clamps them to within a factor of `MAX_FACTOR`.
-3. Reports about a route are used for `CREDIT` requests. After that, the route is explored as if there were none.
+2. A current local measurement overrides all reports. An outdated one clamps them to within a factor of `MAX_DEVIATION_FACTOR`.
+3. Reports about a route are used for `MAX_UNMEASURED_REQUESTS` requests. After that, the route is explored as if there were none.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from dataclasses import dataclass, replace
 from statistics import median_low
 from typing import Final
 
-from meshd.chain.routing.stats import MAX_ARMS, PROVEN_MASS, Arm, ArmView
+from meshd.chain.routing.stats import MAX_ARMS, MIN_SAMPLE_WEIGHT, Arm, ArmView
 from meshd.vocabulary import NodeId
 
-CREDIT: Final = 32
-MAX_FACTOR: Final = 4.0
+MAX_UNMEASURED_REQUESTS: Final = 32
+MAX_DEVIATION_FACTOR: Final = 4.0
 MAX_WEIGHT: Final = 4.0  # With this cap, a sample expires after at most three half-lives.
 MAX_REPORTERS: Final = 32
 MAX_SAMPLES: Final = 64  # One report carries at most this many routes.
-ROUTE_BYTES: Final = 8
+ROUTE_HASH_BYTES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class RouteSample:
 
 def route_hash(key: str) -> bytes:
     """Return a short hash of a route's statistics key."""
-    return hashlib.sha256(key.encode()).digest()[:ROUTE_BYTES]
+    return hashlib.sha256(key.encode()).digest()[:ROUTE_HASH_BYTES]
 
 
 def report_of(arms: Iterable[tuple[str, Arm]], now: float) -> list[RouteSample]:
@@ -48,7 +48,7 @@ def report_of(arms: Iterable[tuple[str, Arm]], now: float) -> list[RouteSample]:
     return [RouteSample(route_hash(key), arm.tps, arm.mass, max(0.0, now - arm.at)) for key, arm in latest if arm.tps]
 
 
-class Hearsay:
+class PeerRouteStats:
     """The latest report of each entry, and how many requests have relied on them."""
 
     def __init__(self, half_life_s: float) -> None:
@@ -66,14 +66,14 @@ class Hearsay:
 
     def view(self, key: str, own: ArmView, now: float) -> ArmView:
         """Return a route's statistics, using the speed that peers report if this entry has no current measurement."""
-        if not self._reports or own.status == "proven" or self._spent.get(key, 0) >= CREDIT:
+        if not self._reports or own.status == "proven" or self._spent.get(key, 0) >= MAX_UNMEASURED_REQUESTS:
             return own
         votes = self._votes(route_hash(key), now)
         if not votes:
             return own
         tps = median_low(votes)
         if own.tps is not None:
-            tps = min(max(tps, own.tps / MAX_FACTOR), own.tps * MAX_FACTOR)
+            tps = min(max(tps, own.tps / MAX_DEVIATION_FACTOR), own.tps * MAX_DEVIATION_FACTOR)
         return replace(own, tps=tps, status="proven", reporters=len(votes))
 
     def spend(self, keys: Iterable[str]) -> None:
@@ -91,7 +91,8 @@ class Hearsay:
         return [
             sample.tps
             for received_at, samples in self._reports.values()
-            if (sample := samples.get(route)) is not None and self._weight(sample, now - received_at) >= PROVEN_MASS
+            if (sample := samples.get(route)) is not None
+            and self._weight(sample, now - received_at) >= MIN_SAMPLE_WEIGHT
         ]
 
     def _weight(self, sample: RouteSample, held_s: float) -> float:

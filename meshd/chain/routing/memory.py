@@ -13,7 +13,7 @@ from meshd.chain.routing.planner import Planner
 from meshd.system.state_folder import write_whole
 
 FILE: Final = "routes.json"
-EVERY_S: Final = 60.0
+SAVE_INTERVAL_S: Final = 60.0
 MAX_BYTES: Final = 1 << 20
 
 
@@ -25,7 +25,7 @@ async def remember_routes(planner: Planner, state: Path) -> None:
             planner.load(json.loads(path.read_bytes()), trio.current_time())
     try:
         while True:
-            await trio.sleep(EVERY_S)
+            await trio.sleep(SAVE_INTERVAL_S)
             # Save in a thread, because a busy SD card can block for seconds, and peers would then suspect this node.
             await trio.to_thread.run_sync(_save, path, _text(planner))
     finally:

@@ -15,12 +15,12 @@ from typing import Final
 from meshd.directory import Member
 from meshd.vocabulary import Advert, GpuMemory, LayerRange, NodeId
 
-HOPS: Final = 20
+SAMPLE_WINDOW: Final = 20
 OVERCLAIM: Final = 1 / 3
 MIN_TOKENS: Final = 8  # Shorter responses are ignored, because prefill dominates their timing.
 MAX_NODES: Final = 1024
 Run = tuple[int, int]
-_LEAST: Final = 0.01  # The ratio has a floor, since zero would imply an infinite time per layer.
+_MIN_RATIO: Final = 0.01  # The ratio has a floor, since zero would imply an infinite time per layer.
 
 
 def as_delivered(member: Member) -> Advert:
@@ -28,7 +28,7 @@ def as_delivered(member: Member) -> Advert:
     ratio, capability = member.claim_ratio, member.advert.capability
     if ratio is None or ratio >= OVERCLAIM or not capability.layer_ms_1 > 0.0:
         return member.advert
-    ratio = max(ratio, _LEAST)
+    ratio = max(ratio, _MIN_RATIO)
     slower = replace(
         capability,
         layer_ms_1=capability.layer_ms_1 / ratio,
@@ -50,9 +50,9 @@ class Overclaims:
         """Record a hop: mean ``compute_ms`` per token over ``layers``, ``claimed_ms`` per layer. Ignored without a claim."""
         if tokens < MIN_TOKENS or not compute_ms > 0.0 or not claimed_ms > 0.0:
             return
-        known, ratios = self._seen.get(node, (run, deque[float](maxlen=HOPS)))
+        known, ratios = self._seen.get(node, (run, deque[float](maxlen=SAMPLE_WINDOW)))
         if known != run:
-            ratios = deque(maxlen=HOPS)
+            ratios = deque(maxlen=SAMPLE_WINDOW)
         if node not in self._seen and len(self._seen) >= MAX_NODES:
             del self._seen[next(iter(self._seen))]
         ratios.append(claimed_ms * len(layers) / compute_ms)
@@ -61,4 +61,4 @@ class Overclaims:
     def ratio(self, node: NodeId, run: Run) -> float | None:
         """Return measured over claimed speed for this run; None with too few samples."""
         known, ratios = self._seen.get(node, (run, deque[float]()))
-        return median(ratios) if known == run and len(ratios) == HOPS else None
+        return median(ratios) if known == run and len(ratios) == SAMPLE_WINDOW else None

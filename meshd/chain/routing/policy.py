@@ -1,6 +1,7 @@
 """The explore/exploit policy, which picks the next request's route in cold, scout or exploit mode.
 
-`draw_of` computes the candidates' probabilities, which ``/v1/routing`` also shows, and `Draw.pick` samples one:
+`route_distribution` computes the candidates' probabilities, which ``/v1/routing`` also shows,
+and `RouteDistribution.pick` samples one:
 
 * ``cold``: if no route is measured, take the best prior.
 * ``scout``: with probability ``explore_share``, take the least measured of the routes without a current measurement.
@@ -25,9 +26,11 @@ from typing import Final
 from meshd.chain.routing.stats import ArmView
 from meshd.vocabulary import Route
 
-EQUAL: Final = 0.8  # Measurements are noisy, so a route with this fraction of another's speed counts as equally fast.
+EQUAL_SPEED_RATIO: Final = (
+    0.8  # Measurements are noisy, so a route with this fraction of another's speed counts as equally fast.
+)
 # This looser ratio applies if either route is unmeasured, since advertised speeds are rougher.
-CLAIMED_EQUAL: Final = 0.5
+EQUAL_ADVERTISED_RATIO: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +60,7 @@ class Candidate:
 
 
 @dataclass(frozen=True, slots=True)
-class Draw:
+class RouteDistribution:
     """The probability distribution from which the next request's route is sampled.
 
     Candidate ``scouted`` is taken with probability ``explore``. Otherwise one is sampled by ``weights``, which sum to 1
@@ -97,28 +100,28 @@ class RoundRobin:
         return index
 
 
-def draw_of(candidates: Sequence[Candidate], *, explore_share: float, alpha: float) -> Draw:
+def route_distribution(candidates: Sequence[Candidate], *, explore_share: float, alpha: float) -> RouteDistribution:
     """Return the probabilities with which the next unpinned request's route is chosen. ``candidates`` is not empty."""
     everyone = _least_running(candidates)
     measured = [i for i in everyone if candidates[i].arm.tps is not None]
     if all(candidate.arm.tps is None for candidate in candidates):
         promised = max(candidates[i].prior for i in everyone)
-        equal = [i for i in everyone if candidates[i].prior >= EQUAL * promised]
+        equal = [i for i in everyone if candidates[i].prior >= EQUAL_SPEED_RATIO * promised]
         best = min(equal, key=lambda i: (candidates[i].begun, -candidates[i].prior))
-        return Draw("cold", None, 0.0, tuple(float(i == best) for i in range(len(candidates))))
+        return RouteDistribution("cold", None, 0.0, tuple(float(i == best) for i in range(len(candidates))))
     proven = [i for i in everyone if candidates[i].arm.status == "proven"]
     unproven = [i for i in everyone if candidates[i].arm.status != "proven"]
     scouted = _least_measured(candidates, unproven) if unproven else None
     explore = explore_share if scouted is not None else 0.0
     usable = proven or measured
     if not usable:  # Every measured route is busier than an unmeasured one.
-        return Draw("scout", scouted, 1.0, (0.0,) * len(candidates))
+        return RouteDistribution("scout", scouted, 1.0, (0.0,) * len(candidates))
     if all(candidates[i].outstanding for i in usable):
         promised = max(candidates[i].prior for i in usable)
         idle = [i for i in unproven if candidates[i].outstanding == 0 and candidates[i].prior >= promised]
         if idle:
             scouted, explore = _least_measured(candidates, idle), 1.0
-    return Draw("exploit", scouted, explore, _by_speed(candidates, usable, alpha))
+    return RouteDistribution("exploit", scouted, explore, _by_speed(candidates, usable, alpha))
 
 
 def _least_running(candidates: Sequence[Candidate]) -> list[int]:
@@ -136,8 +139,8 @@ def _least_running(candidates: Sequence[Candidate]) -> list[int]:
 def _is_equal(one: Candidate, other: Candidate) -> bool:
     """Whether ``one`` is at least about as fast as ``other``: as measured if both routes were, else as advertised."""
     if one.arm.tps is None or other.arm.tps is None:
-        return one.prior_tps >= CLAIMED_EQUAL * other.prior_tps
-    return one.arm.tps * one.arm.success >= EQUAL * other.arm.tps * other.arm.success
+        return one.prior_tps >= EQUAL_ADVERTISED_RATIO * other.prior_tps
+    return one.arm.tps * one.arm.success >= EQUAL_SPEED_RATIO * other.arm.tps * other.arm.success
 
 
 def _least_measured(candidates: Sequence[Candidate], among: Sequence[int]) -> int:

@@ -16,7 +16,7 @@ import trio
 from msgspec import Meta
 
 from meshd.chain.routing.bandit import BanditPlanner
-from meshd.chain.routing.hearsay import MAX_SAMPLES, ROUTE_BYTES, RouteSample
+from meshd.chain.routing.hearsay import MAX_SAMPLES, ROUTE_HASH_BYTES, RouteSample
 from meshd.directory import Directory, Roster
 from meshd.errors import BadFrame, MeshdError, PeerError
 from meshd.links.codec import Amount, Packed
@@ -25,12 +25,12 @@ from meshd.links.rpc import ask_peer
 from meshd.vocabulary import NodeId, NodeStatus
 
 PULL: Final = "routes.pull"
-EVERY_S: Final = 5.0
+PULL_INTERVAL_S: Final = 5.0
 
-_EXCHANGE_S: Final = 5.0
-_AT_ONCE: Final = 8
+_EXCHANGE_TIMEOUT_S: Final = 5.0
+_MAX_CONCURRENT_PULLS: Final = 8
 
-_Route = Annotated[bytes, Meta(min_length=ROUTE_BYTES, max_length=ROUTE_BYTES)]
+_Route = Annotated[bytes, Meta(min_length=ROUTE_HASH_BYTES, max_length=ROUTE_HASH_BYTES)]
 _Speed = Annotated[float, Meta(ge=1e-9, le=1e9)]
 _Run = tuple[NodeId, int]  # A node and its epoch identify one run of its daemon.
 
@@ -46,20 +46,20 @@ class RouteReport(Packed, frozen=True):
 
 
 class RouteShareService:
-    """Exchanges route statistics with peers, for the planner's `Hearsay`. Unless ``enabled``, it neither asks nor answers."""
+    """Exchanges route statistics with peers, for the planner's `PeerRouteStats`. It is inactive unless ``enabled``."""
 
     def __init__(self, roster: Roster, links: Links, planner: BanditPlanner, *, enabled: bool) -> None:
         self._roster, self._links, self._planner, self._enabled = roster, links, planner, enabled
         self._due: dict[_Run, float] = {}
         self._changed = trio.Event()
-        self._slots = trio.CapacityLimiter(_AT_ONCE)
+        self._slots = trio.CapacityLimiter(_MAX_CONCURRENT_PULLS)
 
     async def serve(self, _peer: NodeId, first: Message, stream: Stream) -> None:
         """Serve a ``routes.*`` stream. Raises MeshdError."""
         if not self._enabled or first.kind != PULL:
             raise BadFrame("this node does not share route statistics")
         samples = self._planner.report(trio.current_time())
-        with trio.move_on_after(_EXCHANGE_S):
+        with trio.move_on_after(_EXCHANGE_TIMEOUT_S):
             await stream.send(RouteReport([astuple(sample) for sample in samples]).message())
             await stream.end()
             return
@@ -96,13 +96,13 @@ class RouteShareService:
         peer, _ = run
         try:
             async with self._slots:
-                with trio.move_on_after(_EXCHANGE_S):
+                with trio.move_on_after(_EXCHANGE_TIMEOUT_S):
                     self._planner.hearsay.merge(peer, await self._ask(peer), trio.current_time())
         except MeshdError as error:
             _log.debug("no route statistics from %s: %s", peer, error)
             if isinstance(error, BadFrame | PeerError):
                 return
-        self._due[run] = trio.current_time() + max(EVERY_S, len(self._due))
+        self._due[run] = trio.current_time() + max(PULL_INTERVAL_S, len(self._due))
 
     async def _ask(self, peer: NodeId) -> list[RouteSample]:
         answer = await ask_peer(self._links, peer, Message(PULL))

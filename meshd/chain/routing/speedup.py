@@ -6,14 +6,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-MOST_STAGES: Final = 8
-HOP_S: Final = 0.002  # Each daemon on a route adds this much overhead to a step.
-USUAL_CHANCE: Final = 0.7  # This is the typical acceptance rate on prose for a small draft model of the same family.
+MAX_STAGES: Final = 8
+HOP_OVERHEAD_S: Final = 0.002  # Each daemon on a route adds this much overhead to a step.
+DEFAULT_ACCEPTANCE_RATE: Final = (
+    0.7  # This is the typical acceptance rate on prose for a small draft model of the same family.
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Speedup:
-    """Speedup factors for decoding, at the draft acceptance rate `USUAL_CHANCE`, and for a long prefill."""
+    """Speedup factors for decoding, at the draft acceptance rate `DEFAULT_ACCEPTANCE_RATE`, and for a long prefill."""
 
     tokens: float
     prompt: float
@@ -33,7 +35,7 @@ def of_one_more(alone_s: Sequence[float], hop_s: float = 0.0) -> Speedup:
 
     ``alone_s`` is each replica's time per token on its own.
     """
-    now, then = (sorted(team)[:MOST_STAGES] for team in (alone_s, [*alone_s, min(alone_s)]))
+    now, then = (sorted(team)[:MAX_STAGES] for team in (alone_s, [*alone_s, min(alone_s)]))
     return Speedup(_best_token_s(now, hop_s) / _best_token_s(then, hop_s), _stage_s(now) / _stage_s(then))
 
 
@@ -45,4 +47,4 @@ def _stage_s(team: Sequence[float]) -> float:
 def _best_token_s(team: Sequence[float], hop_s: float) -> float:
     """Return the shortest time per token that these devices reach together, excluding any that would slow the rest."""
     counts = range(2, len(team) + 1)
-    return min([team[0], *(token_s([_stage_s(team[:n])] * n, n * hop_s, USUAL_CHANCE) for n in counts)])
+    return min([team[0], *(token_s([_stage_s(team[:n])] * n, n * hop_s, DEFAULT_ACCEPTANCE_RATE) for n in counts)])

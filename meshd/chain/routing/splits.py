@@ -15,30 +15,32 @@ from itertools import accumulate, pairwise
 from typing import Final
 
 from meshd.chain.routing.candidates import idle_layer_ms
-from meshd.chain.routing.speedup import HOP_S, MOST_STAGES, token_s
+from meshd.chain.routing.speedup import HOP_OVERHEAD_S, MAX_STAGES, token_s
 from meshd.directory import Directory, Member
 from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, Stride, boundaries_of
 
-USUAL_ANSWER_TOKENS: Final = 128
-LEAST_GAIN: Final = 1.1  # A split must promise at least this speedup, because advertised speeds are rough.
-LEAST_SAVING_S: Final = 0.25
-_LONG_ANSWER_TOKENS: Final = 1024
+TYPICAL_RESPONSE_TOKENS: Final = 128
+MIN_SPEEDUP: Final = 1.1  # A split must promise at least this speedup, because advertised speeds are rough.
+MIN_SAVING_S: Final = 0.25
+_LONG_RESPONSE_TOKENS: Final = 1024
 _LONG_PROMPT_TOKENS: Final = 1024
 # Moving the shard boundaries must give this speedup, because cached state is tied to them.
-_LEAST_GAIN_OF_A_CHANGE: Final = 1.03
-_NEWEST: Final = 0.5
-_ALIKE: Final = 1.2  # Measurements of identical devices differ by up to this factor.
+_MIN_REPARTITION_SPEEDUP: Final = 1.03
+_EWMA_WEIGHT: Final = 0.5
+_MEASURED_TOLERANCE: Final = 1.2  # Measurements of identical devices differ by up to this factor.
 # Advertised speeds come from a benchmark of a few milliseconds, so they differ by up to this factor.
-_CLAIMS_ALIKE: Final = 1.5
-_ONE_CLAIM_ALIKE: Final = 2.0  # Advertised prefill speeds may differ by this factor if the decode speeds agree.
-_HEAD_GUESSES: Final = 2  # An MTP head typically drafts this many tokens per step in flight.
+_ADVERTISED_TOLERANCE: Final = 1.5
+_ADVERTISED_PREFILL_TOLERANCE: Final = (
+    2.0  # Advertised prefill speeds may differ by this factor if the decode speeds agree.
+)
+_MTP_DRAFTS_PER_STEP: Final = 2  # An MTP head typically drafts this many tokens per step in flight.
 
 HeadGain = Callable[[Sequence[float], float, float, float], float]
 """A function that estimates an MTP head's speedup from stage times, link time, acceptance rate and draft time."""
 
 
 @dataclass(frozen=True, slots=True)
-class Guessing:
+class DraftEstimate:
     """The draft model's acceptance rate, its seconds per draft token, and the ``nodes`` that can run it.
 
     If ``head_gain`` is set, the model's MTP head drafts instead, on the last stage.
@@ -63,7 +65,7 @@ class RequestShape:
     chunk_rows: int
     stride: Stride = 1
     head_layers: float = 0.0
-    guessing: Guessing = Guessing()  # The default is immutable, so it can be shared.
+    guessing: DraftEstimate = DraftEstimate()  # The default is immutable, so it can be shared.
     cached: int = 0  # Some route has this many prompt tokens cached.
 
     @property
@@ -116,7 +118,7 @@ class Paces:
 
 
 def _blend(old: float, new: float) -> float:
-    return old + _NEWEST * (new - old) if old and new else new or old
+    return old + _EWMA_WEIGHT * (new - old) if old and new else new or old
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,10 +137,10 @@ class _Replica:
 
     def beside(self, fastest: _Replica) -> _Replica:
         """Return this replica with its times snapped to those of ``fastest`` if close, so noise moves no shard boundary."""
-        decodes_alike = _snapped(self.pace.token_s, fastest.pace.token_s, _CLAIMS_ALIKE) == fastest.pace.token_s
-        claims_alike = _ONE_CLAIM_ALIKE if decodes_alike else _CLAIMS_ALIKE
-        row_s = _snapped(self.pace.row_s, fastest.pace.row_s, _ALIKE if self.has_read else claims_alike)
-        each_s = _snapped(self.pace.token_s, fastest.pace.token_s, _ALIKE)
+        decodes_alike = _snapped(self.pace.token_s, fastest.pace.token_s, _ADVERTISED_TOLERANCE) == fastest.pace.token_s
+        claims_alike = _ADVERTISED_PREFILL_TOLERANCE if decodes_alike else _ADVERTISED_TOLERANCE
+        row_s = _snapped(self.pace.row_s, fastest.pace.row_s, _MEASURED_TOLERANCE if self.has_read else claims_alike)
+        each_s = _snapped(self.pace.token_s, fastest.pace.token_s, _MEASURED_TOLERANCE)
         return _Replica(self.member, Pace(row_s, each_s), self.has_read)
 
     def hop(self, layers: LayerRange) -> Hop:
@@ -174,7 +176,7 @@ def best_split(
     fastest node's numerics, so the tokens match what it would generate alone.
     """
     team = [_Replica.of(member, (paces or {}).get(member.node_id, Pace())) for member in members]
-    plain = replace(work, guessing=Guessing())  # Ignoring drafts makes the estimate cheaper.
+    plain = replace(work, guessing=DraftEstimate())  # Ignoring drafts makes the estimate cheaper.
     team.sort(key=lambda each: (sum(_alone(each, plain)), each.member.node_id))
     team = [
         each.beside(team[0]) for each in team if each.member.advert.offer.arith == team[0].member.advert.offer.arith
@@ -182,7 +184,7 @@ def best_split(
     if len(team) < 2:
         return None
     by_node, alone = {each.member.node_id: each for each in team}, _alone(team[0], work)
-    routes = [hops for count in range(2, min(len(team), MOST_STAGES) + 1) for hops in _even_routes(team[:count], work)]
+    routes = [hops for count in range(2, min(len(team), MAX_STAGES) + 1) for hops in _even_routes(team[:count], work)]
     if last and all(hop.node_id in by_node and by_node[hop.node_id].hop(hop.layers) == hop for hop in last):
         routes.append(last)
     times = {
@@ -192,11 +194,11 @@ def best_split(
     }
     if not times:
         return None
-    hops = min(times, key=lambda hops: sum(times[hops]) * (1.0 if hops == last else _LEAST_GAIN_OF_A_CHANGE))
+    hops = min(times, key=lambda hops: sum(times[hops]) * (1.0 if hops == last else _MIN_REPARTITION_SPEEDUP))
     return _if_faster(hops, times[hops], alone, work)
 
 
-def divided_split(
+def sharded_split(
     directory: Directory, idle: Sequence[Member], usual: Route, work: RequestShape, paces: Mapping[NodeId, Pace]
 ) -> Split | None:
     """Return the fastest-prefilling split of a sharded model, or None if it barely beats the ``usual`` route.
@@ -218,8 +220,8 @@ def divided_split(
     fastest = min(replicas.values(), key=lambda each: each.pace.row_s)
     replicas = {node: each.beside(fastest) for node, each in replicas.items()}
     able.sort(key=lambda member: (member not in stages, replicas[member.node_id].pace.row_s))
-    team = [replicas[member.node_id] for member in able[: 2 * MOST_STAGES]]
-    hops = _cut_within_ranges(team, usual[-1].layers.end, work.stride)
+    team = [replicas[member.node_id] for member in able[: 2 * MAX_STAGES]]
+    hops = _partition_within_ranges(team, usual[-1].layers.end, work.stride)
     if not hops or not _fits([replicas[hop.node_id].member for hop in hops], work.prompt_len, work.max_tokens):
         return None
     new, old = (_times([replicas[hop.node_id] for hop in route], route, work) for route in (hops, usual))
@@ -227,7 +229,7 @@ def divided_split(
     return split if split and split.for_prompt else None
 
 
-def _cut_within_ranges(team: Sequence[_Replica], num_layers: int, stride: Stride) -> Route:
+def _partition_within_ranges(team: Sequence[_Replica], num_layers: int, stride: Stride) -> Route:
     """Return the route with the fastest prefill bottleneck, with nodes in layer order, or () if there is none."""
     boundaries = boundaries_of(num_layers, stride)
     held = [(layers, each) for each in team if (layers := each.member.advert.offer.layers)]
@@ -243,7 +245,7 @@ def _cut_within_ranges(team: Sequence[_Replica], num_layers: int, stride: Stride
 
 def _if_faster(hops: Route, new: tuple[float, float], old: tuple[float, float], work: RequestShape) -> Split | None:
     """Return ``hops`` as a split if its ``new`` prefill and decode times beat the ``old`` ones by enough."""
-    if sum(old) < max(LEAST_GAIN * sum(new), sum(new) + LEAST_SAVING_S):
+    if sum(old) < max(MIN_SPEEDUP * sum(new), sum(new) + MIN_SAVING_S):
         return None
     for_prompt = old[0] - new[0] > old[1] - new[1]
     return Split(hops, sum(old) / sum(new), for_prompt, work.prompt_len)
@@ -260,12 +262,12 @@ def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
         stages.insert(max(1, len(team) - 2), stages.pop(0))
     more_s = _guesses_s(stages, work)
     more_s[-1] += stages[-1].pace.token_s * work.head_layers
-    for_tokens = _cut(stages, [each.pace.token_s for each in stages], more_s, work.stride)
-    for_prompt = _cut(team, [each.pace.row_s for each in team], [0.0] * len(team), work.stride)
+    for_tokens = _partition(stages, [each.pace.token_s for each in stages], more_s, work.stride)
+    for_prompt = _partition(team, [each.pace.row_s for each in team], [0.0] * len(team), work.stride)
     return [hops for hops in (for_tokens, for_prompt) if hops]
 
 
-def _cut(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[float], stride: Stride) -> Route:
+def _partition(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[float], stride: Stride) -> Route:
     """Divide the layers so that all stages take equally long; () if some node would get no layer.
 
     ``more_s`` is each stage's time for work other than its layers.
@@ -284,7 +286,7 @@ def _cut(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[fl
 def _guesses_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
     """Return the seconds that each stage spends on a draft token; all 0 if a node outside the route can draft."""
     if work.guessing.head_gain:
-        return [*[0.0] * (len(team) - 1), _HEAD_GUESSES * _head_guess_s(team[-1], work)]
+        return [*[0.0] * (len(team) - 1), _MTP_DRAFTS_PER_STEP * _head_guess_s(team[-1], work)]
     drafter = _drafter_of(team, work)
     return [work.guessing.guess_s * (each.member.node_id == drafter) for each in team]
 
@@ -312,7 +314,7 @@ def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
     Each part's state takes as much memory as the whole model's, and instant failover needs a standby to hold two parts.
     An older release must hold all parts, because it never finishes a prefill whose hops are merged.
     """
-    tokens = prompt_len + min(max_tokens, _LONG_ANSWER_TOKENS)
+    tokens = prompt_len + min(max_tokens, _LONG_RESPONSE_TOKENS)
     offers = (member.advert.offer for member in team)
     return all(offer.split_tokens >= (2 if offer.merges_hops else max(2, len(team))) * tokens for offer in offers)
 
@@ -324,7 +326,7 @@ def _alone(replica: _Replica, work: RequestShape) -> tuple[float, float]:
 def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[float, float]:
     """Return the estimated seconds of prefill and of decoding for a request on ``hops``."""
     stages = list(zip(team, hops, strict=True))
-    links_s = sum(HOP_S + (each.member.rtt_ms or 0.0) / 2000 for each in team)
+    links_s = sum(HOP_OVERHEAD_S + (each.member.rtt_ms or 0.0) / 2000 for each in team)
     chunks = max(1, math.ceil(work.prompt_len / work.chunk_rows))
     chunk_s = [each.pace.row_s * len(hop.layers) * work.prompt_len / chunks for each, hop in stages]
     step_s = [each.pace.token_s * len(hop.layers) for each, hop in stages]
@@ -336,4 +338,4 @@ def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[f
         busy_s = [step + guess for step, guess in zip(step_s, _guesses_s(team, work), strict=True)]
         chance = work.guessing.chance if len(team) > 1 else 0.0
         each_s = token_s(step_s, links_s, chance, max(work.guessing.guess_s, *busy_s))
-    return sum(chunk_s) + (chunks - 1) * max(chunk_s), each_s * min(work.max_tokens, USUAL_ANSWER_TOKENS)
+    return sum(chunk_s) + (chunks - 1) * max(chunk_s), each_s * min(work.max_tokens, TYPICAL_RESPONSE_TOKENS)

@@ -2,7 +2,7 @@
 
 ``tps`` is the end-to-end tokens/s of finished requests, and ``mass`` is the sample count, halved every ``half_life_s``.
 An arm's ``tps`` survives decay and topology changes, and is used until it is measured again; only its status changes.
-Storage is bounded by `MAX_ARMS` and `IDLE_S`. Dumps store ages, because monotonic clocks do not survive a restart.
+Storage is bounded by `MAX_ARMS` and `IDLE_EXPIRY_S`. Dumps store ages, because monotonic clocks do not survive a restart.
 
 The speed is a mean weighted by the decayed mass, in which a new sample counts for at least a quarter. A plain
 ten-minute mean would need hundreds of requests to notice that a device has slowed down.
@@ -15,10 +15,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-IDLE_S: Final = 86_400.0
+IDLE_EXPIRY_S: Final = 86_400.0
 MAX_ARMS: Final = 512
-PROVEN_MASS: Final = 0.5
-_MEMORY: Final = 3.0  # The existing average weighs at most this many samples against a new one.
+MIN_SAMPLE_WEIGHT: Final = 0.5
+_MAX_HISTORY_WEIGHT: Final = 3.0  # The existing average weighs at most this many samples against a new one.
 _NO_EPOCH: Final = -1
 
 
@@ -67,7 +67,7 @@ class ArmStats:
             arm.tps = speed
         else:
             # Measurements from an earlier topology count as at most one sample.
-            weight = min(arm.mass, 1.0 if arm.epoch != epoch else _MEMORY)
+            weight = min(arm.mass, 1.0 if arm.epoch != epoch else _MAX_HISTORY_WEIGHT)
             arm.tps += (speed - arm.tps) / (1.0 + weight)
         arm.mass += 1.0
         arm.samples += 1
@@ -90,7 +90,7 @@ class ArmStats:
         elif arm.epoch != epoch:
             status = "stale"
         else:
-            status = "proven" if mass >= PROVEN_MASS else "decayed"
+            status = "proven" if mass >= MIN_SAMPLE_WEIGHT else "decayed"
         return ArmView(arm.tps, mass, arm.samples, success, status)
 
     def measured(self) -> list[tuple[str, Arm]]:
@@ -142,7 +142,7 @@ class ArmStats:
         return float(0.5 ** (max(0.0, now - arm.at) / self._half_life_s))
 
     def _prune(self, now: float) -> None:
-        for key in [key for key, arm in self._arms.items() if now - arm.at >= IDLE_S]:
+        for key in [key for key, arm in self._arms.items() if now - arm.at >= IDLE_EXPIRY_S]:
             del self._arms[key]
         excess = len(self._arms) - MAX_ARMS + 1
         if excess > 0:

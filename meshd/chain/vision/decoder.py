@@ -24,8 +24,8 @@ FORMATS: Final = ("PNG", "JPEG", "WEBP", "AVIF", "GIF", "BMP")
 MAX_PIXELS: Final = 64_000_000
 MAX_JPEG_PIXELS: Final = 256_000_000  # Phone cameras have up to 200 megapixels.
 MAX_ASPECT: Final = 200  # With a larger aspect ratio, the short side would be scaled to zero.
-KEPT_PIXELS: Final = 2048 * 2048  # Images are downscaled to this size, since no projector uses more pixels.
-MOST_MEMORY_BYTES: Final = 1280 << 20
+MAX_OUTPUT_PIXELS: Final = 2048 * 2048  # Images are downscaled to this size, since no projector uses more pixels.
+MAX_MEMORY_BYTES: Final = 1280 << 20
 NEEDS_MEMORY: Final = "memory"
 _PROCESS_BYTES: Final = 32 << 20  # Python and Pillow themselves use this much memory.
 # These are the peak bytes per pixel. WebP and AVIF decoding makes four copies.
@@ -39,16 +39,16 @@ _OTHER_FORMATS: Final = {
     "a web page": rb"(?i)\s*<(!doctype )?html",
     "SVG": rb"(?s).{0,256}<svg",
 }
-_ORIENTATION: Final = 0x0112
-_TURNS: Final = dict[object, str](
+_EXIF_ORIENTATION_TAG: Final = 0x0112
+_TRANSPOSE_BY_ORIENTATION: Final = dict[object, str](
     enumerate(
         ("FLIP_LEFT_RIGHT", "ROTATE_180", "FLIP_TOP_BOTTOM", "TRANSPOSE", "ROTATE_270", "TRANSVERSE", "ROTATE_90"), 2
     )
 )
 
 
-def decode(data: bytes, memory_bytes: int = MOST_MEMORY_BYTES) -> messages.Pixels:
-    """Decode an image file into at most `KEPT_PIXELS` upright, opaque pixels.
+def decode(data: bytes, memory_bytes: int = MAX_MEMORY_BYTES) -> messages.Pixels:
+    """Decode an image file into at most `MAX_OUTPUT_PIXELS` upright, opaque pixels.
 
     Raises CallerError, whose ``param`` is `NEEDS_MEMORY` if decoding would take more than ``memory_bytes``.
     """
@@ -58,19 +58,19 @@ def decode(data: bytes, memory_bytes: int = MOST_MEMORY_BYTES) -> messages.Pixel
         image = _opened(data)
         full_size = image.size
         _check_size(image)
-        image.draft(None, _kept(*image.size))  # This lets a JPEG be decoded at 1/2, 1/4 or 1/8 scale.
-        _check_memory(image, full_size, len(data), min(memory_bytes, MOST_MEMORY_BYTES))
+        image.draft(None, _output_size(*image.size))  # This lets a JPEG be decoded at 1/2, 1/4 or 1/8 scale.
+        _check_memory(image, full_size, len(data), min(memory_bytes, MAX_MEMORY_BYTES))
         image.load()
         orientation = _orientation(image)
         if image.mode.startswith("I"):
             image = _grey_of_8_bits(image)
         mode = "RGBA" if image.has_transparency_data else "RGB"
         image = image if image.mode == mode else image.convert(mode)
-        image = image.resize(_kept(*image.size), Image.Resampling.LANCZOS, reducing_gap=2)
+        image = image.resize(_output_size(*image.size), Image.Resampling.LANCZOS, reducing_gap=2)
         if mode == "RGBA":
             image = Image.alpha_composite(Image.new(mode, image.size, _background(image)), image).convert("RGB")
-        if orientation in _TURNS:
-            image = image.transpose(Image.Transpose[_TURNS[orientation]])
+        if orientation in _TRANSPOSE_BY_ORIENTATION:
+            image = image.transpose(Image.Transpose[_TRANSPOSE_BY_ORIENTATION[orientation]])
         return messages.Pixels(image.width, image.height, image.tobytes())
     except UnidentifiedImageError:
         raise CallerError(_unidentified(data)) from None
@@ -111,7 +111,7 @@ def _background(image: PillowImage) -> str:
 def _orientation(image: PillowImage) -> object:
     """Return the image's EXIF orientation, or None if it is missing or unreadable. Errors in other tags are ignored."""
     try:
-        return image.getexif().get(_ORIENTATION)
+        return image.getexif().get(_EXIF_ORIENTATION_TAG)
     except (SyntaxError, ValueError, struct.error):
         return None
 
@@ -127,7 +127,7 @@ def _grey_of_8_bits(image: PillowImage) -> PillowImage:
 def _check_memory(image: PillowImage, full_size: tuple[int, int], file_bytes: int, memory_bytes: int) -> None:
     """Raise CallerError unless the process's peak stays within ``memory_bytes``."""
     pixels = image.width * image.height
-    kept = min(pixels, KEPT_PIXELS)
+    kept = min(pixels, MAX_OUTPUT_PIXELS)
     each = _PIXEL_BYTES.get(image.format or "", 8 if image.has_transparency_data or image.mode.startswith("I") else 5)
     scaling = 4 * math.isqrt(pixels * kept) + 12 * kept
     needed = _PROCESS_BYTES + 2 * file_bytes + each * pixels + scaling
@@ -152,8 +152,8 @@ def _check_size(image: PillowImage) -> None:
         )
 
 
-def _kept(width: int, height: int) -> tuple[int, int]:
-    scale = min(1.0, math.sqrt(KEPT_PIXELS / (width * height)))
+def _output_size(width: int, height: int) -> tuple[int, int]:
+    scale = min(1.0, math.sqrt(MAX_OUTPUT_PIXELS / (width * height)))
     return int(width * scale), int(height * scale)
 
 
@@ -179,4 +179,4 @@ def _answer(request: messages.TextRequest) -> messages.TextAnswer:
 
 
 if __name__ == "__main__":
-    sys.exit(serve(sys.argv[1], _load, memory_bytes=MOST_MEMORY_BYTES, temporary=True))
+    sys.exit(serve(sys.argv[1], _load, memory_bytes=MAX_MEMORY_BYTES, temporary=True))

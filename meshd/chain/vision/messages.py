@@ -14,7 +14,7 @@ from meshd.inference.pictures import MAX_FILE_BYTES, PictureLayout
 from meshd.links.codec import Packed
 
 _Name = Annotated[str, Meta(max_length=128)]
-BEAT_S: Final = 1.0
+KEEPALIVE_INTERVAL_S: Final = 1.0
 
 
 class Look(Packed, frozen=True):

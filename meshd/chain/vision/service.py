@@ -19,7 +19,7 @@ import trio
 
 from meshd.chain.vision.cache import KnownPicture, PictureCache
 from meshd.chain.vision.decoder import NEEDS_MEMORY
-from meshd.chain.vision.messages import BEAT_S, BadPicture, Look, PictureFile, Seen, Unknown, Working
+from meshd.chain.vision.messages import KEEPALIVE_INTERVAL_S, BadPicture, Look, PictureFile, Seen, Unknown, Working
 from meshd.directory import Directory, Roster
 from meshd.errors import (
     BadFrame,
@@ -46,13 +46,13 @@ from meshd.models.storage.store import LocalModel
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId
 
-DECODE_S: Final = 30.0
-ENCODE_S: Final = 1800.0  # The timeout allows for a large projector on a single-board computer.
-SILENT_S: Final = 3.0  # A peer that is silent for this long during encoding counts as lost.
+DECODE_TIMEOUT_S: Final = 30.0
+ENCODE_TIMEOUT_S: Final = 1800.0  # The timeout allows for a large projector on a single-board computer.
+SILENCE_TIMEOUT_S: Final = 3.0  # A peer that is silent for this long during encoding counts as lost.
 MAX_JOBS: Final = 16
 # One message may take this long to transfer, provided that the peer still answers pings.
-_TRANSFER_S: Final = 60.0 + MAX_PICTURE_BYTES / (256 << 10)
-_EXPIRE_S: Final = 60.0
+_TRANSFER_TIMEOUT_S: Final = 60.0 + MAX_PICTURE_BYTES / (256 << 10)
+_EXPIRY_INTERVAL_S: Final = 60.0
 
 _T = TypeVar("_T")
 
@@ -96,7 +96,7 @@ class VisionService:
             self._nursery = nursery
             try:
                 while True:
-                    await trio.sleep(_EXPIRE_S)
+                    await trio.sleep(_EXPIRY_INTERVAL_S)
                     self._cache.expire(trio.current_time())
             finally:
                 self._nursery = None
@@ -165,12 +165,12 @@ class VisionService:
         A large message is slow over weak Wi-Fi, so the peer's liveness is judged by the link's pings.
         """
         link, began = await self._links.get(node), trio.current_time()
-        outcome: KnownPicture | MeshdError = LinkLost(f"silent for {SILENT_S:g} s")
+        outcome: KnownPicture | MeshdError = LinkLost(f"silent for {SILENCE_TIMEOUT_S:g} s")
 
         async def converse() -> None:
             nonlocal outcome
             try:
-                with trio.fail_after(DECODE_S + MAX_JOBS * ENCODE_S):
+                with trio.fail_after(DECODE_TIMEOUT_S + MAX_JOBS * ENCODE_TIMEOUT_S):
                     outcome = await self._converse(await link.open(look.message(), bulk=True), look, data)
             except trio.TooSlowError:
                 outcome = LinkLost("it did not finish the image")
@@ -180,8 +180,8 @@ class VisionService:
 
         async with link.watch(), trio.open_nursery() as nursery:
             nursery.start_soon(converse)
-            while trio.current_time() < max(began, link.last_heard) + SILENT_S:
-                await trio.sleep(BEAT_S / 4)
+            while trio.current_time() < max(began, link.last_heard) + SILENCE_TIMEOUT_S:
+                await trio.sleep(KEEPALIVE_INTERVAL_S / 4)
             nursery.cancel_scope.cancel()
         if isinstance(outcome, MeshdError):
             raise outcome
@@ -238,7 +238,7 @@ class VisionService:
         self._nursery.start_soon(self._work, job, look, data, known.pixels if known else None)
         try:
             while not job.done.is_set():
-                with trio.move_on_after(BEAT_S):
+                with trio.move_on_after(KEEPALIVE_INTERVAL_S):
                     await job.done.wait()
                 if asker is not None:
                     await asker.send(Working().message())
@@ -286,7 +286,9 @@ class VisionService:
 
     async def _decode_within(self, data: bytes, memory_bytes: int) -> wire.Pixels:
         try:
-            return await self._call("decoder", [], wire.DecodePicture(data, memory_bytes), wire.Pixels, DECODE_S)
+            return await self._call(
+                "decoder", [], wire.DecodePicture(data, memory_bytes), wire.Pixels, DECODE_TIMEOUT_S
+            )
         except Overtaxed as cost:
             raise CallerError(f"the image takes {cost} to unpack") from None
 
@@ -294,7 +296,7 @@ class VisionService:
         began, arguments = trio.current_time(), [str(self._local.folder), str(self._threads or device.cores())]
         try:
             made = await self._call(
-                "encoder", arguments, wire.ProjectPicture(pixels, look.rows), wire.Projected, ENCODE_S
+                "encoder", arguments, wire.ProjectPicture(pixels, look.rows), wire.Projected, ENCODE_TIMEOUT_S
             )
         except Overtaxed as cost:
             raise EngineFailed(f"the model's projector takes {cost}") from None
@@ -352,7 +354,7 @@ def _sha256(data: bytes) -> str:
 
 
 async def _receive(stream: Stream) -> Message:
-    with trio.move_on_after(_TRANSFER_S):
+    with trio.move_on_after(_TRANSFER_TIMEOUT_S):
         if (message := await stream.receive()) is not None:
             return message
     raise LinkLost("the connection broke while an image was being encoded")

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshd.chain.drafts.pass_costs import expected_gain
-from meshd.chain.routing.speedup import MOST_STAGES
+from meshd.chain.routing.speedup import MAX_STAGES
 from meshd.models.sizes.experts import read_bytes
 from meshd.models.sizes.offload import PROCESSOR, RAM
 from meshd.planning.expected_speed import ExpectedSpeed, expected_speed
@@ -132,7 +132,7 @@ def _routes(spec: ModelSpec, expected: ExpectedSpeed, devices: list[RoomDevice],
         reverse=True,
     )
     whole_mb = read_bytes(spec, spec.whole) / MB
-    counts = range(2, min(len(speeds), MOST_STAGES) + 1)
+    counts = range(2, min(len(speeds), MAX_STAGES) + 1)
     return [[read.time_us / 1e6 for read in expected.reads], *([whole_mb / sum(speeds[:n])] * n for n in counts)]
 
 

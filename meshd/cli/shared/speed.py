@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from meshd.chain.routing.speedup import HOP_S, USUAL_CHANCE, Speedup, of_one_more
+from meshd.chain.routing.speedup import DEFAULT_ACCEPTANCE_RATE, HOP_OVERHEAD_S, Speedup, of_one_more
 from meshd.models.formats.manifest import read_facts
 from meshd.models.storage.store import LocalModel
 from meshd.planning.forecast import RoomPlan
@@ -22,7 +22,7 @@ def in_room(documents: Documents) -> Speedup | None:
     whole = [peer for peer in documents.serving if peer.can_split and peer.is_alive]
     if not whole:
         return None
-    hop_s = HOP_S + max(peer.rtt_ms or 0.0 for peer in whole) / 2000
+    hop_s = HOP_OVERHEAD_S + max(peer.rtt_ms or 0.0 for peer in whole) / 2000
     return of_one_more([max(peer.layer_ms, 1e-4) * peer.layers.end / 1000 for peer in whole if peer.layers], hop_s)
 
 
@@ -54,7 +54,7 @@ def words(found: Speedup | None) -> list[str]:
             "a single response: no faster; the device would add memory, or a replica",
             "(to add speed, each device must hold the whole model; docs/routing.md has the conditions)",
         ]
-    drafts = f", with a draft model whose acceptance rate is {USUAL_CHANCE * 100:.0f} %"
+    drafts = f", with a draft model whose acceptance rate is {DEFAULT_ACCEPTANCE_RATE * 100:.0f} %"
     return [
         f"{what}: up to {factor:.2f} times as fast{condition}" if factor >= _NOTICED else f"{what}: hardly faster"
         for what, factor, condition in (

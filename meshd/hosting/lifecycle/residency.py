@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.entry.replicas import arriving, spared, undecided
+from meshd.chain.entry.replicas import arriving, awaits_placement, spared
 from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
 from meshd.election.demand import RECENT_S, ModelTurn
@@ -163,7 +163,7 @@ class ResidencyService:
             return []
         directory = host.roster.directory
         some_load = any(member.advert.offer.loading for member in working(directory))
-        is_forming = may_elect and (some_load or undecided(directory, spec))
+        is_forming = may_elect and (some_load or awaits_placement(directory, spec))
         return gaps if is_forming or arriving(directory, spec.digest, gaps) is not None else []
 
     def _is_planned(self, host: ModelHost) -> bool:

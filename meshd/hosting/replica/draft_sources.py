@@ -19,18 +19,18 @@ from typing import Final
 
 import trio
 
-from meshd.chain.drafts.draft_peers import INVITE_S, DraftPeers
+from meshd.chain.drafts.draft_peers import INVITE_TIMEOUT_S, DraftPeers
 from meshd.chain.drafts.drafter import BeginLine, LocalDrafter
 from meshd.chain.drafts.guesses import Drafts, DraftSource, Wake
 from meshd.chain.drafts.head_drafts import own_head
 from meshd.chain.drafts.lookup import LookupDrafts
 from meshd.chain.drafts.model_drafts import DraftModel
 from meshd.chain.drafts.pass_costs import expected_gain
-from meshd.chain.drafts.remote_drafter import DraftInvite, Ready, serve_line
+from meshd.chain.drafts.remote_drafter import DraftInvite, Ready, serve_drafts
 from meshd.chain.drafts.spellings import respell
 from meshd.chain.request import GenerationRequest
-from meshd.chain.routing.speedup import USUAL_CHANCE
-from meshd.chain.routing.splits import Guessing
+from meshd.chain.routing.speedup import DEFAULT_ACCEPTANCE_RATE
+from meshd.chain.routing.splits import DraftEstimate
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.errors import Busy, DoesNotFit, EngineFailed, MeshdError, ModelNotFound, ModelRefused, NotReady
@@ -131,12 +131,16 @@ class DraftService:
             return "it stays unloaded while the device's owner needs the memory"
         return ""
 
-    def guessing(self) -> Guessing:
+    def guessing(self) -> DraftEstimate:
         """Return what the draft model promises, or else the model's own head, for choosing a route."""
         if self._guesses is not None and (ready := self._guesses[1].ready((), self._loaded)):
-            return Guessing(self._guesses[0].chance, next(iter(ready.values())).time.seconds, tuple(ready))
+            return DraftEstimate(self._guesses[0].chance, next(iter(ready.values())).time.seconds, tuple(ready))
         has_head = own_head in self.sources and self._served.local is not None and self._served.local.draft_head
-        return Guessing(USUAL_CHANCE, head_gain=partial(expected_gain, at_exit=True)) if has_head else Guessing()
+        return (
+            DraftEstimate(DEFAULT_ACCEPTANCE_RATE, head_gain=partial(expected_gain, at_exit=True))
+            if has_head
+            else DraftEstimate()
+        )
 
     async def run(self, serving: ServingService) -> None:
         """Keep the draft model loaded while it is of use, until cancelled."""
@@ -176,7 +180,7 @@ class DraftService:
         if not self._lines.available_tokens:
             raise Busy(f"this node is already drafting for {MAX_LINES} requests")
         async with self._lines:
-            await serve_line(self._loaded, begin, stream, self._served.spec.context)
+            await serve_drafts(self._loaded, begin, stream, self._served.spec.context)
 
     async def _accept(self, invite: DraftInvite) -> LocalDrafter:
         """Accept a peer's invitation to draft for it, and return the drafter once the draft model is loaded.
@@ -191,7 +195,7 @@ class DraftService:
             raise NotReady("this node has no such draft model")
         self._note_request()
         self._first_invited.set()
-        with trio.move_on_after(INVITE_S):
+        with trio.move_on_after(INVITE_TIMEOUT_S):
             await self._news.until(lambda: self._loaded is not None or bool(self._trouble) or not self._wanted)
         if self._loaded is None:
             raise NotReady(f"the draft model is not loaded here: {self._trouble or 'that takes too long'}")

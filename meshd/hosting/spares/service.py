@@ -18,7 +18,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.copies.service import HAND_OVER_S, TOLD_S
+from meshd.chain.copies.service import HANDOVER_TIMEOUT_S, SPARE_ANNOUNCE_S
 from meshd.chain.entry.replicas import spared
 from meshd.directory import Directory, Roster
 from meshd.errors import MeshdError
@@ -197,7 +197,7 @@ class SpareService:
         if layers in self._spares or len(self._spares) >= MAX_SPARES:  # the plan has taken its place meanwhile
             await spare.engine.aclose()
             return None
-        spare.stay_awake(TOLD_S + HAND_OVER_S)
+        spare.stay_awake(SPARE_ANNOUNCE_S + HANDOVER_TIMEOUT_S)
         self._spares[layers] = spare
         self._stand_by(self._roster.directory)
         self._show()

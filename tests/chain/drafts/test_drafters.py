@@ -8,10 +8,10 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.drafts.draft_peers import REFUSED_S, DraftPeers, ranked_places
-from meshd.chain.drafts.drafter import FIRST_IDS, BeginLine, Guess, LocalDrafter, left_out
+from meshd.chain.drafts.draft_peers import REFUSAL_BACKOFF_S, DraftPeers, ranked_places
+from meshd.chain.drafts.drafter import ATTENTION_SINK_TOKENS, BeginLine, Guess, LocalDrafter, left_out
 from meshd.chain.drafts.model_drafts import DraftModel
-from meshd.chain.drafts.remote_drafter import ChangeLine, DraftInvite, Ready, serve_line
+from meshd.chain.drafts.remote_drafter import ChangeLine, DraftInvite, Ready, serve_drafts
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.errors import BadFrame, NotReady
@@ -50,7 +50,7 @@ async def room_with(willing, own=None):
                 return stream.fail(NotReady("no"))
             if first.kind == DraftInvite.KIND:
                 return await stream.send(Ready(0.008).message())
-            return await serve_line(room.drafters[node.id], BeginLine.read_untrusted(first), stream, 8192)
+            return await serve_drafts(room.drafters[node.id], BeginLine.read_untrusted(first), stream, 8192)
 
         others, room._serve, room.source = room._serve, serve, source
         for number, layers in enumerate((FRONT, BACK, FRONT, BACK), 1):
@@ -77,7 +77,7 @@ async def test_an_idle_node_guesses_for_a_busy_entry_from_the_second_answer_on()
 @virtual
 async def test_nodes_that_refuse_are_left_alone_for_a_while():
     async with room_with([]) as room:
-        for pause_s in (0, REFUSED_S, 0):
+        for pause_s in (0, REFUSAL_BACKOFF_S, 0):
             assert (await room.ask(1, replace(REQUEST, max_tokens=8))).tokens == WANT[:8]
             await trio.sleep(pause_s)
         assert room.invited == [3, 4, 2] * 2
@@ -158,6 +158,6 @@ async def test_a_drafter_follows_a_text_beyond_its_context_and_draws_for_the_tru
         await line.change(keep, text[keep:end])
         await line.guess()
         assert runs[-1].left_out + runs[-1].start + runs[-1].n == end
-    assert runs[0].rows == pack_ids(text[:FIRST_IDS] + text[600 + FIRST_IDS : 850])
+    assert runs[0].rows == pack_ids(text[:ATTENTION_SINK_TOKENS] + text[600 + ATTENTION_SINK_TOKENS : 850])
     assert [run.n for run in runs if run.n > 1] == [250, 101]
     assert drafter.engine.health().sessions == 1

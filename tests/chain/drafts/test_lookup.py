@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from meshd.chain.drafts.lookup import LookupDrafts
-from meshd.chain.drafts.spellings import BLOCK_TOKENS, MOST_TOKENS, respell
+from meshd.chain.drafts.spellings import BLOCK_TOKENS, MAX_RETOKENIZED_TOKENS, respell
 from meshd.errors import Busy
 from meshd.inference.text.text import HashText
 
@@ -103,7 +103,7 @@ def test_an_answer_that_is_over_leaves_the_tokenizer_alone():
     decoded = []
     over = trio.Event()
     drafts = LookupDrafts(lambda ids, add: trio.run(respell, Ending(None), ids, add, over), over.set)
-    drafts.chance(b"\n" * MOST_TOKENS, ())
+    drafts.chance(b"\n" * MAX_RETOKENIZED_TOKENS, ())
     assert len(decoded) == BLOCK_TOKENS
 
 
@@ -115,5 +115,5 @@ def test_the_latest_text_is_tokenized_in_blocks_until_the_tokenizer_fails():
             return await super().encode(text, **how)
 
     found = []
-    trio.run(respell, Failing(None), b"!" + b"\n" * (MOST_TOKENS - 1) + b"!", found.extend, trio.Event())
-    assert bytes(found) == b"\\n" * (MOST_TOKENS - BLOCK_TOKENS)
+    trio.run(respell, Failing(None), b"!" + b"\n" * (MAX_RETOKENIZED_TOKENS - 1) + b"!", found.extend, trio.Event())
+    assert bytes(found) == b"\\n" * (MAX_RETOKENIZED_TOKENS - BLOCK_TOKENS)

@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
-from meshd.chain.drafts.drafter import GuessTime, LocalDrafter
-from meshd.chain.drafts.model_drafts import SILENT_S, DraftModel
+from meshd.chain.drafts.drafter import DraftLatency, LocalDrafter
+from meshd.chain.drafts.model_drafts import DRAFTER_TIMEOUT_S, DraftModel
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
@@ -92,13 +92,13 @@ async def test_the_death_of_a_draft_model_only_slows_the_answer(fault):
 @virtual
 async def test_a_silent_one_is_given_up_only_once_the_stages_have_read_the_prompt():
     line = SimpleNamespace(change=AsyncMock(), guess=trio.sleep_forever, close=Mock())
-    drafter = SimpleNamespace(time=GuessTime(0.01), closed=False, line=lambda _begin: line)
+    drafter = SimpleNamespace(time=DraftLatency(0.01), closed=False, line=lambda _begin: line)
     async with trio.open_nursery() as nursery:
         drafts = DraftModel(nursery).begin(REQUEST, Mock(), {node_id(9): drafter})
         drafts.want(len(PROMPT) + 1)
-        await trio.sleep(100 * SILENT_S)
+        await trio.sleep(100 * DRAFTER_TIMEOUT_S)
         drafts.chance([*PROMPT, WANT[0]], ())
-        await trio.sleep(SILENT_S)
+        await trio.sleep(DRAFTER_TIMEOUT_S)
         line.close.assert_not_called()
-        await trio.sleep(SILENT_S)
+        await trio.sleep(DRAFTER_TIMEOUT_S)
         line.close.assert_called_once_with(failed=True)

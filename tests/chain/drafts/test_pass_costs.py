@@ -1,6 +1,6 @@
 """The use of guesses that follows from measured passes."""
 
-from meshd.chain.drafts.pass_costs import PLAIN, PassCosts, RowCost
+from meshd.chain.drafts.pass_costs import NO_DRAFTS, PassCosts, RowCost
 from meshd.chain.messages import Trace
 
 
@@ -13,15 +13,15 @@ def passes(costs, count, stage_ms, *, overlapped):
 def test_stages_that_share_a_core_stop_guessing_and_try_again_later():
     costs = PassCosts(RowCost(0.8))
     assert passes(costs, 2, 50, overlapped=False).depth == 2
-    assert passes(costs, 10, 100, overlapped=True) == PLAIN
-    assert passes(costs, 3, 50, overlapped=False) == PLAIN
+    assert passes(costs, 10, 100, overlapped=True) == NO_DRAFTS
+    assert passes(costs, 3, 50, overlapped=False) == NO_DRAFTS
     assert passes(costs, 30, 50, overlapped=False).depth == 2
 
 
 def test_guessing_goes_on_when_a_busy_program_has_come_and_gone():
     costs = PassCosts(RowCost(0.8))
     passes(costs, 2, 50, overlapped=False)
-    assert passes(costs, 10, 150, overlapped=True) == PLAIN
+    assert passes(costs, 10, 150, overlapped=True) == NO_DRAFTS
     assert passes(costs, 3, 150, overlapped=False).depth == 2
     passes(costs, 10, 150, overlapped=True)
     assert passes(costs, 8, 50, overlapped=False).depth == 2
@@ -44,7 +44,7 @@ def windows_that_miss(redo_ms):
 def test_windows_pay_less_where_a_wrong_guess_has_rows_computed_again():
     (plain, _), (recurrent, _) = windows_that_miss(0), windows_that_miss(50)
     assert plain.best(0.7, 0.0, pipelines=False).window
-    assert recurrent.best(0.7, 0.0, pipelines=False) == PLAIN
+    assert recurrent.best(0.7, 0.0, pipelines=False) == NO_DRAFTS
     assert recurrent.best(0.95, 0.0, pipelines=False).window
 
 
@@ -88,8 +88,8 @@ def test_sure_guesses_get_the_widest_window_that_every_release_accepts():
 
 
 def test_no_wide_window_goes_for_doubtful_guesses_or_beside_other_answers():
-    assert after_a_dear_trial().best(0.8, 0.0, pipelines=False) == PLAIN
-    assert after_a_dear_trial(others=7).best(1.0, 0.0, pipelines=False) == PLAIN
+    assert after_a_dear_trial().best(0.8, 0.0, pipelines=False) == NO_DRAFTS
+    assert after_a_dear_trial(others=7).best(1.0, 0.0, pipelines=False) == NO_DRAFTS
 
 
 def test_one_late_wide_window_does_not_end_them():

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from meshd.chain.embeddings.service import GAP_S, EmbeddingService
+from meshd.chain.embeddings.service import NO_REPLICA_TIMEOUT_S, EmbeddingService
 from meshd.chain.embeddings.spread import BATCH_TOKENS, batches_of
 from meshd.directory import Directory
 from meshd.errors import DeadlineExceeded, EngineFailed, MeshdError, StageUnavailable
@@ -162,7 +162,11 @@ def test_no_fault_shows_while_one_replica_is_left(strikes, count):
 
 @pytest.mark.parametrize(
     ("fault", "error", "within_s"),
-    [("dead", StageUnavailable, GAP_S + 2), ("fails", EngineFailed, 10), ("hangs", DeadlineExceeded, 130)],
+    [
+        ("dead", StageUnavailable, NO_REPLICA_TIMEOUT_S + 2),
+        ("fails", EngineFailed, 10),
+        ("hangs", DeadlineExceeded, 130),
+    ],
 )
 def test_a_request_without_a_working_replica_ends_with_the_cause(fault, error, within_s):
     found, took_s, room = outcome("a", [(1, "a", fault)])

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from meshd.chain.entry.entry import DEAF_S
+from meshd.chain.entry.entry import PARTITION_TIMEOUT_S
 from meshd.chain.request import GenerationRequest
 from meshd.vocabulary import LayerRange
 from tests.chain.room import LAYERS, Outcome, node_id, open_room, run, three_stages
@@ -28,7 +28,7 @@ def test_an_entry_is_deaf_while_all_are_silent_and_not_for_one() -> None:
                 for frozen in ((2,), (1, 2, 3, 4, 5, 6), ()):
                     for number in range(1, 7):
                         (room.net.freeze if number in frozen else room.net.thaw)(node_id(number))
-                    await trio.sleep(DEAF_S + 0.4)
+                    await trio.sleep(PARTITION_TIMEOUT_S + 0.4)
                     heard.append((len(frozen), entry.deaf))
 
             async with trio.open_nursery() as nursery:

@@ -10,11 +10,11 @@ import pytest
 from meshd.chain.effects import Compute, Forget, ReadLog, Send
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Open, Phase, Progress, Reply, Step
-from meshd.chain.relay.hop import FILL_ROWS, NEED_AGAIN_S, NEED_BYTES
+from meshd.chain.relay.hop import FILL_ROWS, NEED_BYTES, NEED_RETRY_S
 from meshd.chain.relay.hops import (
-    ORPHAN_S,
-    QUIET_S,
-    SILENCE_S,
+    ABANDONED_AFTER_S,
+    ORPHAN_TIMEOUT_S,
+    SESSION_IDLE_TIMEOUT_S,
     HeldLayers,
     HopTable,
     LoggedRows,
@@ -23,7 +23,7 @@ from meshd.chain.relay.hops import (
     RunFailed,
 )
 from meshd.chain.steps import pack_ids
-from meshd.chain.streams import OUTBOX
+from meshd.chain.streams import OUTBOX_CAPACITY
 from meshd.inference.engine import Choice, Ran, Sampling
 from meshd.vocabulary import FIRST_SPARE, Hop, LayerRange, SessionId
 from tests.chain.relay.hop_table import compute, hops, sent
@@ -154,7 +154,7 @@ def test_a_spare_computes_the_last_missing_rows_in_one_run_with_their_step() -> 
     ((_, onward),) = sent(table.settle(job, Ran(rows=b"y" * 16), 0.3))
     assert isinstance(onward, Step)
     assert (onward.start, onward.n, onward.trail[-1].filled) == (5, 1, 7)
-    assert table.tick(10 * NEED_AGAIN_S) == []
+    assert table.tick(10 * NEED_RETRY_S) == []
 
 
 def test_an_evicted_session_asks_again() -> None:
@@ -170,17 +170,17 @@ def test_an_unanswered_need_is_repeated() -> None:
     table = hops()
     table.receive(changed(STEP, start=5), A, 0.0)
     assert table.tick(0.9) == []
-    assert table.deadline() == NEED_AGAIN_S
+    assert table.deadline() == NEED_RETRY_S
     ((to, need),) = sent(table.tick(table.deadline()))
     assert to == A
     assert isinstance(need, Need)
-    assert table.deadline() > NEED_AGAIN_S
+    assert table.deadline() > NEED_RETRY_S
 
 
 def test_a_slow_wire_is_not_taken_for_a_need_that_was_lost() -> None:
     """Each repeated Need sends all the rest again, on the wire that is slow already."""
     table = hops()
-    upto, fill_s = 10 * FILL_ROWS, 1.6 * NEED_AGAIN_S
+    upto, fill_s = 10 * FILL_ROWS, 1.6 * NEED_RETRY_S
     wire: deque[Fill] = deque()
     arrives, needs = fill_s, 0
 
@@ -205,7 +205,7 @@ def test_a_slow_wire_is_not_taken_for_a_need_that_was_lost() -> None:
 
 def test_what_answers_a_need_finds_room_where_it_waits_however_long_the_prompt_is() -> None:
     table = hops()
-    upto = 2 * OUTBOX * FILL_ROWS + 100
+    upto = 2 * OUTBOX_CAPACITY * FILL_ROWS + 100
     needs = [need for _, need in sent(table.receive(changed(STEP, start=upto), A, 0.0)) if isinstance(need, Need)]
     job: Compute | None = None
     have = most = 0
@@ -225,7 +225,7 @@ def test_what_answers_a_need_finds_room_where_it_waits_however_long_the_prompt_i
     assert have == upto
     assert job is not None
     assert job.run.start == upto, "the step runs when all the rows are there"
-    assert most <= OUTBOX // 4, "and there is room for what else waits, or comes twice"
+    assert most <= OUTBOX_CAPACITY // 4, "and there is room for what else waits, or comes twice"
 
 
 def test_wide_rows_are_asked_for_no_faster_than_they_are_computed() -> None:
@@ -309,15 +309,15 @@ def test_an_answer_to_a_session_that_was_forgotten_is_none_to_the_one_that_came_
     table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
     (old,) = table.receive(need, C, 0.0)
     assert isinstance(old, ReadLog)
-    (gone,) = table.tick(SILENCE_S)
+    (gone,) = table.tick(SESSION_IDLE_TIMEOUT_S)
     assert isinstance(gone, Forget)
-    job = compute(table.receive(STEP, A, SILENCE_S))
-    assert table.settle(old, late, SILENCE_S) == []
-    table.settle(job, Ran(rows=b"n" * 48), SILENCE_S)
-    (new,) = table.receive(need, C, SILENCE_S)
+    job = compute(table.receive(STEP, A, SESSION_IDLE_TIMEOUT_S))
+    assert table.settle(old, late, SESSION_IDLE_TIMEOUT_S) == []
+    table.settle(job, Ran(rows=b"n" * 48), SESSION_IDLE_TIMEOUT_S)
+    (new,) = table.receive(need, C, SESSION_IDLE_TIMEOUT_S)
     assert isinstance(new, ReadLog)
-    assert table.settle(old, late, SILENCE_S) == []
-    ((_, fill),) = sent(table.settle(new, LoggedRows(b"n" * 48), SILENCE_S))
+    assert table.settle(old, late, SESSION_IDLE_TIMEOUT_S) == []
+    ((_, fill),) = sent(table.settle(new, LoggedRows(b"n" * 48), SESSION_IDLE_TIMEOUT_S))
     assert isinstance(fill, Fill)
     assert fill.rows == b"n" * 48
 
@@ -482,9 +482,9 @@ def test_sessions_end() -> None:
 def test_silent_and_orphaned_sessions_end() -> None:
     table = hops()
     table.receive(STEP, A, 0.0)
-    assert table.deadline() == SILENCE_S
+    assert table.deadline() == SESSION_IDLE_TIMEOUT_S
     table.entry_gone(ENTRY, 5.0)
-    assert table.deadline() == 5.0 + ORPHAN_S
+    assert table.deadline() == 5.0 + ORPHAN_TIMEOUT_S
     table.receive(Ask(SESSION, 1, 1), ENTRY, 6.0)
     assert table.tick(65.0) == []
     assert table.tick(table.deadline()) == [Forget(SESSION)]
@@ -510,9 +510,9 @@ def full_table() -> HopTable:
 def test_places_of_silent_entries_go_to_a_request_that_begins_and_no_more_than_it_needs() -> None:
     table = full_table()
     new = changed(STEP, session=other("c"), entry=C)
-    ((_, refused),) = sent(table.receive(new, A, QUIET_S - 0.1))
+    ((_, refused),) = sent(table.receive(new, A, ABANDONED_AFTER_S - 0.1))
     assert isinstance(refused, Lost)
-    forget, job = table.receive(new, A, 0.5 + QUIET_S)
+    forget, job = table.receive(new, A, 0.5 + ABANDONED_AFTER_S)
     assert forget == Forget(other("a"))
     assert isinstance(job, Compute)
     assert len(table) == 2

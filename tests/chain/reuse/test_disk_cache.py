@@ -402,7 +402,7 @@ async def test_erasing_a_model_spares_the_file_that_a_node_is_writing(tmp_path):
 
 @virtual
 async def test_a_conversation_without_a_place_in_the_queue_is_reported(tmp_path, monkeypatch):
-    monkeypatch.setattr(disk_cache, "_MOST_WAITING", 0)
+    monkeypatch.setattr(disk_cache, "_MAX_QUEUED_SAVES", 0)
     async with started(tmp_path) as room:
         await room.ask(ENTRY, REQUEST)
     assert not files(tmp_path)

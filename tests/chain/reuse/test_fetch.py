@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from meshd.chain.copies.placement import StateAt
+from meshd.chain.copies.placement import KvLocation
 from meshd.chain.reuse import fetch as fetching
 from meshd.chain.reuse.fetch import SpanFetch
 from meshd.errors import PeerError
@@ -44,7 +44,7 @@ async def fetched(piece_s, *, fails_at=END, nodes="ab", snapshot_bytes=0):
             if not await fetch.arrived(part, have):
                 return
 
-    parts = [(part, StateAt(node, part, END)) for part, node in zip((FRONT, BACK), nodes, strict=True)]
+    parts = [(part, KvLocation(node, part, END)) for part, node in zip((FRONT, BACK), nodes, strict=True)]
     fetch = SpanFetch(info, parts, 0, END, here="h", restore=restore)
     slow = await fetch.run(bring)
     return restored[1:], max(waiting), slow

@@ -27,7 +27,7 @@ def test_followers_begin_at_a_fork_far_from_the_leaders_end(tmp_path, monkeypatc
     from tests.models.tiny_gguf import stored, tiny_gguf
 
     monkeypatch.setattr(thresholds, "SHARE_S", 0.0)
-    monkeypatch.setattr(session, "FORK_S", 30.0)
+    monkeypatch.setattr(session, "MAX_PREFILL_PAUSE_S", 30.0)
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", architecture), tmp_path / "m")
     leader, *followers = (
         GenerationRequest((*DOCUMENT, *(token,) * length), 3, Sampling(logprobs=3))

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from meshd.chain.routing.candidates import ENUMERATED, SPREAD, Holder, cover, routes
+from meshd.chain.routing.candidates import MAX_ENUMERATED_ROUTES, MIN_SAMPLED_ROUTES, Holder, cover, routes
 from meshd.status.coverage import missing
 from meshd.vocabulary import Hop, LayerRange, Route
 from tests.chain.routing.rooms import node
@@ -57,7 +57,7 @@ def test_a_thousand_random_rooms() -> None:
             assert route[-1].layers.end == num_layers
             assert all(a.layers.end == b.layers.start for a, b in pairwise(route))
             assert len({hop.node_id for hop in route}) == len(route)
-        if len(truth) <= ENUMERATED:
+        if len(truth) <= MAX_ENUMERATED_ROUTES:
             assert {flat(route) for route in found} == truth
     assert with_routes > 300
 
@@ -84,7 +84,7 @@ def test_two_hundred_members_are_searched_within_bounds(shape: str) -> None:
         for i in range(200)
     ]
     found = routes(holders, 30, rng)
-    assert 8 <= len(found) <= max(ENUMERATED, SPREAD)
+    assert 8 <= len(found) <= max(MAX_ENUMERATED_ROUTES, MIN_SAMPLED_ROUTES)
     if shape == "replicas":
         assert len({route[0].node_id for route in found[:8]}) == 8
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.chain.routing.bandit import BanditPlanner
-from meshd.chain.routing.hearsay import CREDIT, MAX_FACTOR, MAX_REPORTERS, MAX_SAMPLES
+from meshd.chain.routing.hearsay import MAX_DEVIATION_FACTOR, MAX_REPORTERS, MAX_SAMPLES, MAX_UNMEASURED_REQUESTS
 from meshd.chain.routing.service import RouteReport
 from meshd.errors import BadFrame
 from tests.chain.routing.rooms import DIGEST, lanes, node, rows
@@ -78,7 +78,7 @@ def test_repeating_a_report_gains_no_votes():
 
 def test_a_lone_liar_cannot_hide_the_best_route_for_long():
     planner = entry()
-    for _ in range(CREDIT + 20):
+    for _ in range(MAX_UNMEASURED_REQUESTS + 20):
         planner.hearsay.merge(node(9), LIE, 0.0)
         speed(planner, 1)
     assert believed(planner) == pytest.approx(SPEEDS)
@@ -86,7 +86,7 @@ def test_a_lone_liar_cannot_hide_the_best_route_for_long():
 
 def test_a_lie_ends_even_if_no_answer_is_long_enough_to_measure():
     planner = entry(LIE)
-    speed(planner, CREDIT, tokens=1)
+    speed(planner, MAX_UNMEASURED_REQUESTS, tokens=1)
     assert set(believed(planner).values()) == {None}
 
 
@@ -95,7 +95,10 @@ def test_own_measurements_overrule_reports_and_bound_them_once_stale():
     planner.hearsay.merge(node(9), LIE, 0.0)
     assert believed(planner) == pytest.approx(SPEEDS)
     restarted.load(planner.dump(0.0), 0.0)
-    assert {round(tps / SPEEDS[lane], 6) for lane, tps in believed(restarted).items()} == {MAX_FACTOR, 1 / MAX_FACTOR}
+    assert {round(tps / SPEEDS[lane], 6) for lane, tps in believed(restarted).items()} == {
+        MAX_DEVIATION_FACTOR,
+        1 / MAX_DEVIATION_FACTOR,
+    }
     assert restarted.report(0.0) == []  # neither hearsay nor an earlier run is passed on
 
 

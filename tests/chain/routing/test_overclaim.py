@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshd.chain.routing.overclaim import HOPS, OVERCLAIM, Overclaims, as_delivered
+from meshd.chain.routing.overclaim import OVERCLAIM, SAMPLE_WINDOW, Overclaims, as_delivered
 from meshd.directory import Member
 from meshd.planning.assign import elect
 from meshd.planning.settings import ElectionSettings
@@ -25,14 +25,14 @@ def told(measured_ms: list[float], *, claimed_ms: float = 1.0, tokens: int = 16)
 
 
 def test_a_tenfold_claim_is_found_after_twenty_hops_and_not_before() -> None:
-    assert told([100.0] * (HOPS - 1)).ratio(A, RUN) is None
-    ratio = told([100.0] * HOPS).ratio(A, RUN)
+    assert told([100.0] * (SAMPLE_WINDOW - 1)).ratio(A, RUN) is None
+    ratio = told([100.0] * SAMPLE_WINDOW).ratio(A, RUN)
     assert ratio == 0.1
     assert ratio < OVERCLAIM
 
 
 def test_an_honest_slow_node_is_not_marked() -> None:
-    assert told([400.0] * HOPS, claimed_ms=40.0).ratio(A, RUN) == 1.0
+    assert told([400.0] * SAMPLE_WINDOW, claimed_ms=40.0).ratio(A, RUN) == 1.0
 
 
 def test_a_few_slow_hops_say_nothing() -> None:
@@ -41,7 +41,7 @@ def test_a_few_slow_hops_say_nothing() -> None:
 
 def test_a_new_engine_begins_anew_also_in_a_new_run() -> None:
     for run in ((7, 2), (8, 1)):
-        book = told([100.0] * HOPS)
+        book = told([100.0] * SAMPLE_WINDOW)
         assert book.ratio(A, run) is None
         book.add(A, run, TEN, compute_ms=10.0, claimed_ms=1.0, tokens=16)
         assert book.ratio(A, run) is None
@@ -49,9 +49,9 @@ def test_a_new_engine_begins_anew_also_in_a_new_run() -> None:
 
 
 def test_short_answers_and_missing_claims_count_for_nothing() -> None:
-    assert told([100.0] * HOPS, tokens=7).ratio(A, RUN) is None
-    assert told([100.0] * HOPS, claimed_ms=0.0).ratio(A, RUN) is None
-    assert told([0.0] * HOPS).ratio(A, RUN) is None
+    assert told([100.0] * SAMPLE_WINDOW, tokens=7).ratio(A, RUN) is None
+    assert told([100.0] * SAMPLE_WINDOW, claimed_ms=0.0).ratio(A, RUN) is None
+    assert told([0.0] * SAMPLE_WINDOW).ratio(A, RUN) is None
 
 
 def test_the_election_counts_an_overclaimer_with_what_it_delivers() -> None:

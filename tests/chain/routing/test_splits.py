@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from meshd.chain.drafts.pass_costs import expected_gain
 from meshd.chain.entry.timing import HopTimings
 from meshd.chain.messages import Trace
-from meshd.chain.reuse.affinity import goes_back
+from meshd.chain.reuse.affinity import prefers_warm_route
 from meshd.chain.routing.bandit import BanditPlanner
-from meshd.chain.routing.splits import Guessing, Pace, RequestShape, best_split
+from meshd.chain.routing.splits import DraftEstimate, Pace, RequestShape, best_split
 from meshd.vocabulary import CAPABILITY_VERSION, Health, Hop, LayerRange
 from tests.chain.routing.rooms import DIGEST, change, member, node, room, rows
 
 PLAIN = RequestShape(prompt_len=40, max_tokens=200, chunk_rows=128)
-GUESSED = replace(PLAIN, guessing=Guessing(0.7, 0.005))
-WITH_HEAD = replace(PLAIN, guessing=Guessing(0.7, head_gain=partial(expected_gain, at_exit=True)))
+GUESSED = replace(PLAIN, guessing=DraftEstimate(0.7, 0.005))
+WITH_HEAD = replace(PLAIN, guessing=DraftEstimate(0.7, head_gain=partial(expected_gain, at_exit=True)))
 LONG = replace(PLAIN, prompt_len=2000, max_tokens=16)
 
 
@@ -154,7 +154,7 @@ def test_a_chat_leaves_its_split_once_a_survivor_could_not_hold_both_parts():
     team = replicas(4, 4, split_tokens=4000)
 
     def stays(route, rows):
-        return goes_back(
+        return prefers_warm_route(
             room(*team), route, (Hop(node(2), LayerRange(0, 30)),), rows=rows, cached=rows - 20, max_tokens=100
         )
 
@@ -166,7 +166,7 @@ def test_a_chat_leaves_its_split_once_a_survivor_could_not_hold_both_parts():
 
 def test_the_stage_that_also_guesses_gets_fewer_layers_and_is_not_the_first():
     def cut(*drafters):
-        work = replace(PLAIN, guessing=Guessing(0.8, 0.016, tuple(map(node, drafters))))
+        work = replace(PLAIN, guessing=DraftEstimate(0.8, 0.016, tuple(map(node, drafters))))
         return [(int(hop.node_id, 16), len(hop.layers)) for hop in best_split(replicas(4, 4), work).hops]
 
     assert (cut(1), cut(2), cut(1, 3)) == ([(2, 17), (1, 13)], [(1, 17), (2, 13)], [(1, 15), (2, 15)])

@@ -7,7 +7,7 @@ import math
 
 import pytest
 
-from meshd.chain.routing.stats import IDLE_S, MAX_ARMS, ArmStats, Topology
+from meshd.chain.routing.stats import IDLE_EXPIRY_S, MAX_ARMS, ArmStats, Topology
 
 
 def stats() -> ArmStats:
@@ -81,13 +81,13 @@ def test_failures_count_against_the_arm_and_fade() -> None:
 def test_arms_are_dropped_after_a_day_and_bounded() -> None:
     book = stats()
     book.record("old", tokens=8, seconds=1.0, epoch=0, now=0.0)
-    book.record("new", tokens=8, seconds=1.0, epoch=0, now=IDLE_S - 1)
-    assert set(book.dump(IDLE_S - 1)) == {"old", "new"}
-    assert set(book.dump(IDLE_S)) == {"new"}
+    book.record("new", tokens=8, seconds=1.0, epoch=0, now=IDLE_EXPIRY_S - 1)
+    assert set(book.dump(IDLE_EXPIRY_S - 1)) == {"old", "new"}
+    assert set(book.dump(IDLE_EXPIRY_S)) == {"new"}
     for i in range(MAX_ARMS + 50):
-        book.record(f"arm{i}", tokens=8, seconds=1.0, epoch=0, now=IDLE_S + i)
-    assert len(book.dump(IDLE_S + MAX_ARMS + 50)) <= MAX_ARMS
-    assert book.view(f"arm{MAX_ARMS + 49}", epoch=0, now=IDLE_S).samples == 1
+        book.record(f"arm{i}", tokens=8, seconds=1.0, epoch=0, now=IDLE_EXPIRY_S + i)
+    assert len(book.dump(IDLE_EXPIRY_S + MAX_ARMS + 50)) <= MAX_ARMS
+    assert book.view(f"arm{MAX_ARMS + 49}", epoch=0, now=IDLE_EXPIRY_S).samples == 1
 
 
 def test_what_was_loaded_is_stale_and_survives_json_and_another_clock() -> None:

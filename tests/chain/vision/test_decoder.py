@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image, ImageOps, PngImagePlugin
 
-from meshd.chain.vision.decoder import KEPT_PIXELS, NEEDS_MEMORY, decode
+from meshd.chain.vision.decoder import MAX_OUTPUT_PIXELS, NEEDS_MEMORY, decode
 from meshd.errors import CallerError
 from tests.chain.vision.tiny import bomb, noise, saved
 
@@ -85,7 +85,7 @@ def test_other_kinds_of_pixels_look_as_in_a_viewer(image, kind, seen):
 @pytest.mark.slow
 def test_a_photo_of_48_megapixels_is_scaled_down():
     pixels = decode(saved(Image.new("L", (8000, 6000), 90), "JPEG"))
-    assert 0.99 * KEPT_PIXELS < pixels.width * pixels.height <= KEPT_PIXELS
+    assert 0.99 * MAX_OUTPUT_PIXELS < pixels.width * pixels.height <= MAX_OUTPUT_PIXELS
     assert pixels.width / pixels.height == pytest.approx(4 / 3, abs=0.01)
 
 

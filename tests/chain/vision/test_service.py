@@ -9,7 +9,7 @@ import trio
 
 from meshd.chain.steps import tenant_key
 from meshd.chain.vision.decoder import NEEDS_MEMORY
-from meshd.chain.vision.service import SILENT_S, VisionService, encoders
+from meshd.chain.vision.service import SILENCE_TIMEOUT_S, VisionService, encoders
 from meshd.directory import Directory
 from meshd.errors import Busy, CallerError, EngineFailed, ModelRefused, StageUnavailable, UnsupportedParameter
 from meshd.inference.pictures import PictureLayout, PictureSpan
@@ -89,7 +89,7 @@ def test_the_next_node_takes_over_from_one_that_is_lost_while_it_encodes(fault):
                 getattr(room.net, fault)(room.ids[0])
 
             nursery.start_soon(strike)
-            with trio.fail_after(10 + SILENT_S + 1 + ENCODE_S):
+            with trio.fail_after(10 + SILENCE_TIMEOUT_S + 1 + ENCODE_S):
                 assert await room.entry.rows(room.picture) == ROWS
             assert room.nodes[1].encoded == 1
 

@@ -12,7 +12,7 @@ import trio
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.chain.drafts.head_drafts import HeadDrafts
-from meshd.chain.drafts.pass_costs import GuessPlan, PassCosts
+from meshd.chain.drafts.pass_costs import DraftPlan, PassCosts
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Choice, Run, Sampling
 from meshd.inference.llama_engine import assistant_head, draft_head
@@ -181,7 +181,7 @@ def test_guesses_leave_every_choice_as_it_is(model, monkeypatch):
     async def main():
         async with worker_room(model.path, model.spec, halves, options) as room:
             room.drafts = lambda _request: HeadDrafts()
-            for plan in (GuessPlan(2.0, window=3), GuessPlan(2.0, 1, 2, depth=2)):
+            for plan in (DraftPlan(2.0, window=3), DraftPlan(2.0, 1, 2, depth=2)):
                 monkeypatch.setattr(PassCosts, "best", lambda *_, plan=plan, **__: plan)
                 request = GenerationRequest(tuple(IDS[:PROMPT]), 80, sampling=Sampling(3.0, seed=1))
                 guessed, plain = [await room.ask(replace(request, drafts=drafts)) for drafts in (True, False)]

@@ -12,7 +12,7 @@ import trio
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.chain.drafts.head_drafts import HeadDrafts
-from meshd.chain.drafts.pass_costs import GuessPlan, PassCosts
+from meshd.chain.drafts.pass_costs import DraftPlan, PassCosts
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Choice, Run, Sampling
@@ -196,7 +196,7 @@ def test_the_head_extends_its_guesses_while_they_hold_and_then_begins_from_the_m
 def test_right_and_wrong_guesses_in_windows_and_in_flight_leave_every_choice_as_it_is(tmp_path, monkeypatch):
     _, model = stored(tmp_path, tied=False, calm=0.5)
     halves, options = [LayerRange(0, 2), LayerRange(2, 5)], WorkerOptions(threads=1, draft_head_leaves=1)
-    plans = GuessPlan(2.0, window=3), GuessPlan(2.0, 0, 1, depth=3), GuessPlan(2.0, 1, 2, depth=2)
+    plans = DraftPlan(2.0, window=3), DraftPlan(2.0, 0, 1, depth=3), DraftPlan(2.0, 1, 2, depth=2)
     samplings = Sampling(), Sampling(0.1, seed=1, logprobs=2), Sampling(0.1, seed=2, presence_penalty=0.5)
 
     async def main():

@@ -8,7 +8,7 @@ import trio
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.chain.drafts.drafter import FIRST_IDS, BeginLine, LocalDrafter, left_out
+from meshd.chain.drafts.drafter import ATTENTION_SINK_TOKENS, BeginLine, LocalDrafter, left_out
 from meshd.chain.drafts.model_drafts import DraftModel
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
@@ -76,6 +76,6 @@ async def follows_a_long_text(source, drafter):
     line = drafter.line(BeginLine("", 574, sampling))
     for keep, end in ((0, 574), *((at, at + 1) for at in range(574, 580))):
         await line.change(keep, text[keep:end])
-        read = text[:FIRST_IDS] + text[FIRST_IDS + left_out(end, CONTEXT) : end]
+        read = text[:ATTENTION_SINK_TOKENS] + text[ATTENTION_SINK_TOKENS + left_out(end, CONTEXT) : end]
         (drawn,) = draw(served_logits(source, read, prompt=len(read))[-1:], end, sampling)
         assert (await line.guess()).token == drawn.token

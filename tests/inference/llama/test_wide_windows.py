@@ -9,7 +9,7 @@ import trio
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd import system
-from meshd.chain.drafts.pass_costs import WIDE_ROWS, GuessPlan, PassCosts
+from meshd.chain.drafts.pass_costs import WIDE_ROWS, DraftPlan, PassCosts
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Constraint, Sampling
 from meshd.inference.worker.client import WorkerOptions
@@ -35,7 +35,7 @@ REQUESTS = (
 def test_no_choice_changes_with_wrong_guesses_or_a_death(tmp_path, monkeypatch, architecture):
     model = pull(str(tiny_gguf(tmp_path / "tiny.gguf", architecture)), ModelStore.under(tmp_path), quantised=True)
     ranges = [LayerRange(0, 2), LayerRange(2, 6), LayerRange(2, 6)]
-    monkeypatch.setattr(PassCosts, "best", lambda *_, **__: GuessPlan(2.0, WIDE_ROWS[-1] - 1))
+    monkeypatch.setattr(PassCosts, "best", lambda *_, **__: DraftPlan(2.0, WIDE_ROWS[-1] - 1))
 
     async def compare(room, request, *, kills):
         room.drafts = None
@@ -62,7 +62,7 @@ def test_a_hiccup_and_a_death_with_steps_in_flight_change_no_choice_of_recurrent
     """The last stage is a part of a whole replica. Before its death, the one in the middle stands still for a while."""
     model = pull(str(tiny_gguf(tmp_path / "tiny.gguf", "qwen35")), ModelStore.under(tmp_path), quantised=True)
     ranges = [LayerRange(0, 2), LayerRange(2, 5), LayerRange(0, 6)]
-    monkeypatch.setattr(PassCosts, "best", lambda *_, **__: GuessPlan(2.0, window=1, width=2, depth=3))
+    monkeypatch.setattr(PassCosts, "best", lambda *_, **__: DraftPlan(2.0, window=1, width=2, depth=3))
 
     async def hiccup(pid):
         system.suspend(pid)

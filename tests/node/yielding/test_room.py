@@ -6,7 +6,7 @@ import pytest
 
 from meshd.chain.entry.replicas import DirectoryReplicas
 from meshd.chain.recovery import ReplacementPolicy
-from meshd.chain.reuse.affinity import goes_back
+from meshd.chain.reuse.affinity import prefers_warm_route
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.election.effects import AskHold, Drop, Load
 from meshd.election.elector import YIELD
@@ -61,8 +61,8 @@ def test_an_answer_stays_where_its_tokens_could_change():
 
 def test_the_next_turn_does_not_return_to_a_node_that_yields():
     sizes = {"rows": 1000, "cached": 990, "max_tokens": 10}
-    assert goes_back(lanes(2), through(1), through(2), **sizes)
-    assert not goes_back(lanes(2, 1), through(1), through(2), **sizes)
+    assert prefers_warm_route(lanes(2), through(1), through(2), **sizes)
+    assert not prefers_warm_route(lanes(2, 1), through(1), through(2), **sizes)
 
 
 class Laptop(electors.Play):

@@ -95,7 +95,7 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
         mock.patch.object(marks, "FIRST_MARK", marks.MARK_GRID),
         mock.patch.object(thresholds, "MARK_TOKENS", 0),  # every common beginning gets a mark
         mock.patch("meshd.gossip.addresses.advertised", advertised),
-        mock.patch.object(disk, "_KEPT_FREE_BYTES", 0),
+        mock.patch.object(disk, "_MIN_FREE_DISK_BYTES", 0),
         mock.patch("meshd.hosting.replica.serving.StageLoader", SlowLoader),
         mock.patch("meshd.hosting.replica.load_stage.disk_bytes_per_s", disk_bytes_per_s),
         mock.patch("meshd.hosting.spares.service.BUSY_S", 3.0),  # clients hardly pause here
