@@ -1,8 +1,8 @@
-"""llama.cpp bindings: a loaded slice, and a context that computes rows.
+"""Wrappers for a llama.cpp model (one loaded slice) and for a context that runs it.
 
-Only this module calls ``llama-cpp-python``, and only its low-level functions. Rows enter and leave in the middle of the graph
-(`graph/passes.py`). The library aborts on invalid input, so it is never passed any.
-Errors: ModelRefused for a file that does not load, MemoryError for a context that does not fit, GpuFailed.
+They use only the low-level functions of ``llama-cpp-python``. Hidden states enter and leave in the middle of the graph
+(`graph/passes.py`). llama.cpp aborts on invalid input, so it must never receive any. The module raises ModelRefused if
+a file does not load, MemoryError if a context does not fit, and GpuFailed.
 """
 
 from __future__ import annotations
@@ -56,9 +56,10 @@ VERSION: Final = str(lib.__version__)
 _ADDRESS = ctypes.c_void_p
 _U8 = ctypes.POINTER(ctypes.c_uint8)
 _MANY: Final = 1 << 30
-_GPU_FAILURES: Final = {-2: "it is out of memory", -3: "its graph failed"}  # of llama_process
-_UNMAPPED: Final = 0  # llama_load_mode
-_NO_CELLS: Final = struct.pack("<2I", 1, 0)  # a saved cache of one stream
+# The keys are return codes of ``llama_process``.
+_GPU_FAILURES: Final = {-2: "it is out of memory", -3: "its graph failed"}
+_UNMAPPED: Final = 0  # This ``llama_load_mode`` value disables mmap.
+_NO_CELLS: Final = struct.pack("<2I", 1, 0)  # This is a serialised KV cache with one stream and no cells.
 _TOO_MANY_CELLS: Final = struct.pack("<2I", 1, _MANY)
 
 
@@ -74,7 +75,7 @@ class _Traits(ctypes.Structure):
 
 
 class _Override(ctypes.Structure):
-    """A pattern of tensors with their kind of memory: ``struct llama_model_tensor_buft_override``."""
+    """A tensor name pattern and the buffer type to use for it: ``struct llama_model_tensor_buft_override``."""
 
     _fields_ = [("pattern", ctypes.c_char_p), ("buffer_type", _ADDRESS)]
 
@@ -88,7 +89,8 @@ def dequantize(data: bytes, kind: IntEnum) -> Array:
     """Dequantise blocks to float32. Matches the ``gguf`` package, but is several times as fast."""
     values, size = BLOCKS[kind]
     traits = _traits(int(kind))
-    if (traits.values, traits.size) != (values, size) or not traits.to_float:  # another version's, or nothing to do
+    # Either the struct layout differs in this llama.cpp version, or the type has no dequantiser.
+    if (traits.values, traits.size) != (values, size) or not traits.to_float:
         return gguf.quants.dequantize(np.frombuffer(data, np.uint8), kind).astype(np.float32)
     out: Array = np.empty(len(data) // size * values, np.float32)
     traits.to_float(data, out.ctypes.data, len(out))
@@ -97,25 +99,26 @@ def dequantize(data: bytes, kind: IntEnum) -> Array:
 
 @functools.cache
 def start() -> None:
-    """Make the library ready for use."""
-    os.environ.pop("LLAMA_ATTN_ROT_DISABLE", None)  # with it, this node would misread the q8 copies of others
+    """Initialise llama.cpp, once per process."""
+    # With this variable set, the node would misread q8 KV caches replicated from its peers.
+    os.environ.pop("LLAMA_ATTN_ROT_DISABLE", None)
     lib.llama_log_set(LOG_CALLBACK, None)
     load_backends()
 
 
 def describe() -> str:
-    """The library's version and the processor's features that it uses."""
+    """Return llama.cpp's version and the CPU features that it uses."""
     start()
     return f"{VERSION} {lib.llama_print_system_info().decode()}"
 
 
 def used_features() -> list[str]:
-    """The processor's features that the library uses, such as ``AVX2``."""
+    """Return the CPU features that llama.cpp uses, such as ``AVX2``."""
     return re.findall(r"(\w+) = 1", describe())
 
 
 def _filtering_kernels() -> Kernels:
-    """The kernels for a `NodeFilter`. Raises EngineFailed, which says why there are none."""
+    """Return the kernel library that a `NodeFilter` needs. Raises EngineFailed with the reason if it is unavailable."""
     if not tensors_are_known():
         raise EngineFailed("they need another build of llama.cpp, which `meshd install` installs")
     return kernels_for(used_features())
@@ -131,9 +134,12 @@ def filter_warnings() -> list[str]:
 
 
 class Model:
-    """A loaded slice. ``repacked`` copies weights into the CPU's fastest layout, if the library has one for their type. ``split``
-    says what GPUs get. ``threads`` read and repack. With ``packed_elsewhere``, weights that meshd's kernels can
-    take are not read."""
+    """A slice of layers, loaded as a llama.cpp model.
+
+    ``repacked`` copies weights into the CPU's fastest layout, if llama.cpp has one for their type. ``split`` assigns
+    weights to GPUs. ``threads`` is the number of threads for reading and repacking. If ``packed_elsewhere`` is true,
+    the weights that meshd's kernels support are not read.
+    """
 
     def __init__(
         self,
@@ -152,7 +158,8 @@ class Model:
         self.warnings = loading_warnings()
         self._allow_rotations: Callable[[], None] | None = None
         with contextlib.ExitStack() as held:
-            if tensors_are_known():  # a GPU's backend takes tensors from one thread only
+            # GPU loads use one thread, because a GPU backend does not accept concurrent uploads.
+            if tensors_are_known():
                 weights = ModelWeights(piece, packed_elsewhere=packed_elsewhere, lends=self._uses_card)
                 held.callback(weights.close)
                 self.handle = _load_in_place(weights, options, held, 1 if self.gpu_model else threads)
@@ -169,7 +176,7 @@ class Model:
         self.vocabulary = int(lib.llama_vocab_n_tokens(lib.llama_model_get_vocab(self.handle)))
 
     def _divide(self, options: Any, split: GpuSplit) -> None:
-        """Put the lists of a split into the library's ``options``. The library keeps only the addresses of these lists."""
+        """Write ``split`` into llama.cpp's model ``options``, and keep alive the arrays that they point to."""
         found = {name: gpu_named(name) for name in split.gpus}
         self.gpu_model = " + ".join(gpu.model for gpu, _ in found.values())
         self.uses_gpu = split.gpu_blocks != 0
@@ -191,7 +198,7 @@ class Model:
             function("set_abort_callback", _ADDRESS, _ADDRESS)(ABORT_CALLBACK)
 
     def prepare_for_q8(self) -> None:
-        """Get ready for contexts whose KV cache is in Q8_0. Raises ModelRefused, MemoryError."""
+        """Prepare the model for contexts with a Q8_0 KV cache. Raises ModelRefused or MemoryError."""
         if self._allow_rotations is None:
             raise ModelRefused("a KV cache in q8 needs another build of llama.cpp, which `meshd install` installs")
         if not flash_attention(Q8_0, self):
@@ -200,7 +207,7 @@ class Model:
 
     @property
     def why_no_decoder(self) -> str:
-        """Why the model cannot be served; empty for one that reads and writes from left to right."""
+        """The reason why the model cannot be served, or "" for an autoregressive decoder-only model."""
         if lib.llama_model_is_diffusion(self.handle):
             return "it is a diffusion model, which does not generate token by token"
         return "it has an encoder" if lib.llama_model_has_encoder(self.handle) else ""
@@ -222,7 +229,7 @@ def _load_in_place(weights: ModelWeights, options: Any, held: contextlib.ExitSta
 
 def _load_a_copy(piece: GgufSlice, options: Any, held: contextlib.ExitStack) -> int:
     path = held.enter_context(piece.written())
-    if options.use_extra_bufts:  # else the library keeps the file's pages beside the repacked weights
+    if options.use_extra_bufts:  # With mmap, the file's pages would stay in memory in addition to the repacked weights.
         options.load_mode = _UNMAPPED
     handle = load_model(path, options)
     held.callback(lib.llama_model_free, handle)
@@ -248,13 +255,13 @@ class Vocabulary:
         self._vocabulary = lib.llama_model_get_vocab(load_model(path, options))
 
     def tokenize(self, text: str) -> list[int]:
-        """The ids of ``text``, in which control tokens are read as such. No begin token is added."""
+        """Return the token ids of ``text``, parsing special tokens and adding no BOS token."""
         data = text.encode()
-        ids = (ctypes.c_int32 * (3 * len(data) + 8))()  # a space may become three bytes
+        ids = (ctypes.c_int32 * (3 * len(data) + 8))()  # The tokenizer may expand a space to three bytes.
         return list(ids[: lib.llama_tokenize(self._vocabulary, data, len(data), ids, len(ids), False, True)])
 
     def piece(self, token: int) -> bytes:
-        """The bytes that an id of the vocabulary stands for."""
+        """Return the bytes that a token id represents."""
         text = ctypes.create_string_buffer(abs(lib.llama_token_to_piece(self._vocabulary, token, None, 0, 0, True)))
         lib.llama_token_to_piece(self._vocabulary, token, text, len(text), 0, True)
         return text.raw
@@ -267,14 +274,15 @@ class Vocabulary:
 
 
 class Context:
-    """A llama.cpp context: a KV cache of ``cells`` shared by up to ``sessions`` sequences. `run` takes at most ``rows`` rows,
-    of which ``outputs`` may be wanted; 0: all.
+    """A llama.cpp context with a KV cache of ``cells``, shared by up to ``sessions`` sequences.
 
-    With a ``backend``, meshd computes the library's graphs on it by the ``rules``, and ``nodes`` are those of a pass of
-    one row. Without one the library computes, on ``threads`` threads and on the model's GPUs.
+    `run` accepts at most ``rows`` rows, of which at most ``outputs`` can be output rows (0 means all).
 
-    ``windows`` replaces the library's cache for sliding windows, which then stays empty between passes and is left out of saved
-    states. The model must have been loaded with a window of one token.
+    If ``backend`` is given, meshd computes llama.cpp's graphs on it under the ``rules``, and ``nodes`` holds the graph
+    of a one-row pass. Otherwise llama.cpp computes them, on ``threads`` threads and on the model's GPUs.
+
+    ``windows`` replaces llama.cpp's sliding-window cache, which then stays empty between passes and is omitted from
+    saved states. This requires a model loaded with a one-token window.
     """
 
     def __init__(
@@ -310,36 +318,39 @@ class Context:
         options.flash_attn_type = flash_attention(kv_type, model)
         options.type_k = options.type_v = kv_type
         options.kv_unified = True
-        options.swa_full = windows is None and sessions > 1  # a shared ring would lose the order of cells
+        # A ring buffer shared by several sessions would not keep their cells in order.
+        options.swa_full = windows is None and sessions > 1
         # Keep a reference to the callback: the library holds only its address.
         options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(self._evaluator.see)
         if runner is None:
-            with contextlib.suppress(EngineFailed):  # see `filter_warnings`
+            with contextlib.suppress(EngineFailed):  # `filter_warnings` reports this failure to the user.
                 node_filter.install(options, _filtering_kernels())
         self._handle = lib.llama_init_from_model(model.handle, options)
         if not self._handle:
             raise MemoryError(f"no memory for the KV cache of {cells} tokens")
         if runner and (logits := ctypes.cast(lib.llama_get_logits(self._handle), _ADDRESS).value):
-            # The library has filled a row for each session with zeros, and the runner reads none of them.
+            # llama.cpp has zero-filled one row of logits per session, which the runner never reads.
             system.discard_pages(logits, 4 * model.vocabulary * sessions)
         self._thread_pool = ThreadPool()
         self.use_threads(threads)
         self._memory = lib.llama_get_memory(self._handle)
         self._batch = lib.llama_batch_ext_init(self._handle)
-        self._prefix = self.read_sequence(0)[:8].tobytes() if windows else b""  # of every saved state
+        # Every saved state starts with these bytes.
+        self._prefix = self.read_sequence(0)[:8].tobytes() if windows else b""
         self.nodes = list(self.record([0]).values())
 
     def use_threads(self, threads: int) -> None:
-        """Change the threads of a context without a ``backend``."""
+        """Set the thread count. This has no effect on a context with a ``backend``."""
         if self._runner is None:
-            pool = _ADDRESS(self._thread_pool.of(threads))  # beside a GPU, each layer's experts in RAM are a graph
+            # A persistent pool matters with a GPU, because each layer's experts in RAM run as a separate CPU graph.
+            pool = _ADDRESS(self._thread_pool.of(threads))
             shared_library("llama").llama_attach_threadpool(_ADDRESS(self._handle), pool, pool)
             lib.llama_set_n_threads(self._handle, threads, threads)
 
     def record(self, tokens: Sequence[int]) -> dict[int, GgmlTensor]:
-        """Record the graph of a first pass of ``tokens``, and return its nodes by address; none without a ``backend``.
+        """Record the graph for a pass of ``tokens`` on an empty context, and return its nodes by address.
 
-        The context must be empty.
+        The result is empty if the context has no ``backend``.
         """
         if self._runner is None:
             return {}
@@ -362,7 +373,7 @@ class Context:
     def _process(self, sequences: list[int], positions: list[int], wanted: list[bool], tokens: Sequence[int]) -> bool:
         batch = self._batch
         lib.llama_batch_ext_clear(batch)
-        tokens = tokens or [0] * len(sequences)  # any token: its embedding is replaced
+        tokens = tokens or [0] * len(sequences)  # Any token id will do, because its embedding is overwritten.
         for sequence, position, output, token in zip(sequences, positions, wanted, tokens, strict=True):
             row = lib.llama_batch_ext_add_token(batch, sequence, token)
             lib.llama_batch_ext_set_pos(batch, row, ctypes.c_int32(position))
@@ -376,9 +387,10 @@ class Context:
         return bool(code == 0)
 
     def _empty_window_cache(self, sequences: set[int]) -> None:
-        """Empty the library's cache for sliding windows.
+        """Clear llama.cpp's sliding-window cache.
 
-        The library has no call that empties only this cache, but it does so when it refuses a state for it.
+        No API call clears only this cache, but llama.cpp clears it when restoring a state fails, so this passes an
+        invalid state on purpose.
         """
         data = self._prefix + _TOO_MANY_CELLS
         pointer, only = ctypes.cast(ctypes.c_char_p(data), _U8), lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
@@ -395,7 +407,7 @@ class Context:
         lib.llama_memory_seq_cp(self._memory, source, sequence, start, end)
 
     def read_sequence(self, sequence: int, *, partly: bool = False) -> Array:
-        """Serialise the state of one sequence. ``partly``: only its recurrent state and its sliding windows."""
+        """Serialise one sequence's state, or with ``partly`` only its recurrent state and sliding windows."""
         flags = lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY if partly else 0
         data = np.empty(lib.llama_state_seq_get_size_ext(self._handle, sequence, flags), np.uint8)
         with watching_gpu() if self._on_gpu else contextlib.nullcontext():
@@ -403,7 +415,7 @@ class Context:
         return data[: size - len(self._suffix)]
 
     def write_sequence(self, sequence: int, data: bytes | memoryview, *, partly: bool = False) -> bool:
-        """Replace a sequence's state by serialised ``data`` from `read_sequence`. False: the pool is full."""
+        """Restore a sequence from the output of `read_sequence`. Returns False if the KV pool is full."""
         flags = lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY if partly else 0
         state = np.frombuffer(bytes(data) + self._suffix if self._suffix else data, np.uint8)
         pointer = ctypes.cast(state.ctypes.data, _U8)
@@ -419,10 +431,13 @@ class Context:
 
 
 def flash_attention(kv_type: int, model: Model) -> int:
-    """The flash attention setting. 1 on a CPU: without it batching changes the last bits, and a shared pool is slower. -1: use it
-    if the GPU has it. 0 for float32, and for Mesa's software GPU, which crashes once this kernel's buffer grows (Mesa 22.3).
+    """Return llama.cpp's flash attention setting: 1 (on), 0 (off) or -1 (on if the GPU supports it).
 
-    The library asks with a row for each sequence. For so many rows a GPU borrows the blocks in RAM, which it takes for a no.
+    It is on for the CPU, where batching would otherwise change the rounding and a shared KV pool would be slower. It is
+    off for float32, and for Mesa's software GPU, which crashes once this kernel's buffer grows (Mesa 22.3).
+
+    It is also forced on if only some blocks are in RAM. llama.cpp probes for support with one row per sequence. At that
+    batch size those blocks are offloaded to the GPU, which the probe mistakes for a lack of support.
     """
     if kv_type == F32 or "llvmpipe" in model.gpu_model:
         return 0
@@ -430,9 +445,9 @@ def flash_attention(kv_type: int, model: Model) -> int:
 
 
 def process_batch(context: int, batch: int, *, on_gpu: bool) -> int:
-    """Compute a batch to its end, and return the library's code. Raises GpuFailed.
+    """Run a batch to completion and return llama.cpp's status code. Raises GpuFailed.
 
-    The code of a pass that fails on Metal is 0. Its error is only logged, once the pass is waited for.
+    On Metal a failed pass still returns 0. The error appears only in the log, after synchronisation.
     """
     if not on_gpu:
         return int(lib.llama_process(context, lib.LLAMA_PROCESS_TYPE_DECODE, batch))
@@ -440,7 +455,7 @@ def process_batch(context: int, batch: int, *, on_gpu: bool) -> int:
         code = int(lib.llama_process(context, lib.LLAMA_PROCESS_TYPE_DECODE, batch))
         if code in _GPU_FAILURES:
             errors.append(_GPU_FAILURES[code])
-        elif code:  # the batch was refused before it came to the GPU
+        elif code:  # The batch was rejected before it reached the GPU.
             errors.clear()
         else:
             lib.llama_synchronize(context)

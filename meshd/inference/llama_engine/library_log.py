@@ -1,4 +1,4 @@
-"""llama.cpp's log, which alone tells why a call has failed, and on Metal even that it has."""
+"""Captures llama.cpp's log, which is the only source of error details and, on Metal, the only sign of a failure."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from typing import Final
 
 from meshd.inference.gpu_trial import is_out_of_memory
 
-_ERROR: Final = 4  # ggml_log_level
+_ERROR: Final = 4  # This is a value of ``ggml_log_level``.
 _KEPT_LINES: Final = 8
 
-_lines: list[str] = []  # the latest
+_lines: list[str] = []  # These are the most recent log lines.
 _listeners: list[list[str]] = []
-_watchers: list[list[str]] = []  # each with the first errors, of which later ones are only consequences
+_watchers: list[list[str]] = []  # Each list collects only the first errors, because later ones follow from them.
 
 
 class GpuFailed(SystemExit):
-    """A GPU did not do its work. It then rejects all further work, so the worker exits, and its node starts another."""
+    """Raised when a GPU fails. A failed GPU rejects all further work, so the worker exits and the node restarts it."""
 
 
 @contextlib.contextmanager
 def logged() -> Iterator[list[str]]:
-    """Collect the lines that the library logs meanwhile."""
+    """Collect the lines that llama.cpp logs inside this ``with`` block."""
     lines: list[str] = []
     _listeners.append(lines)
     try:
@@ -43,12 +43,13 @@ def unlogged() -> Iterator[None]:
 
 @contextlib.contextmanager
 def watching_gpu() -> Iterator[list[str]]:
-    """Collect the errors that the library logs meanwhile. Raises GpuFailed if that list is not empty at the end."""
+    """Collect the errors that llama.cpp logs inside this ``with`` block, and raise GpuFailed if any remain at the end."""
     errors: list[str] = []
     _watchers.append(errors)
     try:
         yield errors
-    except OSError as error:  # Vulkan throws. On Windows ctypes catches that, and elsewhere the process aborts
+    except OSError as error:
+        # Vulkan throws C++ exceptions. ctypes catches them on Windows, and on other systems the process aborts.
         errors.append(str(error))
     finally:
         _watchers.pop()
@@ -57,12 +58,12 @@ def watching_gpu() -> Iterator[list[str]]:
 
 
 def _cause(errors: list[str]) -> str:
-    """Return the error that speaks of memory, else the first two. Metal gives the reason in its second line."""
+    """Return the out-of-memory error if there is one, or else the first two (Metal gives the reason in the second)."""
     return next(filter(is_out_of_memory, errors), "; ".join(errors[:2]))
 
 
 def last_error() -> str:
-    """What the library last logged about a failure."""
+    """Return the most recent error line in llama.cpp's log."""
     return next((line for line in reversed(_lines) if "error" in line.lower()), "it gives no reason")
 
 
@@ -77,7 +78,7 @@ def _note(level: int, text: bytes, _data: int) -> None:
 
 
 def _last_words(message: bytes) -> None:
-    """Write why the library is about to abort. CUDA's ``message`` names only the place."""
+    """Print the reason for a llama.cpp abort, adding the logged cause because CUDA's ``message`` has only the location."""
     cause = _cause(_watchers[-1] if _watchers else list(filter(is_out_of_memory, _lines)))
     place = message.decode("utf-8", "replace").strip()
     sys.stderr.write(f"{place}: {cause}\n" if cause else f"{place}\n")

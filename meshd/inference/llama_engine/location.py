@@ -1,4 +1,4 @@
-"""Where this device's llama.cpp is. Standard library only, and nothing of llama.cpp is loaded."""
+"""Locates the llama.cpp installation without loading it, using only the standard library."""
 
 from __future__ import annotations
 
@@ -11,14 +11,18 @@ from pathlib import Path
 from typing import Final
 
 RELEASE: Final = "b12651"
-"""llama.cpp's release of the commit that the pinned bindings were written for."""
+"""The llama.cpp release that the pinned Python bindings were written for."""
 
 FOLDER: Final = "meshd_engines"
-UNPACKED: Final = f"llama-{RELEASE}"  # named for the release, so that other bindings never load it
+# The folder name includes the release, so that bindings for another release never load it.
+UNPACKED: Final = f"llama-{RELEASE}"
 
 
 def engines_folder() -> Path:
-    """Return the folder for the engine files that `meshd install` adds. It lies among pip's packages, and so goes with them."""
+    """Return the folder for engine files that `meshd install` adds.
+
+    It is in site-packages, so it is removed with the Python environment.
+    """
     user = Path(site.getusersitepackages())
     return (user if Path(__file__).is_relative_to(user) else Path(sysconfig.get_path("purelib"))) / FOLDER
 
@@ -32,12 +36,12 @@ def engines_folders() -> list[Path]:
 
 
 def unfinished_mark(package: str) -> Path:
-    """Return the file that exists while an engine's package is being added, and after that was cut short."""
+    """Return the path of the marker file for an engine installation that is in progress or was interrupted."""
     return _found(f"unfinished-{package}")
 
 
 def unpacked_folder() -> Path:
-    """Return the folder of an unpacked archive."""
+    """Return the folder into which the prebuilt llama.cpp is unpacked."""
     return _found(UNPACKED)
 
 
@@ -47,7 +51,7 @@ def _found(name: str) -> Path:
 
 
 def compiled_folder() -> Path | None:
-    """Return the folder of the library that pip compiled with the bindings, if it did."""
+    """Return the folder of the llama.cpp that pip compiled with the bindings, or None."""
     package = importlib.util.find_spec("llama_cpp")
     folder = Path(package.origin).with_name("lib") if package and package.origin else None
     return folder if folder and _has_library(folder) else None
@@ -61,14 +65,14 @@ def library_folder() -> Path | None:
 
 
 def library_file(folder: Path, name: str) -> Path:
-    """Return a library's file, as this system names it."""
+    """Return the path of the shared library ``name``, with this platform's prefix and suffix."""
     files = [folder / file for file in (f"lib{name}.so", f"lib{name}.dylib", f"{name}.dll", f"lib{name}.dll")]
     return next(filter(os.path.exists, files), files[0])
 
 
 def blocked_by_windows(complaint: str) -> str:
-    """Return the cause and the cure if the loader's ``complaint`` is that Windows forbids a library, else ""."""
-    if "[WinError 4551]" not in complaint:  # its words are in the user's language
+    """Return an explanation and remedy if the loader error ``complaint`` means Windows blocked a library, or else ""."""
+    if "[WinError 4551]" not in complaint:  # Match the error code, because the message is localised.
         return ""
     return (
         "Smart App Control, or your company's policy, blocks llama.cpp's unsigned libraries;"

@@ -1,10 +1,11 @@
-"""Runs a model's projector with llama.cpp's ``mtmd``: pixels in, the rows for the first layer out.
+"""Runs a model's multimodal projector with llama.cpp's ``mtmd``, turning pixels into input embeddings.
 
-``mtmd`` cuts a picture into tiles and puts the model's marks around them. It wants a text model for that, of which it reads the
-width, the kind of positions and the marks' ids. No node need have the whole model, so it gets a stand-in without weights.
-Each row has its own position in the KV cache, so a picture's state is cut and copied as that of text.
+``mtmd`` splits an image into tiles and surrounds them with the model's special tokens. It needs a text model, from
+which it reads the embedding width, the RoPE type and the special token ids. No node is guaranteed to hold the whole
+model, so it is given a placeholder without weights.
 
-Errors: ModelRefused if this library or this projector cannot be used, CallerError for a picture that it cannot take.
+Each image token has its own position in the KV cache, so images are truncated and replicated like text. The module
+raises ModelRefused if the llama.cpp build or the projector is unusable, and CallerError for an unsupported image.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
 
 _GRID_ROWS: Final = (
-    1024  # of a picture whose size decides; llama.cpp allows Qwen 4,096, which takes a processor minutes
+    # This caps the tokens of a dynamic-resolution image. llama.cpp allows Qwen 4,096, which takes minutes on a CPU.
+    1024
 )
-_BYTES: Final = 256  # the stand-in's first tokens
+_BYTES: Final = 256  # The placeholder vocabulary starts with one token per byte value.
 _TEXT_CHUNK: Final = 0
 
 
@@ -52,7 +54,8 @@ class Projector:
         self._scale, self._grid = np.float32(picture_scale(metadata)), has_grid(metadata)
         self._tokenizer = Encoder(folder)
         marks = {text.encode(): token for text, token in self._tokenizer.marks().items() if len(text) > 1}
-        if len(paragraph := self._tokenizer.inner_ids("\n\n")) == 1:  # it is looked up as if it were a mark
+        # mtmd looks up a double newline as if it were a special token.
+        if len(paragraph := self._tokenizer.inner_ids("\n\n")) == 1:
             marks[b"\n\n"] = paragraph[0]
         self._marks = list(marks.values())
         options = mtmd.mtmd_context_params_default()
@@ -66,7 +69,7 @@ class Projector:
             raise ModelRefused(f"llama.cpp does not load the model's projector ({kind}): {last_error()}")
 
     def project(self, pixels: Pixels, *, rows: bool) -> Projected:
-        """Return a picture's token layout, which is quick to find, and with ``rows`` also its embeddings."""
+        """Return an image's token layout, which is cheap to compute, and also its embeddings if ``rows`` is true."""
         mtmd = self._mtmd
         data = ctypes.cast(ctypes.c_char_p(pixels.rgb), ctypes.POINTER(ctypes.c_uint8))
         bitmap, chunks = mtmd.mtmd_bitmap_init(pixels.width, pixels.height, data), mtmd.mtmd_input_chunks_init()
@@ -104,7 +107,7 @@ class Projector:
         if rows > MAX_TILE_ROWS:
             raise CallerError(f"the image takes {rows} rows at once, and at most {MAX_TILE_ROWS} can: make it smaller")
         columns = mtmd.mtmd_image_tokens_get_nx(tokens) if self._grid else 0
-        # The library's own places, and where it would go on behind them, must be those that the stages will use.
+        # mtmd's RoPE positions for the image and for the next token must match those that the stages will use.
         places = (mtmd.mtmd_image_tokens_get_decoder_pos(tokens, 0, row) for row in range(rows))
         theirs = [*((each.t, each.y, each.x) for each in places), (mtmd.mtmd_input_chunk_get_n_pos(chunk),) * 3]
         if theirs != list(rotary_positions((PictureSpan(0, rows, columns),), 0, rows + 1)):
@@ -134,7 +137,7 @@ class Projector:
 
 
 def import_mtmd() -> Any:
-    """The bindings of ``libmtmd``, which is a library of its own."""
+    """Import the bindings of ``libmtmd``, which is a separate shared library."""
     start()
     try:
         mtmd = import_bound("llama_cpp.mtmd_cpp", "MTMD_CPP_LIB")
@@ -147,7 +150,7 @@ def import_mtmd() -> Any:
 
 
 def _stand_in(width: int, marks: Sequence[bytes], *, grid: bool) -> int:
-    """Load a model of one empty layer. Its vocabulary is of RWKV's kind, which needs no merges: the longest token wins."""
+    """Load a placeholder model with one empty layer. It uses RWKV's longest-match tokenizer, which needs no merges."""
     name, pieces = "qwen2vl" if grid else "llama", [*(bytes([byte]) for byte in range(_BYTES)), *marks]
     counts = {"block_count": 1, "context_length": 1, "embedding_length": width, "feed_forward_length": 1}
     metadata: dict[str, tuple[str, Any]] = {

@@ -1,4 +1,7 @@
-"""The stages with which a GGUF model's qspec is recorded (`worker/record_qspec.py`), a few layers at a time."""
+"""Creates the stages that record a GGUF model's qspec (its reference outputs), a few layers at a time.
+
+`worker/record_qspec.py` runs them.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +18,12 @@ from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _RECORDING_BYTES: Final = 64 * MB
-_RECORDED_WEIGHTS_BYTES: Final = 256 * MB  # of one stage, unless one layer is larger
+# This limits the weights per recording stage, unless a single layer is larger.
+_RECORDED_WEIGHTS_BYTES: Final = 256 * MB
 _RECORDED_LAYERS: Final = 8
-_NOISY_ROWS: Final = 48  # of a pass; from 64 on, the library's attention is more accurate than in a probe
+# Rounding noise is measured at this batch size, because from 64 rows llama.cpp's attention is more accurate than it is
+# in a probe.
+_NOISY_ROWS: Final = 48
 
 
 def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[LlamaStage]:
@@ -26,17 +32,19 @@ def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterato
 
 
 def quantised_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[LlamaStage]:
-    """Yield stages for ``layers``, one after the other, with the library's kernels.
+    """Yield successive stages for ``layers`` that use llama.cpp's quantised kernels.
 
-    meshd's own are as accurate, and faster. But a fault in them would count as noise, and then pass every probe.
+    meshd's kernels are as accurate and faster, but a bug in them would be recorded as normal noise and then pass every
+    probe.
     """
     return _few_layers(folder, spec, layers, precise=False)
 
 
 def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: bool) -> Iterator[LlamaStage]:
-    """Yield stages of a few layers each, and close each after its use.
+    """Yield stages of a few layers each, closing each after use.
 
-    Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one.
+    Small layers share a stage, because starting a stage takes longer than computing them. Recurrent layers do not,
+    because they cannot be run individually within a stage.
     """
     metadata = read_facts(folder).values
     together = not architecture_of(metadata).recurrent and tensors_are_known()
@@ -54,12 +62,15 @@ def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: b
 
 
 def _size_passes(stage: LlamaStage) -> None:
-    """Set how many rows of the golden prompts share a pass."""
+    """Set the batch size for running the reference prompts."""
     if not stage.packs:
         return
     if stage.plan.single_rows:
-        stage.packs = stage.mode.precise  # its decode steps have a graph of their own, whose noise counts
+        # This model uses a different graph for single-row decode, and the noise must be measured on that graph.
+        stage.packs = stage.mode.precise
     elif not stage.mode.precise:
         stage.answer_rows = _NOISY_ROWS
-    elif stage.layers.end < stage.num_layers:  # at the end, the library would keep space for each row's logits
-        stage.answer_rows = PROMPTS * LONGEST_TOKENS  # each pass dequantises the weights again
+    elif stage.layers.end < stage.num_layers:
+        # The last stage is excluded, because llama.cpp would allocate logits for every row.
+        # Use one large pass, because every pass dequantises the weights again.
+        stage.answer_rows = PROMPTS * LONGEST_TOKENS

@@ -1,7 +1,7 @@
-"""Segments: consecutive layers of a GGUF model that are loaded as one slice.
+"""Segments, which are runs of consecutive GGUF layers loaded as one llama.cpp model.
 
-A segment is its weights (`weights/interface.py`) and its KV (`kv/interface.py`), and does not know their kinds.
-Single-threaded.
+A segment combines weights (`weights/interface.py`) with a KV cache (`kv/interface.py`), and uses only their interfaces.
+The module is single-threaded.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from meshd.models.gguf.division import ID_UNIT
 from meshd.models.storage.store import remove_slices
 from meshd.vocabulary import LayerRange
 
-MOST_SEGMENTS: Final = 4  # each costs some speed
-REPLACING_S: Final = 10.0  # between two checks whether weights can return to a GPU
+MOST_SEGMENTS: Final = 4  # The number of segments is limited, because each adds overhead to a pass.
+REPLACING_S: Final = 10.0  # This is the interval between checks of whether weights can move back to a GPU.
 _BLOCK: Final = re.compile(r"blk\.(\d+)\.(.+)")
 _HEADS: Final = ("output.weight", "token_embd.weight")
 
 
 class Segment:
-    """Loaded layers. With meshd's kernels, ``inexact`` names what the library still computes in its own way."""
+    """A loaded range of layers. If meshd's kernels are used, ``inexact`` names the operators and types left to llama.cpp."""
 
     def __init__(self, blocks: SegmentBlocks, weights: SegmentWeights, kv: SegmentKv) -> None:
         self.layers = blocks.layers
@@ -49,7 +49,7 @@ class Segment:
 
     @property
     def model(self) -> Model:
-        """The slice as the library has it now."""
+        """The segment's currently loaded llama.cpp model."""
         return self.kv.pool.context.model
 
     def run(
@@ -62,9 +62,10 @@ class Segment:
         head_only: bool = False,
         hidden: bool = False,
     ) -> Array:
-        """Run one pass through this segment's part of ``layers``. Returns the rows, or the logits of the ``wanted`` ones.
+        """Run one pass through this segment's part of ``layers``. Raises Busy.
 
-        ``head_only``: the rows are already the last layer's output. For ``hidden``, see `GraphPart`. Raises Busy.
+        Returns the hidden states, or the logits of the ``wanted`` rows if that is given. If ``head_only`` is true,
+        ``rows`` is already the last layer's output. `GraphPart` explains ``hidden``.
         """
         end = min(layers.end, self.layers.end)
         start = end if head_only else max(layers.start, self.layers.start)
@@ -78,7 +79,8 @@ class Segment:
         stops = self.weights.can_stop_at(end)
         part = self.blocks.part(start, end, skips=self.kv.skips_layers, stops=stops, logits=logits, hidden=hidden)
         out = self.kv.run(what, part, rows, outputs)
-        return out[outputs] if logits and len(out) > sum(outputs) else out  # some graphs give every row, as CogVLM's
+        # Some graphs, such as CogVLM's, return logits for every row.
+        return out[outputs] if logits and len(out) > sum(outputs) else out
 
     @cached_property
     def matrices(self) -> list[list[Matrix]]:
@@ -90,7 +92,7 @@ class Segment:
         return list(groups.values())
 
     def _matrix(self, product: GgmlTensor) -> Matrix | None:
-        """Return a product's weights under the name that they have in the whole model. None for a stand-in."""
+        """Return a matmul's weights, named as in the full model, or None for a placeholder block."""
         name = product.source(0).name.decode()
         real = self.blocks.layout.real
         if (block := _BLOCK.fullmatch(name)) and int(block[1]) in real:
@@ -101,7 +103,7 @@ class Segment:
         return None
 
     def regain_gpus(self) -> None:
-        """Take weights back from RAM if the GPUs have space for them again. Raises Busy."""
+        """Move weights from RAM back to the GPUs if they fit again. Raises Busy."""
         if self.weights.would_return(self.kv.pool.snug_cells):
             self.kv.pool.tighten()
 
@@ -131,7 +133,7 @@ class Segments:
         self._next_check = 0.0
         self._all = [load(layers, settings) for layers in parts]
         self._tried = set(edges)
-        self.entered = edges[0]  # where a session last began within the layers
+        self.entered = edges[0]  # This is the layer at which a session last entered the stage partway through.
 
     def __iter__(self) -> Iterator[Segment]:
         return iter(self._all)
@@ -150,24 +152,24 @@ class Segments:
             segment.kv.forget(sequence, start)
 
     def limit(self, most_cells: int) -> None:
-        """Set the size that no pool may grow beyond."""
+        """Set the maximum size of every KV pool."""
         self._settings = replace(self._settings, most_cells=most_cells)
         for segment in self._all:
             segment.kv.pool.most_cells = most_cells
 
     def regain_gpus(self) -> None:
-        """Take weights back from RAM to the GPUs, every `REPLACING_S` at most. Call it while no session runs."""
+        """Move weights back to the GPUs, checking at most once per `REPLACING_S`. Call this only while the stage is idle."""
         if self._settings.gpus and time.monotonic() >= self._next_check:
             for segment in self._all:
-                with suppress(Busy):  # tried again at the next check
+                with suppress(Busy):  # The move is retried at the next check.
                     segment.regain_gpus()
             self._settings.gpus.describe()
             self._next_check = time.monotonic() + REPLACING_S
 
     def cut(self, layer: int) -> bool:
-        """Split the segment that contains ``layer`` there, by reloading it as two.
+        """Split a segment at ``layer`` by reloading it as two segments.
 
-        True: all sessions' keys and values are lost.
+        Returns True if it was split, in which case every session's KV cache is lost.
         """
         if layer in self._tried or len(self._all) >= MOST_SEGMENTS:
             return False
@@ -175,7 +177,7 @@ class Segments:
         index, old = next((index, each.layers) for index, each in enumerate(self._all) if layer in each.layers)
         if not is_stored(self._settings.folder, old):
             return False
-        self._all.pop(index).close()  # first, so that no weight is in memory twice
+        self._all.pop(index).close()  # Close the old segment first, so that no weights are in memory twice.
         halves = LayerRange(old.start, layer), LayerRange(layer, old.end)
         if gpus := self._settings.gpus:
             del gpus.segments[old]

@@ -1,4 +1,4 @@
-"""The settings that all segments of a stage share. `variants.py` chooses their weights and their KV by these."""
+"""The settings shared by a stage's segments, from which `variants.py` chooses their weights and KV cache classes."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from meshd.models.gguf.architectures import Metadata
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SegmentSettings:
-    """How the segments of the model in ``folder`` are loaded and computed."""
+    """The settings for loading and running the segments of the model in ``folder``."""
 
     folder: Path
     metadata: Metadata
     threads: int
-    backend: CpuBackend | None  # None: the library computes its graphs itself
+    backend: CpuBackend | None  # If this is None, llama.cpp computes its graphs itself.
 
-    # Their weights.
+    # These settings apply to the weights.
     reader: WeightReader
     gpus: GpuBudget | None
     disk: WeightStreamer | None
-    kernels: Kernels | None  # meshd's own
-    packing_threads: int  # they do not wait for each other, so a busy core does no harm
-    repacked: bool  # by the library
-    precise: bool  # in float32, as a qspec needs it
+    kernels: Kernels | None  # If this is None, llama.cpp's kernels are used instead of meshd's.
+    packing_threads: int  # Packing threads are independent, so one busy core does not stall the others.
+    repacked: bool  # If true, llama.cpp repacks the weights.
+    precise: bool  # If true, the segment computes in float32, to record reference outputs (a qspec).
 
-    # Their KV.
+    # These settings apply to the KV cache.
     kv_type: KvType
     sequences: int
     most_cells: int
-    window: int  # the span of a `WindowCache`; 0: none
-    before_growth: Callable[[], None]  # see `PoolShape`, for the next too
+    window: int  # This is the `WindowCache` size in tokens, or 0 for no window cache.
+    before_growth: Callable[[], None]  # This callback and the next are passed to `PoolShape`.
     after_resize: Callable[[PoolResize], None]

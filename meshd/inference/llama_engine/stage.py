@@ -1,17 +1,18 @@
-"""Sessions and steps over layers of a GGUF model: implements `worker.stage.Stage`.
+"""A pipeline stage that runs sessions through layers of a GGUF model, implementing `worker.stage.Stage`.
 
-Batch invariance: the library selects kernels by batch size, and kernels round differently, so position alone must determine a
-row's kernel. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the prompt's start and cut by answers.
-Decode rows are batched, but get the single-row kernels (`matmul.py`). If steps align with blocks, a row's result
-depends only on its session's tokens and schedule, not on batching or replay. See also `pool.py`. Where meshd's own kernels
-compute the whole graph (`kernels/`), none of that is needed: any rows may share a pass.
+llama.cpp selects kernels by batch size, and they round differently. For batch invariance, a row's kernel must therefore
+depend only on its position. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the start of the
+prompt and split at responses. Decode rows are batched, but use the single-row kernels (`matmul.py`). If steps align
+with blocks, a row's result depends only on its session's tokens and schedule, not on batching or replay (see also
+`pool.py`). None of this is needed when meshd's own kernels compute the whole graph (`kernels/`): any rows may then
+share a pass.
 
-Routes may need a part of the layers: a node with 0..30 may replace one with 15..30. On the processor the others are left out of
-the pass. A GPU cannot do that, so there the layers are held as segments, cut at the boundaries of other nodes' ranges and run in
-sequence.
+A route may use only some of the layers, as when a node with 0..30 replaces one with 15..30. On the CPU, the pass skips
+the others. A GPU cannot skip layers, so there the stage is split into segments at other nodes' shard boundaries, and
+these run in sequence.
 
-`stage_plan.py` works out how the layers are held, `memory.py` keeps the budget, and `states.py` has the sessions.
-Single-threaded. Rows are float32.
+`stage_plan.py` plans the segments, `memory.py` enforces the KV budget, and `states.py` defines the sessions. The stage
+is single-threaded, and hidden states are float32.
 """
 
 from __future__ import annotations
@@ -65,22 +66,25 @@ from meshd.vocabulary import MB, LayerRange
 
 _BULK_ROWS: Final = 256
 ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
-"""Candidate decode batch sizes; the first batch-invariant one is used. Products with experts cannot be given the single-row
-kernels, and in K- and I-quants they change theirs at 8 rows."""
+"""The candidate decode batch sizes, of which the first batch-invariant one is used.
+
+MoE matmuls cannot be forced onto the single-row kernels, and for K- and I-quants they switch kernels at 8 rows.
+"""
 
 
 class LlamaStage:
-    """A stage with ``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``.
+    """A stage that runs ``layers`` of the GGUF model in ``folder``, split into segments at ``cuts``.
 
-    ``kv_bytes`` is the most that sessions may take; ``precise`` computes in float32, as a qspec needs it. A ``brief`` stage
-    computes only a few prompts. ``gpus`` get what they hold of the weights, beside the KV of sessions with up to ``context``
-    tokens. ``kernels`` are meshd's own, for a processor. With ``draft_head`` it is a `worker.stage.DraftingStage`. With
-    ``disk`` it is a `worker.sleep.SleepingStage`, whose weights stay there. Raises ModelRefused, WeightsDamaged, StoreFull.
+    ``kv_bytes`` is the sessions' memory budget. ``precise`` selects float32, for recording a qspec. A ``brief`` stage
+    will run only a few prompts. ``gpus`` receive as many weights as fit alongside the KV cache for sessions of up to
+    ``context`` tokens. ``kernels`` are meshd's CPU kernels. With ``draft_head`` the stage is a
+    `worker.stage.DraftingStage`. With ``disk`` it is a `worker.sleep.SleepingStage`, which streams its weights from
+    disk. Raises ModelRefused, WeightsDamaged or StoreFull.
     """
 
     block_rows = PASS_ROWS
-    on_progress: Callable[[], None] = staticmethod(lambda: None)  # `worker.stage.ProgressReporter`
-    between_reads: Callable[[], None] = staticmethod(lambda: None)  # `worker.stage.StreamingStage`
+    on_progress: Callable[[], None] = staticmethod(lambda: None)  # This implements `worker.stage.ProgressReporter`.
+    between_reads: Callable[[], None] = staticmethod(lambda: None)  # This implements `worker.stage.StreamingStage`.
 
     def __init__(
         self,
@@ -110,10 +114,10 @@ class LlamaStage:
         self.hidden_size = row_width(facts.survey, int(stored.config["hidden_size"]))
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
-        self.noise_scan = kernels.noise_reaching if kernels else None  # `worker.stage.ScanningStage`
+        self.noise_scan = kernels.noise_reaching if kernels else None  # This implements `worker.stage.ScanningStage`.
         self.disk = disk
-        self._weights_space_bytes = 0  # for the pools and the weights from the disk together
-        self._widest_rows = RESERVED_ROWS  # of a pass so far, whose working memory stays
+        self._weights_space_bytes = 0  # The KV pools and the cache of streamed weights share this budget.
+        self._widest_rows = RESERVED_ROWS  # This is the largest batch so far, whose working memory stays allocated.
         if disk is not None:
             disk.on_progress = self._after_read
         self.before_growth: Callable[[], None] = lambda: None
@@ -173,12 +177,14 @@ class LlamaStage:
         )
         self._segments = Segments(load_segment, plan.edges, settings)
         self._reader.finish(settings.packing_threads)
-        self._reader.progress = lambda _part: self.on_progress()  # of weights that are loaded again
+        # From now on, the reader reports progress only when weights are reloaded.
+        self._reader.progress = lambda _part: self.on_progress()
         self.memory, self._empty_state = sessions_for(plan, self._segments, kv_bytes)
         self.copier = LlamaCopier(self.memory, kv_type)
 
-        self.deterministic = self.batch_invariant or (exact and not gpus)  # GPU kernels also depend on the pool size
-        # The most rows of answers in one pass. `calibration.py` may lower it.
+        # GPUs are not deterministic, because their kernels also depend on the KV pool size.
+        self.deterministic = self.batch_invariant or (exact and not gpus)
+        # This is the maximum decode batch size. `calibration.py` may lower it.
         self.answer_rows = ANSWER_ROWS[plan.tiled_experts] if self.limits_batches else PASS_ROWS
         if self.limits_batches and plan.single_rows:
             self.answer_rows = 1
@@ -197,13 +203,13 @@ class LlamaStage:
 
     @property
     def loading_warnings(self) -> list[str]:
-        """The warnings about how its weights are loaded, each once."""
+        """The warnings from loading the weights, without duplicates."""
         of_models = (warning for segment in self._segments for warning in segment.model.warnings)
         return sorted({*of_models, *self._reader.warnings})
 
     @property
     def batch_invariant(self) -> bool:
-        """Whether a row's bits depend on its session's tokens alone, and so are the same on every device."""
+        """Whether results depend only on a session's own tokens, and so are bit-identical on every device."""
         return self.kernels is not None and not self.inexact
 
     @property
@@ -212,10 +218,10 @@ class LlamaStage:
 
     @property
     def bulk_rows(self) -> int:
-        """The number of rows per prefill pass where computing several blocks at once is faster, or else 0.
+        """The prefill batch size if computing several blocks per pass is faster, or else 0.
 
-        One block of a prompt reads nearly all experts, and gives each only a row or two. From the disk, every pass reads
-        the weights again.
+        That is so for MoE models, where one block reads nearly all experts but gives each only a row or two. It is also
+        so when streaming from disk, where every pass reads the weights again.
         """
         if self.gpus:
             return self.gpus.bulk_rows
@@ -223,12 +229,12 @@ class LlamaStage:
 
     @property
     def limits_batches(self) -> bool:
-        """Whether decode batches must stay small, because llama.cpp's kernels for many rows would give other bits."""
+        """Whether decode batches must stay small, because llama.cpp's large-batch kernels round differently."""
         return self.deterministic and not (self.mode.precise or self.batch_invariant)
 
     @property
     def arith(self) -> str:
-        """The arithmetic's name: the same on nodes whose rows are equal bit for bit."""
+        """The arithmetic fingerprint, which is the same on nodes that produce bit-identical results."""
         own = [KNOWN_FINGERPRINTS[suite] if self.kernels else None for suite in self._suites()]
         if self.batch_invariant:
             return arithmetic.name_of(*own)
@@ -238,7 +244,7 @@ class LlamaStage:
         return arithmetic.library_name(setup, PASS_ROWS, self.deterministic, self.plan.repacked, *own)
 
     def _suites(self) -> Iterator[Suite]:
-        """Yield the suites of trials that cover this model's kernels."""
+        """Yield the self-test suites that cover this model's kernels."""
         yield Suite.COMMON
         if self.kernels and self.plan.has_further_weights:
             yield Suite.FURTHER_WEIGHTS
@@ -247,12 +253,12 @@ class LlamaStage:
 
     @property
     def build(self) -> str:
-        """The GPU, or the processor's features that the library uses."""
+        """The GPU model, or else the CPU features that llama.cpp uses."""
         return self.gpu_model or " ".join(used_features())
 
     @property
     def gpu_model(self) -> str:
-        """The GPUs' names; "" on the processor."""
+        """The model names of the stage's GPUs, or "" on the CPU."""
         return self.gpus.model if self.gpus else ""
 
     def crowds_gpus(self) -> bool:
@@ -271,7 +277,7 @@ class LlamaStage:
         self.memory.resize(kv_bytes)
 
     def limit_caches(self, limit_bytes: int, standby_bytes: int, memory_bytes: int) -> None:
-        """Limit the pools and the weights from the disk (`worker.stage.PooledStage`)."""
+        """Limit the KV pools and the cache of streamed weights (`worker.stage.PooledStage`)."""
         self.memory.limit(limit_bytes, standby_bytes)
         self._weights_space_bytes = memory_bytes
         self._fit_weights()
@@ -314,7 +320,7 @@ class LlamaStage:
             self.drafter.threads = threads
 
     def pair(self, message: Message) -> Message | None:
-        """Answer a call about tensor parallelism (`worker.stage.PairingStage`)."""
+        """Handle a tensor parallelism request (`worker.stage.PairingStage`)."""
         return self._products.pair(message)
 
     def _matrices(self) -> list[list[Matrix]]:
@@ -334,7 +340,8 @@ class LlamaStage:
                 raise NeedRows(item.state.have)
             if item.start < item.whole_prompt_len:
                 self.memory.reserve(layers, item.whole_prompt_len, item.start)
-        # Without logits the library would hand out those of every row, and a picture's or a GPU's pass has hundreds.
+        # Asking for hidden states makes llama.cpp return logits for every row, and an image or GPU pass has hundreds of
+        # rows. If such a step emits nothing, it asks for the logits of no rows instead.
         ends = layers.end == self.num_layers
         logits = ends and (logits or all((item.spans or self.gpus) and not item.emit for item in items))
         found: dict[int, list[Array]] = {id(item.state): [] for item in items}
@@ -352,7 +359,7 @@ class LlamaStage:
                 for item, part in zip(together, self._run(layers, together, logits=logits), strict=True):
                     found[id(item.state)].append(part)
         except BaseException:
-            for item in items:  # some layers may have the rows
+            for item in items:  # Roll back, because some layers may already have cached the rows.
                 item.state.cut_back(item.start)
             raise
         for item in items:
@@ -378,7 +385,8 @@ class LlamaStage:
         answers = []
         for whole in items:
             item = (yield from self._bulk_passes(whole)) if bulk else whole
-            like_answers = self.mode.precise or (self.splits_blocks and not item.spans)  # a recording repeats no row
+            # A qspec recording never recomputes a row, so it needs no fixed prefill blocks.
+            like_answers = self.mode.precise or (self.splits_blocks and not item.spans)
             prompt, answer = (None, item) if like_answers else item.split()
             while prompt is not None and prompt.n:
                 block, prompt = prompt.cut(pass_end(item.spans, prompt.start, PASS_ROWS) - prompt.start)
@@ -387,8 +395,8 @@ class LlamaStage:
             if answer is not None and answer.n:
                 answers.append(answer)
         if not self.packs:
-            # With recurrent layers the library would split and reorder sessions with different row counts. With no
-            # other layers it splits any sessions whose numbers do not follow each other.
+            # With recurrent layers, llama.cpp would split and reorder sessions that have different row counts. In a
+            # purely recurrent model, it also splits sessions whose sequence ids are not consecutive.
             for answer in answers:
                 if answer.n > 1 or not self.plan.shares_passes:
                     yield from _in_equal_passes([answer], self.answer_rows)
@@ -403,12 +411,15 @@ class LlamaStage:
         return bool(self.bulk_rows) and needs_no_checkpoints and has_few_logits and not has_pictures
 
     def _widest_pass(self) -> int:
-        """Return `bulk_rows`, or one block if weights from the disk need that memory."""
+        """Return `bulk_rows`, or one block if a stage that streams from disk lacks the memory for that many."""
         is_cramped = self.disk is not None and self._left_beside(self.bulk_rows) < 0
         return PASS_ROWS if is_cramped else self.bulk_rows
 
     def _bulk_passes(self, item: Item) -> Generator[list[Item], None, Item]:
-        """Yield passes of several blocks, and return the rest. A prompt's last blocks stay apart, for their checkpoints."""
+        """Yield multi-block prefill passes and return the remainder of ``item``.
+
+        A prompt's last blocks run separately, so that they get checkpoints.
+        """
         while self.bulk_rows and not item.spans:
             bulk, rest = item.cut(self._bulk_end(item) - item.start)
             if bulk is None:
@@ -419,14 +430,15 @@ class LlamaStage:
 
     def _bulk_end(self, item: Item) -> int:
         end = item.start + min(self._widest_pass(), item.n)
-        if self.gpus and not self.plan.recurrent:  # blocks mean nothing here
+        if self.gpus and not self.plan.recurrent:  # These passes need no block alignment.
             return end if item.n > PASS_ROWS else item.start
-        apart = OPENING_TOKENS if self.gpus else 2 * PASS_ROWS  # each pass copies the weights in RAM to the GPU
+        # A GPU holds back fewer tokens, because every extra pass uploads the weights in RAM again.
+        apart = OPENING_TOKENS if self.gpus else 2 * PASS_ROWS
         end = min(end, item.prompt_len - apart)
         return end - end % PASS_ROWS
 
     def _run(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> Iterator[Array]:
-        """Each item's emitted rows, or their logits at the model's end."""
+        """Run one pass and yield each item's output: hidden states, or logits if ``logits`` is true."""
         rows = np.concatenate([self._embedded(item.rows) for item in items])
         wanted = [row >= item.n - item.emit for item in items for row in range(item.n)]
         out = self._through(layers, items, rows, wanted if logits else None, hidden=logits and bool(self.drafter))
@@ -434,12 +446,12 @@ class LlamaStage:
         for item in items:
             part = out[at : at + (item.emit if logits else item.n)]
             at += len(part)
-            if layers.end < self.num_layers:  # nothing goes downstream from the end
+            if layers.end < self.num_layers:  # The exit stage sends nothing downstream, so it keeps no boundary log.
                 item.state.log(item.start, part)
             yield part[len(part) - item.emit :]
 
     def _embedded(self, rows: Array) -> Array:
-        if rows.dtype.names:  # a prompt with pictures (`rows.embedded_untrusted`)
+        if rows.dtype.names:  # A prompt with images arrives already embedded (`rows.embedded_untrusted`).
             return rows["row"]
         return rows if rows.dtype == np.float32 else self.embed(rows)
 
@@ -483,7 +495,8 @@ class LlamaStage:
         tokens = _tokens(items) if self.plan.uncut and not how.get("head_only") else ()
         answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
         after_node = items[0].unwanted if len(items) == 1 else None
-        if after_node is None and len(rows) > MOST_ROWS:  # a picture's one pass may take minutes
+        # Report progress during large passes, because one pass over an image can take minutes.
+        if after_node is None and len(rows) > MOST_ROWS:
             after_node = self._advance
         self.on_progress()
         with self._products.lock, self._backend.abortable(after_node):
@@ -533,7 +546,7 @@ class LlamaStage:
         self.copier.write_rows(state, parts, end)
 
     def snapshots(self, state: Any, position: int) -> list[Bytes]:
-        with self._products.lock:  # deferred updates are computed
+        with self._products.lock:  # The lock is needed because applying deferred updates uses the backend.
             return self.copier.snapshots(state, position)
 
     def reach(self, state: LlamaState, end: int) -> int:

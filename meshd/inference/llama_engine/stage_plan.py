@@ -1,4 +1,4 @@
-"""How a stage holds its layers and its sessions, worked out before anything is loaded. Pure."""
+"""Pure functions that plan a stage's segments and session capacity before anything is loaded."""
 
 from __future__ import annotations
 
@@ -36,26 +36,26 @@ from meshd.models.sizes.kv_budget import (
 from meshd.models.sizes.offload import states_budget
 from meshd.vocabulary import LayerRange
 
-_SESSIONS: Final = 59  # one more costs a row of logits
-_EXPERTS: Final = "_exps"  # in the names of their tensors
-_FEWEST_CELLS: Final = 256  # the library makes no smaller pool
+_SESSIONS: Final = 59  # Each additional session costs the memory of one row of logits.
+_EXPERTS: Final = "_exps"  # The names of MoE expert tensors contain this string.
+_FEWEST_CELLS: Final = 256  # This is the smallest KV cache that llama.cpp creates.
 _REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
-"""Types that x86 computes faster if their weights are repacked; ARM needs that for most."""
+"""The weight types that run faster on x86 when repacked. On ARM, most types need repacking."""
 
 
 @dataclass(frozen=True, slots=True)
 class ComputeMode:
-    """How a stage is to compute."""
+    """The options and hardware properties that determine how a stage computes."""
 
-    exact: bool  # a row's bits must not depend on its batch
-    precise: bool  # in float32, as a qspec needs it
+    exact: bool  # If true, results must be batch-invariant.
+    precise: bool  # If true, the stage computes in float32, to record reference outputs (a qspec).
     kv_type: KvType
-    own_graphs: bool  # meshd can change the library's graphs
+    own_graphs: bool  # If true, meshd can rewrite llama.cpp's graphs.
     own_kernels: bool
     arm: bool
-    brief: bool = False  # it computes only a few prompts
+    brief: bool = False  # If true, the stage will run only a few prompts.
     from_disk: bool = False
-    gpus: bool = False  # they can borrow only weights that are not repacked
+    gpus: bool = False  # GPUs rule out repacking, because repacked weights in RAM cannot be uploaded for prefill.
     gpu_bytes: int = 0
 
 
@@ -66,20 +66,21 @@ class StagePlan:
     layers: LayerRange
     num_layers: int
     recurrent: bool
-    uncut: bool  # the model runs only whole
-    pieces: tuple[LayerRange, ...]  # the shortest ranges of the layers that can be computed alone
-    shares_passes: bool  # with recurrent layers: single rows of several sessions may be in one pass
-    single_rows: bool  # several rows of an answer get another graph than one, which a short trial does not always show
-    skips_layers: bool  # a pass can leave layers out, so one segment serves every part of them
-    edges: tuple[int, ...]  # of the segments
+    uncut: bool  # If true, the model cannot be sharded.
+    pieces: tuple[LayerRange, ...]  # These are the smallest layer ranges that can run on their own.
+    shares_passes: bool  # If true, a recurrent model may batch one row from each of several sessions.
+    # If true, multi-row decode uses a different graph from single-row decode, which a short test may not detect.
+    single_rows: bool
+    skips_layers: bool  # If true, a pass can skip layers, so one segment serves any sub-range.
+    edges: tuple[int, ...]  # These layer numbers are the segment boundaries.
     repacked: bool
-    window: SlidingWindow | None  # if some of the layers have one
+    window: SlidingWindow | None  # This is set if any of the layers use a sliding window.
     expert_types: frozenset[str]
-    has_further_weights: bool  # of other types than the kernels' common ones, anywhere in the model
-    sessions: int  # the most at a time
-    row_bytes: int  # of a row in the boundary log
-    cost: TokenCost  # of a token, if no window drops it
-    state_bytes: int  # what recurrent states take of the sessions' budget
+    has_further_weights: bool  # If true, the model has weights of a type outside `COMMON_TYPES`, in any layer.
+    sessions: int  # This is the maximum number of concurrent sessions.
+    row_bytes: int  # This is the size of one token's hidden state in the boundary log.
+    cost: TokenCost  # This is the memory cost per token, ignoring sliding windows.
+    state_bytes: int  # Recurrent states take this much of the KV budget.
 
     @property
     def sequences(self) -> int:
@@ -88,11 +89,11 @@ class StagePlan:
 
     @property
     def tiled_experts(self) -> bool:
-        """Whether experts are in a K- or I-quant, which change their kernel at 8 rows."""
+        """Whether the experts use a K- or I-quant, for which llama.cpp switches kernels at 8 rows."""
         return any(kind.startswith("IQ") or kind.endswith("_K") for kind in self.expert_types)
 
     def allows(self, layers: LayerRange) -> bool:
-        """Whether ``layers`` begin and end where the stage can be cut (`pieces`)."""
+        """Whether ``layers`` starts and ends at valid shard boundaries (see `pieces`)."""
         begins = any(piece.start == layers.start for piece in self.pieces)
         return begins and any(piece.end == layers.end for piece in self.pieces)
 
@@ -104,9 +105,9 @@ class StagePlan:
 def plan_stage(
     facts: GgufFacts, layers: LayerRange, mode: ComputeMode, *, hidden_size: int, kv_bytes: int, cuts: Sequence[int]
 ) -> StagePlan:
-    """Work out how a stage holds ``layers`` and their sessions.
+    """Plan the segments and session capacity of a stage with ``layers``.
 
-    ``kv_bytes`` is the sessions' budget. ``cuts`` are the boundaries of other nodes' ranges. Raises ModelRefused.
+    ``kv_bytes`` is the KV budget, and ``cuts`` are other nodes' shard boundaries. Raises ModelRefused.
     """
     metadata = facts.values
     if mode.kv_type is KV_Q8 and (why := why_no_q8(metadata)):
@@ -119,7 +120,7 @@ def plan_stage(
     budget = min(kv_bytes, states_budget(mode.gpu_bytes)) if mode.gpus else kv_bytes
     sessions = _most_sessions(budget, session_state_bytes, precise=mode.precise)
     states_bytes = (sessions + RESERVED_SEQUENCES) * session_state_bytes
-    if facts.survey:  # some states count as its weights
+    if facts.survey:  # For a surveyed model, some recurrent states are already budgeted as weights.
         states_bytes -= PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
 
     row_bytes = 4 * hidden_size
@@ -178,6 +179,7 @@ def _repacks(facts: GgufFacts, mode: ComputeMode) -> bool:
     """Whether the library repacks the weights."""
     if mode.precise or mode.from_disk or mode.own_kernels or mode.gpus:
         return False
-    if mode.brief and any(_EXPERTS in name for name in facts.types):  # each would get only a few rows
+    # Repacking is not worthwhile, because each expert would process only a few rows.
+    if mode.brief and any(_EXPERTS in name for name in facts.types):
         return False
     return not mode.exact or mode.arm or not _REPACKED.isdisjoint(facts.types.values())

@@ -1,6 +1,6 @@
-"""Chooses the kind of a segment's weights and of its KV, and the budget and the sessions that go with that KV.
+"""Chooses a segment's weights and KV cache implementations, and the matching budget and session classes.
 
-No other module makes one of these, or asks which kind it has.
+No other module instantiates these classes or checks which one is in use.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def load_segment(layers: LayerRange, settings: SegmentSettings) -> Segment:
         weights = _weights(with_shortest_window(piece), blocks, settings)
         try:
             return Segment(blocks, weights, WindowedKv(blocks, weights, settings))
-        except WindowsRefused:  # the pool then keeps all tokens, and `calibration.py` warns of that
+        except WindowsRefused:  # Fall back to keeping all tokens in the KV pool. `calibration.py` warns about this.
             weights.close()
     weights = _weights(piece, blocks, settings)
     return Segment(blocks, weights, _kv(blocks, weights, settings))

@@ -17,14 +17,15 @@ from meshd import system
 from meshd.inference.llama_engine.library import Vocabulary
 from meshd.models.gguf.writer import write_gguf
 
-_BETWEEN: Final = b"\xff"  # no UTF-8 has it
+_BETWEEN: Final = b"\xff"  # This byte is a safe separator, because it never occurs in UTF-8.
 
 
 class LibraryTokenizer:
-    """The subset of `tokenizers.Tokenizer` that `Encoder` calls. Text on each side of ``splitter`` is tokenized separately.
-    Raises ModelRefused if the library does not support the vocabulary either.
+    """Implements, with llama.cpp, the subset of `tokenizers.Tokenizer` that `Encoder` calls.
 
-    ``keys`` is emptied before the library loads its own copy: as Python's objects, Gemma 4's take 100 MB.
+    Text on each side of ``splitter`` is tokenized separately. ``keys`` is cleared before llama.cpp loads its own copy,
+    because Gemma 4's vocabulary takes 100 MB as Python objects. Raises ModelRefused if llama.cpp does not support the
+    vocabulary.
     """
 
     def __init__(self, keys: dict[str, Any], splitter: str) -> None:
@@ -38,12 +39,15 @@ class LibraryTokenizer:
         self._added = {index: AddedToken(text, special=control) for index, text, control in json.loads(special)}
 
     def _write(self, keys: Mapping[str, Any], path: Path) -> str:
-        """Write the vocabulary for the library. Returns its special tokens as JSON, as single strings would pin their pages."""
+        """Write the vocabulary as a GGUF file, and return its special tokens as one JSON string.
+
+        Keeping the original string objects would prevent their heap pages from being freed.
+        """
         tokens: list[str] = keys["tokenizer.ggml.tokens"][1]
         ids = {token: index for index, token in reversed(list(enumerate(tokens)))}
         self._first_ids = array("I", map(ids.__getitem__, tokens))
         self._texts = _BETWEEN.join([b"", *map(str.encode, tokens), b""])
-        # llama.cpp aborts at a token that stands twice, so the later one gets a name that no text has.
+        # llama.cpp aborts on duplicate tokens, so each duplicate is renamed to a string that never occurs in input.
         unique = [token if ids[token] == i else f"{self._splitter}{i}" for i, token in enumerate(tokens)]
         given = {"general.architecture": ("STRING", "llama"), **keys, "tokenizer.ggml.tokens": ("STRING", unique)}
         write_gguf(path, given, [], lambda _part: None)
@@ -58,7 +62,7 @@ class LibraryTokenizer:
         return self._added
 
     def add_special_tokens(self, tokens: Sequence[AddedToken]) -> None:
-        """Note tokens of the vocabulary that the library has made control tokens by itself."""
+        """Register vocabulary tokens that llama.cpp already treats as control tokens."""
         for token in tokens:
             if (index := self.token_to_id(token.content)) is not None:
                 self._added[index] = token
@@ -75,5 +79,5 @@ class LibraryTokenizer:
         return SimpleNamespace(ids=self._model.begin_ids + ids if add_special_tokens else ids)
 
     def piece(self, token: int) -> bytes:
-        """The bytes of a token. `tokenizers` has no such call."""
+        """Return the bytes of a token. This method has no equivalent in `tokenizers`."""
         return self._model.piece(self._first_ids[token])

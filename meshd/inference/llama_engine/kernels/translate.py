@@ -1,4 +1,4 @@
-"""Replaces nodes of ggml's graph by calls of meshd's kernels."""
+"""Replaces nodes of a ggml graph with calls to meshd's kernels."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ from meshd.system import device
 
 
 class SliceKernels:
-    """The kernels with what they need for one slice: its packed weights and working memory. ``nodes`` is any graph of the slice,
-    and ``parts`` are its tensors. See `PackedMatrices` for the rest."""
+    """meshd's kernels together with one slice's packed weights and scratch buffers.
+
+    ``nodes`` is any graph of the slice, and ``parts`` are its tensors. `PackedMatrices` explains the other arguments.
+    """
 
     def __init__(
         self,
@@ -36,7 +38,7 @@ class SliceKernels:
         self.attention_scratch = Scratch()
 
     def kernel_for(self, node: GgmlTensor) -> str | None:
-        """The kernel that computes ``node``, or None if the library does."""
+        """Return the name of the meshd kernel that computes ``node``, or None if llama.cpp computes it."""
         kernel = kernel_for(node)
         lacks_weights = kernel == PRODUCT and self.weights.address_of(node.source(0)) is None
         return None if lacks_weights else kernel
@@ -52,17 +54,18 @@ class SliceKernels:
 
 
 class GraphCalls(NodeRule):
-    """The rule that gives nodes to meshd's kernels. Keep it as long as the calls that it returns."""
+    """A rule that replaces graph nodes with calls to meshd's kernels. It must outlive the calls that it returns."""
 
     def __init__(self, own: SliceKernels) -> None:
         self._own = own
-        self._kept: list[object] = []  # all that the calls point to
+        self._kept: list[object] = []  # This keeps alive every object that the calls point to.
         self._plans: dict[object, AttentionPlan] = {}
         self._angles: dict[object, Array] = {}
-        self._quantized: object = None  # which inputs the products' scratch has
+        # This identifies the quantised activations that the matmul scratch buffer currently holds.
+        self._quantized: object = None
 
     def steps(self, node: GgmlTensor) -> Sequence[GgmlTensor] | None:
-        """The nodes that take the place of ``node``, or None if the library computes it."""
+        """Return the kernel calls that replace ``node``, or None if llama.cpp computes it."""
         is_work = node.flags & COMPUTE and all(node.ne)
         kernel = self._own.kernel_for(node) if is_work else None
         if kernel is None:
@@ -77,11 +80,11 @@ class GraphCalls(NodeRule):
         return [self._call(kernel, node)]
 
     def interrupt(self) -> None:
-        """Note that something else runs before the next call, and may change a tensor or use the scratch."""
+        """Invalidate the quantised activations, because the next step may modify a tensor or the scratch buffer."""
         self._quantized = None
 
     def prepare(self) -> None:
-        """Read the masks of the coming pass."""
+        """Update the attention plans from the masks of the next pass."""
         for plan in self._plans.values():
             plan.update()
 
@@ -89,9 +92,9 @@ class GraphCalls(NodeRule):
         return self._own.kernels.call(kernel, node, self._own.most_threads, operand, scratch)
 
     def _product(self, node: GgmlTensor) -> list[GgmlTensor]:
-        """Return the calls that compute a product.
+        """Return the kernel calls for a matmul node.
 
-        Products that follow each other often have the same inputs, which are then rounded once.
+        Consecutive matmuls often share their input, which is then quantised only once.
         """
         own = self._own
         weights = node.source(0)
@@ -112,7 +115,7 @@ class GraphCalls(NodeRule):
         return calls
 
     def _rope(self, node: GgmlTensor) -> list[GgmlTensor]:
-        """Return the calls that compute a rotation. The first rotation of each kind computes the angles for all."""
+        """Return the kernel calls for a RoPE node. Nodes with the same parameters reuse the first one's angles."""
         calls = []
         key = (bytes(node.op_params), node.src[1], node.src[rope.FACTORS], node.ne[2])
         if key not in self._angles:

@@ -1,1 +1,4 @@
-"""The KV cache of a stage: its cells, the sessions in them, and their copies."""
+"""A stage's KV cache: cell allocation, session state, and export and import for KV replication.
+
+Start at `interface`, then read `pool` and `states`.
+"""

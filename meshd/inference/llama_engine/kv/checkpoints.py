@@ -1,23 +1,27 @@
-"""Checkpoints of recurrent state, and the library's sequence numbers that they share with sessions.
+"""Checkpoints of recurrent state, and the llama.cpp sequence ids that they share with sessions.
 
-Keys and values can be cut at any position, but a recurrent state exists only where its session is now. A checkpoint keeps the
-state of an earlier position, so a session can go back there and another one can begin there.
+A KV cache can be truncated at any position, but a recurrent state exists only for a session's latest position. A
+checkpoint saves the state of an earlier position, so that the session can roll back to it or a new session can start
+from it.
 
-The library allocates one recurrent state for each of its sequences at the start, and copies a shared one only when it is written.
-So a checkpoint is a sequence without cells that no session needs at present. It takes no more memory, and gives way to sessions.
+llama.cpp preallocates one recurrent state per sequence, and shared states are copy-on-write. A checkpoint is therefore
+just an otherwise unused sequence without KV cells. It needs no extra memory, and is evicted when a session needs its
+sequence.
 
-Checkpoints are taken where a pass begins, so what follows one is computed in the same passes again. They are thinned so that the
-gaps grow with the distance from the end. Those around the end of the latest prompt go last: the next turn parts there
-when the template leaves out the model's thinking. Where places are short, a running session takes them from the oldest others.
+Checkpoints are taken at the start of a pass, so recomputing from one repeats the same passes. They are thinned so that
+the gaps grow with the distance from the end. Those near the end of the latest prompt are evicted last, because the next
+turn diverges there if the chat template omits the model's reasoning. When sequences run short, a running session takes
+them from the oldest other sessions.
 
-Those at marks (`inference/marks.py`) are not thinned, however long the session gets. Where places are short, a session
-first gives up the marks that lie close behind another.
+Checkpoints at cache breakpoints (`inference/marks.py`) are never thinned. When sequences run short, a session first
+drops the breakpoints that closely follow another.
 
-Where updates cannot be deferred (`updates.py`), as on a GPU, a pass with guesses gets a checkpoint too. It is kept only until a
-later one is known to be right. So a guess that went in a pass of its own is taken back for nothing, and of a window the right
-rows are computed again (`GuessedRows`).
+If updates cannot be deferred (`updates.py`), as on a GPU, a pass with draft tokens also gets a checkpoint, which is
+kept until a later one is confirmed. Rejecting a draft token that had its own pass is then free. If a pass had several,
+the accepted ones are recomputed (`GuessedRows`).
 
-The checkpoint of a sliding window needs no sequence: its keys and values just stay (`WindowCheckpoints`). Single-threaded.
+A sliding-window checkpoint needs no sequence: its KV entries are simply retained (`WindowCheckpoints`). The module is
+single-threaded.
 """
 
 from __future__ import annotations
@@ -38,23 +42,31 @@ from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.marks import MAX_MARKS
 from meshd.inference.worker.stage import Array
 
-MOST_CHECKPOINTS: Final = 8  # of one session, beside those for guesses and marks
-_CLOSE_PART: Final = 8  # two marks are close if less than this part of the text lies between them
-_TURN_PLACES: Final = 5  # for the checkpoints of a turn, and the sessions that begin with it
-_FEW_SESSIONS: Final = 3  # so many are worth more than a mark
-ANSWER_SPACING: Final = 16  # each checkpoint makes the library build its graph anew
-_WINDOW_CHECKPOINTS: Final = 3  # of one session
+# This limit is per session, and excludes checkpoints for draft tokens and cache breakpoints.
+MOST_CHECKPOINTS: Final = 8
+# Two cache breakpoints count as close if their distance is below the later position divided by this.
+_CLOSE_PART: Final = 8
+# This many sequences are reserved for a chat turn's checkpoints and the sessions that start from it.
+_TURN_PLACES: Final = 5
+# Sessions are evicted to make space for a cache breakpoint only if there are more than this many.
+_FEW_SESSIONS: Final = 3
+# Decode checkpoints are at least this many tokens apart, because each makes llama.cpp rebuild its graph.
+ANSWER_SPACING: Final = 16
+_WINDOW_CHECKPOINTS: Final = 3  # A session keeps at most this many sliding-window checkpoints.
 OPENING_TOKENS: Final = (
-    8  # a prompt's last tokens open the answer, and a template may write them otherwise in the history
+    # This many tokens at the end of a prompt may be the generation prompt, which the chat template can render
+    # differently in the next turn.
+    8
 )
 
 
 @dataclass(eq=False)
 class StateCheckpoint:
-    """A recurrent state that a session can go back to.
+    """A saved recurrent state that a session can roll back to.
 
-    ``sequence`` has the state before ``position``. ``turn`` is the length of the prompt whose end is near, else 0.
-    ``brief``: it is there only for the guesses that follow it. ``marked``: it is at a mark.
+    ``sequence`` holds the state before ``position``. If the checkpoint is near the end of a prompt, ``turn`` is that
+    prompt's length, and otherwise 0. A ``brief`` checkpoint exists only to roll back the draft tokens after it. A
+    ``marked`` one is at a cache breakpoint.
     """
 
     position: int
@@ -67,8 +79,8 @@ class StateCheckpoint:
 class _Session(Protocol):
     """A session with checkpoints.
 
-    ``checkpoints`` are in the order of their positions. Sessions with a common prefix share them. ``guesses_from`` is the
-    position of the first guess, if its latest pass had some.
+    ``checkpoints`` is sorted by position, and sessions with a common prefix share its entries. ``guesses_from`` is the
+    position of the first draft token, if the latest pass had any.
     """
 
     checkpoints: list[StateCheckpoint]
@@ -78,8 +90,11 @@ class _Session(Protocol):
 def checkpoint_for(
     held: Sequence[StateCheckpoint], start: int, prompt_len: int, *, spacing: int = PASS_ROWS, guesses: bool = False
 ) -> StateCheckpoint | None:
-    """The checkpoint to add to ``held`` before a pass that begins at ``start``: one for each block, one where the answer begins,
-    one for each ``spacing`` of its rows, and one if the pass has ``guesses``."""
+    """Return the checkpoint to add to ``held`` before a pass that begins at ``start``, or None.
+
+    A checkpoint is due at each prefill block, at the start of decode, after every ``spacing`` decoded tokens, and
+    before a pass with draft tokens (``guesses``).
+    """
     if not start:
         return None
     if start > prompt_len and start - max((each.position for each in held if not each.brief), default=0) < spacing:
@@ -94,7 +109,7 @@ def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[Sta
 
 
 def _for_guesses(checkpoints: Sequence[StateCheckpoint], first: int | None) -> list[StateCheckpoint]:
-    """Return the checkpoints to go back to if the guess at position ``first``, or a later one, is wrong."""
+    """Return the checkpoints needed for rollback if a draft token at or after position ``first`` is rejected."""
     if first is None:
         return []
     anchor = max((each.position for each in checkpoints if each.position <= first), default=0)
@@ -103,16 +118,18 @@ def _for_guesses(checkpoints: Sequence[StateCheckpoint], first: int | None) -> l
 
 @dataclass(slots=True)
 class WindowCheckpoints:
-    """The positions at which a session keeps its sliding-window KV, so that later prompts can resume there.
+    """The positions at which a session retains its sliding-window KV, so that later prompts can resume there.
 
-    They are at the ends of its first and its latest prompts, where other conversations and the next turn part from it.
-    ``branch`` is where it parted from a conversation that had no checkpoint there.
+    They are at the ends of the first and the latest prompts, where other conversations and the next turn tend to
+    diverge. ``branch`` is the position at which this session diverged from a cached one that had no checkpoint there.
 
-    A checkpoint is where the last pass up to such a place began, so what follows it is computed in the same passes again.
+    Each checkpoint is at the start of the last pass before its target position, so recomputing from it repeats the same
+    passes.
     """
 
     branch: int = 0
-    _positions: dict[int, int] = field(default_factory=dict)  # by place, the oldest first
+    # This maps each target position to the position of its checkpoint, oldest first.
+    _positions: dict[int, int] = field(default_factory=dict)
 
     @property
     def positions(self) -> Iterable[int]:
@@ -130,17 +147,17 @@ class WindowCheckpoints:
 
 
 class GuessedRows:
-    """The rows that entered a session's latest passes with guesses."""
+    """The input rows of a session's recent speculative passes, saved for recomputation after a rejection."""
 
     def __init__(self) -> None:
-        self._rows: dict[int, Array] = {}  # by position
+        self._rows: dict[int, Array] = {}  # The rows are keyed by position.
 
     def add(self, start: int, rows: Array) -> None:
         self._rows = {at: row for at, row in self._rows.items() if start - PASS_ROWS <= at < start}
         self._rows.update(enumerate(rows.copy(), start))
 
     def up_to(self, end: int) -> GuessedRows:
-        """A copy without the positions from ``end`` on."""
+        """Return a copy without the positions from ``end`` on."""
         kept = GuessedRows()
         kept._rows = {at: row for at, row in self._rows.items() if at < end}
         return kept
@@ -153,10 +170,10 @@ class GuessedRows:
 
 
 def expendable(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
-    """Return the checkpoints that may be given up.
+    """Return the checkpoints that may be evicted, least useful first.
 
-    All but those of marks and of the latest turn, the least useful first: it leaves the smallest gap for its
-    distance from the end of the prompt, or of the answer if it lies there.
+    Those at cache breakpoints and those of the latest turn are excluded. The least useful checkpoint leaves the
+    smallest gap, relative to its distance from the end of the prompt or response that contains it.
     """
     turn = next((each.turn for each in reversed(checkpoints) if each.turn), -1)
     end = checkpoints[-1].position + PASS_ROWS if checkpoints else 0
@@ -170,14 +187,14 @@ def expendable(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
 
 
 def _close_marks(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
-    """Return the checkpoints of marks that lie close behind another, the closest first."""
+    """Return the checkpoints at cache breakpoints that closely follow another breakpoint, closest first."""
     marked = [each for each in checkpoints if each.marked]
     gaps = {each: each.position - before.position for before, each in pairwise(marked) if not each.turn}
     return sorted((each for each, gap in gaps.items() if gap < each.position // _CLOSE_PART), key=gaps.__getitem__)
 
 
 def _thin(held: list[StateCheckpoint]) -> None:
-    """Give up one checkpoint if a session has as many as it may."""
+    """Evict one checkpoint if the session has reached its limit."""
     lasting = [each for each in held if not each.brief]
     unmarked = [each for each in lasting if not each.marked]
     if len(unmarked) >= MOST_CHECKPOINTS:
@@ -194,7 +211,8 @@ class Sequences:
         self._free, self._forget = list(numbers), forget
         self._places = len(self._free)
         self._released: deque[int] = deque()
-        self._sessions: weakref.WeakValueDictionary[int, _Session] = weakref.WeakValueDictionary()  # oldest first
+        # The oldest session comes first.
+        self._sessions: weakref.WeakValueDictionary[int, _Session] = weakref.WeakValueDictionary()
 
     def tidy(self) -> None:
         """Reclaim the numbers of sessions and checkpoints that are gone."""
@@ -213,18 +231,18 @@ class Sequences:
 
     @property
     def spare_places(self) -> int:
-        """The numbers that sessions leave to checkpoints."""
+        """The number of sequences not used by sessions, and so available for checkpoints."""
         return self._places - len(self._sessions)
 
     def is_crowded(self, session: _Session) -> bool:
-        """Whether other sessions have so many numbers that one more mark of this one would not last."""
+        """Whether sessions hold so many sequences that a new cache breakpoint in ``session`` would soon be evicted."""
         needed = sum(each.marked for each in session.checkpoints) + 1 + _TURN_PLACES
         return len(self._sessions) > max(_FEW_SESSIONS, self._places - needed)
 
     def add(self, session: _Session, checkpoint: StateCheckpoint) -> bool:
-        """Add a checkpoint to a session, if it is new and a sequence number can be found for it.
+        """Add a checkpoint to a session, if it is new and a sequence is available for it.
 
-        True: the caller must put the state into its sequence.
+        Returns True if it was added. The caller must then copy the state into the checkpoint's sequence.
         """
         held = session.checkpoints
         if checkpoint.marked:
@@ -268,8 +286,8 @@ class Sequences:
     def _for_checkpoint(self, session: _Session, checkpoint: StateCheckpoint) -> StateCheckpoint | None:
         """Choose the checkpoint to evict for a new one.
 
-        A session gives up those of its own turn only for a guess or a later turn. Neither a mark nor a chat's last
-        checkpoint goes for a mere block.
+        A session loses checkpoints of its current turn only to draft tokens or a later turn. An ordinary prefill
+        checkpoint never evicts a cache breakpoint or a conversation's last checkpoint.
         """
         others = [each for each in self._sessions.values() if each is not session]
         if checkpoint.turn or checkpoint.brief:
@@ -280,7 +298,10 @@ class Sequences:
 
     @property
     def _has_place_for_each(self) -> bool:
-        """Whether every session can have a checkpoint. A next turn, or a copy that is read out, shares those of another."""
+        """Whether there are enough sequences for every session to have a checkpoint.
+
+        A follow-up turn or a session being exported shares another session's checkpoints.
+        """
         seen: set[StateCheckpoint] = set()
         needed = 0
         for session in self._sessions.values():
@@ -289,11 +310,12 @@ class Sequences:
         return needed <= self._places
 
     def _least_needed(self, givers: Sequence[_Session]) -> StateCheckpoint | None:
-        """Choose a checkpoint to evict, but none that a guess may need.
+        """Choose a checkpoint to evict, excluding those needed to roll back draft tokens.
 
-        It is of the session with the most expendable ones, else of the first of ``givers`` that has several: of chats that take
-        turns, the oldest is the next to need one. Where marks or sessions are too many for that, the last giver
-        stays last. A mark that sessions share counts for the last of them.
+        It comes from the session with the most expendable checkpoints, or else from the first of ``givers`` that has
+        several. A session's only checkpoint is spared because, when conversations alternate, the oldest is resumed
+        next. If there are too many breakpoints or sessions for that, the last of ``givers`` is still tried last. A
+        shared breakpoint is attributed to the last session that holds it.
         """
         sessions = list(self._sessions.values())
         kept = {one for each in sessions for one in _for_guesses(each.checkpoints, each.guesses_from)}

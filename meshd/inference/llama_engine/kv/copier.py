@@ -1,6 +1,7 @@
-"""Reads a session's state out of the library and writes it into another session, for `worker/kv/copies.py`.
+"""Exports and imports session state for KV replication (`worker/kv/copies.py`).
 
-A position is its keys, then its values, in the stage's `KvType`. Rows of the boundary log and recurrent states are float32.
+Each position is stored as its keys followed by its values, in the stage's `KvType`. Boundary log rows and recurrent
+states are float32.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from meshd.vocabulary import LayerRange
 
 
 class LlamaCopier:
-    """The format of one stage's copies. `worker.copying_stage.CopyingStage` describes the methods."""
+    """Exports and imports one stage's KV cache. `worker.copying_stage.CopyingStage` documents the methods."""
 
     def __init__(self, memory: KvMemory, kv_type: KvType) -> None:
         self._kv_type = kv_type
@@ -29,7 +30,7 @@ class LlamaCopier:
 
     @property
     def obstacle(self) -> str:
-        """Why the state cannot be copied; "" if it can."""
+        """The reason why the KV cache cannot be replicated, or "" if it can."""
         try:
             self.sizes(self._plan.layers)
         except EngineFailed as error:
@@ -38,10 +39,11 @@ class LlamaCopier:
 
     @property
     def layout(self) -> str:
-        """The name of the copies' format; empty where the state cannot be copied."""
+        """The name of the KV replication format, or "" if the cache cannot be replicated."""
         if self.obstacle:
             return ""
-        revision = 2 if self._plan.recurrent else 1  # released nodes expect recurrent states within the pieces
+        # Recurrent models use a new revision, because older nodes expect recurrent states inside the KV chunks.
+        revision = 2 if self._plan.recurrent else 1
         return f"llama.cpp {VERSION} {revision}{self._kv_type.layout_suffix}"
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:

@@ -21,14 +21,14 @@ from meshd.inference.worker.copying_stage import Bytes, StateRows
 from meshd.models.gguf.architectures import attention_layers
 from meshd.vocabulary import LayerRange
 
-_LAST_CACHE: Final = b"cache_s"  # of the two in a block's snapshot
+_LAST_CACHE: Final = b"cache_s"  # A block's snapshot holds two caches, and the one with this name prefix comes last.
 
 
 class DeferringKv(RecurrentKv):
-    """A KV whose recurrent states may lag behind their sequences, by some deferred updates (`updates.py`).
+    """A KV cache that can defer updates to its recurrent states (`updates.py`).
 
-    Only if it ``defers`` may a pass be `Pass.undoable`. That needs known operators, and a layer with attention: the library
-    would else insist on the position at which its last pass has ended.
+    `Pass.undoable` may be used only if ``defers`` is true. That requires supported operators and at least one attention
+    layer, because llama.cpp would otherwise demand that each pass continue exactly where the last one ended.
     """
 
     skips_layers = True
@@ -46,11 +46,11 @@ class DeferringKv(RecurrentKv):
         return sum(updates.nbytes for updates in self._updates.by_sequence.values())
 
     def deferred(self, sequence: int | None) -> Updates | None:
-        """Return the updates that a sequence has beside its state. It can be cut at any of their positions."""
+        """Return a sequence's deferred updates. The sequence can be rolled back to any of their positions."""
         return None if sequence is None else self._updates.by_sequence.get(sequence)
 
     def undo(self, sequence: int, start: int) -> None:
-        """Drop a sequence's tokens from ``start`` on, which is among those that are `deferred`."""
+        """Drop a sequence's tokens from ``start`` on. ``start`` must be within its `deferred` updates."""
         updates = self._updates.by_sequence[sequence]
         self._updates.by_sequence[sequence] = updates.between(updates.start, start).copy()
         self.pool.undo(sequence, start)

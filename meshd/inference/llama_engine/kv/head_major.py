@@ -1,12 +1,12 @@
-"""A head-major KV cache: each head's keys, and its values, lie in one piece of memory.
+"""A head-major KV cache, in which each head's keys (and values) are contiguous in memory.
 
-llama.cpp stores all heads of a token together. Its flash attention on the processor reads one head through all tokens, so it
-takes a few bytes from every page and waits for the memory each time. With the heads apart, the same kernel reads straight
-ahead. That is two to four times as fast, and changes no bit.
+llama.cpp stores all heads of a token together. Its CPU flash attention reads one head across all tokens, so it takes a
+few bytes from each page and stalls on memory every time. With a head-major layout the same kernel reads sequentially,
+which is two to four times as fast and gives bit-identical results.
 
-Only strides change. The nodes that write and read the cache get other ones (`HeadMajorCache.rewrite`). When the library saves or
-restores a state, it copies whole tokens through functions of the cache's buffer, and these are replaced by ones that transpose.
-So a saved state has the library's own format.
+Only the strides of the nodes that access the cache change (`HeadMajorCache.rewrite`). llama.cpp saves and restores
+state through the copy functions of the cache's buffer. These are replaced with versions that transpose, so saved states
+keep llama.cpp's format.
 """
 
 from __future__ import annotations
@@ -24,8 +24,10 @@ from meshd.inference.llama_engine.devices import backend_call
 from meshd.inference.llama_engine.ggml import F16, Q8_0, VIEW_OPERATORS, Array, GgmlTensor, function, operator
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
-_COPY: Final = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)  # buffer, tensor, data, offset, size
-_COPY_MANY: Final = ctypes.CFUNCTYPE(None, *[_ADDRESS] * 5, _SIZE)  # the same as arrays, and their length
+# The arguments are the buffer, tensor, data, offset and size.
+_COPY: Final = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+# The batched version takes the buffer, arrays of the other four arguments, and the array length.
+_COPY_MANY: Final = ctypes.CFUNCTYPE(None, *[_ADDRESS] * 5, _SIZE)
 
 
 class _Buffer(ctypes.Structure):
@@ -44,7 +46,7 @@ class _Buffer(ctypes.Structure):
 
 @functools.cache
 def buffers_are_known() -> bool:
-    """Whether this build's buffers are `_Buffer`s, with no other ways to copy than those that are replaced."""
+    """Whether this build's buffer struct matches `_Buffer` and has no copy functions that would bypass the hooks."""
     kind = backend_call("cpu_buffer_type", _ADDRESS)
     address = function("backend_buft_alloc_buffer", _ADDRESS, _ADDRESS, _SIZE)(kind, 192)
     buffer = _Buffer.from_address(address)
@@ -54,16 +56,16 @@ def buffers_are_known() -> bool:
 
 
 class HeadMajorCache:
-    """Changes the empty KV caches of a context to the head-major layout.
+    """Converts the empty KV caches of a context to the head-major layout.
 
-    ``nodes`` is any of its graphs. Keep it until the context is freed.
-
-    A cache stays as it is unless flash attention is its only reader.
+    ``nodes`` is any graph of the context, and this object must outlive the context. A cache is converted only if flash
+    attention is its only reader.
     """
 
     def __init__(self, nodes: Sequence[GgmlTensor]) -> None:
         self._writes, self._attends = operator("SET_ROWS"), operator("FLASH_ATTN_EXT")
-        self._heads: dict[int, Array] = {}  # [cells, heads] of one head's bytes, by the address of the library's tensor
+        # This maps each cache tensor's address to a [cells, heads] view, whose elements are the bytes of one head.
+        self._heads: dict[int, Array] = {}
         self._hooks = {
             "set_tensor": _COPY(partial(_copy, self._heads, True)),
             "get_tensor": _COPY(partial(_copy, self._heads, False)),
@@ -79,7 +81,7 @@ class HeadMajorCache:
                 setattr(_Buffer.from_address(cache.buffer), name, ctypes.cast(hook, _ADDRESS))
 
     def _caches(self, nodes: Sequence[GgmlTensor]) -> dict[int, int]:
-        """The caches that can change their layout, each with its number of heads."""
+        """Return the head count of each cache that can be converted, keyed by address."""
         written = {node.view_src for node in nodes if node.op == self._writes and node.type in (F16, Q8_0)}
         views = {self._writes, *map(operator, VIEW_OPERATORS)}
         heads: dict[int, int] = {}
@@ -94,7 +96,7 @@ class HeadMajorCache:
         return {cache: count for cache, count in heads.items() if count > 1}
 
     def rewrite(self, node: GgmlTensor) -> GgmlTensor:
-        """The node with the strides of this layout, if it uses a cache."""
+        """Return ``node``, rewritten with head-major strides if it accesses a KV cache."""
         if node.op == self._attends:
             operands = {index: node.source(index) for index in (1, 2)}
             return node.with_sources({index: self._as_read(used) for index, used in operands.items()})
@@ -113,7 +115,7 @@ class HeadMajorCache:
 
 
 def _copy(caches: dict[int, Array], stores: bool, _buffer: int, tensor: int, data: int, offset: int, size: int) -> None:  # noqa: PLR0917  # the library's arguments
-    """Copy a part of a tensor to ``data``, or from there if the library ``stores`` it."""
+    """Copy part of a tensor to ``data``, or from ``data`` if ``stores`` is true."""
     if (cache := caches.get(GgmlTensor.from_address(tensor).view_src or tensor)) is None:
         own = GgmlTensor.from_address(tensor).data + offset
         target, source = (own, data) if stores else (data, own)
@@ -126,7 +128,7 @@ def _copy(caches: dict[int, Array], stores: bool, _buffer: int, tensor: int, dat
 def _copy_many(caches: dict[int, Array], stores: bool, buffer: int, *arguments: int) -> None:
     """Copy many ranges into or out of the KV caches in one call.
 
-    Sessions that decode together leave their tokens scattered, and each is a copy of its own.
+    Batched decode interleaves the cells of different sessions, so each token can be a separate range.
     """
     *arrays, count = arguments
     tensors, data, offsets, sizes = (

@@ -1,14 +1,14 @@
-"""The interface of a segment's KV cache: how its sequences are computed, shared, truncated and copied.
+"""The interface of a segment's KV cache, which computes, shares, truncates and replicates sequences.
 
-    PlainKv      plain.py      every token has a cell in the library's cache
-    WindowedKv   windowed.py   layers with a sliding window keep only that, in a cache of meshd's
-    RecurrentKv  recurrent.py  some layers keep one state for each sequence
-    DeferringKv  deferring.py  the same where meshd computes the graph; guesses leave that state as it is
-    SwappedKv    swapped.py    the library holds one sequence at a time
+    PlainKv      plain.py      Every token has a cell in llama.cpp's cache.
+    WindowedKv   windowed.py   Sliding-window layers keep only their window, in meshd's own cache.
+    RecurrentKv  recurrent.py  Some layers keep one recurrent state per sequence.
+    DeferringKv  deferring.py  meshd computes the graph, and draft tokens leave the recurrent state unchanged.
+    SwappedKv    swapped.py    llama.cpp holds one sequence at a time.
 
-`variants.py` chooses one, and with it the stage's budget (`memory.py`) and its kind of session (`states.py`). The number
-format is a choice of its own (`value_types.py`). The stage assigns the sequences' numbers, the same in all its segments.
-Single-threaded.
+`variants.py` chooses the implementation, along with the stage's budget (`memory.py`) and session class (`states.py`).
+The data type is chosen independently (`value_types.py`). The stage assigns sequence ids, which are the same in all its
+segments. All implementations are single-threaded.
 """
 
 from __future__ import annotations
@@ -23,24 +23,25 @@ from meshd.vocabulary import LayerRange
 
 
 class SegmentKv(Protocol):
-    """The KV cache of one slice. It owns the library's context, in which the cells lie, and so it runs the passes."""
+    """The KV cache of one slice. It owns the llama.cpp context that holds the cells, so it also runs the passes."""
 
-    skips_layers: ClassVar[bool]  # a pass may leave out the layers that its rows do not go through
-    pool: Pool  # the cells, whose number the stage's budget sets
+    skips_layers: ClassVar[bool]  # If true, a pass may skip the layers outside its range.
+    pool: Pool  # The stage's budget sets the size of this pool of KV cells.
 
     @property
     def deferred_bytes(self) -> int:
-        """The memory of the updates that wait beside recurrent states."""
+        """The size in bytes of the deferred recurrent state updates."""
         ...
 
     def fit_pass(self, rows: int, outputs: int) -> None:
-        """Make the context wide enough for a pass, which may move weights. Raises Busy."""
+        """Raise the context's batch size to fit a pass, which may move weights off a GPU. Raises Busy."""
         ...
 
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
-        """Compute a pass and append its rows to their sequences. The slice's last layer gives only the ``wanted`` ones.
+        """Compute a pass and append its rows to their sequences.
 
-        Raises Busy if no cells are left. After any error, `forget` the rows.
+        The slice's last layer outputs only the ``wanted`` rows. Raises Busy if no cells are left. After any error, the
+        caller must `forget` the rows.
         """
         ...
 
@@ -53,26 +54,26 @@ class SegmentKv(Protocol):
         ...
 
     def sizes(self, block: int) -> tuple[int, int]:
-        """Return a block's bytes in a copy: those of a position, and those of its recurrent state.
+        """Return a block's sizes for KV replication: the bytes per token and the bytes of recurrent state.
 
-        Raises EngineFailed if this KV cannot be copied. So do `read` and `write`.
+        Like `read` and `write`, this raises EngineFailed if the cache cannot be replicated.
         """
         ...
 
     def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
-        """Return the planes of positions ``[start, end)``, by block. A block that has dropped some of them has none."""
+        """Return the KV data of positions ``[start, end)`` by block, omitting blocks that have dropped any of them."""
         ...
 
     def snapshots(self, sequence: int, position: int, /) -> dict[int, Bytes]:
-        """Return a sequence's recurrent states by block. ``position`` is its end, or one to which it can be undone."""
+        """Return a sequence's recurrent states by block. ``position`` must be its end or a valid rollback position."""
         ...
 
     def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
-        """Append positions of a copy of ``layers`` to a sequence that will grow to ``end``. Raises Busy."""
+        """Append replicated KV data for ``layers`` to a sequence that will grow to ``end`` tokens. Raises Busy."""
         ...
 
     def use_threads(self, threads: int) -> None:
-        """Set the threads of this context and of later ones."""
+        """Set the thread count of the current context and of future ones."""
         ...
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The memory of a stage's sessions: what each is charged, and how far the pools of cells may grow. Single-threaded."""
+"""A stage's KV memory budget, which charges sessions and limits the KV pools. The module is single-threaded."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class _Logging(Protocol):
 
 
 class KvMemory:
-    """Keeps the pools of ``segments`` within ``kv_bytes``. Every token has a cell there, at ``cost``."""
+    """Keeps the KV pools of ``segments`` within ``kv_bytes``. Every token takes one cell, whose size ``cost`` gives."""
 
     def __init__(self, plan: StagePlan, segments: Segments, cost: TokenCost, kv_bytes: int) -> None:
         self.plan = plan
@@ -35,23 +35,26 @@ class KvMemory:
         self.kv_bytes = kv_bytes
         self.sequences = Sequences(range(GONE + 1, plan.sequences - 1), segments.forget)
         self._most_cells = plan.cells_in(kv_bytes, cost)
-        self._front_parts = weakref.WeakSet[_Logging]()  # the sessions with `extra_log_bytes`
-        self._log_cells = 0  # the cells whose memory their logs have
-        self._lent_cells = 0  # left to another engine
-        self._standby_cells = 0  # set aside for copies
+        # These sessions have a boundary log that is charged separately (see `extra_log_bytes`).
+        self._front_parts = weakref.WeakSet[_Logging]()
+        self._log_cells = 0  # Those boundary logs use the memory of this many cells.
+        self._lent_cells = 0  # The memory of this many cells is lent to another engine.
+        self._standby_cells = 0  # The memory of this many cells is reserved for replicated KV caches.
 
     def charge_for(self, tokens: int) -> int:
         """Return the bytes of the KV budget that a session of ``tokens`` is charged.
 
-        A session takes at least its share of the library's sequences, so the budget bounds their number too.
+        The minimum charge is the budget divided by the session limit, so the budget also bounds the number of llama.cpp
+        sequences in use.
         """
         longest = self.cost.of(self._most_cells - RESERVED_CELLS)
         return max(-(-self.cost.of(tokens) * self.kv_bytes // longest), self.kv_bytes // self.plan.sessions)
 
     def shared_bytes(self, tokens: int, more: int) -> int:
-        """Return the part of a session's charge that it shares with a copy of its first ``tokens`` that grows by ``more``.
+        """Return the charged bytes that a session shares with a fork of its first ``tokens``.
 
-        Each has its own boundary log, and the copy's sliding window moves on.
+        The fork will grow by ``more`` tokens. Boundary logs are not shared, nor is the part of the sliding window that
+        the fork moves past.
         """
         if not self.segments.first.kv.pool.shares_cells:
             return 0
@@ -61,9 +64,9 @@ class KvMemory:
         return max(0, common_bytes) * self.kv_bytes // cost.of(self._most_cells - RESERVED_CELLS)
 
     def extra_log_bytes(self, layers: LayerRange) -> int:
-        """Return the bytes per token of the boundary log of ``layers`` that a KV cell's cost leaves out.
+        """Return the boundary log bytes per token that a session on ``layers`` needs beyond a KV cell's cost.
 
-        They are left out where the stage ends the model, but ``layers`` end earlier.
+        This is non-zero only if the stage holds the model's last layer but the session stops before it.
         """
         plan = self.plan
         return plan.row_bytes if layers.end < plan.layers.end == plan.num_layers else 0
@@ -81,14 +84,17 @@ class KvMemory:
 
     @property
     def checkpoint_bytes(self) -> int:
-        """The bytes of the earlier sliding windows that sessions keep. None is charged for them."""
+        """The size in bytes of the sliding-window checkpoints, which are not charged to any session."""
         return 0
 
     def drop_checkpoints(self, *, marks: bool) -> None:
-        """Free those windows: all that are at no mark, and with ``marks`` some that are (`WindowCache.drop_marks`)."""
+        """Free the sliding-window checkpoints that are not at a cache breakpoint.
+
+        If ``marks`` is true, also free some that are (`WindowCache.drop_marks`).
+        """
 
     def windows(self, _layers: LayerRange, /) -> dict[int, int]:
-        """The layers that keep only a sliding window, each with its span."""
+        """Return the window size of each layer that keeps only a sliding window."""
         return {}
 
     def resize(self, kv_bytes: int) -> None:
@@ -110,9 +116,9 @@ class KvMemory:
         self._limit_pools()
 
     def make_space_for_logs(self) -> None:
-        """Take the memory of the boundary logs from the pools.
+        """Shrink the KV pools' budget by the memory that boundary logs use.
 
-        Charging a log to its session frees no memory, because a pool keeps that of ended sessions.
+        Charging a log to its session is not enough, because a pool keeps the memory of finished sessions.
         """
         cells = GRAIN * -(-self._logs_bytes // (GRAIN * self.cost.lasting_bytes))
         if cells != self._log_cells:
@@ -121,18 +127,18 @@ class KvMemory:
             self.keep_limit()
 
     def make_space(self, rows: int) -> None:
-        """Prepare the KV cache for ``rows`` more tokens. A pool needs no notice: it grows when it is full."""
+        """Prepare the KV cache for ``rows`` more tokens. This does nothing here, because a pool grows on demand."""
 
     def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
-        """Make space in the KV pools for a session of ``tokens``, plus a quarter.
+        """Make space in the KV pools for a session of ``tokens``, plus 25 % headroom.
 
-        Growing later stalls the answer: 0.5 s at 4,096 cells (SmolLM2).
+        Growing later would stall decode, by 0.5 s at 4,096 cells with SmolLM2.
         """
         for segment in self.segments.of(layers):
             segment.kv.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
 
     def keep_limit(self) -> None:
-        """Shrink pools that date from a larger budget, as soon as their sessions fit."""
+        """Shrink the pools that exceed a reduced budget, if their sessions now fit in it."""
         self._shrink_above(self._most_cells - self._log_cells)
 
     def shrink_to_limit(self) -> None:
@@ -142,7 +148,7 @@ class KvMemory:
 
     def _shrink_above(self, cells: int) -> None:
         if any(segment.kv.pool.cells > cells for segment in self.segments):
-            with suppress(Busy):  # tried again at the next rest
+            with suppress(Busy):  # Shrinking is retried when the stage is next idle.
                 self.shrink()
 
     def shrink(self) -> None:
@@ -170,8 +176,8 @@ class KvMemory:
 class WindowMemory(KvMemory):
     """The KV memory budget of a stage with sliding-window layers (`WindowedKv`).
 
-    Layers with a sliding ``window`` keep their tokens in ``cache``, which shares the budget with the pool. Such layers are
-    never cut into segments.
+    Those layers store their tokens in ``cache``, which shares the budget with the KV pool. Such a stage always has a
+    single segment.
     """
 
     def __init__(
@@ -192,7 +198,7 @@ class WindowMemory(KvMemory):
     def checkpoint_bytes(self) -> int:
         self.sequences.tidy()
         slots = self.cache.slots_before(self.cost.kept)
-        rounding_bytes = GRAIN * self.cost.lasting_bytes  # of the pool beside them
+        rounding_bytes = GRAIN * self.cost.lasting_bytes  # This allows for the KV pool's size being rounded up.
         return slots * self.cost.window_bytes + rounding_bytes if slots else 0
 
     def drop_checkpoints(self, *, marks: bool) -> None:
@@ -212,7 +218,7 @@ class WindowMemory(KvMemory):
         super().reserve(layers, tokens, have)
 
     def limit(self, limit_bytes: int, _standby_bytes: int, /) -> None:
-        """Set nothing aside for copies, because the window cache takes memory only as far as it is used."""
+        """Apply the limit without reserving space for KV replication, because the window cache allocates on demand."""
         self._limit_bytes = limit_bytes
         super().limit(limit_bytes, 0)
 

@@ -1,4 +1,4 @@
-"""The plain `SegmentKv`, on which the other kinds build."""
+"""The basic `SegmentKv`, which the other implementations extend."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from meshd.vocabulary import LayerRange
 
 
 class PlainKv(SegmentKv):
-    """A KV in which every token has a cell of one pool, in the library's own cache. Raises MemoryError."""
+    """A KV cache in which every token has a cell in llama.cpp's own unified cache. Raises MemoryError."""
 
     skips_layers = True
 
@@ -43,7 +43,7 @@ class PlainKv(SegmentKv):
         self._threads = settings.threads
         self._most_rows = weights.pass_rows
         self._most_outputs = weights.most_outputs
-        self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
+        self._passing = settings.sequences - 1  # KV data is imported and exported through this scratch sequence.
         shape = PoolShape(
             cell_bytes=self._cell_bytes(blocks.layout.blocks),
             passing=self._passing,
@@ -77,7 +77,7 @@ class PlainKv(SegmentKv):
             if out is None:
                 self.pool.make_space(len(rows))
                 out = self.pool.context.run(self._select(what), part, rows, wanted)
-        finally:  # a pass that failed may have left its cells, which `forget` must know
+        finally:  # Even a failed pass may have allocated cells, which `forget` must be able to free.
             self.pool.added(what.sequences)
         if out is None:
             raise Busy("full: no memory for the KV cache of more tokens")
@@ -102,7 +102,7 @@ class PlainKv(SegmentKv):
     def _new_context(self, cells: int) -> Context:
         return self._weights.new_context(cells, self._context_maker(cells))
 
-    # --- what differs between the kinds -------------------------------------------------------------------------------
+    # --- Hooks that subclasses override ---
 
     def _new_pool(self, shape: PoolShape) -> Pool:
         return Pool(self._new_context, shape, self._settings.most_cells, self._settings.folder)
@@ -122,7 +122,7 @@ class PlainKv(SegmentKv):
         )
 
     def _rules(self, what: Pass, _graph: Mapping[int, GgmlTensor], /) -> list[NodeRule]:
-        """Return new rules for the program of a pass."""
+        """Create the node rules with which a pass is compiled."""
         return [*self._weights.rules(what), self._attention_rule()]
 
     def _attention_rule(self) -> NodeRule:
@@ -130,18 +130,18 @@ class PlainKv(SegmentKv):
         return CellLists(lacks_cell_list)
 
     def _select(self, what: Pass) -> Pass:
-        """Bring a pass's sequences into the context, and return it with the numbers that they have there."""
+        """Load a pass's sequences into the context, and return the pass with the context's sequence ids."""
         return what
 
     def _saved_caches(self) -> list[set[int]]:
-        """Return the layers of each cache in a sequence that the library has saved: the full ones, then the windowed."""
+        """Return the layers of each cache in a serialised sequence: full attention first, then sliding window."""
         attending = set(attention_layers(self._settings.metadata))
         windowed = set(windowed_layers(self._settings.metadata))
         if windowed:
             return [attending - windowed, windowed]
         return [attending] if attending else []
 
-    # --- copies -------------------------------------------------------------------------------------------------------
+    # --- KV replication ---
 
     def sizes(self, block: int) -> tuple[int, int]:
         return self._format.widths.get(block, 0), self._format.snapshot_bytes.get(block, 0)
@@ -169,14 +169,14 @@ class PlainKv(SegmentKv):
     def _read_pool(self, sequence: int, start: int, end: int) -> dict[int, Array]:
         form = self._format
         self.pool.context.share(sequence, self._passing, start, end)
-        self.pool.context.share(GONE, self._passing, 0, 0)  # leaves the recurrent state behind
+        self.pool.context.share(GONE, self._passing, 0, 0)  # This excludes the recurrent state from the export.
         data = self.pool.context.read_sequence(self._passing)
         self.pool.context.forget(self._passing)
         if (found := form.split(data, start, end - start)) is not None:
             return found
         if end - start == 1:
             raise EngineFailed(f"llama.cpp has no keys for position {start}")
-        # The library leaves out what lies beyond a sliding window, counted from the last position that it is asked for.
+        # llama.cpp omits tokens outside the sliding window of the last requested position, so read in halves.
         middle = (start + end) // 2
         early = self._read_pool(sequence, start, middle)
         late = self._read_pool(sequence, middle, end)
@@ -184,13 +184,13 @@ class PlainKv(SegmentKv):
 
     @cached_property
     def _format(self) -> SequenceFormat:
-        """The form in which the library saves a sequence of this slice. Raises EngineFailed for an unknown one."""
+        """The format in which llama.cpp serialises a sequence of this slice. Raises EngineFailed if it is unknown."""
         caches = [self._blocks.like(layers) for layers in self._saved_caches()]
         states = self._blocks.like(recurrent_layers(self._settings.metadata))
         return SequenceFormat(self._sample(), self._passing, caches, states)
 
     def _sample(self) -> bytes:
-        """Return a saved sequence of one token, which has gone through as few layers as possible."""
+        """Return a serialised one-token sequence, computing as few layers as possible to produce it."""
         layers = self._blocks.layers
         division = division_of(self._settings.metadata)
         end = layers.end if division else layers.start + 1

@@ -1,11 +1,12 @@
-"""The pool of KV cache cells that the sessions of one segment share: its size, and the order of its cells.
+"""The pool of KV cache cells that a segment's sessions share, with its resizing and compaction.
 
-Attention sums in cell order, so the cells of dropped tokens stay occupied. Otherwise a session's next token could land before its
-earlier ones and change the last bits of all later rows. A full pool is compacted in order, and enlarged if that frees too little.
+Attention sums in cell order, so the cells of dropped tokens are not reused at once. Otherwise a session's next token
+could be placed before its earlier ones, which would change the rounding of all later results. A full pool is compacted
+in order, and enlarged if that frees too little.
 
-A pool is resident from the moment it exists, so there is never a second one, nor a whole copy in memory. Compaction moves a few
-megabytes at a time within the pool. Resizing passes the cells through a temporary file, or through memory if the disk takes
-none. Single-threaded.
+A pool is fully resident once created, so two pools never coexist. Compaction moves a few megabytes at a time within the
+pool. Resizing spools the cells to a temporary file, and uses memory only if the file cannot be written. The module is
+single-threaded.
 """
 
 from __future__ import annotations
@@ -31,27 +32,28 @@ from meshd.inference.llama_engine.library import Context
 from meshd.system import device
 from meshd.vocabulary import MB
 
-GONE: Final = 0  # the sequence that has the cells of dropped tokens, and never a recurrent state
+GONE: Final = 0  # This reserved sequence holds the cells of dropped tokens. It never has a recurrent state.
 FIRST_CELLS: Final = 2048
-PASS_ROWS: Final = 64  # most rows and logits per pass; matches the library's attention tiles
-GRAIN: Final = 256  # the library rounds a pool up to this
+PASS_ROWS: Final = 64  # This default limit on the rows and logits per pass matches llama.cpp's attention tile size.
+GRAIN: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
 ANY_CELLS: Final = 1 << 30
-_CROWDED: Final = 0.75  # a pool grows when more of it than this is needed
-_NEARLY: Final = 0.8  # of the budget: a larger pool leaves copies too little
-_GROWTH: Final = 1.5  # cells of a resized pool for each one that is needed
-_WINDOW_BYTES: Final = 8 * MB  # moved at once
-_SPOOL_BYTES: Final = 16 * MB  # of a pool that is resized; the rest waits on disk
+_CROWDED: Final = 0.75  # A pool grows when more than this fraction of it is needed.
+_NEARLY: Final = 0.8  # A pool above this fraction of the budget leaves too little for replicated KV caches.
+_GROWTH: Final = 1.5  # A resized pool gets this many times the cells that it needs.
+_WINDOW_BYTES: Final = 8 * MB  # Compaction and resizing move about this many bytes at a time.
+_SPOOL_BYTES: Final = 16 * MB  # A resize buffers up to this many bytes in memory before spilling to disk.
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class PoolShape:
-    """The facts by which a pool sizes and moves its cells.
+    """The parameters that control how a pool sizes and moves its cells.
 
-    ``passing`` is a sequence that no session has. ``attention_span`` is the sliding window, 0 for none. ``before_growth``
-    lets others give up memory; `Pool.cells` is already the new size when it is called. A pool grows beyond ``fitting_cells``
-    only if its tokens need that, since it then moves weights off a GPU. It begins with at most ``first_cells``.
+    ``passing`` is a scratch sequence that no session uses. ``attention_span`` is the sliding window size, or 0.
+    ``before_growth`` lets other caches release memory, and is called after `Pool.cells` has been set to the new size.
+    Growing beyond ``fitting_cells`` pushes weights off a GPU, so the pool does that only when it must. ``first_cells``
+    caps the initial size.
     """
 
     cell_bytes: int
@@ -79,14 +81,13 @@ class _Move:
 
 
 class Pool:
-    """The cells of one context, which it compacts and resizes.
+    """Manages the KV cells of one llama.cpp context, compacting and resizing them as needed.
 
-    ``new_context`` makes a context of so many cells. ``folder`` takes the temporary file.
-
-    The pool never grows beyond ``most_cells``, and beyond ``soft_limit`` cells only if its tokens need that.
+    ``new_context`` creates a context with a given number of cells, and temporary files go in ``folder``. The pool never
+    exceeds ``most_cells``, and exceeds ``soft_limit`` only if its tokens would not fit otherwise.
     """
 
-    shares_cells: ClassVar[bool] = True  # between sequences with a common beginning
+    shares_cells: ClassVar[bool] = True  # If true, sequences with a common prefix share their cells.
 
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
         self._new_context, self._shape, self._folder = new_context, shape, folder
@@ -94,13 +95,13 @@ class Pool:
         self.soft_limit = ANY_CELLS
         self.cells = self._fewest
         self.context = new_context(self.cells)
-        # Each cell has a serial number, which rises with its place in the pool. The library may reorder the rows of one pass, so
-        # a pass has a block of `PASS_ROWS` numbers to itself, and a block is always moved as a whole.
-        self._serials: dict[int, array[int]] = {}  # by sequence and position
-        self._checkpoints: set[int] = set()  # sequences with a recurrent state and no cells
+        # Each cell has a serial number that increases with its index in the pool. llama.cpp may reorder the rows of a
+        # pass, so each pass gets its own block of `PASS_ROWS` numbers, and a block always moves as a whole.
+        self._serials: dict[int, array[int]] = {}  # The numbers are indexed by sequence, then position.
+        self._checkpoints: set[int] = set()  # These sequences have a recurrent state but no cells.
         self._next = 0
         self._first_dropped: int | None = None
-        self.used = 0  # cells, at most
+        self.used = 0  # This is an upper bound on the number of occupied cells.
 
     @property
     def live(self) -> int:
@@ -108,14 +109,14 @@ class Pool:
         return len(self._live())
 
     def added(self, sequences: Sequence[int]) -> None:
-        """Note that the library has appended a token to each of ``sequences``, which may repeat."""
+        """Record that llama.cpp has appended one token per entry of ``sequences``, which may contain duplicates."""
         for serial, sequence in enumerate(sequences, self._next):
             self._serials.setdefault(sequence, array("q")).append(serial)
         self._next += len(sequences) + -len(sequences) % PASS_ROWS
         self.used += len(sequences)
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
-        """Begin a sequence with the first ``tokens`` of another. Nothing is copied, and each may end before the other."""
+        """Start ``sequence`` by sharing the first ``tokens`` cells of ``source``. Either may be freed first."""
         if source in self._serials:
             self.context.share(source, sequence, 0, tokens)
             self._serials[sequence] = self._serials[source][:tokens]
@@ -137,7 +138,8 @@ class Pool:
             self._checkpoints.remove(sequence)
             self.context.forget(sequence)
         if len(serials) > start:
-            if self._shape.recurrent:  # the library cuts no sequence that has such a state
+            # Detach the recurrent state first, because llama.cpp cannot truncate a sequence that has one.
+            if self._shape.recurrent:
                 self.context.share(GONE, sequence, 0, 0)
             self.context.share(sequence, GONE, start)
             self.context.forget(sequence, start)
@@ -156,7 +158,7 @@ class Pool:
         self.context.forget(passing)
 
     def expect(self, rows: int) -> None:
-        """Compact or enlarge the pool now if ``rows`` more would not fit, and if that helps for a while."""
+        """Compact or grow the pool in advance if ``rows`` more would not fit, unless it would soon be full again."""
         most = self._limit()
         if self.used + rows > self.cells and (self.cells < most or self.live + rows <= _CROWDED * most):
             self.make_space(min(rows, most - self.live))
@@ -188,7 +190,7 @@ class Pool:
         self._resize(self.snug_cells)
 
     def shrink(self) -> None:
-        """Give memory back if the pool takes most of the budget, or more, and sessions need much less. Raises Busy."""
+        """Shrink the pool if it uses most of the budget or more, and its sessions need much less. Raises Busy."""
         most = self.most_cells
         if 2 * self.cells > self._limit() and (needed := self.live) <= most:
             cells = max(self._fewest, self._size_for(needed))
@@ -206,7 +208,7 @@ class Pool:
         return min(cells + -cells % GRAIN, self._limit(needed))
 
     def _grown_size(self, needed: int) -> int:
-        """Return the size of an enlarged pool. It about doubles, and leaves no small last step before its limit."""
+        """Return the pool's next size: about double, or the limit if doubling would come close to it."""
         limit = self._limit(needed)
         doubled = 2 * min(self.cells, needed)
         cells = max(self._size_for(needed), doubled + -doubled % GRAIN)
@@ -218,7 +220,7 @@ class Pool:
         return min(limit, fitting) if needed <= fitting else limit
 
     def _live(self) -> list[int]:
-        """The serial numbers of the cells that some sequence has, in order."""
+        """Return the sorted serial numbers of the cells that belong to a sequence."""
         return list(np.unique(np.concatenate([array("q"), *self._serials.values()])).tolist())
 
     def _compact(self) -> None:
@@ -271,19 +273,19 @@ class Pool:
         self.context.close()
         try:
             self.context = self._new_context(self.cells)
-        except MemoryError:  # the step that needs more cells is refused
+        except MemoryError:  # Restore the old size. The step that needs more cells will be rejected.
             self.cells = former_cells
             self.context = self._new_context(former_cells)
 
     def _fits_in_memory(self, former_cells: int) -> bool:
-        """Whether the device has space for a copy of the live cells, beside the larger of the two pools."""
+        """Whether free memory can hold a copy of the live cells in addition to the larger of the old and new pools."""
         more_cells = self.live + max(self.cells - former_cells, 0)
         return more_cells * self._shape.cell_bytes <= device.memory().free
 
     def _save(self, spool: IO[bytes]) -> tuple[dict[int, int], list[list[int]]]:
-        """Write all sequences and rewind. Returns the sizes of their recurrent states, and of the pieces of each move."""
+        """Write all sequences to ``spool`` and rewind it. Returns the sizes of the recurrent states and of each move's chunks."""
         context, passing, states = self.context, self._shape.passing, {}
-        self._compact()  # first, because the pool stays in use if the disk is full
+        self._compact()  # Compact first, because this pool stays in use if the disk is full.
         for sequence in (*self._serials, *self._checkpoints) if self._shape.recurrent else ():
             context.share(sequence, passing, 0, 0)
             data = context.read_sequence(passing).tobytes()
@@ -301,19 +303,20 @@ class Pool:
     def _plan(self, first: int) -> list[list[_Move]]:
         """Plan the moves that compact the live KV cells from serial number ``first`` on.
 
-        The caller must make them: `_write` numbers them anew.
+        The caller must carry out the moves with `_write`, which assigns the new serial numbers.
         """
         live = self._live()
         self._first_dropped, self.used = None, len(live)
         return _windows(self._serials, live[bisect_left(live, first - first % PASS_ROWS) :], self._window_cells)
 
-    # `Context.share` also hands on a recurrent state, or the lack of one, even with no cells. These three leave it where it is.
+    # `Context.share` always overwrites the target's recurrent state with the source's, even if the source has none or
+    # the range is empty. The next three methods take care to preserve each sequence's state.
 
     def _read(self, move: _Move) -> Iterator[bytes]:
-        """Yield the saved cells of a move, in pieces.
+        """Yield the serialised cells of a move, in chunks.
 
-        The library leaves out what lies beyond a sliding window, so no piece is longer. Llama 4's windows begin at
-        multiples of their length, so no piece crosses one.
+        No chunk is longer than the sliding window, because llama.cpp omits tokens outside it. Chunks are also aligned,
+        because Llama 4's attention windows start at multiples of their length.
         """
         context, passing = self.context, self._shape.passing
         step = min(self._shape.attention_span or GRAIN, GRAIN)
@@ -357,7 +360,7 @@ class Pool:
 
 
 def _close(spool: IO[bytes]) -> None:
-    """Close a temporary file, and ignore its errors. On a full disk, closing fails as the last write did."""
+    """Close a temporary file and ignore errors. On a full disk, the final flush fails too."""
     with contextlib.suppress(OSError):
         spool.close()
 
@@ -383,5 +386,5 @@ def _windows(serials: Mapping[int, array[int]], moved: Sequence[int], size: int)
 
 
 def _common(one: array[int], other: array[int], start: int, end: int) -> int:
-    """Return the first position in ``[start, end]`` at which two sequences stop sharing cells. They never meet again."""
+    """Return the first position in ``[start, end]`` at which two sequences diverge. Only prefixes are ever shared."""
     return bisect_left(range(end), True, start, key=lambda position: one[position] != other[position])

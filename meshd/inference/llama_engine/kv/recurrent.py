@@ -10,9 +10,10 @@ from meshd.inference.worker.copying_stage import Bytes
 
 
 class RecurrentKv(PlainKv):
-    """A KV that has a recurrent state for each sequence, beside the cells of the layers with attention."""
+    """A KV cache with one recurrent state per sequence, in addition to the cells of the attention layers."""
 
-    skips_layers = False  # each recurrent layer moves the states of other sessions when their order changes
+    # Every recurrent layer must run, because it also moves other sessions' states when their order changes.
+    skips_layers = False
 
     def snapshots(self, sequence: int, _position: int, /) -> dict[int, Bytes]:
         form = self._format

@@ -1,14 +1,17 @@
-"""Translates between llama.cpp's serialised sequence state and the planes and snapshots of a copy (`copy_store`).
+"""Converts between llama.cpp's serialised sequence state and the KV replication format (`copy_store`).
 
-The library trusts what it reads: one wrong byte can make it answer wrongly or hang. So it never gets a peer's bytes as they came.
-Every count, type and position is taken from a sample that this process serialised itself, and only values are filled in.
+In the replication format, a *plane* is one layer's keys and values, and a *snapshot* is its recurrent state.
 
-The library writes a prefix, then a section for each attention cache (full, then windowed), then the recurrent state:
+llama.cpp does not validate saved state, and one wrong byte can cause wrong output or a hang. A peer's bytes are
+therefore never passed to it directly. Every count, type and position comes from a sample that this process serialised
+itself, and only the tensor values come from the peer.
+
+llama.cpp writes a prefix, a section for each attention cache (full, then sliding window), and the recurrent state:
 
     attention   streams, cells, a record for each cell, 4 numbers, each layer's keys, each layer's values
     recurrent   cells, position, 3 numbers, each layer's convolution state, each layer's linear state
 
-Each tensor follows 12 bytes that give its type and row size.
+Each tensor has a 12-byte header with its type and row size.
 """
 
 from __future__ import annotations
@@ -24,7 +27,8 @@ from meshd.errors import EngineFailed
 from meshd.inference.worker.copying_stage import Bytes
 from meshd.inference.worker.stage import Array
 
-SAMPLE_POSITION: Final = 2  # differs from every other number in a cell's record
+# The sample token's position is recognisable because it differs from every other number in a cell's record.
+SAMPLE_POSITION: Final = 2
 _PREFIX_BYTES: Final = 8
 _HEAD_BYTES: Final = 12
 _HALF: Final = np.dtype("<u2")
@@ -34,9 +38,9 @@ _HALF: Final = np.dtype("<u2")
 class _Tensor:
     block: int
     head: bytes
-    at: int  # where it lies in a row of the block's plane, or in its snapshot
+    at: int  # This is the byte offset within one token of the block's KV data, or within its recurrent snapshot.
     size: int
-    transposed: bool = False  # values, on a GPU without flash attention
+    transposed: bool = False  # The V cache is transposed on a GPU without flash attention.
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,14 +79,14 @@ class SequenceFormat:
 
     def _cache(self, blocks: Sequence[int], sequence: int) -> _Cache:
         counts, cell = struct.unpack("<2I", self._take(8)), list[int]()
-        while sequence not in cell:  # a record ends with the sequence
+        while sequence not in cell:  # A cell's record ends with the sequence id.
             cell += struct.unpack("<i", self._take(4))
         numbers = self._take(16)
         transposed, count, _, _ = struct.unpack("<4I", numbers)
         if (counts, cell[0], count) != ((1, 1), SAMPLE_POSITION, len(blocks)):
             raise ValueError(count)
         tensors = [self._tensor(block, self.widths) for block in blocks]
-        if self._at < len(self._sample):  # latent attention has no values
+        if self._at < len(self._sample):  # Latent attention (MLA) has no V cache.
             tensors += [self._tensor(block, self.widths, transposed=bool(transposed)) for block in blocks]
         return _Cache(np.array(cell, "<i4"), numbers, tensors)
 
@@ -95,7 +99,7 @@ class SequenceFormat:
         return _Tensor(block, head, at, size, transposed)
 
     def split(self, data: Array, start: int, n: int) -> dict[int, Array] | None:
-        """The planes in ``data``, by block. None if it lacks positions: they have left a sliding window."""
+        """Return each block's keys and values from ``data``, or None if a sliding window has dropped some positions."""
         planes: dict[int, Array] = {block: np.empty((n, width), np.uint8) for block, width in self.widths.items()}
         at = _PREFIX_BYTES
         for cache in self._caches:
@@ -114,14 +118,16 @@ class SequenceFormat:
         return planes
 
     def snapshots(self, data: Array) -> dict[int, Bytes]:
-        """The recurrent states with which ``data`` ends, by block. They are put together within ``data``, because fresh memory
-        costs more than the copying."""
+        """Return the recurrent states at the end of ``data``, by block.
+
+        They are assembled in place, because allocating new memory costs more than the copy.
+        """
         parts: dict[int, list[Array]] = {block: [] for block in self.snapshot_bytes}
         at = len(data) - sum(_HEAD_BYTES + tensor.size for tensor in self._states)
         for tensor in self._states:
             at += _HEAD_BYTES + tensor.size
             parts[tensor.block].append(data[at - tensor.size : at])
-        # Only the last tensor of each block is large. It moves towards the front, over the small ones.
+        # Only each block's last tensor is large. The small ones are copied out, because moving it overwrites them.
         parts = {block: [*map(np.copy, tensors[:-1]), tensors[-1]] for block, tensors in parts.items()}
         found, at = dict[int, Bytes](), 0
         for block, tensors in parts.items():
@@ -131,7 +137,7 @@ class SequenceFormat:
         return found
 
     def join(self, start: int, n: int, planes: Mapping[int, Bytes], snapshots: Mapping[int, bytes]) -> bytes:
-        """The inverse of `split` and `snapshots`. Blocks that are not given are filled with zeros."""
+        """Serialise a sequence for llama.cpp, reversing `split` and `snapshots`. Missing blocks are filled with zeros."""
         parts = [self._prefix]
         for cache in self._caches:
             cells = np.where(

@@ -1,11 +1,13 @@
-"""One session's cache in a stage (`worker.state.State`). The three kinds differ in where a session can go back to.
+"""The cached state of one session in a stage (`worker.state.State`).
 
-* `LlamaState`: plain keys and values can be cut at any position.
-* `SlidingWindowState`: a window has dropped its old tokens, except at a few checkpoints.
-* `RecurrentState`: a recurrent state exists only at the session's end and at its checkpoints. A `DeferringState` takes guesses
-  back for nothing, and a `RedoingState` by computing the right ones again.
+The classes differ in which positions a session can roll back to:
 
-`checkpoints.py` decides where those are taken. Single-threaded.
+* `LlamaState` has a plain KV cache, which can be truncated at any position.
+* `SlidingWindowState` drops the tokens outside its window, except at a few checkpoints.
+* `RecurrentState` has a state only at the session's end and at its checkpoints. After a rejected draft token,
+  `DeferringState` rolls back for free, while `RedoingState` recomputes the accepted tokens.
+
+`checkpoints.py` decides where checkpoints are taken. The module is single-threaded.
 """
 
 from __future__ import annotations
@@ -33,18 +35,20 @@ from meshd.vocabulary import LayerRange
 
 
 class LlamaState:
-    """One session on some of the held layers: its sequence in the library, and the rows that it sent downstream."""
+    """A session on a range of the stage's layers: its llama.cpp sequence and the hidden states it sent downstream."""
 
-    defers = False  # the recurrent updates of its guesses (`Pass.undoable`)
-    redoes = False  # after a rejected draft token, it recomputes the accepted ones
+    defers = False  # If true, recurrent updates for draft tokens are deferred (`Pass.undoable`).
+    redoes = False  # If true, the accepted draft tokens are recomputed after a rejection.
 
     def __init__(self, memory: KvMemory, layers: LayerRange) -> None:
         self.layers = layers
         self.have = 0
         self.sequence: int | None = None
-        self.overshot = False  # the library's state is beyond ``have``; only a `RedoingState` can be
-        self.log_from = 0  # a copy may come without the log of earlier positions
-        self.checkpoints: list[StateCheckpoint] = []  # `Sequences` asks every session for these two
+        self.overshot = False  # If true, llama.cpp's state is ahead of ``have``. This happens only in a `RedoingState`.
+        # The boundary log starts at this position, because a replicated session may arrive without its earlier part.
+        self.log_from = 0
+        # `Sequences` requires this attribute and the next on every session.
+        self.checkpoints: list[StateCheckpoint] = []
         self.guesses_from: int | None = None
         self._memory = memory
         self._wanted = 0
@@ -53,14 +57,15 @@ class LlamaState:
             memory.count_log(self)
 
     def own_sequence(self) -> int:
-        """The session's sequence number, assigned with its first rows. Raises Busy."""
+        """Return the session's sequence id, allocating one on first use. Raises Busy."""
         if self.sequence is None:
             self.sequence = self._memory.sequences.assign(self)
         return self.sequence
 
     def reserve(self, tokens: int) -> None:
         self._wanted = max(self._wanted, tokens)
-        if self.layers.start > self._memory.plan.layers.start:  # noted here, because stateless calls reserve nothing
+        # The entry layer is recorded here so that stateless calls, which never reserve, do not affect it.
+        if self.layers.start > self._memory.plan.layers.start:
             self._memory.segments.entered = self.layers.start
 
     def bytes_for(self, tokens: int) -> int:
@@ -81,7 +86,10 @@ class LlamaState:
             self.cut_back(n)
 
     def cut_back(self, n: int) -> None:
-        """Drop positions from ``n`` on, including those of a failed step. More go if the session cannot go on from there."""
+        """Drop the positions from ``n`` on, including those of a failed step.
+
+        If the session cannot resume at ``n``, it rolls back further.
+        """
         if self.sequence is not None:
             self._cut(self.sequence, n)
 
@@ -91,24 +99,24 @@ class LlamaState:
         if source._log is not None:
             self._log = source._log[: self.have].copy()
 
-    # --- what differs between the kinds -------------------------------------------------------------------------------
+    # --- Hooks that subclasses override ---
 
     def reach(self, end: int) -> int:
-        """The last position up to ``end`` from which the session can go on."""
+        """Return the last position up to ``end`` from which the session can resume."""
         return min(end, self.have)
 
     def before_pass(self, item: Item, *, alone: bool) -> None:
-        """Save any checkpoint that the session needs to roll back to ``item``. ``alone``: no other session is in the pass."""
+        """Take any checkpoint that is due before ``item``. ``alone`` is true if no other session is in the pass."""
 
     def piece_end(self, _part: LayerRange, _start: int, end: int, /) -> int:
-        """Return the position, at most ``end``, at which an exported piece of the session's KV must end."""
+        """Return the position, at most ``end``, at which an exported chunk of the KV cache must end."""
         return end
 
     def before_piece(self) -> None:
-        """Get ready for a piece of a copy to be appended."""
+        """Prepare to append a chunk of a replicated KV cache."""
 
     def restored(self, end: int) -> None:
-        """Note that the pieces of a copy have come, up to ``end``. Raises Busy if the session cannot go on from there."""
+        """Finish importing a replicated KV cache of ``end`` tokens. Raises Busy if the session cannot resume there."""
         self.have = end
 
     def _cut(self, sequence: int, n: int) -> None:
@@ -126,14 +134,14 @@ class LlamaState:
             for segment in self._memory.segments:
                 segment.kv.share(source.sequence, sequence, tokens)
 
-    # --- the boundary log ---------------------------------------------------------------------------------------------
+    # --- Boundary log: the hidden states sent to the next stage ---
 
     @property
     def log_bytes(self) -> int:
         return 0 if self._log is None else int(self._log.nbytes)
 
     def boundary(self, start: int, end: int) -> Array:
-        """The rows ``[start, end)`` sent downstream. Raises NeedRows(have) when they are not (all) there."""
+        """Return the hidden states ``[start, end)`` that were sent downstream. Raises NeedRows if any are missing."""
         if start < min(self.log_from, self.have):
             raise NeedRows(start)
         if self._log is None or not 0 <= start <= end <= self.have:
@@ -153,7 +161,7 @@ class LlamaState:
 
 
 class SlidingWindowState(LlamaState):
-    """A session in a stage with a window cache. It goes back to a checkpoint if its window has moved on too far."""
+    """A session with a sliding-window cache. Rolling back beyond its window falls back to a checkpoint."""
 
     def __init__(self, memory: WindowMemory, layers: LayerRange) -> None:
         super().__init__(memory, layers)
@@ -208,7 +216,7 @@ class SlidingWindowState(LlamaState):
 
 
 class RecurrentState(LlamaState):
-    """A session of a model with recurrent layers, which goes back to a checkpoint. Its two kinds differ in guesses."""
+    """A session with recurrent layers, which rolls back to checkpoints. Its subclasses handle draft tokens."""
 
     def reach(self, end: int) -> int:
         if end >= self.have and not self.overshot:
@@ -226,12 +234,12 @@ class RecurrentState(LlamaState):
             self._keep(StateCheckpoint(self.have, turn=0, marked=True))
 
     def sequence_at(self, position: int) -> int:
-        """The sequence that has the recurrent state of ``position``, which `reach` has given."""
+        """Return the sequence that holds the recurrent state at ``position``, which must come from `reach`."""
         return next((each.sequence for each in self.checkpoints if each.position == position), self.own_sequence())
 
     @property
     def _is_up_to_date(self) -> bool:
-        """Whether the library's state is that of ``have``."""
+        """Whether llama.cpp's recurrent state is exactly at position ``have``."""
         return not self.overshot
 
     def _cut(self, sequence: int, n: int) -> None:
@@ -253,9 +261,10 @@ class RecurrentState(LlamaState):
         return max((each.position for each in self.checkpoints if each.position <= end), default=0)
 
     def _keep_if_due(self, position: int, item: Item, *, alone: bool, guesses: bool) -> None:
-        """Take a checkpoint of the library's state, which is that of ``position``, if one is due before ``item``.
+        """Checkpoint llama.cpp's current state, which is at ``position``, if a checkpoint is due before ``item``.
 
-        A checkpoint moves the session's state, which a batch must then gather, so there they are rarer.
+        Batched sessions take fewer checkpoints, because each one moves the state and forces the batch to gather it
+        again.
         """
         lone_answer = alone and item.start >= item.whole_prompt_len
         spacing = ANSWER_SPACING if lone_answer else PASS_ROWS
@@ -270,7 +279,7 @@ class RecurrentState(LlamaState):
 
 
 class DeferringState(RecurrentState):
-    """A recurrent session that can go back to any guess, and to the token before them, because their updates are deferred."""
+    """A recurrent session that defers updates, so it can roll back to any draft token or to the token before them."""
 
     defers = True
 
@@ -304,8 +313,11 @@ class DeferringState(RecurrentState):
 
 
 class RedoingState(RecurrentState):
-    """A recurrent session that keeps the rows of its guesses. If it is cut among these, it is ``overshot``, until the next step
-    computes its state from them and the checkpoint before."""
+    """A recurrent session that saves the inputs of its draft tokens for recomputation.
+
+    Truncating it among those tokens sets ``overshot``. The next step then rebuilds the state from the previous
+    checkpoint and the saved inputs.
+    """
 
     redoes = True
 
@@ -321,8 +333,10 @@ class RedoingState(RecurrentState):
             self._guessed.add(item.start, item.rows)
 
     def rewind(self, end: int) -> tuple[int, Array | None]:
-        """Go back to the last checkpoint up to ``end``. Returns its position, and the rows from there to ``end``. They are None
-        if the checkpoint that they followed has given way to another session."""
+        """Roll back to the last checkpoint up to ``end``, and return its position and the input rows to replay.
+
+        The rows are None if their checkpoint was evicted for another session.
+        """
         start = self._checkpointed(end)
         rows = self._guessed.between(start, end)
         self.cut_back(start)

@@ -1,4 +1,4 @@
-"""The `SegmentKv` of a model whose cache llama.cpp cannot share in parts (`Survey.own_caches`)."""
+"""The `SegmentKv` for models whose cache llama.cpp cannot partly share between sequences (`Survey.own_caches`)."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ from meshd.models.gguf.architectures import WINDOW_KEY
 
 
 class SwappedKv(RecurrentKv):
-    """A KV whose sequences take turns in the context. It cannot be copied."""
+    """A KV cache that swaps one sequence at a time into the context. It does not support KV replication."""
 
     pool: SwappingPool
 
     def _new_pool(self, shape: PoolShape) -> Pool:
         settings = self._settings
         name = settings.metadata["general.architecture"]
-        span = settings.metadata.get(f"{name}.{WINDOW_KEY}", 0)  # the library does not tell the survey of this window
+        # The window size comes from the metadata, because llama.cpp does not report it for these models.
+        span = settings.metadata.get(f"{name}.{WINDOW_KEY}", 0)
         shape = replace(shape, attention_span=span, recurrent=True)
         return SwappingPool(self._new_context, shape, settings.most_cells, settings.folder)
 

@@ -1,7 +1,8 @@
-"""The pool of a model whose cache llama.cpp cannot share in parts, such as DeepSeek V4's (`Survey.own_caches`).
+"""The KV pool for models whose cache llama.cpp cannot partly share, such as DeepSeek V4 (`Survey.own_caches`).
 
-The context holds one session at a time. The others wait as the library's saved states, and are swapped in for their passes. A
-checkpoint is the library's *partial* state: all that cannot be cut at a position. Single-threaded.
+The context holds one session at a time. The others are kept as serialised states and swapped in for their passes. A
+checkpoint is llama.cpp's *partial* state, which covers everything that cannot be truncated by position. The module is
+single-threaded.
 """
 
 from __future__ import annotations
@@ -15,36 +16,38 @@ from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
 from meshd.inference.llama_engine.library import Context
 
-_ONLY: Final = 0  # the context's sequence
+_ONLY: Final = 0  # This is the id of the context's only sequence.
 
 
 class SwappingPool(Pool):
     """A pool whose context holds one session at a time.
 
-    Its sessions go back only to checkpoints, as a `RecurrentState` does. Its size follows the tokens of all of them, so the
-    budget sees the saved ones too.
+    As with a `RecurrentState`, sessions can roll back only to checkpoints. The pool is sized for the tokens of all
+    sessions, so that swapped-out sessions also count against the budget.
     """
 
     shares_cells = False
 
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
         super().__init__(new_context, shape, most_cells, folder)
-        self._tokens: dict[int, int] = {}  # by sequence, like the next two
+        self._tokens: dict[int, int] = {}  # This dict and the next two are keyed by sequence id.
         self._saved: dict[int, Array] = {}
         self._partial: dict[int, Array] = {}
         self._present: int | None = None
-        self._appended = 0  # rows since the sliding window last lay at the start of its ring
+        # This counts the rows appended since the sliding window was last at the start of its ring buffer.
+        self._appended = 0
 
     @property
     def live(self) -> int:
         return sum(self._tokens.values())
 
     def select(self, sequences: list[int]) -> list[int]:
-        """Swap in the one sequence of a pass's rows. Returns the numbers that they have in the context."""
+        """Swap in the pass's only sequence, and return each row's sequence id within the context."""
         (sequence,) = set(sequences)
         self._swap_in(sequence)
         if self._shape.attention_span and self._appended + len(sequences) > self.context.rows:
-            # Attention sums in cell order, so the ring must never wrap. A window that is read back lies at its start.
+            # Attention sums in cell order, so the ring buffer must never wrap. Saving and restoring the window moves it
+            # back to the start.
             self._restore(self.context.read_sequence(_ONLY, partly=True), partly=True)
         return [_ONLY] * len(sequences)
 

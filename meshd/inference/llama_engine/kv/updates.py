@@ -1,8 +1,8 @@
-"""Deferred updates of recurrent state, by which a wrong guess is taken back for nothing.
+"""Defers recurrent state updates, so that rejected draft tokens can be rolled back for free.
 
-A pass with guesses leaves a session's recurrent state as it is, and keeps its rows' updates (`graph/recurrences.py`) beside it.
-Later passes go through those again, which takes no matrix product, and apply the ones that are known to be right by then. To take
-a guess back is to drop its update. Single-threaded.
+A pass with draft tokens leaves the session's recurrent state unchanged, and stores each token's update
+(`graph/recurrences.py`) separately. Later passes replay the stored updates, which needs no matmul, and commit those
+whose tokens have been accepted. Rejecting a draft token just discards its update. The module is single-threaded.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
 @dataclass(frozen=True)
 class Updates:
-    """The updates of the positions ``[start, end)``, for a state that has those before ``start``. Sequences may share them."""
+    """The pending updates for positions ``[start, end)`` of a state that is at ``start``. Sequences may share them."""
 
     start: int
     end: int
@@ -37,13 +37,13 @@ class Updates:
         return sum(values.nbytes for inputs in self.inputs.values() for values in inputs)
 
     def between(self, start: int, end: int) -> Updates:
-        """Return a view of some of the positions."""
+        """Return a view of the updates for positions ``[start, end)``."""
         rows = slice(start - self.start, end - self.start)
         held = self.inputs.items() if start < end else ()
         return Updates(start, end, {each: tuple(values[rows] for values in inputs) for each, inputs in held})
 
     def copy(self) -> Updates:
-        """Return them in memory of their own."""
+        """Return a copy that shares no arrays with the original."""
         return Updates(
             self.start, self.end, {each: tuple(map(np.copy, inputs)) for each, inputs in self.inputs.items()}
         )
@@ -51,7 +51,7 @@ class Updates:
 
 @dataclass(slots=True)
 class _Session:
-    """A session in the present pass. The ``due`` updates are applied, and the ``kept`` ones grow by its ``rows``."""
+    """A session in the current pass. Its ``due`` updates are applied, and its new ``rows`` join the ``kept`` updates."""
 
     sequence: int
     rows: int
@@ -61,18 +61,22 @@ class _Session:
 
 
 class DeferredUpdates:
-    """The updates that a slice's sequences have beside their states, ``by_sequence``. One without any is up to date."""
+    """The pending recurrent updates of a slice's sequences. A sequence without any is up to date."""
 
     def __init__(self, backend: CpuBackend, kernels: Kernels | None) -> None:
         self.by_sequence: dict[int, Updates] = {}
         self._new_scan = partial(Scan, backend=backend, kernels=kernels, scratch=Scratch())
-        self._recurrences: dict[tuple[bytes, int], Recurrence] = {}  # by cache and place; they outlast every graph
+        # The operators are keyed by cache name and offset, and are reused across graphs.
+        self._recurrences: dict[tuple[bytes, int], Recurrence] = {}
         self._sessions: list[_Session] = []
         self._defers = False
 
     @contextmanager
     def passing(self, what: Pass) -> Iterator[None]:
-        """Run a pass in this context. If it fails, a sequence has updates only if its state is still sound."""
+        """Track updates for a pass inside this ``with`` block.
+
+        If the pass fails, a sequence keeps its pending updates only if its state is still valid.
+        """
         self._defers = bool(what.undoable)
         self._sessions = []
         first_row = 0
@@ -99,7 +103,7 @@ class DeferredUpdates:
         return self._recurrences[place]
 
     def apply_due(self, cells: StateCells) -> None:
-        """Apply the updates that the present pass has no need to keep. Nothing aborts this, so all layers stay in step."""
+        """Apply the updates that can no longer be rolled back. This cannot be aborted, so all layers stay consistent."""
         for index, session in enumerate(self._sessions):
             for recurrence, inputs in session.due.inputs.items():
                 recurrence.advance(cells.state(recurrence.cache, index)[recurrence.part], inputs)
@@ -107,7 +111,7 @@ class DeferredUpdates:
                 self.by_sequence[session.sequence] = session.kept
 
     def defer(self, cells: StateCells, recurrence: Recurrence, given: Inputs, targets: Array) -> None:
-        """Compute an operator for the present pass, and keep its updates. ``given`` and ``targets`` are by session."""
+        """Compute an operator for the current pass and store its updates. ``given`` and ``targets`` are indexed by session."""
         for index, session in enumerate(self._sessions):
             kept = session.kept.inputs.get(recurrence) or tuple(values[index, :0] for values in given)
             inputs = tuple(_joined(old, values[index]) for old, values in zip(kept, given, strict=True))
@@ -117,14 +121,14 @@ class DeferredUpdates:
 
 
 def _joined(old: Array, new: Array) -> Array:
-    """Return both rows as one contiguous array."""
+    """Concatenate two arrays of rows into one contiguous array."""
     return np.concatenate([old, new], out=np.empty((len(old) + len(new), *new.shape[1:]), np.float32))
 
 
 class UpdateRule(NodeRule):
-    """The rule that applies the updates that are due before a pass of ``graph``, and ``defers`` those of its own rows.
+    """A rule that applies due updates before a pass and, if ``defers`` is set, defers the pass's own updates.
 
-    It must follow the rule ``cells``. Raises EngineFailed.
+    It must come after the rule ``cells``. Raises EngineFailed.
     """
 
     def __init__(
@@ -138,7 +142,8 @@ class UpdateRule(NodeRule):
         self._writes = {id(graph[address]): write for address, write in writes.items()}
         self._needless = set(map(id, writes.values()))
         scanned = {write.view_src for address, write in writes.items() if graph[address].op != operator("CONCAT")}
-        for node in graph.values() if scanned else ():  # a scan reads the cell itself
+        # A scan reads its state directly from the cache, so the nodes that copy it out are skipped.
+        for node in graph.values() if scanned else ():
             cache = node.src[0] and node.source(0).view_src
             if cache in scanned and is_gathered_from(node, cache):
                 self._needless.add(id(node))

@@ -1,4 +1,4 @@
-"""The number formats of keys and values. Any kind of `SegmentKv` takes its sizes from one of these."""
+"""The data types of the KV cache, from which every `SegmentKv` derives its sizes."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from meshd.vocabulary import F16, Q8
 
 @dataclass(frozen=True, slots=True)
 class KvType:
-    """A number format of the KV cache."""
+    """A data type of the KV cache."""
 
     ggml_type: int
-    layout_suffix: str  # keeps its copies from stages with another format
-    is_finite: Callable[[Iterable[Bytes]], bool]  # checks the planes of a peer's copy
+    layout_suffix: str  # This suffix on the format name prevents KV replication between stages with different types.
+    is_finite: Callable[[Iterable[Bytes]], bool]  # This validates the KV data received from a peer.
 
     @property
     def block_values(self) -> int:
-        """How many numbers are stored together."""
+        """The number of values in one quantisation block."""
         return BLOCKS[TYPES(self.ggml_type)][0]
 
     def bytes_of(self, values: int) -> int:
@@ -34,7 +34,7 @@ class KvType:
 
 
 def _has_finite_scales(planes: Iterable[Bytes]) -> bool:
-    """Whether planes of whole Q8_0 blocks stand for finite numbers. Any bytes do, behind a finite scale."""
+    """Whether Q8_0 data holds only finite values. Only the block scales need checking, as the rest are integers."""
     block = np.dtype([("scale", "<f2"), ("values", "i1", 32)])
     return all_finite((np.frombuffer(plane, block)["scale"].tobytes() for plane in planes), "fp16")
 

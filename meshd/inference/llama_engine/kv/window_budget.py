@@ -1,8 +1,8 @@
-"""Divides one KV budget between a pool of cells and a window cache.
+"""Divides one KV budget between the KV pool and the sliding-window cache.
 
-Many short sessions need mostly slots of the window cache, and a long one mostly cells. So each of the two has a limit. When one
-reaches its limit, both get what they need and half of what is left, which keeps the costly moves rare. It evicts nothing: the
-ledger sees to it that all states fit. Single-threaded.
+Many short sessions mostly need window cache slots, while one long session mostly needs pool cells, so each cache has
+its own limit. When either reaches its limit, each gets what it needs plus half of the remainder, which keeps expensive
+resizes rare. Nothing is evicted here, because the ledger ensures that all sessions fit. The module is single-threaded.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from meshd.inference.llama_engine.kv.pool import GRAIN, Pool
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.models.sizes.kv_budget import TokenCost
 
-_PART: Final = 8  # less than this part of the budget is little
+_PART: Final = 8  # The window cache is compacted when its free slots exceed the budget divided by this.
 
 
 class WindowBudget:
@@ -27,13 +27,13 @@ class WindowBudget:
 
     @property
     def cache_bytes(self) -> int:
-        """The memory of the window cache."""
+        """The resident size of the window cache in bytes."""
         return self._cache.resident * self._cost.window_bytes
 
     def resize(self, kv_bytes: int) -> None:
         """Change the budget."""
         self._kv_bytes = kv_bytes
-        with suppress(Busy):  # the pool shrinks at a later rest
+        with suppress(Busy):  # If the pool cannot shrink now, it does so later, when the stage is idle.
             self._divide(0, 0)
 
     def make_space(self, cells: int, slots: int) -> None:
@@ -45,7 +45,7 @@ class WindowBudget:
             self._divide(cells, slots)
 
     def shrink(self) -> None:
-        """Give back the memory of free slots, unless it is little."""
+        """Release the memory of free slots, if there is enough of it to justify a compaction."""
         if (self._cache.resident - self._cache.live) * self._cost.window_bytes > self._kv_bytes // _PART:
             self._cache.compact()
 

@@ -1,11 +1,12 @@
-"""The KV cache of layers with a sliding window, which meshd keeps in place of llama.cpp.
+"""meshd's replacement for llama.cpp's KV cache in sliding-window layers.
 
-The library's own cache for such layers is either as large as that of the others, or a ring whose size is fixed by the number of
-its sequences. So the library is told that the window is one token, and its graph is pointed at this cache instead.
+llama.cpp's cache for these layers is either full size, or a ring buffer whose size is fixed by the number of sequences.
+meshd therefore loads the model with a one-token window and redirects the graph to this cache.
 
-A position's keys and values lie in a *slot*, head by head. Sessions with a common prefix share slots. Attention gets a list of
-its session's slots in the order of their positions, as the library would make it, so no bit depends on where a slot lies or on
-what was dropped. The lowest free slot is taken first, and memory is resident only as far as slots were in use. Single-threaded.
+Each position's keys and values occupy one *slot*, in head-major layout. Sessions with a common prefix share slots.
+Attention receives the session's slots in position order, as it would from llama.cpp, so results do not depend on slot
+placement or on which tokens were dropped. The lowest free slot is allocated first, and memory is resident only up to
+the highest slot used. The module is single-threaded.
 """
 
 from __future__ import annotations
@@ -26,39 +27,40 @@ from meshd.inference.worker.copying_stage import Bytes
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 
 _FIRST_SLOTS: Final = 2048
-_DROPPED: Final = -1  # in place of a slot; the kernel skips it too
+_DROPPED: Final = -1  # This slot number marks a dropped position. The attention kernel skips it.
 _CACHE: Final = re.compile(rb"cache_[kv]_l(\d+)")
 
 Masks = dict[int, tuple[GgmlTensor, GgmlTensor]]
-"""For each mask of the library, by its address: a node that reads it, and the mask that takes its place."""
+"""Maps the address of each llama.cpp attention mask to a node that reads it and to its replacement mask."""
 
 
 class WindowCache:
-    """The keys and values in sliding windows of ``span`` tokens.
+    """A KV cache for sliding windows of ``span`` tokens.
 
-    `take_over` comes first. ``before_growth`` is called when `resident` has risen.
+    Call `take_over` before any other method. ``before_growth`` is called whenever `resident` increases.
     """
 
     def __init__(self, span: int, kv_type: KvType, before_growth: Callable[[], None]) -> None:
         self.span, self._before_growth = span, before_growth
         self._kv_type = kv_type
-        self.resident = 0  # slots
-        self.generation = 0  # rewritten nodes are void once it changes
-        self._values: dict[bytes, Array] = {}  # [heads, slots, bytes], by the name of the library's tensor
-        self._blocks: dict[int, list[bytes]] = {}  # the names of their keys and values
-        self._slots: dict[int, Array] = {}  # by sequence and position
-        self._marks: dict[int, Marks] = {}  # by sequence
-        self._users: Array = np.zeros(_FIRST_SLOTS, np.int16)  # by slot
+        self.resident = 0  # This many slots are backed by physical memory.
+        self.generation = 0  # When this changes, nodes from `rewrite` become invalid.
+        self._values: dict[bytes, Array] = {}  # This maps llama.cpp's tensor names to [heads, slots, bytes] arrays.
+        self._blocks: dict[int, list[bytes]] = {}  # This maps each block to the names of its K and V tensors.
+        self._slots: dict[int, Array] = {}  # Slot numbers are indexed by sequence, then position.
+        self._marks: dict[int, Marks] = {}  # This maps each sequence to its cache breakpoints.
+        self._users: Array = np.zeros(_FIRST_SLOTS, np.int16)  # This is the reference count of each slot.
         self._writes, self._attends = operator("SET_ROWS"), operator("FLASH_ATTN_EXT")
         self._targets, self._list = GgmlTensor(type=I32), GgmlTensor(type=I32)
         self._wanted: Sequence[bool] = ()
-        self._runs: list[tuple[int, int, int]] = []  # of the present pass: sequence, first position, rows
+        # The current pass has one (sequence, first position, row count) entry per sequence.
+        self._runs: list[tuple[int, int, int]] = []
 
     def take_over(self, nodes: Sequence[GgmlTensor], blocks: Collection[int], *, prunes: bool) -> bool:
-        """Replace llama.cpp's KV caches of ``blocks`` by this cache, and return whether that works.
+        """Replace llama.cpp's KV caches of ``blocks`` with this cache, and return whether that succeeded.
 
-        False unless plain flash attention is their only reader, and no other reader has the same mask. A graph that
-        ``prunes`` may have a second mask, for layers that compute only the wanted rows.
+        It succeeds only if plain flash attention is their only reader and its mask is not shared with other layers. If
+        ``prunes`` is true, the graph may have a second mask for layers that compute only the output rows.
         """
         names = {name for node in nodes if node.op == self._writes and _block_of(name := _base(node)) in blocks}
         views, shapes = {self._writes, *map(operator, VIEW_OPERATORS)}, dict[bytes, tuple[int, int, int]]()
@@ -99,26 +101,29 @@ class WindowCache:
             self._slots[sequence] = slots[:start]
 
     def mark(self, sequence: int, position: int) -> None:
-        """Keep a sequence's window at ``position``, also in the sequences that begin with it."""
+        """Add a cache breakpoint that retains the window at ``position``. Forks of the sequence inherit it."""
         self._marks[sequence] = with_marks(self.marks_of(sequence), position)
 
     def marks_of(self, sequence: int) -> Marks:
         return self._marks.get(sequence, ())
 
     def slide(self, sequence: int, checkpoints: Iterable[int] = ()) -> None:
-        """Keep only the windows of a sequence's end, marks and ``checkpoints``, each with `REWIND_TOKENS` before it."""
+        """Free a sequence's slots, except for the windows at its end, cache breakpoints and ``checkpoints``.
+
+        Each window keeps `REWIND_TOKENS` extra tokens before it.
+        """
         slots, start = self._slots_of(sequence), 0
         for end in sorted({*checkpoints, *self.marks_of(sequence), len(slots)}):
             self._release(slots[start : max(0, end - self.span - REWIND_TOKENS)])
             start = end
 
     def drop_checkpoints(self) -> None:
-        """Free the windows kept for checkpoints, so that each sequence has only those of its end and its marks."""
+        """Free the checkpoint windows, keeping only those at each sequence's end and cache breakpoints."""
         for sequence in self._slots:
             self.slide(sequence)
 
     def drop_marks(self) -> None:
-        """Free the windows of each sequence's marks but its last, or else of those too."""
+        """Drop all but the last cache breakpoint of each sequence. If no sequence has several, drop them all."""
         has_several = any(len(marks) > 1 for marks in self._marks.values())
         self._marks = {sequence: marks[-1:] for sequence, marks in self._marks.items() if has_several}
         self.drop_checkpoints()
@@ -160,7 +165,7 @@ class WindowCache:
         return int(np.count_nonzero(self._users))
 
     def compact(self, more: int = 0) -> None:
-        """Move the slots in use into fresh memory, one tensor at a time, and so give back that of the others."""
+        """Copy the used slots into a new allocation, one tensor at a time, to release the memory of free slots."""
         kept = np.flatnonzero(self._users)
         count = max(_FIRST_SLOTS, 2 * (len(kept) + more))
         for name in self._values:
@@ -176,8 +181,9 @@ class WindowCache:
     # --- passes -------------------------------------------------------------------------------------------------------
 
     def begin(self, sequences: Sequence[int], positions: Sequence[int], wanted: Sequence[bool]) -> None:
-        """Give slots to the rows of a pass. Those of a sequence follow each other."""
-        if self.live + len(sequences) > len(self._users):  # now, because it moves the slots
+        """Allocate slots for the rows of a pass. Each sequence's rows must be consecutive."""
+        # Compact before allocating, because compaction renumbers the slots.
+        if self.live + len(sequences) > len(self._users):
             self.compact(len(sequences))
         self._runs, self._wanted, row = [], wanted, 0
         for sequence, rows in groupby(sequences):
@@ -212,8 +218,11 @@ class WindowCache:
         return written
 
     def gather(self, masks: Masks, *, joined: bool) -> None:
-        """Make the lists and masks of the present pass, in the library's form: a list for each sequence, or one for all. Whether
-        ``joined`` rows see each other is in the library's mask."""
+        """Build the cell lists and attention masks for the current pass.
+
+        As in llama.cpp, there is either one list per sequence or one for all. If ``joined`` is true, bidirectional
+        attention between the rows is copied from llama.cpp's mask.
+        """
         (attention, own), *pruned = masks.values()
         _, rows, _, lists = attention.source(0).ne
         seen = [self._slots[sequence][max(0, start - self.span + 1) :] for sequence, start, _ in self._runs]
@@ -231,7 +240,8 @@ class WindowCache:
                 row, column = row + n, column + len(slots)
         point_at(self._list, listed[None, None])
         point_at(own, mask[:, None])
-        for reader, fewer in pruned:  # in each list the wanted rows come first, and the results of others are not used
+        # A pruned layer's mask puts each list's output rows first. The results of the other rows are ignored.
+        for reader, fewer in pruned:
             order = np.argsort(np.logical_not(self._wanted).reshape(lists, rows), axis=1, kind="stable")
             point_at(fewer, np.take_along_axis(mask, order[:, : reader.source(0).ne[1], None], axis=1)[:, None])
 
@@ -244,7 +254,7 @@ class WindowCache:
         tensor.nb[:] = block_bytes, head_bytes, slots * head_bytes, values.nbytes
         return tensor
 
-    # --- copies -------------------------------------------------------------------------------------------------------
+    # --- KV replication ---
 
     @property
     def widths(self) -> dict[int, int]:
@@ -257,7 +267,7 @@ class WindowCache:
         return start + int(np.argmax(dropped != dropped[0]) or len(dropped))
 
     def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
-        """The planes of positions ``[start, end)``, by block, as the library would write them. Empty if some were dropped."""
+        """Return the KV data of positions ``[start, end)`` by block, in llama.cpp's layout, or {} if any were dropped."""
         slots = self._slots[sequence][start:end]
         if _DROPPED in slots:
             return {}
@@ -269,7 +279,7 @@ class WindowCache:
         }
 
     def write(self, sequence: int, start: int, n: int, planes: Mapping[int, Bytes]) -> None:
-        """Append ``n`` positions. Without planes for this cache, they count as dropped."""
+        """Append ``n`` positions. They are marked as dropped if ``planes`` has no data for this cache."""
         given = {block: plane for block, plane in planes.items() if plane and block in self._blocks}
         slots = self._append(sequence, start, n) if given else self._append(sequence, start + n, 0)
         for block, plane in given.items():
@@ -302,5 +312,5 @@ def _is_plain(attention: GgmlTensor, kv_type: KvType) -> bool:
 
 
 def _untouched(shape: tuple[int, int, int]) -> Array:
-    """Zeros that take memory only where they are written."""
+    """Return an array of zeros that uses physical memory only once written."""
     return untouched(int(np.prod(shape)), small_pages=True).reshape(shape)

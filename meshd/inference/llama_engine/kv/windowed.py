@@ -21,7 +21,7 @@ from meshd.vocabulary import LayerRange
 
 
 class WindowsRefused(Exception):
-    """The library's graph of a model does not let meshd keep its sliding windows."""
+    """Raised if a model's graph is incompatible with meshd's sliding-window cache."""
 
 
 def with_shortest_window(piece: GgufSlice) -> GgufSlice:
@@ -31,9 +31,9 @@ def with_shortest_window(piece: GgufSlice) -> GgufSlice:
 
 
 class WindowedKv(PlainKv):
-    """A KV whose layers with a sliding window keep their tokens in ``cache``, and the others in the pool.
+    """A KV cache that stores sliding-window layers in ``cache`` and all other layers in the pool.
 
-    The ``weights`` must be those of a slice `with_shortest_window`. Raises WindowsRefused.
+    ``weights`` must be loaded from a slice returned by `with_shortest_window`. Raises WindowsRefused.
     """
 
     def __init__(self, blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSettings) -> None:
@@ -65,7 +65,7 @@ class WindowedKv(PlainKv):
         self.cache.write(sequence, rows.start, rows.n, planes)
 
     def _take_over(self) -> bool:
-        """Put the cache in the place of the library's, and return whether that works."""
+        """Replace llama.cpp's sliding-window cache with meshd's, and return whether that succeeded."""
         context = self.pool.context
         blocks = self._blocks.like(self._windowed)
         prunes = quirks_of(self._settings.metadata).prunes_rows
@@ -73,7 +73,8 @@ class WindowedKv(PlainKv):
             return False
         try:
             return bool(self._format.widths or self.cache.widths)
-        except EngineFailed:  # the library ignores the file's window, and saves these layers with the others
+        except EngineFailed:
+            # llama.cpp ignores this model's window setting, and serialises these layers with the others.
             return False
 
     def _new_pool(self, shape: PoolShape) -> Pool:

@@ -1,1 +1,1 @@
-"""Finds out from llama.cpp's graph of a model where it can be cut, and what its caches take."""
+"""Analyses llama.cpp's graph of a model to find its valid shard boundaries and cache sizes. Start at `__main__`."""

@@ -1,15 +1,16 @@
-"""Surveys a model by its header: ``python -m meshd.inference.llama_engine.survey FOLDER`` (see `models/gguf/survey.py`).
+"""Analyses (surveys) a model from its GGUF header: ``python -m meshd.inference.llama_engine.survey FOLDER``.
 
-The library builds a model's graph without reading a weight. That graph shows what each layer keeps of a session. It also proves
-cuts: a slice gives the bits of the whole model if its layers have the same fingerprints (`trace.py`). Every layer is tried alone,
-and as the first of all the rest. Whatever the library derives from a layer's number or from the number of layers shows as a
-difference, and so does a layer that reads the token ids, or the cache or the result of an earlier layer.
+`models/gguf/survey.py` describes the result. llama.cpp can build a model's graph without reading any weights. The graph
+shows what each layer caches per session, and it verifies shard boundaries: a slice is bit-identical to the full model
+if its layers have the same fingerprints (`trace.py`). Each layer is tested alone, and as the start of a slice that runs
+to the end. Fingerprints differ if llama.cpp derives anything from the layer index or count, or if a layer reads the
+token ids or an earlier layer's cache or output.
 
-With ``--divide`` it seeks a `Division` instead: `crossings.py` proposes one, and it is proven in the same way. ``--own-caches``
-is for a model whose cache the library cannot share in parts.
+With ``--divide``, `crossings.py` proposes a `Division`, which is verified in the same way. ``--own-caches`` is for
+models whose cache llama.cpp cannot partly share between sequences.
 
-stdin: the header. stdout: a `Survey` as a line of JSON, and a second one if the model can be cut. stderr: why the model cannot be
-run, with exit 1.
+The program reads the header from stdin. It prints a `Survey` as one line of JSON, and a second line if the model can be
+sharded. If the model cannot run, it prints the reason to stderr and exits with status 1.
 """
 
 from __future__ import annotations
@@ -40,14 +41,15 @@ from meshd.models.gguf.writer import Part
 from meshd.vocabulary import LayerRange
 
 _STRIDES: Final = (1, 2, 4)
-_TOKENS, _NO_TOKENS = (1, 2), (0, 0)  # slices are given no ids
-_SIZED_CELLS: Final = 1024  # from here on, even a cache of every fourth token grows by whole grains
+_TOKENS, _NO_TOKENS = (1, 2), (0, 0)  # Slices are traced with zeros, because they receive no real token ids.
+# At this size, even a cache that stores only every fourth token is a whole number of allocation units.
+_SIZED_CELLS: Final = 1024
 
 
 class _Surveyor:
-    """Surveys one model, by comparing the graphs of its parts with that of the whole.
+    """Analyses one model by comparing the graphs of its slices with the full model's graph.
 
-    ``metadata`` and ``tensors`` are the original file's; ``folder`` has the config that was made of them.
+    ``metadata`` and ``tensors`` come from the original file, and ``folder`` holds the config derived from them.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class _Surveyor:
         self._holes = {part.name: part for part in parts if part.name in stored}
 
     def surveys(self) -> Iterator[Survey]:
-        """Yield the survey of the uncut model, and then one that allows cuts between layers, if any holds.
+        """Yield the survey of the unsharded model, then one that allows sharding if that can be verified.
 
         Raises ModelRefused.
         """
@@ -79,14 +81,14 @@ class _Surveyor:
             layers = whole.fingerprints(output, range(self._count), range(self._count)) if output else []
         yield uncut
         if embedding and output:
-            # Llama 4 ends the process at a smaller stride.
+            # llama.cpp aborts on Llama 4 if the stride is smaller.
             strides = (4,) if self._config["model_type"] == "llama4" else _STRIDES
             cuts = (replace(uncut, stride=n, embedding=embedding, output=output) for n in strides if n < self._count)
             if (found := next((cut for cut in cuts if self._holds(cut, layers)), None)) is not None:
                 yield found
 
     def divided_surveys(self) -> Iterator[Survey]:
-        """Yield the survey of the uncut model, and then one that cuts it by a `Division`, if any holds."""
+        """Yield the survey of the unsharded model, then one that shards it by a `Division` if that can be verified."""
         with self._traced(self._original, _TOKENS) as whole:
             uncut = self._uncut(whole)
             yield uncut
@@ -94,7 +96,7 @@ class _Surveyor:
             if (proposed := crossings.division()) is None or not proposed.cuts:
                 return
             cut = replace(uncut, stride=1, embedding=crossings.embedding, output=crossings.output)
-            # The last resort lets every layer keep its number.
+            # As a last resort, every layer keeps its original index within a slice.
             tried = (proposed, replace(proposed, factors=crossings.factors()), replace(proposed, lead=self._count))
             for division in dict.fromkeys(tried):
                 if self._division_holds(replace(cut, division=division), division, whole):
@@ -114,10 +116,11 @@ class _Surveyor:
         return uncut
 
     def _with_own_caches(self, survey: Survey) -> Survey:
-        """Return the survey with the sizes of caches that each session has for itself.
+        """Return the survey with cache sizes for a model whose sessions cannot share a cache.
 
-        What does not grow with the number of cells counts as a session's state, such as the ring of a sliding window. A
-        token counts twice: the context has a cell for it, and so has its session's saved state (`swapping_pool.py`).
+        Memory that does not grow with the cell count, such as a sliding window's ring buffer, counts as session state.
+        Each token counts twice, because it is stored in the context and in its session's saved state
+        (`swapping_pool.py`).
         """
         sizes = []
         for cells in (_SIZED_CELLS, 2 * _SIZED_CELLS):
@@ -130,9 +133,9 @@ class _Surveyor:
         )
 
     def _division_holds(self, survey: Survey, division: Division, whole: GraphTrace) -> bool:
-        """Whether the pieces of a division compute what the whole model does.
+        """Whether the layer ranges of ``division`` compute the same results as the full model.
 
-        Every piece is tried alone, and as the first of all the rest.
+        Each range is tested alone, and as the start of a slice that runs to the end.
         """
         pieces = division.pieces(self._count)
         wanted = self._fingerprints(survey, division, LayerRange(0, self._count), whole)
@@ -151,7 +154,7 @@ class _Surveyor:
     def _fingerprints(
         self, survey: Survey, division: Division, layers: LayerRange, graph: GraphTrace
     ) -> dict[int, int | None]:
-        """Return the fingerprints of the pieces in the slice for ``layers``, and of its head, by their first layer."""
+        """Return the fingerprints of the slice's indivisible layer ranges and output head, keyed by first layer."""
         layout = layout_of(self._facts(survey).values, layers)
         passages = Passages(survey, division, layers, layout, self._config["hidden_size"])
         ranges = [(piece.start, piece.end) for piece in division.pieces(self._count) if layers.covers(piece)]
@@ -180,7 +183,7 @@ class _Surveyor:
                 return False
             entry = survey.embedding if layers.start else ""
             found = part.fingerprints(survey.output, layout.blocks, layout.real, entry, absent)
-        end = layers.end + (layers.end == self._count)  # the head's is the last
+        end = layers.end + (layers.end == self._count)  # The output head's fingerprint follows the last layer's.
         return found[: end - layers.start] == wanted[layers.start : end]
 
     def _slice(self, survey: Survey, layers: LayerRange) -> GgufSlice:

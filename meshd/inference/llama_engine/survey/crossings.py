@@ -1,7 +1,8 @@
-"""Finds the tensors that cross layer boundaries in a whole model's graph, and proposes a `Division` from them.
+"""Finds the tensors that cross layer boundaries in a full model's graph, and proposes a `Division` from them.
 
-Each layer is followed back from its result to the nodes of earlier layers. A result with one row for each token can travel.
-Anything else, such as a cache or a choice of cells, ties the two layers together. The survey then proves the proposal.
+Each layer's output is traced back to the nodes of earlier layers. A tensor with one row per token can be sent between
+stages. Any other dependency, such as a cache or a selection of KV cells, forces both layers into the same shard. The
+survey then verifies the proposal.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from meshd.inference.llama_engine.survey.trace import GraphTrace
 from meshd.models.gguf.division import TABLE, Division, Factor, HiddenStream, LookedUp
 
 _OUTPUTS: Final = ("l_out", "l_last")
-_LAST: Final = "h_nextn"  # what the library calls the last layer's result if a draft head may read it
+_LAST: Final = "h_nextn"  # llama.cpp gives the last layer's output this name if a draft head may read it.
 _NUMBERED: Final = re.compile(r"(\w+)-(\d+)")
 _PLAIN: Final = re.compile(r"(?!node_)[\w.]+")
 _IDS: Final = b"inp_tokens"
@@ -41,7 +42,7 @@ class Crossings:
         self.embedding = self._embedding() if all(self._outputs) else ""
 
     def division(self) -> Division | None:
-        """Propose a division; None if the layers have no results that could travel."""
+        """Propose a way to shard the model, or return None if its layer outputs cannot be sent between stages."""
         if not self.embedding or not (width := self._width(self._outputs[0])):
             return None
         boundaries = {at: layer for layer, at in enumerate([self._graph.last_named[self.embedding], *self._outputs])}
@@ -67,7 +68,7 @@ class Crossings:
         )
 
     def factors(self) -> tuple[Factor, ...]:
-        """The factors by which layers scale an input of the graph."""
+        """Return the factors by which layers scale the graph's inputs."""
         graph = self._graph
         reads = [self._read_by(layer, self._outputs) for layer in range(self._count)]
         return tuple(
@@ -92,7 +93,7 @@ class Crossings:
     def _read_by(self, layer: int, boundaries: Collection[int]) -> set[int]:
         """Return the addresses of a layer's own graph nodes and of their inputs.
 
-        The head counts as the layer behind the last.
+        The output head counts as one extra layer after the last.
         """
         graph = self._graph
         result = self._outputs[layer] if layer < self._count else graph.last_named[LOGITS]
@@ -128,7 +129,7 @@ class Crossings:
         return self._numbered[address][1] if address in self._numbered else default
 
     def _width(self, address: int) -> int:
-        """The float32 values that a node has for each token; 0 if it is not made of such rows."""
+        """Return a node's number of values per token, or 0 unless it holds one contiguous float32 row per token."""
         node = self._graph.nodes[address]
         sizes = [size for size in node.ne if size != 1]
         is_contiguous = node.nb[3] * node.ne[3] == 4 * prod(node.ne)

@@ -1,8 +1,8 @@
-"""Reads the graph that llama.cpp builds for a slice, without computing it: its caches, its named nodes, and its fingerprints.
+"""Extracts caches, named nodes and fingerprints from a slice's llama.cpp graph, without running it.
 
-A node's *fingerprint* is a Merkle hash of its operator, its parameters, its shape and its operands. Weights and caches count by
-their names in the whole model, inputs by their contents. Nodes with equal fingerprints compute equal bits. Fingerprints mean
-something within one process only. Errors: ModelRefused.
+A node's *fingerprint* is a Merkle hash of its operator, parameters, shape and operands. Weights and caches are hashed
+by their names in the full model, and inputs by their contents. Nodes with equal fingerprints give bit-identical
+results. Fingerprints are comparable only within one process. Failures raise ModelRefused.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from meshd.models.gguf.architectures import Survey
 
 _FINAL_NORM: Final = "result_norm"
 _CELLS, _SEQUENCES = 256, 2
-_INPUT: Final = 1  # a tensor's flag
-_CACHE: Final = 0  # the usage of a buffer that has neither weights nor a pass's results
+_INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
+_CACHE: Final = 0  # ggml reports this usage for buffers that hold neither weights nor activations.
 _WINDOWED: Final = re.compile(r"llama_kv_cache: layer +(\d+): dev")
 
 
@@ -35,7 +35,7 @@ _WINDOWED: Final = re.compile(r"llama_kv_cache: layer +(\d+): dev")
 def traced(
     piece: GgufSlice, tokens: Sequence[int], *, own_caches: bool = False, cells: int = _CELLS
 ) -> Iterator[GraphTrace]:
-    """The graph of one pass of ``tokens`` through ``piece``. See `Survey` for ``own_caches``."""
+    """Yield the graph for one pass of ``tokens`` through the slice ``piece``. `Survey` explains ``own_caches``."""
     sessions = 1 if own_caches else _SEQUENCES
     with contextlib.closing(Model(piece)) as model, contextlib.closing(CpuBackend(1)) as backend:
         if fault := model.why_no_decoder:
@@ -49,7 +49,8 @@ def traced(
         with contextlib.closing(context):
             yield GraphTrace(context.record(tokens), len(tokens), set(map(int, windowed)), model.span)
             if not own_caches:
-                context.share(0, 1, 1, 2)  # as every pool does; at some kinds of cache the library ends the process
+                # Test partial sharing, which the KV pool relies on. llama.cpp aborts here for some cache types.
+                context.share(0, 1, 1, 2)
 
 
 class GraphTrace:
@@ -73,14 +74,15 @@ class GraphTrace:
         names = Counter(node.name for node in nodes.values())
         self._named = {node.name.decode(): address for address, node in nodes.items() if names[node.name] == 1}
         self.last_named = {node.name.decode(): address for address, node in nodes.items()}
-        self._with_factors: dict[object, Mapping[int, GgmlTensor]] = {}  # the nodes, by the factors of a passage
+        # This caches the graph's nodes for each set of scale factors.
+        self._with_factors: dict[object, Mapping[int, GgmlTensor]] = {}
         self._order = {address: index for index, address in enumerate(nodes)}
         self._writes = {at: block for at, node in nodes.items() if (block := cache_written(node)) is not None}
 
-    # --- what the graph has -------------------------------------------------------------------------------------------
+    # --- Graph structure ---
 
     def memory(self, layers: int) -> Survey:
-        """A survey with the sizes of the caches. Those of further passes through the layers count for the last one."""
+        """Return a survey with the cache sizes. If a model loops over its layers, the extra caches count for the last layer."""
         if not self._caches:
             raise ModelRefused("it keeps nothing of earlier tokens, so it writes no text")
         cached, states = [0] * layers, [0] * layers
@@ -101,7 +103,7 @@ class GraphTrace:
         return sizes
 
     def sources(self, address: int) -> list[int]:
-        """The operands of a node; a leaf has none."""
+        """Return the addresses of a node's operands. A leaf has none."""
         return self._sources.get(address, [])
 
     def cache_writes(self, blocks: range) -> list[int]:
@@ -120,9 +122,9 @@ class GraphTrace:
         raise ModelRefused("it does not begin with the rows of its token table")
 
     def head_input(self, width: int, vocabulary: int, last_output: str) -> str:
-        """Return the name of the graph node whose result enters the output head.
+        """Return the name of the graph node that feeds the output head.
 
-        Refuses a model whose result is not a logit for each token of its table.
+        Raises ModelRefused unless the model outputs one logit per vocabulary entry.
         """
         names = [name for name in (_FINAL_NORM, last_output) if name in self._rows_of(width)]
         if not names or LOGITS not in self._rows_of(vocabulary):
@@ -130,9 +132,10 @@ class GraphTrace:
         return names[0]
 
     def embedding(self, width: int) -> str:
-        """Return the name of the graph node whose result enters the first layer, or "".
+        """Return the name of the graph node that feeds the first layer, or "".
 
-        These are the last rows that no layer has touched and that two nodes read, as a residual connection does.
+        This is the last per-token tensor that depends on no layer and has several readers, as the input of a residual
+        connection does.
         """
         touched = {at for at, leaf in self.leaves.items() if leaf.name.startswith(b"blk.")} | self._caches.keys()
         for address, sources in self._sources.items():
@@ -161,17 +164,18 @@ class GraphTrace:
     # --- fingerprints -------------------------------------------------------------------------------------------------
 
     def fingerprint_of_all(self) -> int:
-        """One fingerprint of the whole graph."""
+        """Return a single fingerprint for the whole graph."""
         found = self._fingerprints({}, {}, (), first=True)
         return hash(tuple(found[address] for address, node in self.nodes.items() if node.flags & COMPUTE))
 
     def fingerprints(
         self, output: str, blocks: Sequence[int], real: range, entry: str = "", absent: Collection[str] = ()
     ) -> list[int]:
-        """The fingerprint of each ``real`` block, as a function of its input and with its writes to caches; then the head's.
+        """Return the fingerprint of each ``real`` block, followed by that of the output head.
 
-        ``blocks`` are the model's layers that the blocks stand for, and ``output`` names their results. Rows enter the first one
-        as ``entry``, or else as the table's rows. The weights in ``absent`` are not there.
+        A block's fingerprint covers its output and cache writes as a function of its input. ``blocks`` gives the model
+        layer of each block, and ``output`` is the name prefix of their output nodes. The first block's input is the
+        node ``entry``, or the token embeddings if that is empty. ``absent`` names the weights that the slice lacks.
         """
         names = {block: f"{output}-{block}" for block in range(max(real.start - 1, 0), real.stop)}
         if not self.has(*names.values(), LOGITS):
@@ -189,10 +193,10 @@ class GraphTrace:
         return [*own, found[self._named[LOGITS]]]
 
     def fingerprint_of(self, passage: Passage, layers: Mapping[int, int], absent: Collection[str]) -> int | None:
-        """Return a hash of the subgraph that computes a passage's outputs and cache writes from its inputs.
+        """Return a hash of the subgraph that computes the outputs and cache writes of ``passage`` from its inputs.
 
-        A passage without blocks puts out the logits. ``layers`` has the layer of each real block. None if the graph lacks a
-        port.
+        A passage without blocks outputs the logits. ``layers`` maps each real block to its model layer. Returns None if
+        an input or output node is missing.
         """
         exits = {port.node: port.column for port in passage.exits} if passage.blocks else {LOGITS: 0}
         if not self.last_named.keys() >= {*exits, *(port.node for port in passage.entries)}:
@@ -209,7 +213,7 @@ class GraphTrace:
             sources = self._sources[address]
             if node.op == operator("RESHAPE") or _selects_rows(
                 node
-            ):  # a last layer may reshape its rows to select them
+            ):  # Reshapes are ignored, because a slice's last layer may add one to select its output rows.
                 found[address] = found[sources[0]]
             else:
                 operands = ((found[source], _form(GgmlTensor.from_address(source))) for source in sources)
@@ -222,8 +226,8 @@ class GraphTrace:
     ) -> dict[int, int]:
         """Return the fingerprint of each node.
 
-        For its readers, a node in ``given`` is just the input of that layer. ``layers`` has the layer of each real block.
-        Only the ``first`` slice gets the table's true rows.
+        ``given`` maps nodes to layers, and readers of such a node hash it simply as that layer's input. ``layers`` maps
+        each real block to its model layer. Only the ``first`` slice receives real token embeddings.
         """
         seen = {address: self._leaf(address, layers, absent) for address in self.leaves}
         found: dict[int, int] = {}
@@ -246,13 +250,14 @@ class GraphTrace:
             return hash((_form(leaf), _contents(leaf)))
         if block >= 0:
             name = BLOCK_NUMBER.sub(str(layers.get(block, f"stand-in {block}")), name)
-        if name == "token_embd.weight" or name.startswith("leaf_"):  # a table may be a hole of another type
+        # Only the shape is hashed, because the embedding table may be a placeholder of another type.
+        if name == "token_embd.weight" or name.startswith("leaf_"):
             return hash((leaf.ne[0], leaf.ne[1]))
         return hash((name, _form(leaf), name in absent, address in self._caches and block in self._windowed))
 
 
 def _selects_rows(node: GgmlTensor) -> bool:
-    """Whether a node picks the wanted rows. Only a last layer does."""
+    """Whether a node selects the batch's output rows, which happens only in a slice's last layer."""
     return bool(node.op == operator("GET_ROWS") and node.source(1).name == b"out_ids")
 
 

@@ -1,8 +1,10 @@
-"""Tensor parallelism: a replica on a fast link computes a part of each large matrix product of this node's answers.
+"""Tensor parallelism, in which a replica on a fast link computes part of each large decode matmul.
 
-The *leader* runs the session and keeps all its state. The *partner* has the same weights and keeps nothing. Products are split
-by outputs, so no bit depends on the split: it follows the measured speeds from step to step, and a leader whose partner is busy,
-late or dead computes the rest itself. The workers talk directly (`channel`); `hosting/replica/pairing.py` introduces them.
+Start at `leader`. The *leader* runs the session and holds all its state. The *partner* has the same weights and is
+stateless. Matmuls are split by output, so results are bit-identical for any split. The split can therefore adapt to
+measured speeds at every step, and the leader computes the partner's part itself if the partner is busy, late or down.
+The workers connect directly (`channel`), and `hosting/replica/pairing.py` sets up the connection.
 
-Adding partial sums would halve the exchanges, but it changes the logits by about 1 %, so a death could change tokens.
+Reducing partial sums would halve the round trips, but it changes the logits by about 1 %, so a node failure could
+change the output tokens.
 """

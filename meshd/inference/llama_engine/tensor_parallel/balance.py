@@ -1,11 +1,11 @@
-"""Load balancing between leader and partner: the partner's share of one kind of product, and whether sharing it pays. Pure.
+"""Decides what fraction of a matmul the tensor-parallel partner computes, and whether splitting helps.
 
-The share settles where half of the partner's results are there when the leader ends its own part. That accounts for both devices'
-speeds and for the link's delay and bandwidth, without a model of any of them.
+The fraction converges to the point where the partner finishes before the leader half of the time. That accounts for
+both devices' speeds and for the link's latency and bandwidth, without modelling any of them.
 
-Now and then the leader computes a product alone, as the reference. What shared products save against it is their credit, and
-sharing pauses when that is used up. So noise does not stop a pair that gains, and one that cannot gain stops after a few
-products. Times are monotonic seconds.
+The leader periodically computes a matmul alone as a baseline. Time saved against the baseline accumulates as credit,
+and splitting pauses when the credit runs out. Noise therefore does not stop a useful pairing, while a useless one stops
+after a few matmuls. The module does no I/O, and times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -15,21 +15,24 @@ from collections import deque
 from statistics import median
 from typing import Final
 
-SHARES: Final = (0.05, 0.4, 0.9)  # least, first, most
-LEAST_GAIN: Final = 0.05  # of the time alone; less is not worth the partner's processor
-CREDITS: Final = (4.0, 20.0)  # in products: the first, and the most
-PAUSES_S: Final = (1.0, 120.0)  # the pause doubles from the first to the second, until the credit has been full
+SHARES: Final = (0.05, 0.4, 0.9)  # These are the partner's minimum, initial and maximum fractions of a matmul.
+LEAST_GAIN: Final = 0.05  # Splitting must save this fraction of the baseline time to justify using the partner's CPU.
+CREDITS: Final = (4.0, 20.0)  # These are the initial and maximum credit, in units of one baseline matmul's time.
+# Pauses back off exponentially between these bounds, and reset when the credit reaches its maximum.
+PAUSES_S: Final = (1.0, 120.0)
 _REFERENCES: Final = 5
-_REFERENCE_EVERY: Final = 32  # shared products
-_DETOUR_S: Final = 0.0001  # what leaving the graph costs; the reference pays it too (measured)
+_REFERENCE_EVERY: Final = 32  # A new baseline is measured after this many split matmuls.
+# This is the measured overhead of running a matmul outside the graph, which the baseline timings include too.
+_DETOUR_S: Final = 0.0001
 _STEP: Final = 0.015
-_LONGEST_STEP: Final = 0.06  # one late result says little
+# The partner's fraction drops by at most this much per step, because one late result may be noise.
+_LONGEST_STEP: Final = 0.06
 
 
 class Balance:
-    """The partner's share of one kind of product, which follows the measured times.
+    """Adapts the partner's fraction of one kind of matmul to measured timings.
 
-    ``share`` is the part of its outputs that the partner computes.
+    ``share`` is the fraction of the outputs that the partner computes.
     """
 
     def __init__(self) -> None:
@@ -43,20 +46,20 @@ class Balance:
 
     @property
     def alone_s(self) -> float | None:
-        """The time of a product that is not shared; None if the next one must measure it."""
+        """The baseline time of an unsplit matmul, or None if another measurement is needed."""
         return median(self._alone) if len(self._alone) >= _REFERENCES else None
 
     def record_alone(self, took_s: float) -> None:
         self._alone.append(max(took_s, 1e-9))
 
     def record_shared(self, now: float, *, waited_s: float, took_s: float) -> None:
-        """Note that a shared product took ``took_s``, of which the leader waited ``waited_s`` for its partner."""
+        """Record that a split matmul took ``took_s``, of which the leader spent ``waited_s`` waiting for the partner."""
         alone_s = median(self._alone)
         change = -min(_LONGEST_STEP, max(_STEP, waited_s / alone_s / 8)) if waited_s else _STEP
         self.share = min(SHARES[2], max(SHARES[0], self.share + change))
         saved = max(
             -1.0, 1.0 - LEAST_GAIN - (took_s + _DETOUR_S) / alone_s
-        )  # a larger loss is this device's own hiccup
+        )  # The loss is capped, because a larger one means that this device itself stalled.
         self._credit, self._count = self._credit + saved, self._count + 1
         if self._credit < 0.0:
             self._pause_s = min(PAUSES_S[1], max(PAUSES_S[0], 2 * self._pause_s))

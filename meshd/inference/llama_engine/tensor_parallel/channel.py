@@ -1,8 +1,9 @@
-"""The connection between two workers: messages over TCP, sealed with ChaCha20-Poly1305.
+"""A direct TCP connection between two workers, encrypted with ChaCha20-Poly1305.
 
-Through both daemons, an exchange would take longer than most products. The key serves one connection, and the daemons pass it
-over their own link. Nonces count each direction's messages, so nothing can be replayed or reordered. An empty message is a ping,
-which the partner echoes. Errors: OSError from the socket, BadFrame for bytes that are not the peer's.
+A round trip through both daemons would take longer than most matmuls. Each connection has its own key, which the
+daemons exchange over their link. Nonces count the messages in each direction, which prevents replay and reordering. An
+empty message is a ping, which the partner echoes. Socket errors raise OSError, and unauthenticated data raises
+BadFrame.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from msgspec import Meta, Struct
 from meshd.errors import BadFrame
 from meshd.links.codec import Position
 
-MAX_BYTES: Final = 32 << 20  # the logits of a whole pass
+MAX_BYTES: Final = 32 << 20  # A message must be able to hold the logits of a whole pass.
 _TAG_BYTES: Final = 16
-_READ_BYTES: Final = 96 << 10  # below what malloc takes from the kernel and gives back each time
+_READ_BYTES: Final = 96 << 10  # Reads stay below the size at which malloc maps and unmaps memory for every allocation.
 _LENGTH: Final = struct.Struct("<I")
 
 
@@ -35,7 +36,7 @@ class ProductOrder(Struct, frozen=True, array_like=True):
 
 
 class ProductResult(Struct, frozen=True, array_like=True):
-    """The float32 result of each part; none from a partner that is busy."""
+    """The float32 result for each requested part. The list is empty if the partner is busy."""
 
     parts: list[bytes]
 
@@ -60,7 +61,7 @@ class SealedChannel:
         self._socket.sendall(_LENGTH.pack(len(sealed)) + sealed)
 
     def receive_untrusted(self, timeout_s: float, most_bytes: int = MAX_BYTES) -> bytes | None:
-        """The next message, or None if it is not whole in time. What came of it is kept."""
+        """Return the next message, or None on timeout. A partly received message stays buffered."""
         buffer, deadline = self._buffer, time.perf_counter() + timeout_s
         while True:
             if len(buffer) >= _LENGTH.size:

@@ -1,12 +1,12 @@
-"""The leader's side of tensor parallelism: splits products with a partner, and computes whatever the partner does not deliver.
+"""The leader's side of tensor parallelism, which splits matmuls and covers for a late or failed partner.
 
-Invariants:
+It maintains these invariants:
 
-* A result has the bits that this worker computes alone. Both sides compute one stripe of each order, and a difference there
-  ends the pairing.
-* At most one order is under way. The leader waits for it no longer than computing it would take, and orders nothing more until
-  the late result has come.
-* Nothing that the partner does raises an error here: it sets `Leader.fault`.
+* Results are bit-identical to computing alone. Both sides compute one stripe of each request, and a mismatch ends the
+  pairing.
+* At most one request is in flight. The leader waits no longer than it would take to compute that part itself, and sends
+  no more requests until a late response has arrived.
+* A misbehaving partner never causes an exception. The problem is recorded in `Leader.fault` instead.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from meshd.inference.llama_engine.tensor_parallel.balance import Balance
 from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
 from meshd.links.codec import pack, unpack_untrusted
 
-SLOWEST_MS: Final = 2.5  # round trip; beyond it the exchanges cost what sharing saves. Wi-Fi rarely reaches it
+SLOWEST_MS: Final = 2.5  # Above this round-trip time, network latency cancels the speedup. Wi-Fi is rarely this fast.
 SILENT_S: Final = 10.0
-_CONNECT_S: Final = 0.25  # answers wait meanwhile, as they do for a message that cannot be sent
+_CONNECT_S: Final = 0.25  # The connect and send timeout is short, because decode is blocked in the meantime.
 _PINGS: Final = 9
 _GRACE_S: Final = 0.001
-_BUSY_S: Final = 0.25  # a partner that declined is left alone this long
+_BUSY_S: Final = 0.25  # A partner that reports being busy gets no requests for this long.
 
 Group = Sequence[Matrix]
-"""Matrices that multiply the same rows, and so share one exchange."""
+"""Matrices that have the same input, and so share one round trip."""
 
 
 class Leader:
-    """Connects to a partner and measures the link. Raises EngineFailed if it is closed or too slow."""
+    """The leader's connection to a partner. Raises EngineFailed if the partner is unreachable or the link is too slow."""
 
     def __init__(self, host: str, port: int, key: bytes, multiplier: Multiplier) -> None:
         self.fault = ""
-        self.products = 0  # those to which the partner contributed
+        self.products = 0  # This counts the matmuls that the partner has contributed to.
         self._multiplier = multiplier
         self._balances: defaultdict[object, Balance] = defaultdict(Balance)
         self._unanswered = 0
@@ -64,7 +64,7 @@ class Leader:
             raise EngineFailed(self.fault)
 
     def close(self, fault: str) -> None:
-        """End the pairing. The first reason stays."""
+        """End the pairing, and record ``fault`` unless a reason is already recorded."""
         self.fault = self.fault or fault
         self._channel.close()
 
@@ -76,16 +76,17 @@ class Leader:
             self.close(f"no answer for {SILENT_S:g} s")
 
     def shares(self, group: Group, n: int) -> bool:
-        """Whether to share this product of ``n`` rows now."""
+        """Whether this group's matmuls of ``n`` rows should be split with the partner now."""
         now = time.perf_counter()
         return not self.fault and now >= self._busy_until and self._balance(group, n).pays(now)
 
     def products_of(self, group: Group, rows: Array) -> list[Array]:
-        """The product of ``rows`` with each matrix."""
+        """Return the product of ``rows`` with each matrix in ``group``."""
         balance, began = self._balance(group, len(rows)), time.perf_counter()
         if (alone_s := balance.alone_s) is not None and self.shares(group, len(rows)) and self._caught_up():
             whole, waited_s = self._shared(group, rows, balance.share, patience_s=balance.share * alone_s + _GRACE_S)
-            if (now := time.perf_counter()) >= self._busy_until:  # a busy partner says nothing about the balance
+            # The timing is ignored if the partner declined because it was busy.
+            if (now := time.perf_counter()) >= self._busy_until:
                 balance.record_shared(now, waited_s=waited_s, took_s=now - began)
             return whole
         whole = [self._multiplier.product(matrix, rows, 0, matrix.rows) for matrix in group]
@@ -142,7 +143,7 @@ class Leader:
         return statistics.median(times)
 
     def _caught_up(self) -> bool:
-        """Drop late answers; True if none is left."""
+        """Discard late responses, and return True if none is outstanding and the pairing is healthy."""
         while self._unanswered and self._receive(0.0) is not None:
             pass
         return not (self._unanswered or self.fault)
@@ -165,5 +166,5 @@ class Leader:
 
 
 def _cut(rows: int, share: float) -> int:
-    """Return the matrix row at which the partner's share begins. Each side gets a stripe at least."""
+    """Return the matrix row at which the partner's part begins. Each side gets at least one stripe."""
     return STRIPE * min(rows // STRIPE - 1, max(1, round(rows * (1.0 - share) / STRIPE)))

@@ -1,7 +1,7 @@
-"""The partner's side of tensor parallelism: a thread for each leader computes the products that it orders.
+"""The partner's side of tensor parallelism, which serves matmul requests with one thread per leader.
 
-The stage's own work comes first: while it holds ``lock``, orders are declined. A thread ends with its connection, or when its
-leader has been silent for `SILENT_S`.
+The stage's own work has priority, so requests are declined while it holds ``lock``. A thread exits when its connection
+closes or has been idle for `SILENT_S`.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ _HELLO_S: Final = 0.5
 
 
 class Partner:
-    """Computes parts of products for leaders.
+    """Computes parts of matmuls on behalf of tensor-parallel leaders.
 
-    ``matrices`` are those that may be shared, by name. They and ``multiplier`` are used under ``lock`` only.
+    ``matrices`` holds the matrices that can be split, by name. They and ``multiplier`` are used only under ``lock``.
     """
 
     def __init__(self, matrices: Mapping[str, Matrix], multiplier: Multiplier, lock: threading.Lock) -> None:
@@ -53,7 +53,7 @@ class Partner:
         return port
 
     def _serve(self, listener: socket.socket, key: bytes) -> None:
-        with contextlib.suppress(OSError, MeshdError):  # the leader finds the connection closed
+        with contextlib.suppress(OSError, MeshdError):  # On any error, the leader sees the connection close.
             with listener:
                 channel = _accept(listener, key)
             with contextlib.closing(channel):
@@ -82,7 +82,7 @@ class Partner:
 
 
 def _accept(listener: socket.socket, key: bytes) -> SealedChannel:
-    """The first connection that begins with a ping under ``key``. Raises TimeoutError."""
+    """Return the first connection that opens with a ping encrypted with ``key``. Raises TimeoutError."""
     deadline = time.monotonic() + ACCEPT_S
     while (left_s := deadline - time.monotonic()) > 0:
         listener.settimeout(left_s)

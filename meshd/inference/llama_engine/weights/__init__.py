@@ -1,1 +1,1 @@
-"""The weights of a stage: how they get from the store to where they are multiplied."""
+"""Loads a stage's weights from the model store into RAM or GPUs, or streams them from disk. Start at `interface`."""

@@ -1,8 +1,8 @@
-"""Packs the layers that a node has fetched while the others still arrive, so that their load has little left to do.
+"""Packs downloaded layers while the rest are still downloading, to shorten the load that follows.
 
-llama.cpp builds its graph only from all layers, and only the graph shows which tensors are multiplied. So all matrices of a layer
-are packed, and the load takes those that it needs (`WeightReader.take_packed`). Whatever fails here is left to the load, which
-meets it again and reports it.
+Only the graph shows which tensors are matmul weights, and llama.cpp needs all layers to build it. Every matrix is
+therefore packed, and the load takes the ones it needs (`WeightReader.take_packed`). Errors are ignored here, because
+the load will hit them again and report them.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def pack_arriving(
 
 
 def _arrived(folder: Path, layers: list[int]) -> dict[int, Sequence[TensorInfo]]:
-    """Return the own tensors of those ``layers`` that are whole in ``folder``."""
+    """Return the tensors of each of the ``layers`` that is fully downloaded in ``folder``."""
     try:
         stored = open_folder(folder)
     except _FAILURES:
@@ -59,4 +59,5 @@ def _packed_layer(
     facts = read_facts(folder)
     packed = pack_matrices(kernels, [stored_part(facts, folder, tensor, reader) for tensor in tensors], threads)
     reader.finish(threads)
-    return {} if reader.warnings else packed  # the load must find them too
+    # If there were warnings, discard the result, so that the load reads the layer again and reports them.
+    return {} if reader.warnings else packed

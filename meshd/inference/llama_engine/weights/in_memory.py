@@ -1,4 +1,4 @@
-"""The kinds of `SegmentWeights` that lie in the processor's memory."""
+"""The `SegmentWeights` implementations that keep their weights in RAM."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ class PackedWeights(LibraryWeights):
         super().__init__(Model(piece, threads=threads, packed_elsewhere=True))
         self._folder = piece.folder
         self._pack = partial(SliceKernels, kernels, piece.parts, threads=threads)
-        self._packed: SliceKernels | None = None  # until a graph shows which tensors are multiplied
+        self._packed: SliceKernels | None = None  # This is None until a graph shows which tensors to pack.
 
     def finish_loading(self, context: Context, /) -> set[str]:
         with disk_errors(self._folder):
             self._packed = self._pack(context.nodes)
         inexact: set[str] = set()
-        for rows in (2, 1):  # some layers have another graph for a single row
+        for rows in (2, 1):  # Some layers use a different graph for a single row.
             inexact |= self._packed.inexact(context.record([0] * rows).values())
         return inexact
 

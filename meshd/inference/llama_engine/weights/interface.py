@@ -1,13 +1,13 @@
-"""The interface of a segment's weights: where they lie, and who multiplies them.
+"""The interface of a segment's weights, which hides where they are stored and which kernels use them.
 
-    PackedWeights    in_memory.py          packed for meshd's kernels; the usual kind
-    LibraryWeights   in_memory.py          mapped or repacked, for the library's kernels
-    Float32Weights   in_memory.py          mapped, and dequantised for each product of a qspec
-    DiskWeights      from_disk/weights.py  read for every pass
-    GpuWeights       on_gpus.py            on GPUs as far as they fit beside the KV
+    PackedWeights    in_memory.py          packed for meshd's kernels (the usual choice)
+    LibraryWeights   in_memory.py          memory-mapped or repacked, for llama.cpp's kernels
+    Float32Weights   in_memory.py          memory-mapped, and dequantised for each matmul to record a qspec
+    DiskWeights      from_disk/weights.py  streamed from disk for every pass
+    GpuWeights       on_gpus.py            offloaded to GPUs, as far as they fit alongside the KV cache
 
-`variants.py` chooses one. The segment's KV asks it for a context, at the start and whenever its pool gets another size.
-Only passes that are `Pass.dry` come before `finish_loading`. Single-threaded.
+`variants.py` chooses the implementation. The segment's KV cache requests a context from it at start-up and whenever the
+pool is resized. Only dry passes (`Pass.dry`) may run before `finish_loading`. All implementations are single-threaded.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from meshd.inference.llama_engine.library import Context, Model
 
 
 class SegmentWeights(Protocol):
-    """The weights of one slice. The defaults suit weights that stay where they are, on the processor."""
+    """The weights of one slice. The default methods suit weights that run on the CPU and never move."""
 
-    pass_rows: int = PASS_ROWS  # that a context is made for
-    most_outputs: int = 0  # of those rows; 0: all
-    first_cells: int = FIRST_CELLS  # the most that a pool begins with
+    pass_rows: int = PASS_ROWS  # Contexts are created with this batch size.
+    most_outputs: int = 0  # This limits the output rows per batch, and 0 means no limit.
+    first_cells: int = FIRST_CELLS  # This caps the initial size of the KV pool.
 
     @abstractmethod
     def new_context(self, cells: int, make: Callable[[Model], Context], /) -> Context:
@@ -57,7 +57,7 @@ class SegmentWeights(Protocol):
         return matrix_of(node, name, layer)
 
     def can_stop_at(self, _end: int, /) -> bool:
-        """Whether a pass may leave out the graph from this layer on."""
+        """Whether a pass may stop before this layer and skip the rest of the graph."""
         return True
 
     def fitting_cells(self) -> int:

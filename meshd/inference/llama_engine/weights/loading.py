@@ -1,14 +1,15 @@
-"""Gives llama.cpp the weights of a slice straight from the store, so that they are on the disk once, and in memory once.
+"""Loads a slice's weights into llama.cpp directly from the store, without a second copy on disk or in RAM.
 
-The library's loader reads only whole GGUF files. So it gets the slice's *outline*: the header, and a hole where the tensors would
-be. With ``no_alloc`` it builds the model from that and chooses each tensor's kind of memory, but reads nothing. `ModelWeights`
-then fills the tensors in. Those that the processor or Metal use as they are point into the mapped files of the store, which all
-processes share. Those that are repacked, pinned or go to another GPU are copied a few at a time, and their pages of the file are
-let go.
+llama.cpp's loader reads only complete GGUF files, so it is given the slice's *outline*: a sparse file with a header but
+no tensor data. With ``no_alloc`` it builds the model and chooses each tensor's buffer type, but reads no weights.
+`ModelWeights` then fills in the tensors. Those that the CPU or Metal use unchanged point into the store's memory-mapped
+files, which all processes share. Those that are repacked, pinned or sent to another GPU are copied a few at a time, and
+their file pages are released.
 
-This relies on two things that ``llama.h`` does not promise, and checks both: the model keeps a copy of its parameters, in which
-``no_alloc`` must be cleared before a context is made, and shortly before that copy it has its list of tensors. No C++ name is
-used, as Windows builds export none. Errors: EngineFailed, MemoryError, WeightsDamaged.
+This relies on two things that ``llama.h`` does not promise, and checks both. First, the model struct holds a copy of
+its parameters, in which ``no_alloc`` must be cleared before a context is created. Second, its tensor list comes shortly
+before that copy. No C++ symbols are used, because Windows builds do not export them. The module raises EngineFailed,
+MemoryError or WeightsDamaged.
 """
 
 from __future__ import annotations
@@ -38,12 +39,15 @@ from meshd.system import device
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _WORD: Final = ctypes.sizeof(_ADDRESS)
-_LIST_WITHIN_BYTES: Final = 512  # before the parameters; only containers and clocks lie between
-_PAIR_WORDS: Final = range(2, 11)  # a string and an address; the size of a string depends on the C++ library
-_MODEL_CAP_BYTES: Final = 1 << 20  # ``struct llama_model`` is far smaller
-_WEIGHTS: Final = 1  # ggml_backend_buffer_usage
-_VALUE_ALIGNMENT: Final = 4  # the kernels load vectors unaligned
-_PINNED_SHARE: Final = 0.5  # of the free memory, at most: the system cannot take pinned memory back
+# The model's tensor list is at most this far before its parameters, with only containers and timestamps in between.
+_LIST_WITHIN_BYTES: Final = 512
+# These are the possible sizes in words of a (string, pointer) pair, which vary by C++ standard library.
+_PAIR_WORDS: Final = range(2, 11)
+_MODEL_CAP_BYTES: Final = 1 << 20  # This bounds searches in ``struct llama_model``, which is far smaller.
+_WEIGHTS: Final = 1  # This is a value of ``ggml_backend_buffer_usage``.
+_VALUE_ALIGNMENT: Final = 4  # Four bytes are enough, because the kernels use unaligned vector loads.
+# At most this fraction of the free memory is pinned, because the OS cannot reclaim pinned pages.
+_PINNED_SHARE: Final = 0.5
 _TABLE: Final = f"{TABLE}.weight"
 _TABLE_SCALE: Final = f"{TABLE}.scale".encode()
 
@@ -59,21 +63,25 @@ def loading_warnings() -> list[str]:
 
 
 class ModelWeights:
-    """The memory behind a model's tensors. Close it after the model. Matrices that are ``packed_elsewhere`` are mapped, and
-    not read. A model that ``lends`` copies its layers in RAM to a graphics card for each pass of a prompt."""
+    """The memory that backs a model's tensors, which must be closed after the model.
+
+    If ``packed_elsewhere`` is true, the matrices that meshd packs are mapped but not read. ``lends`` is true if the
+    layers in RAM are uploaded to a discrete GPU for each prefill pass.
+    """
 
     def __init__(self, piece: GgufSlice, *, packed_elsewhere: bool = False, lends: bool = False) -> None:
         self.slice = piece
-        self.warnings: list[str] = []  # of `fill`
-        self.tensors: list[GgmlTensor] = []  # as well
+        self.warnings: list[str] = []  # `fill` populates this list and the next.
+        self.tensors: list[GgmlTensor] = []
         self._lends = lends
         self._unread_types = PACKED_TYPES if packed_elsewhere else frozenset()
         self._parts = {part.name: part for part in piece.parts}
         self._files: dict[Path, mmap.mmap] = {}
-        self._memory: list[Array] = []  # that tensors point into
+        self._memory: list[Array] = []  # This keeps alive the arrays that tensors point into.
         self._buffers: list[int] = []
         holes = (part.size_bytes for part in piece.parts if part.pieces is None and part.name != _TABLE)
-        self._zeros = untouched(max(holes, default=1))  # for all holes: Windows counts even untouched memory
+        # All placeholder tensors share these zeros, because Windows commits even untouched memory.
+        self._zeros = untouched(max(holes, default=1))
 
     def fill(self, model: int, options: Any, threads: int) -> None:
         """Fill in the tensors of ``model``, which was loaded from the outline with ``options``."""
@@ -116,25 +124,25 @@ class ModelWeights:
         return self._parts[tensor.name.decode()]
 
     def _tensors(self, parameters: int) -> list[GgmlTensor]:
-        """Find all tensors of the model. A tied head is there twice if its two uses want different memory."""
+        """Find all tensors of the model. A tied embedding appears twice if its two uses need different buffer types."""
         for vector in range(parameters - 3 * _WORD, parameters - _LIST_WITHIN_BYTES, -_WORD):
             tensors = [GgmlTensor.from_address(address) for address in _listed(vector, 2 * len(self._parts))]
             if tensors and all(tensor.name.decode(errors="replace") in self._parts for tensor in tensors):
                 return tensors
         raise EngineFailed("this llama.cpp keeps a model's tensors in an unknown way")
 
-    # --- tensors that are used as they are ----------------------------------------------------------------------------
+    # --- Tensors that are used in place ---
 
     def _point(self, tensor: GgmlTensor, data: Array) -> None:
         self._memory.append(data)
-        before = data.ctypes.data % mmap.PAGESIZE  # a buffer must be aligned
+        before = data.ctypes.data % mmap.PAGESIZE  # A ggml buffer must start at an aligned address.
         wrap = function("backend_cpu_buffer_from_ptr", _ADDRESS, _ADDRESS, _SIZE)
         _place(tensor, self._keep(wrap(data.ctypes.data - before, before + len(data))), data.ctypes.data)
 
     def _map_to_gpu(self, kind: int, tensors: list[GgmlTensor]) -> list[GgmlTensor]:
         """Map tensors from the store's files into a GPU that can read host memory, and return the mapped ones.
 
-        Metal keeps all of a buffer in memory. So a buffer spans only tensors that lie one behind the other.
+        Metal keeps a whole buffer resident, so each buffer covers only adjacent tensors.
         """
         gpu = function("backend_buft_get_device", _ADDRESS, _ADDRESS)(kind)
         is_plain = gpu and kind == function("backend_dev_buffer_type", _ADDRESS, _ADDRESS)(gpu)
@@ -166,7 +174,7 @@ class ModelWeights:
             data = np.frombuffer(self._files[part.place[0]], np.uint8, size, part.place[1])
             if part.kind not in self._unread_types:
                 part.check()
-                data[:: mmap.PAGESIZE].max(initial=0)  # map it now, and not during the first answer
+                data[:: mmap.PAGESIZE].max(initial=0)  # Fault the pages in now, not during the first request.
             return data
         data, at = untouched(size), 0
         for piece in part.pieces():
@@ -178,8 +186,10 @@ class ModelWeights:
     # --- tensors that are copied --------------------------------------------------------------------------------------
 
     def _pin(self, kind: int, tensors: list[GgmlTensor]) -> list[GgmlTensor]:
-        """Give the layers' tensors places in pinned memory, which a card reads without the processor's help. Returns them,
-        or none, with a warning, if memory is short or the driver refuses."""
+        """Allocate pinned memory for the layers' tensors, so that a GPU can read them by DMA.
+
+        Returns the pinned tensors. If memory is short or the driver refuses, it warns and returns an empty list.
+        """
         lent = [tensor for tensor in tensors if tensor.name.startswith(b"blk.") and self._part(tensor).pieces]
         is_pinned_kind = kind != function("backend_cpu_buffer_type", _ADDRESS)()
         size = sum(self._part(tensor).size_bytes for tensor in lent)
@@ -191,7 +201,8 @@ class ModelWeights:
         before = len(self._buffers)
         with suppress(MemoryError):
             self._allocate(kind, lent)
-            if all(_kind(tensor) == kind for tensor in lent):  # after a refusal, the library hands out plain memory
+            # If the driver refuses, llama.cpp silently returns unpinned memory.
+            if all(_kind(tensor) == kind for tensor in lent):
                 return lent
         self._free_buffers(before)
         for tensor in lent:
@@ -200,7 +211,7 @@ class ModelWeights:
         return []
 
     def _warn_unpinned(self, cause: str) -> None:
-        """Add a warning, and log it too: weights are also loaded long after the start, when a long text moves them."""
+        """Record a warning and also log it, because a long context can cause a reload well after start-up."""
         warning = f"the layers in RAM are not in pinned memory, so the GPU processes prompts more slowly: {cause}"
         self.warnings.append(warning)
         _log.warning("%s", warning)
@@ -231,7 +242,7 @@ class ModelWeights:
         put = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         put(ctypes.addressof(tensor), data.ctypes.data, 0, len(data))
         if sys.platform != "win32" and part.place is not None:
-            # The system maps pages around those that are read, so let the whole file go.
+            # The OS also maps the pages around those that were read, so release the whole file.
             self._files[part.place[0]].madvise(mmap.MADV_DONTNEED)
 
     def _keep(self, buffer: int | None) -> int:
@@ -243,7 +254,7 @@ class ModelWeights:
 
 
 class _Span(NamedTuple):
-    """The addresses between which a tensor's bytes lie."""
+    """The address range of a tensor's data."""
 
     start: int
     end: int
@@ -251,7 +262,7 @@ class _Span(NamedTuple):
 
 
 def _adjoining(spans: list[_Span]) -> list[list[_Span]]:
-    """Return the spans in runs without gaps. A file begins with its header, so no run leaves its file."""
+    """Group the spans into contiguous runs. No run crosses files, because each file starts with a header."""
     runs: list[list[_Span]] = []
     for span in sorted(spans, key=lambda span: span.start):
         if not runs or runs[-1][-1].end != span.start:
@@ -266,7 +277,7 @@ def _without(tensors: list[GgmlTensor], others: list[GgmlTensor]) -> list[GgmlTe
 
 
 def _unbacked(size: int) -> Array:
-    """Return ``size`` zero bytes that must not be written. Linux refuses `untouched` ones that exceed its memory."""
+    """Return ``size`` read-only zero bytes. Linux would refuse a writable mapping larger than its memory."""
     if sys.platform == "win32":
         zeros = untouched(size)
     else:
@@ -275,9 +286,9 @@ def _unbacked(size: int) -> Array:
 
 
 def _read_on_demand(file: mmap.mmap, start: int, size: int) -> Array:
-    """Map a lookup table for random access, as a token reads only a few of its rows.
+    """Map a lookup table for random access, because each token reads only a few of its rows.
 
-    It stays on the disk, and the system reads nothing around those rows.
+    The table is paged in on demand, without read-ahead.
     """
     if sys.platform != "win32":
         before = start % mmap.PAGESIZE
@@ -286,10 +297,11 @@ def _read_on_demand(file: mmap.mmap, start: int, size: int) -> Array:
 
 
 def _listed(vector: int, most: int) -> list[int]:
-    """The tensors' addresses, if ``vector`` is a C++ vector of at most ``most`` pairs of a name and a tensor. Else nothing.
+    """Return the tensor addresses if ``vector`` points to a C++ vector of (name, tensor) pairs, or else [].
 
-    A vector is three addresses: its begin, its end, and the end of its memory, which grows by at most doubling. Tensors are
-    known by their distance, as the library makes most of them one behind the other.
+    The vector may have at most ``most`` entries. It consists of three pointers (begin, end and end of capacity), and
+    its capacity is at most twice its size. Tensor pointers are recognised by their spacing, because llama.cpp allocates
+    most tensors consecutively.
     """
     begin, end, limit = (_SIZE * 3).from_address(vector)
     size = end - begin
@@ -309,8 +321,8 @@ def _listed(vector: int, most: int) -> list[int]:
 def _is_readable(begin: int, end: int) -> bool:
     """Whether this process can read the memory between two addresses.
 
-    Fields that the library has not initialised may look like a vector. The system reads a byte of each page, since it
-    reports a bad address where this process would crash.
+    Uninitialised fields may look like a vector. One byte of each page is written to a pipe, because a system call
+    returns an error for a bad address, while a direct read would crash.
     """
     reader, writer = os.pipe()
     try:
@@ -326,7 +338,7 @@ def _is_readable(begin: int, end: int) -> bool:
 
 
 def _place(tensor: GgmlTensor, buffer: int, address: int) -> None:
-    tensor.buffer = None  # the library's empty stand-in
+    tensor.buffer = None  # Detach llama.cpp's empty placeholder buffer.
     place = function("backend_tensor_alloc", ctypes.c_int, _ADDRESS, _ADDRESS, _ADDRESS)
     if place(buffer, ctypes.addressof(tensor), address):
         raise EngineFailed(f"llama.cpp does not take {tensor.name.decode()}")
@@ -342,8 +354,10 @@ def _is_host(kind: int) -> bool:
 
 
 def rescale_attention(model: int, wrong: int, right: int) -> None:
-    """Make ``model`` divide its attention by the root of ``right``. The library has no key for that, and keeps the factor among
-    the first fields of the model."""
+    """Change the attention scale of ``model`` from 1/sqrt(``wrong``) to 1/sqrt(``right``).
+
+    No GGUF key sets it, so this patches a field near the start of the model struct.
+    """
     old, new = (np.float32(1) / np.sqrt(np.float32(width)) for width in (wrong, right))
     for address in range(model, model + _MODEL_CAP_BYTES, _VALUE_ALIGNMENT):
         if (field := ctypes.c_float.from_address(address)).value == old:
@@ -353,9 +367,9 @@ def rescale_attention(model: int, wrong: int, right: int) -> None:
 
 
 def _note_scale(fields: range, scale: GgmlTensor) -> None:
-    """Copy the value of ``scale`` into the model.
+    """Copy the value of the scalar tensor ``scale`` into the model struct.
 
-    The library's own loader reads this tensor's one value, and keeps it in the model's field behind the tensor's address.
+    llama.cpp's own loader stores this value in the field after the tensor's pointer.
     """
     for address in fields:
         value = ctypes.c_float.from_address(address + _WORD)
@@ -367,7 +381,7 @@ def _note_scale(fields: range, scale: GgmlTensor) -> None:
 
 
 def _parameters_in(model: int, options: Any) -> Any:
-    """The model's copy of ``options``. It begins with the address of our list of devices, which nothing else has."""
+    """Find the model's copy of ``options`` by searching for its first field, the unique device list pointer."""
     first = ctypes.c_size_t.from_buffer_copy(options).value
     for address in range(model, model + _MODEL_CAP_BYTES, _WORD):
         if _SIZE.from_address(address).value == first:

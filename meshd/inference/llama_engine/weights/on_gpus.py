@@ -1,4 +1,4 @@
-"""The `SegmentWeights` that lie on GPUs. `gpu/budget.py` decides which of them fit there."""
+"""The `SegmentWeights` implementation for GPUs. `gpu/budget.py` decides which weights are offloaded."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshd.inference.llama_engine.weights.slices import GgufSlice, is_stored
 
 
 class GpuWeights(SegmentWeights):
-    """Weights that share the memory of ``gpus`` with the KV. They are loaded anew whenever a context moves some."""
+    """Weights that share GPU memory with the KV cache. They are reloaded whenever a new context changes their placement."""
 
     def __init__(
         self,
@@ -54,9 +54,10 @@ class GpuWeights(SegmentWeights):
                 return context
 
     def can_stop_at(self, end: int, /) -> bool:
-        """Whether no other device has nodes behind layer ``end - 1`` that could read experts.
+        """Whether a pass can safely stop after layer ``end - 1``.
 
-        The library stops only one device's present run of nodes. Later runs would read ids that nobody computed.
+        llama.cpp stops only the current device's graph split. Later splits on other devices would still run, and could
+        read expert ids that were never computed.
         """
         return not self._stand_ins_follow and (end == self._layers.end or self._offload.on_one_gpu)
 

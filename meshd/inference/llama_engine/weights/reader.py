@@ -1,8 +1,8 @@
-"""Reads the stored weights of a load, each once, and checks the very bytes that it has read.
+"""Reads each stored tensor once during a load, verifying the bytes as they are read.
 
-What is damaged goes into the repair log, which the node follows. Damage that is found when weights are loaded again, after
-`WeightReader.finish`, ends the process, as its stage then lacks them. Any thread may read. Errors: WeightsDamaged, ModelRefused,
-OSError.
+Corrupt tensors are reported in the repair log, which the node watches. Corruption found in a reload after
+`WeightReader.finish` terminates the process, because the stage is left without those weights. Reads are thread-safe,
+and raise WeightsDamaged, ModelRefused or OSError.
 """
 
 from __future__ import annotations
@@ -24,15 +24,18 @@ from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.system import device
 from meshd.system.disk import ReadPieces, read_cached, read_once
 
-_CACHED_SHARE: Final = 0.45  # of the free memory; larger weights do not fit into it twice
-_LOOKED_UP: Final = "token_embd.weight"  # its rows are read from the file, even if it is copied as the head
+# Weights larger than this fraction of free memory are not kept in the page cache, as two copies would not fit.
+_CACHED_SHARE: Final = 0.45
+# Embedding lookups read this tensor from the file, even if it is also copied as the output head.
+_LOOKED_UP: Final = "token_embd.weight"
 
 
 class WeightReader:
-    """Reads the ``tensors`` of the model in ``folder``. ``progress`` receives the share of their bytes that is read.
+    """Reads and verifies ``tensors`` of the model in ``folder``.
 
-    ``packed`` has those that were packed ahead (`ahead.py`), and is emptied. ``load_bytes`` is the size of the load, if the
-    tensors are only a part of it.
+    ``progress`` receives the fraction of bytes read. ``packed`` holds tensors that were packed during the download
+    (`ahead.py`), and the reader empties it. If ``tensors`` is only part of a load, ``load_bytes`` is the size of the
+    whole load.
     """
 
     def __init__(
@@ -57,31 +60,32 @@ class WeightReader:
 
     @property
     def warnings(self) -> list[str]:
-        """See `TensorChecks.warnings`."""
+        """The warnings from verifying the tensors (see `TensorChecks.warnings`)."""
         return self._checks.warnings
 
     def pieces(self, tensor: TensorInfo) -> Iterator[bytes]:
-        """Yield a tensor's bytes for a copy, in pieces of whole rows. They are sound if the last is followed by no error.
+        """Yield a tensor's bytes in chunks of whole rows. They are verified only once the iteration completes.
 
-        The system keeps them in its cache for the next load only if it has memory to spare.
+        The bytes stay in the page cache for the next load only if there is memory to spare.
         """
         return self._read(tensor, read_cached if self._fits_twice or tensor.name == _LOOKED_UP else read_once)
 
     def take_packed(self, tensor: TensorInfo) -> Array | None:
-        """Hand over a tensor that was checked and packed ahead; None if it was not."""
+        """Remove and return a tensor that was verified and packed in advance, or return None."""
         if (packed := self._packed.pop(tensor.name, None)) is not None:
             self._unread.pop(tensor, None)
             self._advance(tensor.size_bytes)
         return packed
 
     def check(self, tensor: TensorInfo) -> None:
-        """Check a tensor that is used where it lies. That reads it into the system's cache, unless it stays on the disk."""
+        """Verify a tensor that is used in place. This also warms the page cache, except for an on-demand lookup table."""
         for _ in self._read(tensor, read_once if tensor.name == f"{TABLE}.weight" else read_cached):
             pass
 
     def finish(self, threads: int) -> None:
-        """Check the tensors that nobody has read, such as the token table. Call it before anything is computed."""
-        while self._packed:  # nobody multiplies them, and they share their memory with those that are in use
+        """Verify the tensors not read so far, such as the embedding table. Call this before computing anything."""
+        # Release the pages of unused packed tensors explicitly, because they share an allocation with used ones.
+        while self._packed:
             _, unused = self._packed.popitem()
             pages.release(unused.ctypes.data, len(unused))
         with disk_errors(self._folder), ThreadPoolExecutor(threads) as pool:

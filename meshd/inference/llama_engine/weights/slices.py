@@ -1,10 +1,11 @@
-"""Describes a range of a stored GGUF model as a GGUF of its own (a *slice*), which llama.cpp loads as a small model.
+"""Describes a layer range of a stored model as its own GGUF (a *slice*), which llama.cpp loads as a small model.
 
-The store keeps tensors with their original bytes (`models/gguf/keep.py`). llama.cpp needs a model with layers numbered from 0, so
-a slice renames them and says where each lies. No weight is copied for that (`loading.py`). The library receives rows, not token
-ids. Every slice but the last therefore has a dummy vocabulary, whose table and head are zeros. An uncut model is one slice.
+The store keeps tensors with their original bytes (`models/gguf/keep.py`). llama.cpp needs layers numbered from 0, so a
+slice renames the tensors and records where each is stored, without copying any weights (`loading.py`). llama.cpp
+receives hidden states instead of token ids, so every slice but the last has a dummy vocabulary whose embedding table
+and output head are zeros. A model that cannot be sharded is a single slice.
 
-Errors: ModelRefused, WeightsDamaged; StoreFull and StateError from the disk.
+The module raises ModelRefused or WeightsDamaged, and StoreFull or StateError for disk errors.
 """
 
 from __future__ import annotations
@@ -54,8 +55,10 @@ _SMALLEST: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
 
 @dataclass(frozen=True, slots=True)
 class GgufSlice:
-    """Some layers of the model in ``folder``. ``metadata`` is ``key -> (type, value)``. ``attention_widths`` is
-    what the function of that name returns."""
+    """A range of layers of the model in ``folder``, described as a standalone GGUF.
+
+    ``metadata`` maps each key to ``(type, value)``. ``attention_widths`` is the result of the function of that name.
+    """
 
     folder: Path
     metadata: Mapping[str, tuple[str, Any]]
@@ -69,7 +72,7 @@ class GgufSlice:
 
     @contextlib.contextmanager
     def outline(self) -> Iterator[Path]:
-        """A temporary GGUF with the slice's header, and a hole that takes no space in place of its tensors."""
+        """Yield a temporary sparse GGUF file that has the slice's header but no tensor data."""
         with disk_errors(Path(tempfile.gettempdir())), tempfile.TemporaryDirectory() as folder:
             path = Path(folder) / "outline.gguf"
             write_gguf(path, self.metadata, [replace(part, pieces=None) for part in self.parts], lambda _part: None)
@@ -77,8 +80,10 @@ class GgufSlice:
 
     @contextlib.contextmanager
     def written(self) -> Iterator[Path]:
-        """The whole slice as a temporary GGUF beside the model. It is locked, so that `remove_slices` can clean up after a killed
-        process."""
+        """Yield a temporary GGUF file with the whole slice, in the model's folder.
+
+        It is locked while in use, so that `remove_slices` can recognise files left by a killed process.
+        """
         ModelStore(self.folder.parent).require_space(sum(part.size_bytes for part in self.parts))
         path = self.folder / SLICE_FILES.replace("*", secrets.token_hex(8))
         with contextlib.ExitStack() as stack:
@@ -133,8 +138,9 @@ def cut_slice(
 
 
 def draft_head_slice(folder: Path) -> GgufSlice:
-    """The model's draft head with the token table and the output matrix. The library takes it for the block behind a model of one
-    layer, whose tensors may be missing."""
+    """Return a slice with the model's draft head, embedding table and output matrix. llama.cpp loads the head as the
+    MTP block of a one-layer model, whose own layer tensors may be missing.
+    """
     with disk_errors(folder):
         facts, block = read_facts(folder), open_gguf(folder / DRAFT_HEAD.file).tensors
         outer = open_folder(folder).checkpoint.need([name for name in facts.types if not name.startswith("blk.")])
@@ -148,7 +154,7 @@ def draft_head_slice(folder: Path) -> GgufSlice:
 
 
 def assistant_slice(folder: Path) -> GgufSlice:
-    """The draft head of Gemma 4, which is a small model of its own architecture."""
+    """Return the slice for Gemma 4's draft head, which is a small model with its own architecture."""
     with disk_errors(folder):
         file = open_gguf(folder / DRAFT_HEAD.file)
     parts = [
@@ -159,7 +165,7 @@ def assistant_slice(folder: Path) -> GgufSlice:
 
 
 def stand_in_slice(folder: Path, layers: LayerRange) -> GgufSlice:
-    """A slice without weights, whose KV cache has the shape of that of ``layers``."""
+    """Return a slice without weights whose KV cache has the same shape as that of ``layers``."""
     with disk_errors(folder):
         facts = read_facts(folder)
         holes = _holes(folder, facts)
@@ -171,7 +177,7 @@ def stand_in_slice(folder: Path, layers: LayerRange) -> GgufSlice:
 
 
 def _holes(folder: Path, facts: GgufFacts) -> dict[str, Part]:
-    """All tensors of the model, without their bytes."""
+    """Return a placeholder without data for every tensor of the model."""
     return {
         name: _hole(name, facts.types[name], record.shape) for name, record in read_manifest(folder).tensors.items()
     }
@@ -198,10 +204,10 @@ def without_tokenizer(architecture: str, parts: Iterable[Part]) -> dict[str, tup
 
 
 def _without_table(outer: Mapping[str, Part]) -> dict[str, Part]:
-    """Return a stand-in for the token table, unless the head needs the real one.
+    """Return a placeholder for the embedding table, unless the output head is tied to it.
 
-    The library requires a token table even with an untied head, but its rows are replaced. That table is therefore a hole
-    of the smallest type.
+    llama.cpp requires the table even though meshd overwrites the lookup's result, so the placeholder uses the smallest
+    possible type.
     """
     if "output.weight" not in outer:
         return {}
@@ -216,7 +222,7 @@ def _smallest_hole(matrix: Part) -> Part:
 def _stand_in_vocabulary(outer: Mapping[str, Part], *, takes_ids: bool) -> dict[str, Part]:
     """Return placeholder tensors without data for the token embeddings and the output head.
 
-    The library accepts only the ids of its vocabulary, so a slice that ``takes_ids`` keeps their number.
+    If ``takes_ids`` is true, the full vocabulary size is kept, because llama.cpp rejects out-of-range token ids.
     """
     if takes_ids:
         return {name: _smallest_hole(outer[name]) for name in ("token_embd.weight", "output.weight") if name in outer}
@@ -228,7 +234,7 @@ def _stand_in_vocabulary(outer: Mapping[str, Part], *, takes_ids: bool) -> dict[
 
 
 def _blocks(holes: Mapping[str, Part], held: Mapping[str, Part], layout: BlockLayout) -> Iterator[Part]:
-    """The blocks' tensors. Stand-ins are holes, since the originals may be on other devices."""
+    """Yield the blocks' tensors. Placeholder blocks have no data, because their weights may be on other nodes."""
     for index, layer in enumerate(layout.blocks):
         prefix, parts = f"blk.{layer}.", held if index in layout.real else holes
         for name in holes:
@@ -253,7 +259,7 @@ def stored_part(facts: GgufFacts, folder: Path, tensor: TensorInfo, reader: Weig
 
 
 def _hole(name: str, kind: str, stored_shape: tuple[int, ...]) -> Part:
-    """Return a tensor without bytes. The last number of ``stored_shape`` counts the bytes of a row."""
+    """Return a placeholder tensor without data. The last dimension of ``stored_shape`` is in bytes."""
     values, size = BLOCKS[TYPES[kind]]
     *rows, row_bytes = stored_shape
     return Part(name, TYPES[kind], (*rows, row_bytes // size * values), None)

@@ -1,4 +1,4 @@
-"""The token table of a GGUF model, read from its file."""
+"""The token embedding table of a GGUF model, read directly from its file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _mapped(folder: Path, table: TensorInfo) -> Callable[[Array], bytes]:
 
 
 class TokenTable:
-    """Embedding lookup: the input rows of layer 0."""
+    """Looks up token embeddings, which are the input of layer 0."""
 
     def __init__(
         self, stored: ModelFolder, facts: GgufFacts, rules: Architecture, disk: WeightStreamer | None = None

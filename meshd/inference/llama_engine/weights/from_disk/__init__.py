@@ -1,1 +1,1 @@
-"""Weights that stay on the disk, and are read for every pass. docs/spares.md says what it is for."""
+"""Streams weights from disk for every pass, as spares do (see docs/spares.md). Start at `streamer`."""

@@ -1,11 +1,11 @@
-"""Brings pieces of weights from the disk before they are needed, and keeps as many as there is space for.
+"""Prefetches chunks of weights from disk, and caches as many as fit in memory.
 
-A pass uses the *dense* weights in a known order, so these are read ahead, even into the next pass. A cache that drops what was
-used longest ago would always lack the next of them. So a fixed part stays, spread evenly over the pass, and the disk works
-while that part is computed. Experts are read as soon as a layer has chosen them. They get the space that the dense weights
-leave, and each tensor keeps those that it has used last.
+A pass uses the dense weights in a known order, so they are prefetched, even across passes. An LRU cache would always
+miss on this cyclic access pattern. Instead, a fixed subset spread evenly over the pass stays cached, and disk reads
+overlap with computing it. Experts are read as soon as the router selects them. They get the space left over by the
+dense weights, with one LRU cache per tensor.
 
-One thread calls, and others read.
+The methods are called from one thread, and a thread pool does the reads.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ from meshd.system.disk import READERS
 from meshd.vocabulary import MB
 
 Load = Callable[[Stripe, int, Array], None]
-"""Fills a buffer with the piece of a matrix."""
+"""A function that reads one stripe of one matrix into a buffer."""
 
-AHEAD_PIECES: Final = 2 * READERS  # more would take space that saves just as much time if it keeps weights
+# This many chunks are prefetched. Memory for more would save just as much time if it were used as cache.
+AHEAD_PIECES: Final = 2 * READERS
 _SPACE_STEP_BYTES: Final = 4 * MB
-_GOLDEN: Final = 0.618_033_988_7  # the first n of its multiples, modulo 1, are spread evenly for every n
+_GOLDEN: Final = 0.618_033_988_7  # The first n multiples of the golden ratio, modulo 1, are evenly spread for every n.
 
 
 def buffer_bytes(stripe: Stripe) -> int:
@@ -38,9 +39,9 @@ def buffer_bytes(stripe: Stripe) -> int:
 
 
 def allot(dense: Sequence[Stripe], experts: Sequence[Stripe], space_bytes: int) -> dict[Stripe, int]:
-    """Divide ``space_bytes`` of weight cache: return how many pieces of each stripe stay in memory.
+    """Divide ``space_bytes`` of weight cache, and return how many chunks of each stripe stay in memory.
 
-    More space only adds to the dense ones.
+    A dense stripe that is cached under one budget is also cached under any larger one.
     """
     quotas = dict.fromkeys((*dense, *experts), 0)
     for _, stripe in sorted(enumerate(dense), key=lambda numbered: numbered[0] * _GOLDEN % 1):
@@ -64,7 +65,7 @@ class _Loading:
 
 @dataclass(slots=True)
 class _Shelf:
-    """An LRU cache of one stripe's pieces of weights, by matrix, with the least recently used first."""
+    """An LRU cache of one stripe's weights, keyed by matrix index, with the least recently used first."""
 
     quota: int = 0
     kept: OrderedDict[int, _Loading] = field(default_factory=OrderedDict)
@@ -84,10 +85,11 @@ class _ReadAhead:
         self._free_slots = [untouched(slot_bytes) for _ in range(AHEAD_PIECES)]
         self._slot_in_use: Array | None = None
         self._wanted: Iterator[tuple[Stripe, int]] = iter(())
-        self._waiting: tuple[Stripe, int] | None = None  # the first of those, if it found no buffer
+        self._waiting: tuple[Stripe, int] | None = None  # The next chunk to prefetch waits here if no buffer was free.
         self._spared: Collection[int] = ()
         self._most = 0
-        self._coming: deque[tuple[Stripe, int, _Loading, bool]] = deque()  # the last says whether it has a slot
+        # The boolean is true if the chunk uses a prefetch buffer rather than a cache entry.
+        self._coming: deque[tuple[Stripe, int, _Loading, bool]] = deque()
 
     def begin(self, pieces: Iterable[tuple[Stripe, int]], most: int, spared: Collection[int]) -> None:
         """Start to prefetch ``pieces``, at most ``most`` ahead, without evicting a matrix among ``spared``."""
@@ -98,7 +100,7 @@ class _ReadAhead:
         self._fill()
 
     def take(self) -> Array:
-        """The next piece, which is valid until the next call. Raises what loading it has raised."""
+        """Return the next chunk, which is valid until the next call. Re-raises any error from reading it."""
         self._free_slot()
         self._fill()
         _, _, loading, has_slot = self._coming.popleft()
@@ -151,9 +153,9 @@ class _ReadAhead:
 
 
 class WeightCache:
-    """The pieces of weights that are read ahead or kept in memory.
+    """Prefetches and caches chunks of weights.
 
-    ``load`` reads pieces of at most ``largest_bytes``. It keeps none until it is given space.
+    ``load`` reads a chunk of at most ``largest_bytes``. Nothing is cached until `resize` sets a budget.
     """
 
     def __init__(self, load: Load, largest_bytes: int) -> None:
@@ -166,18 +168,18 @@ class WeightCache:
         self._space_bytes = 0
         self._dense = _ReadAhead(self._start, self._shelves, largest_bytes)
         self._experts = _ReadAhead(self._start, self._shelves, largest_bytes)
-        self._order: Sequence[Stripe] = ()  # that `_dense` follows, round and round
-        self._taken = 0  # of that
+        self._order: Sequence[Stripe] = ()  # `_dense` prefetches these stripes in a cycle.
+        self._taken = 0  # The current pass has consumed this many stripes of `_order`.
 
     def resize(self, space_bytes: int) -> None:
-        """Change how much may stay in memory. Not within a pass."""
+        """Set the cache's memory budget. This must not be called during a pass."""
         space_bytes = max(0, space_bytes - space_bytes % _SPACE_STEP_BYTES)
         if space_bytes != self._space_bytes:
             self._space_bytes = space_bytes
             self._allot()
 
     def begin_pass(self, dense: Sequence[Stripe], experts: Sequence[Stripe]) -> None:
-        """Begin a pass that takes all ``dense`` stripes in this order, and may ask for the others."""
+        """Begin a pass that uses all ``dense`` stripes in order, and may use any of the ``experts`` stripes."""
         if not all(stripe in self._shelves for stripe in itertools.chain(dense, experts)):
             self._used_dense |= dict.fromkeys(dense)
             self._used_experts |= dict.fromkeys(experts)
@@ -193,9 +195,9 @@ class WeightCache:
         return self._dense.take()
 
     def want_experts(self, products: Sequence[Sequence[Stripe]], experts: Sequence[int]) -> None:
-        """Begin to read the chosen experts.
+        """Start prefetching the selected experts.
 
-        The next pieces are, for each product and each of ``experts`` in turn, that product's stripes.
+        `next_expert` then returns their chunks ordered by matmul, then by expert, then by stripe.
         """
         self._experts.stop()
         for stripe in itertools.chain.from_iterable(products):

@@ -1,7 +1,7 @@
-"""Computes a graph's matrix products piece by piece, as their weights come from the disk.
+"""Computes a graph's matmuls chunk by chunk, as their weights are streamed from disk.
 
-Each output of a product depends on one row of the weights and one row of the inputs. So the same kernels give the same bits for a
-stripe of a matrix, or for one expert, as within the whole. The graph's own tensors of these weights are zeros.
+Each output value depends on one weight row and one input row. Running the same kernels on one stripe of a matrix, or on
+one expert, therefore gives bit-identical results. The graph's own tensors for these weights hold zeros.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ _TABLE: Final = b"token_embd.weight"
 
 @dataclass(frozen=True, slots=True)
 class StreamedTensor:
-    """Weights that stay on the disk. They are ``packed`` as they are read if meshd's kernels multiply them."""
+    """A tensor that is streamed from disk. If ``packed`` is true, it is repacked for meshd's kernels as it is read."""
 
     stripes: list[Stripe]
     packed: bool
 
 
 def is_product_by_pieces(node: GgmlTensor) -> bool:
-    """Whether `PieceMultiplier` can compute this node, if its weights are stored as they are used."""
+    """Whether `PieceMultiplier` can compute this node, assuming that its weights have their stored shape."""
     has_experts = node.op == operator("MUL_MAT_ID")
     if not (has_experts or node.op == operator("MUL_MAT")):
         return False
@@ -49,9 +49,9 @@ def is_product_by_pieces(node: GgmlTensor) -> bool:
 
 
 def is_unused_lookup(node: GgmlTensor) -> bool:
-    """Whether a node reads the token table.
+    """Whether a node is the token embedding lookup.
 
-    A graph begins by looking tokens up. Unless the model runs only whole, meshd replaces that result.
+    meshd overwrites that node's result, except in models that cannot be sharded.
     """
     return node.op == operator("GET_ROWS") and node.source(0).name == _TABLE
 
@@ -66,7 +66,7 @@ def weights_in(node: GgmlTensor) -> Iterator[tuple[int, str]]:
 
 
 class PieceMultiplier:
-    """Multiplies rows by one piece. There are thousands of pieces in a pass, so its few nodes are only changed for each."""
+    """Multiplies rows by one chunk of weights. It reuses its graph nodes, because a pass has thousands of chunks."""
 
     def __init__(self, backend: CpuBackend, kernels: Kernels | None, threads: int) -> None:
         self._backend = backend
@@ -85,7 +85,10 @@ class PieceMultiplier:
         self._calls = [KernelCall.from_address(ctypes.addressof(shell)) for shell in shells]
 
     def product(self, like: GgmlTensor, rows: Array, stripe: Stripe, piece: Array, *, packed: bool) -> Array:
-        """Contiguous float32 ``rows`` times a ``piece`` of the weights of the node ``like``: ``[len(rows), stripe.rows]``."""
+        """Multiply contiguous float32 ``rows`` by ``piece``, a chunk of the weights of the node ``like``.
+
+        The result has the shape ``[len(rows), stripe.rows]``.
+        """
         n, width = rows.shape
         out: Array = np.empty((n, stripe.rows), np.float32)
         whole, weights = like.source(0), self._weights
@@ -123,9 +126,9 @@ class PieceMultiplier:
         self._backend.compute(self._by_kernels)
 
     def _by_the_library(self, like: GgmlTensor, rows: Array, out: Array) -> None:
-        """Compute the product with the library's kernels.
+        """Compute the matmul with llama.cpp's kernels.
 
-        The library has other kernels for experts, so their product stays one with experts.
+        An expert matmul keeps its ``MUL_MAT_ID`` operator, because llama.cpp uses different kernels for it.
         """
         ids: Array | None = np.zeros(len(rows), np.int32) if like.src[2] else None
         self._describe(rows, out, ids)
@@ -140,14 +143,15 @@ class _Routing:
 
     ids_address: int
     products: list[list[Stripe]] = field(default_factory=list)
-    rows_of: dict[int, Array] = field(default_factory=dict)  # in this pass, by expert; a row is one choice of one token
-    has_strays: bool = False  # rows that name no expert of the model
+    # This maps each expert to its rows in the current pass. A row is one (token, selected expert) pair.
+    rows_of: dict[int, Array] = field(default_factory=dict)
+    has_strays: bool = False  # If true, some rows have an invalid expert id.
 
 
 class DiskProducts(NodeRule):
-    """The rule that computes the products with ``tensors`` piece by piece.
+    """A rule that computes the matmuls with the streamed ``tensors`` chunk by chunk.
 
-    ``singly``: the library multiplies one row at a time, because it would round several in another way.
+    If ``singly`` is true, llama.cpp multiplies one row at a time, because batches would round differently.
     """
 
     def __init__(
@@ -166,12 +170,12 @@ class DiskProducts(NodeRule):
         self._singly = singly
         self._dense: list[Stripe] = []
         self._experts: list[Stripe] = []
-        self._routing: _Routing | None = None  # the latest
+        self._routing: _Routing | None = None  # This belongs to the most recent MoE layer.
 
     def steps(self, node: GgmlTensor) -> list[Step] | None:
-        """Return the steps that compute ``node`` with weights from the disk, or None if it needs none.
+        """Return the steps that compute ``node`` with streamed weights, or None if it uses none.
 
-        Raises EngineFailed if it would read the zeros that stand in for them.
+        Raises EngineFailed if the node cannot be streamed and would read the placeholder zeros.
         """
         used = [(place, name) for place, name in weights_in(node) if name in self._tensors]
         if not used or is_unused_lookup(node) or not (node.flags & COMPUTE and all(node.ne)):
@@ -208,7 +212,7 @@ class DiskProducts(NodeRule):
             self._route(node, routing)
         inputs = node.source(1).rows()
         out = node.rows()
-        if routing.has_strays:  # as the kernels do
+        if routing.has_strays:  # Rows with an invalid expert id get the same result as they would from the kernels.
             out[:] = np.nan if tensor.packed else 0
         choices, inputs_of_a_token = node.ne[1], node.source(1).ne[1]
         numbers = np.arange(len(out))

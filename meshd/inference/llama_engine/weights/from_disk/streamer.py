@@ -1,8 +1,9 @@
-"""Reads the weights of a stage that runs from the disk, for all its segments.
+"""Reads the weights for all segments of a stage that streams from disk.
 
-llama.cpp gets zeros in place of the weights of products, which `products.py` then computes. The few other tensors, such as norms,
-are read into memory. No file is mapped, so every byte that is computed with has been checked. Damage that is found during a pass
-ends the process, as no later pass could do without that tensor. Errors: ModelRefused, DoesNotFit, StateError.
+llama.cpp is given zeros in place of the matmul weights, and `products.py` computes those matmuls. The few other
+tensors, such as norms, are read into memory. No file is memory-mapped, so every byte is verified before use. Corruption
+found during a pass terminates the process, because later passes would need the same tensor. The module raises
+ModelRefused, DoesNotFit or StateError.
 """
 
 from __future__ import annotations
@@ -44,20 +45,21 @@ from meshd.vocabulary import MB, LayerRange
 
 
 class DiskNotes(Struct):
-    """Checksums and other findings of the first load of layers from the disk, which speed up later loads.
+    """Checksums and other results from a streaming stage's first load, which speed up later loads.
 
-    ``streamed`` has, for each segment, the tensors that stay on the disk, and whether meshd's kernels multiply them.
+    For each segment, ``streamed`` maps the name of every streamed tensor to whether meshd's kernels multiply it.
     """
 
     checksums: Checksums = field(default_factory=dict)
     streamed: dict[str, dict[str, bool]] = field(default_factory=dict)
-    answer_rows: int = 0  # `LlamaStage.answer_rows`; 0 until the stage is calibrated
+    answer_rows: int = 0  # This is the decode batch size (`LlamaStage.answer_rows`), or 0 before calibration.
 
 
 class WeightStreamer:
-    """Reads ``layers`` of the model in ``folder``, of which at most ``most_held_bytes`` may have to be in memory.
+    """Streams ``layers`` of the model in ``folder`` from disk.
 
-    What they lack of ``notes`` is found out and added. ``progress`` receives 0..1.
+    Tensors that cannot be streamed may take at most ``most_held_bytes`` of memory. Missing entries in ``notes`` are
+    computed and added. ``progress`` receives values from 0 to 1.
     """
 
     def __init__(
@@ -71,7 +73,7 @@ class WeightStreamer:
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         self.notes = notes
-        self.on_progress: Callable[[], None] = lambda: None  # called after every piece of a pass
+        self.on_progress: Callable[[], None] = lambda: None  # This is called after every chunk of a pass.
         self._kernels = kernels
         self._most_held_bytes = most_held_bytes
         with disk_errors(folder):
@@ -84,7 +86,7 @@ class WeightStreamer:
         self._packed: dict[TensorInfo, Part] = {}
         stripes = (stripe for stripes in self._tensors.stripes.values() for stripe in stripes)
         self.cache = WeightCache(self._load, max(map(buffer_bytes, stripes)))
-        self.held_bytes = 0  # of the tensors that are in memory
+        self.held_bytes = 0  # This is the total size of the tensors that are not streamed.
 
     def take_over(
         self, piece: GgufSlice, layers: LayerRange, backend: CpuBackend, threads: int
@@ -111,7 +113,7 @@ class WeightStreamer:
         return replace(piece, parts=parts), partial(DiskProducts, streamed, self.cache, multiplier, self._progressed)
 
     def use_system_cache(self) -> None:
-        """Take from the system's cache what it happens to have. Until then, checks and timings are those of the disk itself."""
+        """Allow reads from the OS page cache. Until this is called, checks and timings reflect the disk itself."""
         self._tensors.uses_cache = True
 
     def rows(self, table: TensorInfo, ids: Array) -> bytes:
@@ -132,7 +134,10 @@ class WeightStreamer:
             )
 
     def _survey(self, piece: GgufSlice, backend: CpuBackend) -> dict[str, bool]:
-        """Have llama.cpp build its graphs on zeros, and find the tensors that only products use, all in the same way."""
+        """Find the tensors that can be streamed, by having llama.cpp build its graphs without weights.
+
+        A tensor qualifies if only matmuls use it, either all with meshd's kernels or all with llama.cpp's.
+        """
         stored = {part.name: part for part in piece.parts if part.place}
         empty = replace(piece, parts=[replace(part, pieces=None, place=None) for part in piece.parts])
         uses: dict[str, set[bool | None]] = {}
@@ -140,14 +145,17 @@ class WeightStreamer:
             model = stack.enter_context(contextlib.closing(Model(empty)))
             context = Context(model, cells=GRAIN, sessions=1, rows=PASS_ROWS, threads=1, kv_type=F16, backend=backend)
             stack.callback(context.close)
-            for rows in (2, 1):  # some layers have another graph for a single row
+            for rows in (2, 1):  # Some layers use a different graph for a single row.
                 for node in context.record([0] * rows).values():
                     for name, use in self._uses(node, stored):
                         uses.setdefault(name, set()).add(use)
         return {name: found == {True} for name, found in uses.items() if found in ({True}, {False})}
 
     def _uses(self, node: GgmlTensor, stored: Mapping[str, Part]) -> Iterator[tuple[str, bool | None]]:
-        """The stored tensors that a node reads, each with whether meshd's kernels multiply it. None: it must be in memory."""
+        """Yield each stored tensor that ``node`` reads, and whether meshd's kernels multiply it.
+
+        The second value is None if the tensor cannot be streamed.
+        """
         if is_unused_lookup(node) and not self._reads_tokens:
             return
         for place, name in weights_in(node):

@@ -1,8 +1,8 @@
-"""Reads stored tensors a piece at a time, past the system's cache, and checks every piece.
+"""Reads stored tensors in verified chunks, bypassing the OS page cache.
 
-The manifest has one hash for each tensor, but a token needs only some of a tensor's experts. So the tensors are read once as a
-whole: that checks them, and gives each piece a checksum. What is damaged goes into the repair log, which the node
-follows. Any thread may call. Errors: WeightsDamaged naming the tensor, StateError.
+The manifest has one hash per tensor, but a token needs only some of a tensor's experts. Each tensor is therefore read
+in full once, to verify it and to compute a checksum per chunk. Corrupt tensors are reported in the repair log, which
+the node watches. The module is thread-safe, and raises WeightsDamaged (naming the tensor) or StateError.
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.system.disk import READ_BYTES, READERS, UncachedReader
 
 Checksums = dict[str, bytes]
-"""For each tensor, the XXH3 of its pieces in the order of the file."""
+"""Maps each tensor name to the XXH3 checksums of its chunks, concatenated in file order."""
 _CHECKSUM: Final = struct.Struct("<Q")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Stripe:
-    """Rows ``[first, first + rows)`` of each matrix of a tensor, which has one matrix or one for each expert.
-    A *piece* is a stripe of one matrix. This is stripe ``number`` of ``siblings``."""
+    """The rows ``[first, first + rows)`` of every matrix in a tensor, which has one matrix or one per expert.
+
+    One stripe of one matrix is a chunk (*piece* in the code). ``number`` is this stripe's index, and ``siblings`` is
+    the tensor's stripe count.
+    """
 
     tensor: TensorInfo
     first: int
@@ -63,7 +66,7 @@ class Stripe:
 def stripes_of(tensor: TensorInfo) -> list[Stripe]:
     """Split a tensor's rows into stripes of about equal size, each for one disk read.
 
-    They begin where the kernels can cut a matrix.
+    Stripes start at multiples of `PACKED_ROWS`, as the kernels require.
     """
     height = _height(tensor)
     tiles = -(-height // PACKED_ROWS)
@@ -79,10 +82,10 @@ def _height(tensor: TensorInfo) -> int:
 
 
 class CheckedTensors:
-    """Reads ``tensors`` of the model in ``folder``, and checks what it reads.
+    """Reads and verifies ``tensors`` of the model in ``folder``.
 
-    ``checksums`` has those that are proven already, and `prove` adds the others. Once ``uses_cache`` is set, the pieces that
-    the system's cache happens to have come from there.
+    ``checksums`` covers the tensors that are already verified, and `prove` adds the rest. Once ``uses_cache`` is set,
+    chunks that are in the OS page cache are read from there.
     """
 
     def __init__(self, folder: Path, tensors: Sequence[TensorInfo], checksums: Checksums) -> None:
@@ -114,7 +117,7 @@ class CheckedTensors:
             raise self._damage(damaged)
 
     def piece(self, stripe: Stripe, matrix: int) -> memoryview:
-        """Return a checked piece, which is valid until this thread reads again."""
+        """Return a verified chunk, which is valid until this thread's next read."""
         data = self._read(stripe, matrix)
         number = matrix * stripe.siblings + stripe.number
         (expected,) = _CHECKSUM.unpack_from(self._checksums[stripe.tensor.name], number * _CHECKSUM.size)
@@ -152,7 +155,7 @@ class CheckedTensors:
             return None
 
     def _read(self, stripe: Stripe, matrix: int) -> memoryview:
-        """Read bytes of a file; empty if the disk cannot read them any more."""
+        """Read one chunk without verifying it. The result is empty if that part of the disk is unreadable."""
         if not hasattr(self._of_thread, "reader"):
             self._of_thread.reader = UncachedReader(self._largest_bytes)
         reader: UncachedReader = self._of_thread.reader

@@ -1,4 +1,4 @@
-"""The `SegmentWeights` that stay on the disk."""
+"""The `SegmentWeights` implementation that streams from disk."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ class DiskWeights(SegmentWeights):
     ``held`` has the other tensors, and zeros in place of these matrices.
     """
 
-    first_cells = GRAIN  # it wakes beside copies that may fill its memory
+    # The KV pool starts small, because replicated KV caches may already fill the memory when the stage is activated.
+    first_cells = GRAIN
 
     def __init__(self, held: SegmentWeights, products: Callable[..., DiskProducts]) -> None:
         self._held = held
@@ -31,7 +32,7 @@ class DiskWeights(SegmentWeights):
         return self._held.finish_loading(context)
 
     def rules(self, what: Pass, /) -> list[NodeRule]:
-        if what.dry:  # the zeros will do
+        if what.dry:  # A dry pass ignores its results, so it can use the placeholder zeros.
             return self._held.rules(what)
         return [self._products(singly=what.matmul is not None), *self._held.rules(what)]
 
