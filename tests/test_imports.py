@@ -43,7 +43,7 @@ PROMISED = [
 PURE = [
     f"meshd.{package}{module}"
     for package, names in {
-        "": "vocabulary errors directory hope",
+        "": "vocabulary errors directory reconnect",
         "api.attachments.": "pdf_layout blocks",
         "api.dialects.": "request reply anthropic ollama ollama_context ollama_create ollama_fields ollama_template "
         "responses",
@@ -145,7 +145,7 @@ OWN_RULES = {
 # part -> the parts that it may import from, beside the common ones. "" is the version.
 COMMON = {"", "vocabulary", "errors", "user_text", "node_names", "fair_queue", "signals", "system", "status"}
 COMMON |= {"dtypes", "sizes", "staging"}
-SEAMS = {"directory", "eventlog", "hope"}
+SEAMS = {"directory", "eventlog", "reconnect"}
 ALLOWED = {
     "links": {"identity"},
     "identity": set(),

@@ -50,11 +50,11 @@ from meshd.errors import (
     UnsupportedParameter,
     leaf_error,
 )
-from meshd.hope import RETURN_S, Hope
 from meshd.hosting.prompts.board import PromptBoard
 from meshd.links.codec import Count, Payload
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.planning.away import can_answer_alone
+from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.vocabulary import F16, NodeId
 
 LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
@@ -138,7 +138,7 @@ class RequestForwarder:
         unsupported: Response | None = None
         again = set[NodeId]()
         gone = ""
-        hope = Hope()
+        hope = ReconnectDeadline()
         left = deque(entries(self._directory(), digest))
         while left or (busy is None and (left := await self._after_hiccup(again, hope, digest))):
             member, had = left.popleft(), way_out.kept.parts
@@ -160,7 +160,7 @@ class RequestForwarder:
                         raise NotReady(f"{gone}; the response cannot be continued: {why}") from error
                     same_model = entries(self._directory(), member.advert.offer.digest)
                     left, again = deque(each for each in same_model if each.node_id != entry), set()
-                    hope = Hope(far=self._directory().far_ms(entry) > 0)
+                    hope = ReconnectDeadline(far=self._directory().far_ms(entry) > 0)
                 last = error
                 busy = error if isinstance(error, Busy) else busy
                 _note_failure(hope, entry, error, heard_s=link.last_heard - tried_at if link else 0.0)
@@ -183,7 +183,7 @@ class RequestForwarder:
             raise NotReady(last.message)
         raise NoOtherEntry("no node of this room can take requests for this model now")
 
-    async def _after_hiccup(self, lost: Collection[NodeId], hope: Hope, digest: str) -> deque[Member]:
+    async def _after_hiccup(self, lost: Collection[NodeId], hope: ReconnectDeadline, digest: str) -> deque[Member]:
         """Wait, and return the ``lost`` entries that are worth another try.
 
         There are none after the timeout, or once this node has loaded the model itself.
@@ -191,7 +191,7 @@ class RequestForwarder:
         while expected := hope.renew(_lost_entries(self._directory(), lost), trio.current_time()):
             if can_answer_alone(self._directory(), digest):
                 break
-            await trio.sleep(RETURN_S)
+            await trio.sleep(RECONNECT_DELAY_S)
             if present := deque(filter(_present, expected)):
                 return present
         return deque()
@@ -203,7 +203,7 @@ def _lost_entries(directory: Directory, lost: Collection[NodeId]) -> list[Member
     return [replace(each, refuses=False) if each.advert.outside and each.far_ms else each for each in members]
 
 
-def _note_failure(hope: Hope, entry: NodeId, error: MeshdError, *, heard_s: float) -> None:
+def _note_failure(hope: ReconnectDeadline, entry: NodeId, error: MeshdError, *, heard_s: float) -> None:
     """Record the failure of an entry that had been heard at work on the request for ``heard_s``."""
     if isinstance(error, LinkLost):
         hope.lost(entry, trio.current_time(), anew=heard_s > SILENCE_TIMEOUT_S)

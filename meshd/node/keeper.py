@@ -28,7 +28,6 @@ from meshd.errors import (
     PeerError,
     StoreFull,
 )
-from meshd.hope import RETURN_S, Hope
 from meshd.hosting.replica.last_range import write_last_range
 from meshd.inference.engines import ENGINES
 from meshd.links.codec import pack
@@ -43,6 +42,7 @@ from meshd.models.spread import messages
 from meshd.models.spread.messages import Acknowledged, KeeperRequest, SharePiece, ShareState, TurnState
 from meshd.models.spread.share import KeptShare
 from meshd.models.storage.store import ModelStore
+from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
@@ -148,16 +148,16 @@ class KeeperService:
 
     async def _ask_through_hiccups(self, node: NodeId, request: Message) -> Message | None:
         """Ask a keeper, and again while it may only have a hiccup. Every request can be repeated."""
-        hope = Hope()
+        reconnect = ReconnectDeadline()
         while True:
             try:
                 return await ask_peer(self._links, node, request, bulk=True)
             except LinkLost:
                 now = trio.current_time()
-                hope.lost(node, now)
-                if not hope.renew(filter(None, [self._roster.directory.get(node)]), now):
+                reconnect.lost(node, now)
+                if not reconnect.renew(filter(None, [self._roster.directory.get(node)]), now):
                     raise
-            await trio.sleep(RETURN_S)
+            await trio.sleep(RECONNECT_DELAY_S)
 
     # --- following them -----------------------------------------------------------------------------------------------
 

@@ -249,7 +249,7 @@ def test_a_stream_that_nobody_continues_ends_with_an_event_that_says_why(
     path: str, happens: Callable[[FakeNet, NodeId], Awaitable[None]], code: str, monkeypatch
 ) -> None:
     """As one does that the asked node owns."""
-    monkeypatch.setattr("meshd.hope.HOPE_S", 0.1)
+    monkeypatch.setattr("meshd.reconnect.RECONNECT_TIMEOUT_S", 0.1)
     first, second = Rig(FakeChain(IDS, hold_at=3)), draining()
     answer = over_http(first, second, path, happens, deadline_ms=2500 if happens is in_peace else 9000)
     (*events, last) = [json.loads(event) for event in re.findall(rb"data: (.*)\n\n", answer)]

@@ -69,11 +69,11 @@ from meshd.errors import (
     NotReady,
     StageUnavailable,
 )
-from meshd.hope import RETURN_S
 from meshd.inference.engine import Sampling
 from meshd.inference.served import ServedModel
 from meshd.links.interface import REPLACED, Links
 from meshd.models.dtypes import GGUF, WIRE_BYTES, chunk_rows_of
+from meshd.reconnect import RECONNECT_DELAY_S
 from meshd.signals import Signal
 from meshd.vocabulary import ModelSpec, NodeId, Route, SessionId
 
@@ -269,7 +269,7 @@ class Entry:
         """Remove the routing penalties of nodes that have become reachable again."""
         for node, since in list(self._unheard.items()):
             link = self._parts.links.live(node)
-            is_back = link is not None and link.last_heard >= since + RETURN_S
+            is_back = link is not None and link.last_heard >= since + RECONNECT_DELAY_S
             if is_back:
                 self._parts.planner.pardon(node)
             if is_back or trio.current_time() >= since + 2 * PENALTY_S:
@@ -608,7 +608,7 @@ class Entry:
             self._carry(driven, driven.core.unreachable(watch.node, why, trio.current_time(), ticket=watch.ticket))
             if watch.node not in driven.core.unheard:
                 return
-            await trio.sleep(RETURN_S)
+            await trio.sleep(RECONNECT_DELAY_S)
 
     async def _until_lost(self, node: NodeId) -> LossReason:
         """Monitor the link to a node across reconnections, and return the reason why it was finally lost."""

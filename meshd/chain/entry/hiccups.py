@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshd.chain.recovery import Replicas, Rerouted, Stamp, Swap
-from meshd.hope import RETURN_S, Hope
+from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.vocabulary import LayerRange, NodeId, Route
 
 _POLL_INTERVAL_S: Final = 0.1
@@ -39,7 +39,7 @@ class OutageTracker:
         self._home: Rerouted | None = Rerouted(route, ())
         # This is True if the request has returned to its home route since it last made progress.
         self._went_home = False
-        self._hope = Hope()
+        self._reconnect = ReconnectDeadline()
         self.listen_at = math.inf  # `returned` should next be called at this time.
 
     @property
@@ -61,30 +61,30 @@ class OutageTracker:
     def lost(self, node: NodeId, now: float, *, is_hearsay: bool, was_silent: bool) -> None:
         """Record that a node cannot be reached."""
         self._absences[node] = _Outage(now, self._replicas.stamp(node), is_hearsay)
-        self.listen_at = min(self.listen_at, now + RETURN_S)
-        self._hope.lost(node, now, anew=was_silent and not is_hearsay)
+        self.listen_at = min(self.listen_at, now + RECONNECT_DELAY_S)
+        self._reconnect.lost(node, now, anew=was_silent and not is_hearsay)
 
     def failed(self, node: NodeId) -> None:
         """Record a definite failure of a node, so that the request never returns to a route through it."""
         self._absences.pop(node, None)
-        self._hope.give_up(node)
+        self._reconnect.give_up(node)
         if node in self.home:
             self._home = None
 
     def heard(self, node: NodeId, at: float) -> None:
         """Record traffic from a node."""
         absence = self._absences.get(node)
-        if absence and not absence.is_hearsay and at >= absence.since + RETURN_S:
+        if absence and not absence.is_hearsay and at >= absence.since + RECONNECT_DELAY_S:
             absence.is_over = True
 
     def excuse(self, paused_s: float) -> None:
         """Extend the wait by the time for which this process was suspended."""
-        self._hope.extend(paused_s)
+        self._reconnect.extend(paused_s)
 
     def came_through(self, route: Route, swaps: tuple[Swap, ...], *, with_token: bool) -> None:
         """Record progress on ``route``, and make it the home route unless it is a temporary detour over spares."""
         self._went_home = False
-        self._hope.reset()
+        self._reconnect.reset()
         if self._absences:
             self._absences = {node: each for node, each in self._absences.items() if node not in _nodes(route)}
         if not self._stands_in(route, swaps):
@@ -104,7 +104,7 @@ class OutageTracker:
         back = {
             node
             for node, absence in self._absences.items()
-            if absence.is_over or (absence.is_hearsay and not has_route and now >= absence.since + RETURN_S)
+            if absence.is_over or (absence.is_hearsay and not has_route and now >= absence.since + RECONNECT_DELAY_S)
             if self._may_return(node)
         }
         for node in back:
@@ -125,7 +125,7 @@ class OutageTracker:
 
     def hopes(self, missing: Iterable[LayerRange], now: float) -> bool:
         """Return whether to keep waiting, because nodes with the ``missing`` layers may be in a brief outage."""
-        return all(self._hope.renew(self._replicas.with_some(layers), now) for layers in missing)
+        return all(self._reconnect.renew(self._replicas.with_some(layers), now) for layers in missing)
 
     def _may_return(self, node: NodeId) -> bool:
         member = self._replicas.member(node)

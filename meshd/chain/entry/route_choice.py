@@ -39,9 +39,9 @@ from meshd.chain.routing.splits import TYPICAL_RESPONSE_TOKENS, DraftEstimate, R
 from meshd.chain.steps import RESERVE_TOKENS
 from meshd.directory import Roster
 from meshd.errors import DeadlineExceeded, StageUnavailable
-from meshd.hope import Hope
 from meshd.inference.served import ServedModel
 from meshd.models.dtypes import chunk_rows_of
+from meshd.reconnect import ReconnectDeadline
 from meshd.vocabulary import ModelSpec, Route
 
 # A route with free KV memory may be this many times slower, since an eviction roughly doubles the cost anyway.
@@ -62,7 +62,7 @@ class RouteWait:
         self.settles_by = (
             began + PLACEMENT_WAIT_S
         )  # Until this time, a node without layers may still start loading some.
-        self.hope = Hope()
+        self.reconnect = ReconnectDeadline()
 
     def left_s(self) -> float | None:
         """Return the time to the deadline, or None without one."""
@@ -233,8 +233,8 @@ class RouteChooser:
         progress = arriving(self._roster.directory, spec.digest, gap.missing)
         if progress is not None:
             wait.saw_layers_arrive(progress, now)
-        hopes = [wait.hope.renew(replicas.with_some(layers), now) for layers in gap.missing]
-        may_return = bool(hopes) and all(hopes) and left_s != 0.0
+        awaited = [wait.reconnect.renew(replicas.with_some(layers), now) for layers in gap.missing]
+        may_return = bool(awaited) and all(awaited) and left_s != 0.0
         if may_return or (pending and now < proven_by):
             return
         room_may_settle = bool(left_s) and now < wait.settles_by

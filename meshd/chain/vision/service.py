@@ -35,7 +35,6 @@ from meshd.errors import (
 )
 from meshd.eventlog import EventLog
 from meshd.fair_queue import FairQueue
-from meshd.hope import RETURN_S, Hope
 from meshd.inference.pictures import MAX_PICTURE_BYTES, Picture
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
@@ -43,6 +42,7 @@ from meshd.inference.text.child import Overtaxed, TextChild
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.sizes.projector import PROCESS_BYTES, picture_cache_bytes
 from meshd.models.storage.store import LocalModel
+from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId
 
@@ -124,14 +124,14 @@ class VisionService:
         if known := self._known(look):
             return known
         failures: dict[NodeId, MeshdError] = {}
-        hope = Hope()
+        reconnect = ReconnectDeadline()
         while (known := await self._ask_each(look, data, failures)) is None:
             lost = [peer for peer in self._roster.directory.peers if isinstance(failures.get(peer.node_id), LinkLost)]
             for member in lost:
-                hope.lost(member.node_id, trio.current_time())
-            if not hope.renew(lost, trio.current_time()):
+                reconnect.lost(member.node_id, trio.current_time())
+            if not reconnect.renew(lost, trio.current_time()):
                 raise self._refusal(failures)
-            await trio.sleep(RETURN_S)
+            await trio.sleep(RECONNECT_DELAY_S)
         return known
 
     async def _ask_each(self, look: Look, data: bytes, failures: dict[NodeId, MeshdError]) -> KnownPicture | None:

@@ -23,7 +23,6 @@ from meshd.directory import Directory
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, Reloading, StageUnavailable
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService, wall_us
-from meshd.hope import RETURN_S, Hope
 from meshd.hosting.hosted_model import HostedModel
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.kv_change import Retirement
@@ -38,6 +37,7 @@ from meshd.models.names import find_model
 from meshd.planning.first_answer import TRIAL_RUN
 from meshd.planning.layout import working
 from meshd.planning.settings import ELECTION_S, load_step_s
+from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.status.coverage import absent
 from meshd.status.model import ModelState, ReasonCode
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId
@@ -273,7 +273,7 @@ class StartWait:
         self._news = news
         self._upcoming = news.upcoming
         self._wait = _Wait()
-        self._hope = Hope()
+        self._reconnect = ReconnectDeadline()
 
     async def until_news(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
         model = local or self._node.models()[0]
@@ -292,8 +292,8 @@ class StartWait:
             for peer in directory.peers
             if any(offer.layers and meant in ("", offer.model, offer.digest) for offer in peer.advert.offers)
         )
-        may_return = self._hope.renew(holders, trio.current_time())
-        return min(RETURN_S, math.inf if left_s is None else left_s) if may_return else 0.0
+        may_return = self._reconnect.renew(holders, trio.current_time())
+        return min(RECONNECT_DELAY_S, math.inf if left_s is None else left_s) if may_return else 0.0
 
     def _patience_s(self, model: HostedModel, left_s: float) -> float:
         """How much longer the request may wait, if nothing changes."""

@@ -3,7 +3,7 @@
 Each neighbour gets one batch at a time from the table of missing tensors.
 
 1. If a neighbour fails, its batch returns to the table. Another resumes after the bytes received.
-   One that may only have a hiccup is tried again for `HOPE_S`.
+   One that may only have a hiccup is tried again for `RECONNECT_TIMEOUT_S`.
 2. An idle neighbour takes over from one running at less than half its rate.
 3. A damaged tensor from a single neighbour marks that neighbour as a liar.
 4. A damaged tensor from several neighbours blames none, and is fetched again from the start.
@@ -26,11 +26,11 @@ import trio
 from msgspec import structs
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, ModelRefused, StateError, StoreFull
-from meshd.hope import HOPE_S
 from meshd.links.interface import Links, Stream
 from meshd.models.sharing.messages import PART_TENSORS_CAP, FilePiece, PartsRequest
 from meshd.models.storage.incoming_sidecar import IncomingSidecar
 from meshd.models.storage.shard import IncomingShard, TensorRepair, WantedTensor
+from meshd.reconnect import RECONNECT_TIMEOUT_S
 from meshd.vocabulary import MB, NodeId
 
 BATCH_BYTES: Final = 16 * MB
@@ -145,7 +145,7 @@ class Transfer:
     async def _from(self, source: PeerSource) -> None:
         """Fetch tensors from one neighbour until it has no more that may be needed."""
         failures = 0
-        hope_until = math.inf
+        reconnect_until = math.inf
         while not all(item.here for item in self._items if item.name in source.names):
             changed = self._changed
             batch = self._take(source)
@@ -176,8 +176,8 @@ class Transfer:
                 self._paces[source.node] = running.pace(trio.current_time())
                 self._put_back(batch)
             if failures == 1:
-                hope_until = trio.current_time() + HOPE_S
-            is_expected = self._has_hiccup(source.node) and trio.current_time() < hope_until
+                reconnect_until = trio.current_time() + RECONNECT_TIMEOUT_S
+            is_expected = self._has_hiccup(source.node) and trio.current_time() < reconnect_until
             if failures >= TRIES and not is_expected:
                 return
             # After losing a batch, pause so that the faster neighbour can take it.

@@ -143,7 +143,7 @@ def test_a_probe_that_was_passed_is_left_out_for_a_week(tmp_path: Path, monkeypa
         await Node(tmp_path).load()
         assert len(sittings) == 2
 
-    monkeypatch.setattr("meshd.election.admission.self_check.sit", counted)
+    monkeypatch.setattr("meshd.election.admission.self_check.run_probe", counted)
     run(scenario)
 
 

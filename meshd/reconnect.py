@@ -9,24 +9,25 @@ from typing import Final
 from meshd.directory import Member
 from meshd.vocabulary import NodeId
 
-HOPE_S: Final = 15.0  # Users prefer a pause of this length to an error.
+RECONNECT_TIMEOUT_S: Final = 15.0  # Users prefer a pause of this length to an error.
 # A request served from another site waits longer, because the device may be switching networks or waiting for a DNS
 # update.
-TRAVEL_S: Final = 90.0
+REMOTE_RECONNECT_TIMEOUT_S: Final = 90.0
 GRACE_S: Final = 5.0
 # A retry waits this long after a disconnect, because packets that arrive sooner may predate the disconnect.
-RETURN_S: Final = 0.25
+RECONNECT_DELAY_S: Final = 0.25
 
 
-class Hope:
+class ReconnectDeadline:
     """The deadline until which a request waits for disconnected nodes to return.
 
-    It expires `HOPE_S` after the first disconnect, or `TRAVEL_S` after it if ``far`` is set. While gossip still expects
-    a node back, the deadline stays at least `GRACE_S` ahead. Nodes that are known to have exited are not waited for.
+    It expires `RECONNECT_TIMEOUT_S` after the first disconnect, or `REMOTE_RECONNECT_TIMEOUT_S` after it if ``far`` is
+    set. While gossip still expects a node back, the deadline stays at least `GRACE_S` ahead. Nodes that are known to
+    have exited are not waited for.
     """
 
     def __init__(self, *, far: bool = False) -> None:
-        self._lasts_s = TRAVEL_S if far else HOPE_S
+        self._lasts_s = REMOTE_RECONNECT_TIMEOUT_S if far else RECONNECT_TIMEOUT_S
         self._nodes: set[NodeId] = set()
         self._until = -math.inf
 
