@@ -24,9 +24,9 @@ CONTEXT_HOLD_S: Final = 120.0
 
 
 def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[NodeId]]:
-    """Return the longest context, in tokens, that any route holds now, and that route's nodes.
+    """Return the longest context, in tokens, that any route supports now, and that route's nodes.
 
-    The result is 0 and no nodes while some layer has no holder or spare.
+    If some layer has no replica or spare, the result is 0 and no nodes.
     """
     tokens, nodes = _widest(directory, spec.digest, spec.num_layers, partial(_tokens_at, spec=spec))
     return min(tokens, spec.context), nodes

@@ -299,7 +299,7 @@ class Need(_OfAttempt, frozen=True):
 
 
 class Fill(_OfAttempt, frozen=True):
-    """Rows ``[start, start + n)`` for the hop ``layers``, in answer to its `Need`."""
+    """The reply to a `Need`: the inputs at positions ``[start, start + n)`` for the hop that runs ``layers``."""
 
     KIND = "chain.fill"
     BODY = "rows"
@@ -480,7 +480,7 @@ class Open(_OfAttempt, frozen=True):
 
 
 class Opened(_OfAttempt, frozen=True):
-    """The answer to `Open`: the hop ``layers`` has the session's first ``have`` positions."""
+    """The reply to `Open`: the hop for ``layers`` has cached the session's first ``have`` positions."""
 
     KIND = "chain.opened"
     SPARSE = ("foreign", "lost")

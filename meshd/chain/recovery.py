@@ -1,7 +1,9 @@
-"""Failover: replaces lost, slow or draining hops of a route. Pure. Times are monotonic seconds.
+"""Failover: replaces lost, slow or draining hops of a route.
 
 `reroute` splices replacements into a route. `NodeFailures` and `HopLiveness` hold the evidence, `ReplacementPolicy` picks the
 nodes to avoid, and `replicas.py` finds the others.
+
+This module does no I/O. Times are monotonic seconds.
 """
 
 from __future__ import annotations

@@ -141,7 +141,7 @@ class Tokens(Struct, frozen=True, omit_defaults=True):
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """The final event. ``reason``: stop (an end token) or length. ``cached_tokens`` is as reported in usage."""
+    """A request's final event. ``reason`` is "stop" or "length", and ``cached_tokens`` is reported in the usage."""
 
     reason: str
     route: tuple[HopReport, ...]

@@ -115,7 +115,7 @@ class ChainService:
         return self._entry.generate(request)
 
     def prewarm(self, next_turn: NextTurn) -> None:
-        """Start the prefill of a chat's next turn, if the room has time."""
+        """Start prefilling a chat's next turn if the room is idle."""
         self._entry.prewarm(next_turn)
 
     def context_length(self, spec: ModelSpec) -> int:

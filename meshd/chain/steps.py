@@ -1,7 +1,7 @@
-"""A request's attempts, and their steps (chunked prefill). Pure.
+"""Builds and tracks the steps of a request, including chunked prefill. This module does no I/O.
 
-An `Attempt` is one route and what was sent over it. A prompt is chunked on a fixed grid and pipelined to keep all stages busy. A
-later attempt re-sends from the exit's last acknowledgement. Positions are absolute.
+An `Attempt` records one route and what was sent over it. A prompt is chunked on a fixed grid and pipelined to keep all
+stages busy. A later attempt resends from the exit stage's last acknowledgement. Positions are absolute.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ class Attempt:
             sent.overlapped = True
 
     def acknowledge(self, end: int) -> None:
-        """Record that the exit has computed everything up to ``end``."""
+        """Record that the exit stage has computed all positions up to ``end``."""
         while self.unacked and self.unacked[0].end <= end:
             self.answered = self.unacked.pop(0)
             self.reports.clear()

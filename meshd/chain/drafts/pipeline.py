@@ -119,7 +119,7 @@ class Pipeline:
         return self._add(attempt, guess, source, chance) if len(attempt.unacked) < plan.depth else ()
 
     def drafts_wanted(self, attempt: Attempt) -> tuple[int, int]:
-        """Return what the next step asks of the exit's draft head: its `Step.drafts` and `Step.draft_width`."""
+        """Return how many draft tokens the next step requests from the MTP head, and their group size."""
         if (head := self._head) is None or not (head.guess_s and attempt.windows):
             return 0, 0
         plan = self._plan(attempt, head, head.share)

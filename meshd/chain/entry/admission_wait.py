@@ -1,4 +1,7 @@
-"""Decides whether a request waits for a replica's admission instead of running from a spare. Pure."""
+"""Decides whether a request waits for a replica's admission instead of running from a spare.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

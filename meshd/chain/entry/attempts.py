@@ -62,7 +62,7 @@ class Attempts:
         self._by_number[self.number] = self.current
 
     def acknowledge(self, end: int) -> None:
-        """Record that the exit has computed everything up to ``end``."""
+        """Record that the exit stage has computed all positions up to ``end``."""
         for attempt in self._by_number.values():
             attempt.acknowledge(end)
 

@@ -341,7 +341,7 @@ class Entry:
         return answer
 
     def prewarm(self, next_turn: NextTurn) -> None:
-        """Start the prefill of a chat's next turn, if the room has time. See `Chain.prewarm`."""
+        """Start prefilling a chat's next turn if the room is idle. See `Chain.prewarm`."""
         if self._nursery is not None:
             self._prewarmer.start(self._nursery, next_turn)
 

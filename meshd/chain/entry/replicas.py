@@ -112,7 +112,7 @@ class LoadingPace:
 
 
 def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
-    """Return the nodes that could be the exit for ``layers``, but do not support constrained sampling."""
+    """Return the nodes that could be the exit stage for ``layers``, but do not support constrained sampling."""
     offers = ((node, member.advert.offer) for node, member in directory.members.items())
     return {
         node

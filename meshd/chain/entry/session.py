@@ -362,7 +362,7 @@ class Session:
         return self._take(taken, attempt, reply, now)
 
     def _advance(self, confirmed: int, attempt: Attempt | None, reply: Reply, now: float) -> None:
-        """Record that the exit has computed further, up to the position ``confirmed``."""
+        """Record that the exit stage has advanced to position ``confirmed``."""
         if attempt is not None and not is_wide(reply):
             prompt_rows = confirmed - self._window.acked if self._window.is_in_prefill else 0
             self._timings.computed(attempt.route, reply.trail, prompt_rows)
@@ -525,7 +525,7 @@ class Session:
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def _begin(self, route: Route, swaps: tuple[Swap, ...], now: float, *, replayed: int = 0) -> list[Effect]:
-        """Start an attempt on ``route``, from the last position that the exit acknowledged."""
+        """Start an attempt on ``route``, from the last position that the exit stage acknowledged."""
         self._caches.attempt_begins()
         self._rerouter.sent_anew()
         self._attempts.begin(route, swaps, now, position=self._window.acked, replayed=replayed)

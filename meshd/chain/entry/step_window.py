@@ -56,7 +56,7 @@ class StepWindow:
         self.acked = position
 
     def confirm(self, position: int, attempt: Attempt | None) -> None:
-        """Record that the exit has computed up to ``position``, for ``attempt`` if that is still known."""
+        """Record that the exit stage has reached ``position``, and on which route if ``attempt`` is known."""
         self.acked = position
         if attempt is not None:
             self._computed_on = attempt.route
@@ -91,7 +91,7 @@ class StepWindow:
         return sends
 
     def send_guessed(self, attempt: Attempt, now: float) -> list[Send]:
-        """Return the speculative steps that may follow those under way."""
+        """Return the speculative steps that may follow those in flight."""
         sends = []
         while guess := self._pipeline.follow(attempt):
             sends.append(self._send(attempt, attempt.sent + len(attempt.guesses) - len(guess), 0, now))

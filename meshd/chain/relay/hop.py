@@ -695,7 +695,7 @@ class HopSession:
         return item
 
     def _pass_on(self, item: _Queued, ran: Ran, now: float) -> list[Effect]:
-        """Send the result to the next hop or, at the exit, to the entry."""
+        """Send the result to the next hop, or to the entry node if this is the exit stage."""
         step = item.step
         news = self.standbys[:MAX_STANDBYS] if self.standbys != self._announced else ()
         standbys, self._announced = tuple((hop.node_id, hop.layers) for hop in news), self.standbys

@@ -1,4 +1,7 @@
-"""Session affinity: whether a chat's next turn goes back to the route that has its state. Pure. Times are seconds."""
+"""Session affinity: whether a chat's next turn goes back to the route that has its state.
+
+This module does no I/O. Times are seconds.
+"""
 
 from __future__ import annotations
 

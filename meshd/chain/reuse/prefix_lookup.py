@@ -47,7 +47,7 @@ class PrefixLookup:
         return None not in self._kept.values()
 
     def heard(self, place: HopAddress, kept_tokens: int) -> bool:
-        """Record an answer; return True if it was the last. Ignores unsolicited ones."""
+        """Record a hop's reply, and return whether all hops have now replied. Unsolicited replies are ignored."""
         if place not in self._kept:
             return False
         self._kept[place] = kept_tokens

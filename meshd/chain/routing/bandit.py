@@ -1,15 +1,16 @@
 """The multi-armed bandit route planner, with route signatures, penalties, pinned routes and the routing table.
 
-Owns one entry's arms, epochs, penalties and outstanding requests. It handles no sessions or I/O. Time is an argument; randomness
-is seeded at construction.
+It owns one entry node's route statistics, epochs, penalties and outstanding requests, and handles no sessions or I/O.
+Time is an argument, and randomness is seeded at construction.
 
 A candidate is *clean* when no hop is suspect, jammed or penalised.
-1. If there are clean candidates, one of them is drawn. A split of idle nodes (`splits.py`) is among them.
-2. Otherwise ``greedy-fallback`` prefers the fewest possibly dead hops, then the fewest jammed, then the longest hops.
-3. Layers without a live, admitted holder run at spares, also as ``greedy-fallback``.
+
+1. If there are clean candidates, one is sampled. They may include a split over idle nodes (`splits.py`).
+2. Otherwise ``greedy-fallback`` prefers the fewest possibly failed hops, then the fewest jammed, then the longest hops.
+3. Layers without a live, verified replica run on spares, also as ``greedy-fallback``.
 4. A request is refused only when some layer has no spare either.
 
-In a room of several sites, a route that crosses between them is a candidate only while it promises to be faster (`crossings.py`).
+A route that crosses between sites is a candidate only if it is expected to be faster (`crossings.py`).
 """
 
 from __future__ import annotations
@@ -195,7 +196,7 @@ _UNHEALTHY_HOP_FACTOR: Final = 0.1
 
 @dataclass(slots=True)
 class _ModelRouting:
-    """Per-model state: the epoch, the last search (valid until holders change), and requests per route since then."""
+    """One model's routing state: its epoch, the cached route search, and the requests per route since that search."""
 
     paces: Paces
     topology: Topology = field(default_factory=Topology)
@@ -365,7 +366,7 @@ class BanditPlanner:
     # --- reporting and persistence ------------------------------------------------------------------------------------
 
     def table(self, directory: Directory, names: Mapping[str, str], *, now: float | None = None) -> dict[str, Any]:
-        """The body of ``/v1/routing``. ``names``: model names by digest. ``now`` defaults to the last call's."""
+        """Return the body of ``/v1/routing``. ``names`` maps digests to model names; ``now`` defaults to the last call's."""
         self._last_now = self._last_now if now is None else now
         models = {name: self._model_table(directory, digest, self._last_now) for digest, name in names.items()}
         return {"config": dict(self._config), "models": models}
@@ -557,7 +558,7 @@ class BanditPlanner:
     ) -> tuple[list[Candidate], list[float]]:
         """Return the routing table's candidates, and each one's probability of getting the next request.
 
-        The last split and doubtful routes come last, with probability 0.
+        The most recent split and routes with unhealthy hops come last, with probability 0.
         """
         holders = self._holders(directory, digest, num_layers, now)
         if missing((h.layers for h in holders), LayerRange(0, num_layers)):

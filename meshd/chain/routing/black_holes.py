@@ -1,4 +1,7 @@
-"""Names the links on which members have detected an MTU black hole (`Advert.black_holes`), for error messages. Pure."""
+"""Names the links on which members have detected an MTU black hole (`Advert.black_holes`), for error messages.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

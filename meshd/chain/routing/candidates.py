@@ -92,7 +92,7 @@ def _shuffled(holders: Sequence[Holder], rng: Random) -> list[Holder]:
 
 
 class _Graph:
-    """The reachable layer positions, and the holders that continue from each."""
+    """The route search graph: the reachable layer boundaries, and the nodes that can continue from each."""
 
     def __init__(self, holders: Sequence[Holder], layers: LayerRange) -> None:
         self.layers = layers
@@ -159,7 +159,7 @@ class _Graph:
         return sum(len(steps) for _, steps in self._steps())
 
     def _steps(self) -> list[tuple[int, list[tuple[Holder, int, float]]]]:
-        """Return positions, last first, each with the (holder, end, speed) steps that can complete a route."""
+        """Return the layer boundaries, last first, each with the (node, end, speed) edges that can complete a route."""
         if not self._speeds:
             self._speeds = [
                 (

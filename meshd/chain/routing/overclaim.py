@@ -1,7 +1,9 @@
-"""Overclaim detection: compares each node's measured speed with its advertised `Capability.layer_ms_1`. Pure.
+"""Overclaim detection: compares each node's measured speed with its advertised `Capability.layer_ms_1`.
 
 The ratio is claimed over measured milliseconds. It is the median of the last 20 unjammed hops, so one outlier has no effect, and
 is unknown before that. A node below a third overclaims: it is flagged, and routing and the election use its measured speed.
+
+This module does no I/O.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 
 class RouteReport(Packed, frozen=True):
-    """The answer to `PULL`: the fields of each `RouteSample`."""
+    """The reply to `PULL`, with the fields of each `RouteSample`."""
 
     KIND: ClassVar[str] = "routes.report"
 

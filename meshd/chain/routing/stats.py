@@ -39,7 +39,10 @@ class Arm:
 
 @dataclass(frozen=True, slots=True)
 class ArmView:
-    """A snapshot of one route's statistics. ``status``: proven, unsampled, stale (measured in another topology), decayed."""
+    """A snapshot of one route's statistics.
+
+    ``status`` is "proven" (recently measured), "unsampled", "stale" (measured in another topology) or "decayed".
+    """
 
     tps: float | None
     mass: float
