@@ -501,7 +501,7 @@ class CopySender:
         except NeedRows:
             pass  # The local state was evicted or closed. It is recomputed if the request continues.
         except (MeshdError, trio.TooSlowError) as error:
-            _log.debug("no copy of %s at %s: %r", one.hop.session[:8], standby.node_id[:8], error)
+            _log.debug("cannot replicate the KV cache of %s to %s: %r", one.hop.session[:8], standby.node_id[:8], error)
             pause_s = min(
                 RETRY_BACKOFF_S[1], max(RETRY_BACKOFF_S[0], 2 * one.failed.get(standby.node_id, (0.0, 0.0))[1])
             )
@@ -534,7 +534,7 @@ class CopySender:
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
             # An older release would reject this piece as corrupt.
             if made.windowless and not self._follows_turns(standby):
-                raise PeerError("a released standby needs the tokens that have left the sliding window")
+                raise PeerError("a standby with an older meshd needs the tokens that have left the sliding window")
             await self._send_piece(one, standby, feed, made.piece, made.end)
         feed.row_bytes, feed.have = len(made.piece) // max(1, made.end - feed.have), made.end
 

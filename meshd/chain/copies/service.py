@@ -87,14 +87,14 @@ class CopyService:
     async def serving(self, peer: NodeId, stream: Stream) -> AsyncIterator[None]:
         """Handle the errors of a KV transfer stream, and close it on success. Raises NotReady if replication is off."""
         if not self._served.copies:
-            raise NotReady("this node keeps no copies")
+            raise NotReady("KV replication is off on this node")
         try:
             yield
         except BadTensor as error:
             self._log.emit("bad_copy", level="warning", peer=peer, reason=error.message)
             raise
         except trio.TooSlowError:
-            raise DeadlineExceeded("a stream of a copy stood still") from None
+            raise DeadlineExceeded("a KV replication stream stalled") from None
         await stream.end()
 
     def _copying_engines(self) -> list[Engine]:
@@ -105,7 +105,7 @@ class CopyService:
         directory = self._roster.directory
         member = directory.get(peer)
         if not (member and directory.me and compatible(directory.me.running(layers), member.running(layers))):
-            raise NotReady("copies pass only between admitted nodes with the same model and layout")
+            raise NotReady("KV caches are replicated only between admitted nodes with the same model and layout")
         engine = self._served.engine_with(layers)
         if engine is None:
             raise RangeNotHeld(f"this node does not hold layers {layers}")

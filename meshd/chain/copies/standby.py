@@ -43,7 +43,7 @@ class Standby:
     async def serve(self, engine: Engine, peer: NodeId, arith: str, offer: CopyOffer, stream: Stream) -> None:
         """Store the pieces of one stream until it ends. An incomplete last piece is dropped."""
         if len(self._buffers) >= MAX_STREAMS:
-            raise Busy(f"{MAX_STREAMS} copies are being written here")
+            raise Busy(f"{MAX_STREAMS} KV caches are already being replicated to this node")
         self._buffers[stream] = bytearray()
         try:
             async with self.writing(engine, peer, arith, offer) as holding:
@@ -72,7 +72,7 @@ class Standby:
         have = ack.have
         buffer += fragment.data
         if sum(map(len, self._buffers.values())) > MAX_BUFFERED_BYTES:
-            raise Busy("too many pieces of copies are under way")
+            raise Busy("too many KV replication chunks are in flight")
         if fragment.tokens is not None:
             if fragment.snapshot_at:
                 await self.store(engine, StorePiece(offer.session, offer.layers, fragment.snapshot_at, bytes(buffer)))

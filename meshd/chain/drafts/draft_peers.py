@@ -135,11 +135,11 @@ class DraftPeers:
                 with trio.fail_after(INVITE_TIMEOUT_S):
                     ready = await invite(self._links, node, model)
             except (MeshdError, trio.TooSlowError) as error:
-                log.debug("%s does not guess: %s", self._roster.directory.label(node), error)
+                log.debug("%s provides no draft tokens: %s", self._roster.directory.label(node), error)
                 self._refused_until[node] = trio.current_time() + REFUSAL_BACKOFF_S
                 continue
             if member := self._roster.directory.get(node):
-                log.info("%s guesses tokens for this node's answers", self._roster.directory.label(node))
+                log.info("%s drafts tokens for this node's requests", self._roster.directory.label(node))
                 time = DraftLatency(ready.guess_s, round_trip_s(member))
                 self._drafters[node] = RemoteDrafter(self._links, node, time, self._spec.vocab_size)
                 break

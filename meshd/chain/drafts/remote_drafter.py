@@ -66,7 +66,7 @@ async def invite(links: Links, node: NodeId, model: str) -> Ready:
     finally:
         stream.cancel()
     if answer is None:
-        raise BadFrame("an invitation to guess was ended without an answer")
+        raise BadFrame("the request for draft tokens ended without a response")
     return Ready.read_untrusted(answer)
 
 
@@ -88,10 +88,10 @@ class RemoteSequence:
         while self._stream is not None and (message := await self._stream.receive()) is not None:
             guess = Guess.read_untrusted(message)
             if guess.token >= self._drafter.vocab_size:
-                raise BadFrame(f"the guess {guess.token} is no token")
+                raise BadFrame(f"the draft token {guess.token} is not in the vocabulary")
             if guess.seq == self._seq:
                 return guess
-        raise LinkLost("the node has stopped guessing")
+        raise LinkLost("the node has stopped drafting tokens")
 
     def close(self, *, failed: bool = False) -> None:
         self._drafter.closed |= failed

@@ -562,7 +562,9 @@ class Entry:
         if len(request.prompt) + min(request.max_tokens, RESERVE_TOKENS) <= tokens:
             return None
         if not tokens and self._parts.roster.directory.spares(spec.digest):
-            return StageUnavailable([spec.whole], why="the nodes that are left have no room for it; others may return")
+            return StageUnavailable(
+                [spec.whole], why="the nodes that are left have no memory for it; others may return"
+            )
         return StageUnavailable(
             [spec.whole], why=f"the nodes that are left hold only {tokens} tokens; others may return"
         )

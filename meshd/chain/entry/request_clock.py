@@ -59,4 +59,4 @@ class RequestClock:
         if now < self.expires:
             return DeadlineExceeded(f"no progress for {now - self.computed_at:.1f} s: {cause}")
         wanted = self._request.max_tokens
-        return DeadlineExceeded(f"the request's deadline came after {delivered} of {wanted} tokens: {cause}")
+        return DeadlineExceeded(f"the request's deadline expired after {delivered} of {wanted} tokens: {cause}")

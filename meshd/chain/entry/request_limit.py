@@ -40,7 +40,10 @@ class RequestLimit:
         held, share = self._held[tenant], max(1, self._most // len({tenant, *self._held}))
         beyond = held < share and (tenant == OWNER or len(self) < 2 * self._most)
         if len(self) >= self._most and not beyond:
-            raise Busy(f"{len(self)} requests run or wait at this node (--max-sessions); try another or later")
+            raise Busy(
+                f"{len(self)} requests are running or queued on this node "
+                "(--max-sessions); try another node, or retry later"
+            )
         self._held[tenant] += 1
         self._arrival_us = max(self._arrival_us + 1, int(wall_s * 1e6))
         later = 0 if tenant == OWNER else 2 if held else 1

@@ -232,5 +232,5 @@ class Rerouter:
         if not self._replacements.full(route, bad, now):
             return StageUnavailable(list(missing), pending=pending)
         if self._steps.begun:
-            return StageUnavailable(list(missing), why="no replica has room to go on with this answer")
-        return Busy(f"no room for another session at layers {', '.join(map(str, missing))}")
+            return StageUnavailable(list(missing), why="no replica has the capacity to continue this response")
+        return Busy(f"no capacity for another session at layers {', '.join(map(str, missing))}")
