@@ -199,7 +199,7 @@ class CopySender:
             one.due.set()
 
     def _earlier_standbys(self, hop: HopSession) -> frozenset[NodeId]:
-        """Return the standbys that have copies of this conversation's previous turn, or of most of its prompt."""
+        """Return the standbys that have KV state for this conversation's previous turn, or for most of its prompt."""
         earlier = (each.replicated.preferred for each in reversed(self._cached) if each.goes_on_in(hop.transcript))
         most = max(_CAUGHT_UP_LAG_TOKENS, hop.transcript.prompt_len // 2)
         alike = (

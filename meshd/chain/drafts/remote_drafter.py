@@ -31,7 +31,7 @@ class DraftInvite(Packed, frozen=True):
 
 
 class Ready(Packed, frozen=True):
-    """The answer to `DraftInvite`: the draft model is loaded, and needs ``guess_s`` seconds per draft token."""
+    """The reply to `DraftInvite`: the draft model is loaded, and needs ``guess_s`` seconds per draft token."""
 
     KIND = "draft.ready"
 

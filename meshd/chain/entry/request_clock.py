@@ -1,4 +1,4 @@
-"""The clock of one request: when it times out, and whether this process was paused. Pure. Times are monotonic seconds."""
+"""The clock of one request: when it times out, and whether this process was paused. Times are monotonic seconds."""
 
 from __future__ import annotations
 
