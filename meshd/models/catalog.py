@@ -1,6 +1,7 @@
-"""The models that have a short name, as ``catalog.toml`` lists them. None needs an account on the hub.
+"""The catalog of models with a short name, read from ``catalog.toml``.
 
-It needs only the standard library, because `mass-equip` reads it where nothing is installed.
+None of these models needs a Hugging Face account. This module uses only the standard library, because `mass-equip`
+imports it on machines where nothing is installed.
 """
 
 from __future__ import annotations
@@ -15,33 +16,39 @@ from typing import Final
 
 BUILT_IN: Final = "smollm2-135m"
 GGUF_SUFFIX: Final = "-GGUF"
-_SIBLING_RATIO: Final = 6  # a guess then costs a sixth of a token, and pays if two of three are right
+# With a draft model this many times smaller, a draft token costs a sixth of a normal token, which pays off at an
+# acceptance rate of two thirds.
+_SIBLING_RATIO: Final = 6
 
 
 @dataclass(frozen=True)
 class CatalogEntry:
-    """A row of the catalog. Sizes are those of the weights, in MB (2^20). A fact that is not known is 0 or empty."""
+    """One model in the catalog. Sizes are weight sizes in MB (2^20 bytes). Unknown values are 0 or empty."""
 
     name: str
-    repository: str  # of the GGUF, unless the row has a `checkpoint_mb`
+    repository: str  # This repository holds the GGUF, or the checkpoint if `checkpoint_mb` is set.
     gguf_mb: int
-    capabilities: Sequence[str]  # in the words of Ollama's /api/show
-    projector_mb: int = 0  # it is downloaded with the GGUF, but the model runs without memory for it
-    quantisation: str = ""  # none for an embedder's checkpoint, which always becomes a GGUF of 16 bits
-    checkpoint_mb: int = 0  # the repository has 16-bit files for torch, and the GGUF is in REPOSITORY-GGUF
-    published: bool = True  # false: there is no REPOSITORY-GGUF, so the GGUF is made of the checkpoint
+    capabilities: Sequence[str]  # The values are those of Ollama's /api/show.
+    projector_mb: int = 0  # The vision projector is downloaded with the GGUF, but the model can run without loading it.
+    # This is empty for an embedding model's checkpoint, which is always converted to a 16-bit GGUF.
+    quantisation: str = ""
+    # If this is set, the repository holds 16-bit files for torch, and the GGUF is in REPOSITORY-GGUF.
+    checkpoint_mb: int = 0
+    # If this is false, REPOSITORY-GGUF does not exist, so meshd converts the checkpoint to a GGUF.
+    published: bool = True
     aliases: Sequence[str] = ()
     context: int = 0
-    licence: str = ""  # as the hub spells it
-    draft: str = ""  # the short name of a model with the same vocabulary and at most a fifth of the size
-    head: str = ""  # a repository that has its draft head, for the files that lack one
-    note: str = ""  # of a model in the `MENU`
-    only_whole: bool = False  # its GGUF cannot be cut, so one device must hold it
-    tried: bool = False  # its real weights were run
+    licence: str = ""  # This is the licence identifier used on Hugging Face.
+    # This is the short name of a draft model, which has the same vocabulary and at most a fifth of the size.
+    draft: str = ""
+    head: str = ""  # This repository provides the draft head for model files that lack one.
+    note: str = ""  # Only the models in `MENU` have a note.
+    only_whole: bool = False  # If this is true, the GGUF cannot be sharded, so it must fit on one device.
+    tried: bool = False  # This is true if the model was tested with its real weights.
 
     @cached_property
     def title(self) -> str:
-        """The model's own name in lower case, whoever has quantised it: ``llama-3.2-3b-instruct``."""
+        """The lower-case model name without its publisher, such as ``llama-3.2-3b-instruct``."""
         return title_of(self.repository)
 
     @cached_property
@@ -50,7 +57,7 @@ class CatalogEntry:
         return frozenset(map(_plain, (self.name, *self.aliases)))
 
     def is_in(self, name: str) -> bool:
-        """Return whether a stored model's name refers to this catalog model, in any maker's quantisation."""
+        """Return whether a stored model's name refers to this catalog model, in any quantisation from any publisher."""
         return self.title in name.lower() or listed(name) is self
 
     def size_mb(self, *, gguf: bool) -> int:
@@ -58,7 +65,7 @@ class CatalogEntry:
         return self.gguf_mb if gguf else self.checkpoint_mb or self.gguf_mb
 
     def gguf_names(self, quantisation: str) -> tuple[str, ...]:
-        """The names of the published GGUF, if there is one, and of one that meshd made."""
+        """Return the name of the published GGUF, if any, and the name of a GGUF that meshd converted."""
         own = f"{self.repository}:{quantisation}" if quantisation else self.repository
         beside = self.checkpoint_mb and self.published
         return (f"{self.repository}{GGUF_SUFFIX}:{quantisation}", own) if beside else (own,)
@@ -78,7 +85,7 @@ def _plain(name: str) -> str:
 
 
 def listed(given: str) -> CatalogEntry | None:
-    """The row for a short name in any usual spelling: ``qwen3-30b-a3b``, ``Qwen3_30B``, Ollama's ``qwen3:30b``."""
+    """Look up a short name in any common spelling: ``qwen3-30b-a3b``, ``Qwen3_30B`` or Ollama's ``qwen3:30b``."""
     if "/" in given or len(given) > 200:
         return None
     name = _plain(given)
@@ -86,7 +93,7 @@ def listed(given: str) -> CatalogEntry | None:
 
 
 def with_quantisation(given: str) -> tuple[CatalogEntry | None, str]:
-    """The row for a short name, and the quantisation that the name ends in: ``qwen3-4b:Q8_0``. "" if it names none."""
+    """Split a name such as ``qwen3-4b:Q8_0`` into its catalog entry and its quantisation ("" if absent)."""
     if (row := listed(given)) is not None:
         return row, ""
     found = re.fullmatch(r"(.+?)[:-](i?q\d\w*|b?fp?16)(?::latest)?", given, re.IGNORECASE | re.ASCII)
@@ -94,7 +101,7 @@ def with_quantisation(given: str) -> tuple[CatalogEntry | None, str]:
 
 
 def hub_names(given: str) -> tuple[str, ...]:
-    """Return the hub names that a short name stands for, GGUFs first."""
+    """Return the Hugging Face model names that a short name resolves to, GGUFs first."""
     row, quantisation = with_quantisation(given)
     if row is None:
         return ()
@@ -103,14 +110,14 @@ def hub_names(given: str) -> tuple[str, ...]:
 
 
 def is_short_name(given: str) -> bool:
-    """Whether ``given`` is a name of the catalog, with or without a quantisation or ``@dtype``."""
+    """Return whether ``given`` is a catalog name, with or without a quantisation or ``@dtype`` suffix."""
     return bool(hub_names(given.partition("@")[0]))
 
 
 def seeing_form(given: str) -> str:
-    """Map a catalog vision checkpoint to the name of its GGUF, since only the GGUF accepts pictures.
+    """Map a catalog vision checkpoint to the name of its GGUF, since only the GGUF accepts images.
 
-    Any other name stays as it is.
+    Any other name is returned unchanged.
     """
     rows = (row for row in CATALOG if "vision" in row.capabilities and not row.repository.upper().endswith(GGUF_SUFFIX))
     return next((row.gguf_names(row.quantisation)[0] for row in rows if row.repository.lower() == given.lower()), given)
@@ -126,7 +133,7 @@ def name_to_pull(name: str) -> str:
 
 
 def row_of(name: str) -> CatalogEntry | None:
-    """The row of a model that is stored under this name, or of the model that it is a variant of."""
+    """Return the catalog entry for a stored model, or for the base model that it is a variant of."""
     fitting = (row for row in CATALOG if row.title in name.lower())
     return with_quantisation(name)[0] or max(fitting, key=lambda row: len(row.title), default=None)
 
@@ -138,17 +145,16 @@ def sibling_of(name: str) -> CatalogEntry | None:
 
 
 def head_repository(name: str) -> str:
-    """Return the repository on the hub that has the draft head of the model ``name``, or ""."""
+    """Return the Hugging Face repository that provides the draft head for the model ``name``, or ""."""
     row = row_of(name)
     return row.head if row else ""
 
 
 def pays_on_one_processor(name: str, kernels: str) -> bool:
-    """Return whether drafting with its small sibling speeds up the model ``name`` when they share a processor.
+    """Return whether the catalog's draft model speeds up the model ``name`` when both share a processor.
 
-    ``kernels`` is the engine's name for the kernels in use.
-
-    Only meshd's own kernels check several draft tokens for the price of one, and not with experts, which differ by token.
+    ``kernels`` is the engine's name for the kernels in use. Only meshd's own kernels verify several draft tokens at the
+    cost of one. MoE models do not benefit, because each token activates different experts.
     """
     large = row_of(name)
     small = sibling_of(name)
@@ -159,16 +165,16 @@ def pays_on_one_processor(name: str, kernels: str) -> bool:
 
 
 def sizes_of(given: str) -> list[str]:
-    """The short names of the family that ``given`` begins with, such as ``qwen3``."""
+    """Return the short names of all models in the same family as ``given``, such as ``qwen3``."""
     return [row.name for row in CATALOG if family_of(row.name) == family_of(given)]
 
 
 def family_of(given: str) -> str:
-    """A name without its size, in lower case: ``qwen3`` for ``Qwen3:4b``."""
+    """Return the lower-case model name without its size: ``qwen3`` for ``Qwen3:4b``."""
     return re.split(r":|[-_](?=\d)", given.lower())[0]
 
 
 def title_of(repository: str) -> str:
-    """A repository's name in lower case, without its owner, its format, and the ``maker_`` that some owners put in front."""
+    """Return a repository's lower-case name without its owner, GGUF suffix or ``vendor_`` prefix."""
     name = re.sub(r"[-_]gguf$", "", repository.rpartition("/")[2].lower())
     return re.sub(r"^[a-z-]+_", "", name)

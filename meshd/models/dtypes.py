@@ -1,6 +1,6 @@
-"""The dtype table: engine, wire format, KV size and probe tolerance. A new dtype is one row.
+"""The table of dtypes, with the engine, wire format, KV cache size and error tolerance of each.
 
-A model's dtype is part of its identity and appears in adverts. Pure.
+Adding a dtype takes one row. A model's dtype is part of its identity and appears in node advertisements.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from dataclasses import dataclass
 from typing import Final
 
 CHUNK_ROWS: Final = 128
-"""Chunked prefill: rows per chunk between stages. With torch, time to first token is lowest at 128 to 256."""
+"""The number of tokens per prefill chunk sent between stages. With torch, time to first token is lowest at 128 to 256."""
 
 
 @dataclass(frozen=True, slots=True)
 class Dtype:
-    """One dtype, computed by ``engine`` (`inference/engines.py`).
+    """The properties of one dtype, which ``engine`` runs (see `inference/engines.py`).
 
-    ``wire`` is the dtype of rows between stages. ``kv_bytes`` is the size of one KV cache element. ``tolerance`` is the allowed
-    relative error against float32 (measurements in `election/admission/qspec.py`).
+    ``wire`` is the dtype of the activations sent between stages. ``kv_bytes`` is the size of one KV cache element.
+    ``tolerance`` is the allowed relative error against float32 (see the measurements in `election/admission/qspec.py`).
     """
 
     engine: str
@@ -29,7 +29,7 @@ class Dtype:
 
 
 WIRE_BYTES: Final[Mapping[str, int]] = {"bf16": 2, "fp16": 2, "fp32": 4}
-"""The dtypes that rows travel in, and the size of a value."""
+"""The size in bytes of one value, for each dtype in which activations are sent."""
 
 SAFETENSORS: Final[Mapping[str, Dtype]] = {
     "bf16": Dtype("torch", "bf16", 2, 0.04),
@@ -46,22 +46,22 @@ GGUF: Final[Mapping[str, Dtype]] = dict.fromkeys(
         *("IQ4_XS", "IQ4_NL", "IQ3_S", "IQ3_XXS", "IQ2_S", "IQ2_XS", "IQ2_XXS", "IQ1_S", "IQ1_M"),
         *("NVFP4", "TQ2_0", "TQ1_0", "Q1_0", "Q2_0"),
     ),
-    # Keys and values take two bytes, with a third more space for forgotten ones. A chunk is one pass of the engine.
+    # A KV cache element takes two bytes, plus a third as headroom for discarded entries. A chunk is one forward pass.
     Dtype("llama", "fp32", 4 / 3 * 2, 0.08, chunk_rows=64),
 )
-"""GGUF tensor types, in GGUF's spelling. A model's dtype is that of most of its bytes."""
+"""The GGUF tensor types. A model's dtype is the type that accounts for most of its bytes."""
 
 DTYPES: Final[Mapping[str, Dtype]] = {**SAFETENSORS, **GGUF, "hash": Dtype("hash", "hash", 1, 0.0)}
-"""Every dtype. Rows of the rehearsal model (``hash``) are digests: equal or wrong."""
+"""All dtypes. The synthetic test model (``hash``) outputs digests, which must match exactly."""
 
 
 def file_format(dtype: str) -> str | None:
-    """The format of the files that a model of this dtype is computed from; None where it has none."""
+    """Return the weight file format for this dtype, or None if the dtype has no weight files."""
     return "gguf" if dtype in GGUF else "safetensors" if dtype in SAFETENSORS else None
 
 
 def wire_dtype(dtype: str) -> str:
-    """Return the dtype of rows between stages. An unknown dtype maps to itself."""
+    """Return the dtype of the activations sent between stages. An unknown dtype maps to itself."""
     return DTYPES[dtype].wire if dtype in DTYPES else dtype
 
 

@@ -23,8 +23,8 @@ from meshd.errors import StateError, StoreFull
 from meshd.system.full_disk import is_full
 from meshd.vocabulary import MB
 
-ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # the only errors that indicate a damaged file
-MIN_FREE_BYTES: Final = 64 * MB  # disk space that an install leaves free
+ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # Only these errors indicate a corrupt file.
+MIN_FREE_BYTES: Final = 64 * MB  # Installing a model leaves at least this much disk space free.
 
 
 @contextlib.contextmanager
@@ -64,7 +64,7 @@ def unless_rotten() -> Iterator[None]:
 
 
 def forget_cached(path: Path, start: int = 0, length: int = 0) -> None:
-    """Have the next read come from the disk, where the system allows it. Pages that a process has mapped stay."""
+    """Drop a file range from the page cache where supported, so the next read hits the disk. Mapped pages remain."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError), path.open("rb") as file:
             os.posix_fadvise(file.fileno(), start, length, os.POSIX_FADV_DONTNEED)
@@ -78,7 +78,7 @@ _RETRY_S: Final = 0.1
 
 
 def file_sha256(path: Path) -> str:
-    """The hash of a whole file, in hexadecimal. Raises OSError."""
+    """Return a file's SHA-256 in hexadecimal. Raises OSError."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
@@ -89,7 +89,10 @@ def draft_of(path: Path) -> Path:
 
 
 class FileLock:
-    """An advisory file lock between processes and threads, and between machines if their share passes it on. The file stays."""
+    """An advisory file lock between processes and threads.
+
+    It also works between machines if the network file system supports locking. The lock file remains after release.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -111,11 +114,11 @@ class FileLock:
                 time.sleep(_RETRY_S)
             yield
         finally:
-            os.close(descriptor)  # frees the lock with it
+            os.close(descriptor)  # Closing the descriptor releases the lock.
 
     @contextlib.contextmanager
     def if_free(self) -> Iterator[bool]:
-        """Hold the lock if nobody else does, and yield whether that is so. It outwaits a probe by `is_held`."""
+        """Try to take the lock, and yield whether that succeeded. It retries briefly, in case `is_held` is probing."""
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self.held(_RETRY_S))
@@ -134,7 +137,7 @@ class FileLock:
             return False
 
     def _open(self, flags: int = 0) -> int:
-        """A descriptor for writing, without which NFS gives no exclusive lock. Another user's file is opened for reading."""
+        """Open the lock file for writing, which NFS requires for exclusive locks. Another user's file is opened read-only."""
         try:
             return os.open(self.path, os.O_RDWR | flags, 0o666)
         except PermissionError:

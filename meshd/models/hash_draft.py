@@ -1,4 +1,4 @@
-"""The rehearsal draft, which guesses for the rehearsal model: ``--draft hash:right=P[,step_ms=T]``. Pure."""
+"""A synthetic draft model for the synthetic test model: ``--draft hash:right=P[,step_ms=T]``."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _NAME: Final = re.compile(r"hash:right=(100|[0-9]{1,2})(?:,step_ms=([0-9]{1,9}(?
 
 @dataclass(frozen=True, slots=True)
 class HashDraft:
-    """A rehearsal draft model, which is right ``percent`` of the time and sleeps ``step_ms`` for a guess."""
+    """A synthetic draft model with an acceptance rate of ``percent``, which sleeps ``step_ms`` per draft token."""
 
     percent: int
     step_ms: float = 0.0
 
     def guess(self, position: int, token: int) -> int:
-        """Return the draft token for a position at which the rehearsal model draws ``token``."""
+        """Return the draft token for a position at which the synthetic target model samples ``token``."""
         lot = int.from_bytes(hashlib.sha256(b"%d %d" % (position, token)).digest()[:4]) % 100
         return token if lot < self.percent else token ^ 1
 

@@ -1,8 +1,8 @@
-"""The rehearsal model ``hash:L``: a model without weights whose identity is (L, seed).
+"""The synthetic test model ``hash:L``, which has no weights and is identified by (L, seed).
 
-Parses ``--model hash:L[,layer_mb=M][,step_ms=T][,seed=S][,recurrent=1]``. The costs (``layer_mb``, ``step_ms``) and the form of
-the state are per node and not part of the identity, so nodes of different sizes can rehearse together. Pure.
-Errors: UsageError naming the option.
+This module parses ``--model hash:L[,layer_mb=M][,step_ms=T][,seed=S][,recurrent=1]``. The simulated costs
+(``layer_mb``, ``step_ms``) and the kind of state are per node and not part of the identity, so nodes of different sizes
+can run the model together. Raises UsageError naming the invalid option.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from meshd.models.formats.manifest import DIGEST_CHARS
 from meshd.vocabulary import MB, ModelSpec
 
 CONTEXT: Final = 8192
-VOCAB: Final = 256  # a token is a byte
-ROW_BYTES: Final = 16  # the residual is a digest
+VOCAB: Final = 256  # Each token is one byte.
+ROW_BYTES: Final = 16  # The hidden state is a hash digest.
 DTYPE: Final = "hash"
 LAYERS_CAP: Final = 10_000
-KV_BYTES: Final = 16  # the digest a layer keeps of each position
+KV_BYTES: Final = 16  # Each layer caches one digest per position.
 
 _OPTION: Final = re.compile(
     r"(?!seed=.*\.|recurrent=(?![01]\Z))(layer_mb|step_ms|seed|recurrent)=([0-9]{1,9}(?:\.[0-9]{1,6})?)\Z"
@@ -30,9 +30,10 @@ _OPTION: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class HashModel:
-    """A rehearsal model as one node runs it. ``step_ms`` is for all layers together; a stage sleeps its share of it.
+    """One node's settings for the synthetic test model.
 
-    ``recurrent`` keeps the state as a hybrid does, with checkpoints.
+    ``step_ms`` is the time for all layers, and a stage sleeps for its fraction of it. With ``recurrent``, state is
+    checkpointed as in a hybrid model.
     """
 
     num_layers: int
@@ -51,9 +52,9 @@ class HashModel:
 
     @property
     def spec(self) -> ModelSpec:
-        """Return the rehearsal model's spec for election, routing and the API.
+        """Return the synthetic model's spec for election, routing and the API.
 
-        ``layer_mb`` stands for weights, token ids are bytes, and there is no end token.
+        ``layer_mb`` simulates the weight size, token ids are bytes, and there is no EOS token.
         """
         return ModelSpec(
             name=self.name,
@@ -62,7 +63,8 @@ class HashModel:
             num_layers=self.num_layers,
             hidden_size=ROW_BYTES,
             vocab_size=VOCAB,
-            layer_bytes=(max(int(self.layer_mb * MB), 1),) * self.num_layers,  # none would fit a capacity of 0
+            # A layer takes at least one byte, so that it never fits on a node with zero capacity.
+            layer_bytes=(max(int(self.layer_mb * MB), 1),) * self.num_layers,
             embed_bytes=0,
             head_bytes=0,
             tied=False,
@@ -72,7 +74,7 @@ class HashModel:
 
 
 def is_hash_model(text: str) -> bool:
-    """True when ``--model`` means a rehearsal model, well spelt or not."""
+    """Return whether a ``--model`` value refers to the synthetic test model, even if it is malformed."""
     return text.startswith("hash:")
 
 

@@ -1,4 +1,4 @@
-"""A preset in the words of Ollama's Modelfile, in both directions. Pure."""
+"""Converts between meshd's presets and Ollama's Modelfile format."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ _UNSET: Final = {"num_predict": (-1, -2, 0), "seed": (-1,)}
 
 @dataclass(frozen=True, slots=True)
 class Modelfile:
-    """What a Modelfile sets with ``SYSTEM``, ``MESSAGE`` and ``PARAMETER``, unchecked."""
+    """The unvalidated ``SYSTEM``, ``MESSAGE`` and ``PARAMETER`` settings of a Modelfile."""
 
     system: str
     turns: Sequence[Mapping[str, Any]]
     parameters: Mapping[str, Any]
 
     def preset(self, base: Preset = NO_PRESET) -> Preset:
-        """Return these settings, and for the rest those of the ``base`` model. Raises ValueError."""
+        """Return these settings as a preset, inheriting unset values from ``base``. Raises ValueError."""
         examples = [{"role": str(turn.get("role")).lower(), "content": turn.get("content", "")} for turn in self.turns]
         texts = {"system": self.system or base.system, "messages": examples or msgspec.to_builtins(base.messages)}
         parameters, _ = _parameters({**_in_ollamas_names(base), **self.parameters})
         return structs.replace(msgspec.convert(texts, Preset), parameters=parameters)
 
     def left_out(self) -> list[str]:
-        """Return the settings that a preset cannot hold, in words for a user."""
+        """Return user-facing descriptions of the settings that a preset cannot represent."""
         _, unused = _parameters(self.parameters)
         extras = (key for turn in self.turns for key in turn if turn[key] and key not in Example.__struct_fields__)
         return [

@@ -31,12 +31,15 @@ _QUANTISATION: Final = re.compile(
     r"(?<![A-Za-z0-9])(?:UD[-_])?(?:I?Q[1-8]_[0-9A-Z]+(?:_[0-9A-Z]+)*|TQ[12]_0|MXFP4(?:_MOE)?|NVFP4|BF16|FP?16|FP?32)(?![A-Za-z0-9])",
     re.IGNORECASE,
 )
-_BITS_ONLY: Final = re.compile(r"(?<![A-Za-z0-9])Q[2-8](?![A-Za-z0-9])", re.IGNORECASE)  # Phi-3-mini-q4.gguf
+# This matches names such as Phi-3-mini-q4.gguf.
+_BITS_ONLY: Final = re.compile(r"(?<![A-Za-z0-9])Q[2-8](?![A-Za-z0-9])", re.IGNORECASE)
 
 
 def without_host(given: str) -> str:
-    """A name without the hub's host in front. The address of a page or file gives the model that it shows:
-    ``https://huggingface.co/ORG/NAME/blob/main/FILE.gguf`` is ``ORG/NAME:FILE.gguf``."""
+    """Strip the Hub's host from a model name, or convert a page or file URL to a model name.
+
+    For example, ``https://huggingface.co/ORG/NAME/blob/main/FILE.gguf`` becomes ``ORG/NAME:FILE.gguf``.
+    """
     if page := _OLLAMA.match(given):
         return unquote(page[1])
     host = _HUB.match(given)
@@ -46,7 +49,7 @@ def without_host(given: str) -> str:
     parts = [unquote(part) for part in path.strip("/").split("/")]
     revision = parts[3] if len(parts) > 3 and parts[2] in _PAGES else "main"
     file = [*parse_qs(query).get("show_file_info", []), *parts[4:]][-1:]
-    file = file or parts[2:3]  # ORG/NAME/FILE.gguf
+    file = file or parts[2:3]  # The path may also be ORG/NAME/FILE.gguf.
     tag = f":{file[0].rpartition('/')[2]}" if file and ".gguf" in file[0].lower() else ""
     return "/".join(parts[:2]) + tag + (f"@{revision}" if revision != "main" else "")
 
@@ -63,9 +66,10 @@ def with_tag(name: str) -> str:
 
 
 def ascii_name(text: str) -> str:
-    """The name under which a file or model with letters beyond ASCII is stored, as every version of meshd accepts it.
+    """Convert a non-ASCII file or model name to an ASCII name that every meshd version accepts.
 
-    It keeps what ASCII can spell, and ends in a hash of the whole, so that two such names stay apart. Other texts are unchanged.
+    The result keeps the characters that have an ASCII form, and ends in a hash of the original to avoid collisions.
+    Other strings are returned unchanged.
     """
     whole = unicodedata.normalize("NFC", text)
     if whole.isascii() or not whole.isprintable() or re.search(r"[/\\@]", whole):
@@ -76,7 +80,7 @@ def ascii_name(text: str) -> str:
 
 
 def quantisation_in(text: str) -> str | None:
-    """The quantisation in a GGUF's file or folder name, in upper case as in llama.cpp, or None."""
+    """Return the upper-case quantisation in a GGUF's file or folder name, or None."""
     found = _QUANTISATION.findall(text) or _BITS_ONLY.findall(text)
     return found[-1].upper().replace("UD_", "UD-") if found else None
 
@@ -90,11 +94,11 @@ def plain_quantisation(text: str) -> str | None:
 
 
 def find_model(given: str, known: Iterable[str]) -> str | None:
-    """The known name that ``given`` means; None where it means none, or could mean several."""
+    """Resolve ``given`` to a known model name. Returns None if there is no match or the name is ambiguous."""
     names = sorted(set(known))
     if exact := _exactly(given, names):
         return exact
-    if (row := listed(given)) is not None:  # llama3.2 is not llama3.2:1b
+    if (row := listed(given)) is not None:  # Other catalog models are excluded, so llama3.2 cannot match llama3.2:1b.
         names = [name for name in names if listed(name) in (None, row)]
     for wanted in _spellings(without_host(given).lower()):
         found = [name for name in names if name.lower() == wanted]
@@ -118,11 +122,9 @@ def spellings_of(given: str, known: Iterable[str]) -> list[str]:
 
 
 def exact_model(given: str, known: Iterable[str]) -> str | None:
-    """Return the model name to delete for ``given``: an exact match, else the only match of `spellings_of`.
+    """Return the model name to delete for ``given``: an exact match, the only match of `spellings_of`, or None.
 
-    None if there is none.
-
-    Include the deleted names in ``known``. Else a repeated deletion of ``poet`` would mean ``Poet``.
+    ``known`` must include deleted names. Otherwise deleting ``poet`` twice would delete ``Poet``.
     """
     names = set(known)
     if exact := _exactly(given, names):
@@ -132,13 +134,16 @@ def exact_model(given: str, known: Iterable[str]) -> str | None:
 
 
 def existing_spelling(given: str, known: Collection[str]) -> str:
-    """Return the name that a copy called ``given`` gets: without ``:latest``, and in the case of a known name that matches."""
+    """Return the name for a copy called ``given``: without ``:latest``, and capitalised like any matching known name."""
     name = re.sub(r"(?i):latest\Z", "", given)
     return name if name in known else min((each for each in known if each.lower() == name.lower()), default=name)
 
 
 def names_of_digest(given: str, digests: Mapping[str, str]) -> list[str]:
-    """The names of the one model whose digest begins with ``given``, which has at least eight digits. ``digests`` is by name."""
+    """Return the names of the one model whose digest starts with ``given``, a prefix of at least eight hex digits.
+
+    ``digests`` maps names to digests.
+    """
     if not _DIGEST_PREFIX.fullmatch(given):
         return []
     names = sorted(name for name, digest in digests.items() if digest.startswith(given))
@@ -146,7 +151,7 @@ def names_of_digest(given: str, digests: Mapping[str, str]) -> list[str]:
 
 
 def deletion_hint(given: str, known: Collection[str]) -> str:
-    """``; did you mean X?`` for a name that is not exact enough for a deletion, else ""."""
+    """Return ``; did you mean X?`` if a name is close but not exact enough for a deletion, or else ""."""
     meant = spellings_of(given, known)
     if not meant and (nearest := find_model(given, known)):
         meant = [nearest]
@@ -156,7 +161,7 @@ def deletion_hint(given: str, known: Collection[str]) -> str:
 
 
 def is_imported(name: str) -> bool:
-    """Whether a stored name is a short one. Such a model was made of a file, such as Ollama's, and is not the hub's."""
+    """Return whether a model is stored under a catalog short name, which means that it was imported from a file."""
     return name.partition("@")[0] != BUILT_IN and is_short_name(name)
 
 
@@ -166,7 +171,7 @@ def is_outranked(name: str, in_use: Collection[str]) -> bool:
 
 
 def short_name(name: str, known: Collection[str]) -> str | None:
-    """The catalog's short name that means ``name`` among ``known``, with a quantisation or dtype if it takes one."""
+    """Return the catalog short name that resolves to ``name`` among ``known``, with a quantisation or dtype if needed."""
     ending = re.sub(r"^[^:@]*", "", name)
     rows = [row for row in CATALOG if row.title in name.lower()]
     spellings = (row.name + end for end in ("", ending) for row in rows)
@@ -174,7 +179,7 @@ def short_name(name: str, known: Collection[str]) -> str | None:
 
 
 def nearest_model(given: str, known: Iterable[str]) -> str:
-    """``; did you mean X?`` for a typing error, else ""."""
+    """Return ``; did you mean X?`` if ``given`` looks like a typo of a known name, or else ""."""
     names = {name.lower(): name for name in known}
     return user_text.did_you_mean(given, names, show=names.__getitem__)
 
@@ -185,7 +190,7 @@ def _exactly(given: str, names: Collection[str]) -> str | None:
 
 
 def _spellings(wanted: str) -> Iterator[str]:
-    """``wanted`` (lower case), and its equivalents if it is a short name, or its tag a file name or Ollama's ``latest``."""
+    """Yield the lower-case name ``wanted`` and its equivalents, expanding short names, file-name tags and ``:latest``."""
     yield wanted
     yield ascii_name(wanted.removesuffix(":latest"))
     short, at, dtype = wanted.partition("@")
@@ -200,7 +205,7 @@ def _spellings(wanted: str) -> Iterator[str]:
 
 
 def _is_quantised_alike(name: str, wanted: str) -> bool:
-    """True if ``wanted`` (lower case) names the model's quantisation in other words than its tag does."""
+    """Return whether the lower-case name ``wanted`` refers to the same model with an alias of its quantisation."""
     (place, _, tag), (asked, _, kind) = name.partition(":"), wanted.partition(":")
     alike = quantisation_in(kind) == kind.upper() and plain_quantisation(kind) == plain_quantisation(tag)
     return alike and _is_on_hub(place, asked)

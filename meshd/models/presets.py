@@ -1,7 +1,7 @@
-"""Presets: the system prompt, example messages and parameters that belong to a model's name, as in an Ollama Modelfile.
+"""Presets: the system prompt, example messages and parameters of a model name, as in a Modelfile.
 
-Names that share their weights keep their own presets, so these are in neither the digest nor the manifest. The store has one file
-of them. Nodes report theirs to each other, and of two records for one name and digest the later wins. Blocking.
+Names that share weights have separate presets, so presets are in neither the digest nor the manifest. The store keeps
+them all in one file. Nodes exchange their presets, and the latest record for a name and digest wins. All calls block.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshd.models.files import FileLock, disk_errors, draft_of
 from meshd.models.storage.store import ModelStore
 
 MAX_PRESETS: Final = 256
-MAX_CHARS: Final = 100_000  # of all texts of one preset
+MAX_CHARS: Final = 100_000  # This limits the combined length of a preset's system prompt and messages.
 _MAX_STAMP: Final = 1 << 62
 _FILE: Final = "presets.json"
 _LOCK_WAIT_S: Final = 30.0
@@ -80,7 +80,7 @@ PresetRecords = Annotated[tuple[PresetRecord, ...], Meta(max_length=MAX_PRESETS)
 
 
 def latest(records: Iterable[PresetRecord]) -> tuple[PresetRecord, ...]:
-    """The last record for each name and digest, the oldest first."""
+    """Return the newest record for each name and digest, sorted from oldest to newest."""
     ordered = sorted(records, key=lambda record: (record.stamp, record.name, record.files))
     last = {(record.name, record.files): record for record in ordered}
     return tuple(sorted(last.values(), key=ordered.index))[-MAX_PRESETS:]
@@ -93,7 +93,7 @@ def preset_in(records: Iterable[PresetRecord], name: str, files: str) -> Preset:
 
 
 def read_presets(store: ModelStore) -> tuple[PresetRecord, ...]:
-    """The records for the models of a store. Raises StateError."""
+    """Return the preset records for the models in a store. Raises StateError."""
     path = store.root / _FILE
     try:
         records = msgspec.json.decode(path.read_bytes(), type=tuple[PresetRecord, ...])
@@ -111,7 +111,7 @@ def has_presets(store: ModelStore, files: str) -> bool:
 
 
 def set_preset(store: ModelStore, name: str, files: str, preset: Preset) -> bool:
-    """Give a stored model's name this preset. Returns whether it had another. Raises StateError, StoreFull."""
+    """Set the preset for a stored model name, and return whether it changed. Raises StateError or StoreFull."""
     records = _readable(store)
     if preset_in(records, name, files) == preset:
         return False
@@ -135,9 +135,9 @@ def keep_presets(store: ModelStore, records: Iterable[PresetRecord]) -> None:
 
 
 def _readable(store: ModelStore) -> tuple[PresetRecord, ...]:
-    """Return the store's preset records, or none if their file is damaged.
+    """Return the store's preset records, or none if their file is corrupt.
 
-    A damaged file is written anew, from the neighbours' records or by a pull.
+    A corrupt file is later rewritten from peers' records or by a pull.
     """
     try:
         return read_presets(store)

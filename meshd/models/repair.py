@@ -22,7 +22,7 @@ from meshd.models.storage.store import ModelStore
 def repair_from_source(
     folder: Path, names: Collection[str], *, endpoint: str | None = None, offline: bool = False
 ) -> None:
-    """Write the tensors ``names`` of the model in ``folder`` again. ``offline``: the hub is not asked."""
+    """Rewrite the named tensors of the model in ``folder`` from its source. ``offline`` forbids using the Hub."""
     repair = TensorRepair(folder, names)
     source = source_of(folder, repair.manifest)
     sizes = {tensor.name: tensor.size_bytes for tensor in repair.wanted()}

@@ -1,6 +1,7 @@
-"""Finds models by words: in this device's stores, in the catalog and on the hub. Blocking.
+"""Searches for models by keyword in the local stores, the catalog and the Hugging Face Hub.
 
-The daemon does not load the hub's client. It runs ``python -m meshd.models.search``, which reads words and prints the hub's hits.
+To avoid importing the Hub client, the daemon runs ``python -m meshd.models.search``, which reads keywords from stdin
+and prints the Hub's results. All calls block.
 """
 
 from __future__ import annotations
@@ -26,18 +27,18 @@ MAX_CHARS: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class SearchHit:
-    """A model that was found. ``source`` says where its files are. ``size_mb`` is that of the weights, if it is known."""
+    """A search result. ``source`` says where the files are, and ``size_mb`` is the weight size, if known."""
 
     name: str
     source: str
     size_mb: int | None
     engine: str
     capabilities: Sequence[str]
-    stored_as: str = ""  # its name in meshd's store
+    stored_as: str = ""  # This is the model's name in meshd's store, if it is there.
 
 
 def on_device(words: Sequence[str], store: ModelStore) -> Iterator[SearchHit]:
-    """The matching models of meshd's store, and of other programs."""
+    """Yield the matching models in meshd's store and in other programs' stores."""
     stored = store.models()
     shown = labels((model.name for model in stored), read_typed(store.root))
     for model in stored:
@@ -54,7 +55,7 @@ def on_device(words: Sequence[str], store: ModelStore) -> Iterator[SearchHit]:
 
 
 def in_catalog(words: Sequence[str], *, gguf: bool) -> Iterator[SearchHit]:
-    """The matching rows of the catalog. ``gguf``: a short name selects the GGUF where there is a checkpoint too."""
+    """Yield the matching catalog entries. If ``gguf`` is true, an entry that has both formats is listed as a GGUF."""
     for row in CATALOG:
         if _matches(words, row.name, *row.aliases, row.repository, *row.capabilities):
             engine = "llama" if gguf or not row.checkpoint_mb else "torch"
@@ -62,7 +63,7 @@ def in_catalog(words: Sequence[str], *, gguf: bool) -> Iterator[SearchHit]:
 
 
 def on_hub(words: Sequence[str]) -> Iterator[SearchHit]:
-    """The hub's matching GGUF repositories. Raises LocalError."""
+    """Yield the matching GGUF repositories on the Hub. Raises LocalError."""
     from meshd.models.download.huggingface.hub_search import search_hub  # noqa: PLC0415 - not for the daemon
 
     for model in search_hub(words):

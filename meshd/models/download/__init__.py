@@ -1,1 +1,4 @@
-"""Brings a model from its source into the store (`pull`), and reads the hub and other programs' stores for that."""
+"""Downloads or imports models into the store, from Hugging Face, local files or other programs.
+
+Start with `pull.py`.
+"""

@@ -44,7 +44,7 @@ from meshd.models.tokenizer.tokenizer_json import (
 )
 
 Record = Callable[[Path], None]
-"""Writes ``qspec.safetensors`` into the model folder it is given."""
+"""A callback that writes the reference outputs (``qspec.safetensors``) into the given model folder."""
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}")
 
 
@@ -57,15 +57,16 @@ def assemble(
     settle: Settle,
     mmproj: Path | None,
 ) -> StoredModel:
-    """Pull the whole model from its opened source, or make it of the files of a ``stored`` one."""
+    """Build and install a complete model from its opened source, or from the files of the ``stored`` model."""
     store = context.store
     projector = stored.manifest.projector if stored else None
     draft_head = stored.manifest.draft_head if stored else None
 
     def begin(folder: Path) -> None:
-        """Finish the config and tokenizer files, and fetch the projector and the draft head.
+        """Finalise the config and tokenizer files, and fetch the projector and the draft head.
 
-        Sidecars come before the weights: they may be parts of the weights' files, whose hashes then prove them too.
+        These sidecars are fetched before the weights. They may be byte ranges of the weight files, and are then
+        verified by the hashes of those files.
         """
         nonlocal projector, draft_head
         settle(folder)
@@ -92,7 +93,7 @@ def assemble(
 
 
 def _refuse_incomplete_update(folder: Path, source: Source, former: StoredModel | None) -> None:
-    """Refuse to give the name of a complete model to one that lacks a shard, as an export does while it is written."""
+    """Refuse to replace a complete model with one that lacks a shard, such as an export still in progress."""
     is_complete = former is not None and not former.manifest.missing_files
     if is_complete and (missing := read_manifest(folder).missing_files):
         raise ModelRefused(
@@ -101,7 +102,10 @@ def _refuse_incomplete_update(folder: Path, source: Source, former: StoredModel 
 
 
 def _install_spread(folder: Path, name: str, spread: SpreadDownload, context: PullContext) -> StoredModel:
-    """Install a model whose layers are at its keepers. A former one has the name until they have installed them."""
+    """Install a model whose layers were downloaded to other nodes.
+
+    The name keeps pointing to the previous model until those nodes have installed their layers.
+    """
     store = context.store
     digest = read_manifest(folder).spec.digest
     store.install(folder, free_name(store, name, digest), context.warn)
@@ -112,9 +116,10 @@ def _install_spread(folder: Path, name: str, spread: SpreadDownload, context: Pu
 
 
 def prepare_small_files(folder: Path, warn: Callable[[str], None]) -> bool:
-    """Before fetching weights: re-encode texts as UTF-8, convert a legacy tokenizer. Warns and returns False without one.
+    """Re-encode the text files as UTF-8 and convert a legacy tokenizer, before the weights are fetched.
 
-    A tokenizer that needs no conversion is left to `check_tokenizer`.
+    Warns and returns False if there is no usable tokenizer. A tokenizer that needs no conversion is validated later by
+    `check_tokenizer`.
     """
     _as_utf8(folder)
     is_found = True
@@ -146,7 +151,7 @@ def _as_utf8(folder: Path) -> None:
             except user_text.Unreadable as error:
                 raise ModelRefused(f"{path.name}: {error}") from None
             if plain != data:
-                path.unlink()  # it may be a hard link to the download
+                path.unlink()  # The file may be a hard link to the download, which must not change.
                 path.write_bytes(plain)
 
 
@@ -160,9 +165,9 @@ def _finish(
     projector: SidecarRecord | None,
     draft_head: SidecarRecord | None,
 ) -> None:
-    """Write the manifest, check the weights, and record the qspec.
+    """Write the manifest, check the weights, and record the reference outputs (qspec).
 
-    A model with a file missing is taken (its other layers can be served), without a qspec.
+    A model with a missing file is accepted, because its other layers can still be served, but it gets no qspec.
     """
     origin = f"{source.KIND}:{Path(source.place).name}"
     elsewhere = filled.spread.tensors if filled.spread else None
@@ -171,7 +176,7 @@ def _finish(
         opened, source.name, origin, report, filled.hashes, survey=filled.survey, elsewhere=elsewhere
     )
     remember_source(folder, source)
-    revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # a mirror may not report the commit
+    revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # A mirror may not report the commit.
     manifest = replace(manifest, revision=revision, origin=source.origin)
     write_manifest(folder, replace(manifest, projector=projector, draft_head=draft_head))
     if filled.spread is not None:
@@ -198,11 +203,11 @@ def _finish(
 
 @contextmanager
 def _flushing(files: Collection[Path]) -> Iterator[None]:
-    """Write files out to the disk while the processor works, so that the installation need not wait for that."""
+    """Flush files to disk in the background while the block runs, so that installation need not wait."""
     disk = ThreadPoolExecutor(1)
     try:
         flushes = disk.map(system.flush, files)
         yield
-        list(flushes)  # a later flush would not report an error again
+        list(flushes)  # Errors must be raised now, because a later flush would not report them again.
     finally:
         disk.shutdown(cancel_futures=True)

@@ -1,7 +1,7 @@
-"""Keeps a stored model's parts that its digest does not cover when a new copy replaces the model.
+"""Preserves the files that a model's digest does not cover when a new copy replaces the model.
 
-The store has one folder for each digest, which all names of that digest share. So a pull of the same weights must not cost
-them their layers, qspec, projector, draft head or generation config. Blocking. Errors: OSError.
+The store has one folder per digest, shared by all names with that digest. Pulling the same weights again must therefore
+not lose the existing layers, qspec, projector, draft head or generation config. All calls block, and may raise OSError.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from meshd.models.formats.sidecars import sidecars_of
 from meshd.models.storage import backup
 from meshd.models.storage.own_files import LAYER_FILE
 
-_GENERATION_FILE: Final = "generation_config.json"  # has stop tokens, sampling defaults and further templates
+# This file holds stop tokens, sampling defaults and additional chat templates.
+_GENERATION_FILE: Final = "generation_config.json"
 
 
 def carry_over(old: Path, new: Path, *, adds_a_name: bool) -> list[str]:
-    """Give the folder ``new``, which is not installed yet, the parts that only ``old`` has.
+    """Add the files that only ``old`` has to the folder ``new``, which is not installed yet.
 
-    Where both have a part, a pull of a stored name updates it. One that ``adds_a_name`` changes nothing for the other names.
-    Returns the parts of ``new`` that gave way for that reason.
+    If both folders have a file, the new one normally wins. If the pull only adds a name (``adds_a_name``), the old one
+    wins, so that the model's other names are unaffected. Returns the parts of ``new`` that were discarded for that
+    reason.
     """
     _take_weights(old, new)
     if _is_sound(old, QSPEC_FILE) and not (new / QSPEC_FILE).exists():
@@ -58,14 +60,14 @@ def carry_over(old: Path, new: Path, *, adds_a_name: bool) -> list[str]:
 
 
 def _take_weights(old: Path, new: Path) -> None:
-    """Give ``new`` the weights that only ``old`` has, in whatever files. They may be the last copy."""
+    """Link or copy into ``new`` the weights that only ``old`` has, since they may be the last copy."""
     if not old.is_dir():
         return
     brought = read_checkpoint(new)
     if not brought.absent:
         return
     places = {name: file for name, file in brought.absent.items() if LAYER_FILE.fullmatch(file)}
-    with suppress(ModelRefused):  # without a readable index, the files of layers are known by their names
+    with suppress(ModelRefused):  # If the index is unreadable, layer files are recognised by name.
         places |= {name: tensor.file for name, tensor in read_checkpoint(old).tensors.items() if name in brought.absent}
     for file in set(places.values()) - {tensor.file for tensor in brought.tensors.values()}:
         _take(old, new, file)
@@ -79,10 +81,13 @@ def _is_sound(folder: Path, name: str) -> bool:
 
 
 def _take(old: Path, new: Path, name: str) -> None:
-    """Link or copy one file from ``old`` into ``new``. A device that does not hold a sidecar's layer has only its record."""
+    """Link or copy one file from ``old`` into ``new``, if it exists.
+
+    A sidecar listed in the manifest may be absent if this device does not hold the layer that uses it.
+    """
     (new / name).unlink(missing_ok=True)
     if (old / name).is_file():
         try:
             os.link((old / name).resolve(), new / name)
-        except (OSError, AttributeError):  # a file system without links, or Termux's Python, which lacks the function
+        except (OSError, AttributeError):  # Some file systems have no hard links, and Termux's Python lacks `os.link`.
             shutil.copyfile(old / name, new / name)

@@ -1,7 +1,9 @@
-"""Finds a model's draft head: in the model's own file, in an ``mtp-`` file beside it, or where the catalog says.
+"""Finds a model's draft head (its multi-token prediction block) during a pull.
 
-Only the tensors of its block are stored, since the token table and the output matrix are the model's. Gemma 4's is stored whole.
-A model works without its head, so every trouble is a warning. Blocking; only pulls import it. Errors: OSError.
+The head may be in the model file, in an adjacent ``mtp-`` file, or in a repository named by the catalog. Only the
+block's tensors are stored, because the head shares the model's embedding and output matrices. Gemma 4's head is stored
+in full. A model works without its head, so problems are only warnings. All calls block, and may raise OSError. Only
+pulls import this module.
 """
 
 from __future__ import annotations
@@ -33,12 +35,14 @@ from meshd.models.storage.later_sidecar import add_sidecar
 from meshd.models.storage.store import StoredModel
 
 ARCHITECTURES: Final = ("qwen35", "qwen35moe", "qwen3next", "glm4moe")
-"""Those whose head is one block of attention behind the final norm. Tests compare each with llama.cpp's own use of it."""
+"""The architectures whose draft head is one attention block after the final norm. Tests compare each with llama.cpp."""
 
-_ALWAYS_TRAINED: Final = ("qwen35", "qwen35moe")  # with a head, so a file without one is worth a warning
+# These architectures are always trained with a draft head, so a file without one deserves a warning.
+_ALWAYS_TRAINED: Final = ("qwen35", "qwen35moe")
 _ALWAYS_F32: Final = ("norm.weight", ".bias", "output_scale.weight", "rope_freqs.weight")
 _NAME: Final = re.compile(r"mtp[-_.](.*\.)?gguf", re.IGNORECASE)
-_BEST_FIRST: Final = ("Q8_0", "Q6_K", "Q5_K_M", "Q4_K_M", "Q4_0")  # wider ones are slower, and guess hardly better
+# Higher-precision types are slower and barely improve the acceptance rate.
+_BEST_FIRST: Final = ("Q8_0", "Q6_K", "Q5_K_M", "Q4_K_M", "Q4_0")
 
 
 class DraftHeadSource(SidecarSource):
@@ -75,9 +79,9 @@ def add_published_head(model: StoredModel, context: PullContext) -> None:
 
 
 class _HeadSearch:
-    """Looks for the head of the model in the folder ``model``, and writes it into ``folder``.
+    """Searches for the draft head of the model stored in ``model``, and writes it into ``folder``.
 
-    ``faults`` says why files were of no use. ``architecture`` is "" unless the model is a GGUF.
+    ``faults`` lists why candidate files were rejected. ``architecture`` is "" unless the model is a GGUF.
     """
 
     def __init__(self, model: Path, folder: Path, context: PullContext) -> None:
@@ -93,11 +97,11 @@ class _HeadSearch:
 
     @property
     def is_announced(self) -> bool:
-        """Whether the model's own file says that it has the head."""
+        """Whether the model's GGUF metadata declares a draft head."""
         return bool(self._metadata.get(f"{self.architecture}.nextn_predict_layers"))
 
     def on_hub(self, repository: str) -> SidecarRecord | None:
-        """Take the head from a repository, or warn. Only the head's bytes are downloaded, and a later call resumes."""
+        """Download only the draft head from a repository, or warn if that fails. The download is resumable."""
         store = self._context.store
         name = f"{repository}:draft-head"
         progress = SharedProgress(self._context.report)
@@ -114,7 +118,10 @@ class _HeadSearch:
         return record
 
     def among(self, files: FilesBeside, *, built_in: bool, stage: str) -> SidecarRecord | None:
-        """Take the best head among ``files``. ``built_in``: their model's file may have it. ``stage`` names the progress."""
+        """Store the best draft head among ``files`` and return its record, or None if there is none.
+
+        If ``built_in`` is true, the model file itself is searched too. ``stage`` is the label for progress reports.
+        """
         try:
             for name in _candidates(files, built_in=built_in and not self._is_assistant):
                 try:
@@ -136,7 +143,7 @@ class _HeadSearch:
         self._context.warn(f"this model's draft head is left out, so it will not speed up generation ({cause})")
 
     def _tensors_in(self, file: Gguf) -> dict[str, GgufTensor]:
-        """Return the head's tensors in a file, if it has any. Raises ModelRefused for what would make llama.cpp abort."""
+        """Return the draft head's tensors in a file, if any. Raises ModelRefused if they would crash llama.cpp."""
         if self._is_assistant:
             tensors = assistant_tensors(file, self._metadata, self._config["vocab_size"])
         else:
@@ -155,7 +162,7 @@ class _HeadSearch:
 
 
 def _candidates(files: FilesBeside, *, built_in: bool) -> Iterator[str]:
-    """The names of the files that may have the head, the best first."""
+    """Yield the names of the files that may contain the draft head, best first."""
     own = files.model_file()
 
     def order(name: str) -> tuple[int, int, str]:
@@ -169,14 +176,16 @@ def _candidates(files: FilesBeside, *, built_in: bool) -> Iterator[str]:
 
 
 def _block(file: Gguf, model: Metadata, width: int) -> dict[str, GgufTensor]:
-    """The tensors of the head in ``file``, by their names within the block. Raises ModelRefused for what would make llama.cpp
-    abort; it refuses other wrong shapes by itself."""
+    """Return the draft head's tensors in ``file``, keyed by their names within the block.
+
+    Raises ModelRefused for mismatches that would make llama.cpp abort. llama.cpp rejects other wrong shapes itself.
+    """
     if (other := file.metadata.get("general.architecture")) != model["general.architecture"]:
         raise ModelRefused(f"it is of architecture {other!r}, so it belongs to another model")
     prefix = f"blk.{layer_count(model)}."
     block = {each.name.removeprefix(prefix): each for each in file.tensors if each.name.startswith(prefix)}
     if not block and any(each.name.startswith("blk.0.") for each in file.tensors):
-        return {}  # a model's file from which it was removed
+        return {}  # This is a model file whose draft head was stripped.
     if (joining := block.get("nextn.eh_proj.weight")) is None or joining.shape != (width, 2 * width):
         raise ModelRefused("it has no draft head for a model of this size")
     return block

@@ -1,7 +1,8 @@
-"""Reads Ollama's store: its manifests, and what a model's Modelfile has set.
+"""Reads the manifests and Modelfile settings in Ollama's model store.
 
-A manifest lies at ``manifests-v2/HOST/OWNER/MODEL/TAG``, or under ``manifests`` for older versions. It names layers, which are
-files in ``blobs``. It may also be a list of manifests, one for each of Ollama's runners. Blocking. Errors: ModelRefused.
+A manifest is stored at ``manifests-v2/HOST/OWNER/MODEL/TAG``, or under ``manifests`` in older versions. It lists
+layers, which are files in ``blobs``. It may also be a list of manifests, one per Ollama runner. All calls block, and
+may raise ModelRefused.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from meshd.models.modelfile import OWN_TEMPLATE, Modelfile
 from meshd.models.presets import Preset
 from meshd.models.side_files import is_side_file
 
-_RUNNERS: Final = ("llamacpp", "llama.cpp", "llama-cpp", "llama_cpp", "ggml", "")  # the best first; MLX has no GGUF
+# The runners are in order of preference. MLX is omitted because it has no GGUF.
+_RUNNERS: Final = ("llamacpp", "llama.cpp", "llama-cpp", "llama_cpp", "ggml", "")
 _TAKEN: Final = ("model", "projector", "system", "params", "messages", "license")
 _LEFT_OUT: Final = {
     "adapter": "its ADAPTER (so it answers as its base model does; merge the LoRA into the weights to keep it)",
@@ -45,9 +47,9 @@ class _Layer(Struct, frozen=True, rename="camel"):
 
 
 class _Manifest(Struct, frozen=True):
-    """Ollama's manifest of a model, or a list of such.
+    """An Ollama model manifest, or a list of manifests.
 
-    An entry of ``manifests`` has its layers, or the ``digest`` of the blob that has them.
+    Each entry in ``manifests`` has either its layers or the ``digest`` of a blob that lists them.
     """
 
     layers: list[_Layer] | None = None
@@ -70,7 +72,7 @@ class OllamaModel:
     manifest: _Manifest
 
     def blobs(self, kind: str) -> list[Path]:
-        """The files of the layers of one kind. Raises ModelRefused if one is missing or cut."""
+        """Return the blob files of one layer type. Raises ModelRefused if one is missing or truncated."""
         return [_blob(self.root, layer) for layer in self.manifest.layers or () if layer.kind == kind]
 
     def preset(self) -> tuple[Preset, list[str]]:
@@ -109,7 +111,7 @@ class OllamaModel:
 
 
 def ollama_models(root: Path) -> dict[str, OllamaModel]:
-    """The models with a GGUF, by the names that ``ollama list`` shows, without their hosts."""
+    """Return Ollama's GGUF models, keyed by the names that ``ollama list`` shows, without the host."""
     files: dict[str, Path] = {}
     for layout in ("manifests-v2", "manifests"):
         with suppress(OSError):
@@ -123,7 +125,7 @@ def ollama_models(root: Path) -> dict[str, OllamaModel]:
 
 
 def _with_gguf(root: Path, file: Path) -> OllamaModel | None:
-    """Return the best model in an Ollama manifest whose GGUF is on this disk. Ollama fetches only one of a list."""
+    """Return the best model in a manifest whose GGUF is on disk. Ollama downloads only one entry of a manifest list."""
     try:
         top = _read(file)
     except (ModelRefused, OSError, ValueError, RecursionError):

@@ -1,6 +1,6 @@
-"""Finds the models that Ollama, LM Studio and the hub's cache hold on this device, so that a pull need not download them.
+"""Finds local models in Ollama, LM Studio and the Hugging Face cache, to avoid downloading them.
 
-It only reads their folders. What is unreadable or unfinished there counts as absent. Blocking.
+Their folders are never modified. Unreadable or incomplete models are ignored. All calls block.
 """
 
 from __future__ import annotations
@@ -33,18 +33,19 @@ _UNREADABLE: Final = (OSError, MeshdError, ValueError, KeyError, TypeError, Attr
 
 @dataclass(frozen=True, slots=True)
 class FoundModel:
-    """A model of another program. ``path`` is a GGUF, or a checkpoint's folder. ``name`` is what a pull stores it under."""
+    """A model in another program's store. ``path`` is a GGUF or a checkpoint folder, and ``name`` is its name in meshd."""
 
     owner: str
     name: str
     path: Path
     size_bytes: int
     gguf: bool = True
-    repository: str = ""  # of the hub's cache, like the commit
+    repository: str = ""  # The repository and commit are set only for models in the Hugging Face cache.
     commit: str = ""
-    capabilities: tuple[str, ...] = ()  # as far as small files tell them
+    capabilities: tuple[str, ...] = ()  # These are inferred without reading the weights.
     ollama: OllamaModel | None = None
-    hashes: Mapping[Path, str] = field(default_factory=dict)  # LM Studio's; the others name their files after them
+    # Only LM Studio records hashes separately. The other programs name their files by hash.
+    hashes: Mapping[Path, str] = field(default_factory=dict)
 
     @property
     def projector(self) -> Path | None:
@@ -58,12 +59,12 @@ class FoundModel:
 
     @property
     def engine(self) -> str:
-        """The name of the engine that would compute it. An embedder's checkpoint becomes a GGUF."""
+        """The name of the engine that would run the model. An embedding checkpoint is converted to a GGUF."""
         return "llama" if self.gguf or {"embedding", "rerank"} & set(self.can) else "torch"
 
 
 def found_models() -> list[FoundModel]:
-    """All models of other programs."""
+    """Return all models found in other programs' stores."""
     found = [model for root in _ollama_roots() for model in _of_ollama(root)]
     hashes = _lm_studio_hashes()
     for root in _lm_studio_roots():
@@ -76,10 +77,11 @@ def found_models() -> list[FoundModel]:
 
 
 def find_elsewhere(given: str, *, quantised: bool) -> FoundModel | None:
-    """The model of another program that a typed name means. ``quantised``: a short name means a GGUF.
+    """Return the model in another program's store that matches the name the user typed, if any.
 
-    The very model that the hub would give keeps its name there. Another one for a short name, such as Ollama's own or another
-    publisher's GGUF, gets the typed name. A name with ``@`` asks for the hub.
+    If ``quantised`` is true, a short name refers to a GGUF. An exact match for the Hub's model keeps its Hub name. Any
+    other match for a short name, such as Ollama's model or another publisher's GGUF, gets the typed name. A name with
+    ``@`` always refers to the Hub.
     """
     typed = without_host(given.strip()).removesuffix(":latest")
     if not is_model_name(typed) or "@" in typed:
@@ -89,7 +91,7 @@ def find_elsewhere(given: str, *, quantised: bool) -> FoundModel | None:
         checkpoint = _in_repository(row.repository, [model for model in found if not model.gguf])
         return replace(checkpoint, name=BUILT_IN) if checkpoint and row.name == BUILT_IN else checkpoint
     same = _in_repository((hub_names(typed) or (typed,))[0], found)
-    if same or typed.lower() == BUILT_IN:  # that name always means the makers' weights
+    if same or typed.lower() == BUILT_IN:  # The built-in name always refers to the original publisher's weights.
         return same
     ollamas = [model for model in found if model.owner == OLLAMA and _spells(typed, model.name)]
     ollamas.sort(key=lambda model: model.name.lower() != typed.lower())
@@ -99,14 +101,14 @@ def find_elsewhere(given: str, *, quantised: bool) -> FoundModel | None:
 
 
 def hub_cache() -> Path:
-    """The folder in which the hub's library and llama.cpp keep their downloads."""
+    """Return the Hugging Face cache folder, which ``huggingface_hub`` and llama.cpp download into."""
     caches = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
     home = os.environ.get("HF_HOME") or f"{caches}/huggingface"
     return _path(os.environ.get("HF_HUB_CACHE") or os.environ.get("HUGGINGFACE_HUB_CACHE") or f"{home}/hub")
 
 
 def cached_file(repository: str, etag: str, size_bytes: int) -> Path | None:
-    """A whole file of a repository in the hub's cache, which names its files after their etags."""
+    """Return the path of a complete file in the Hugging Face cache, which names files by ETag, or None."""
     path = hub_cache() / f"models--{repository.replace('/', '--')}" / "blobs" / etag
     with suppress(OSError):
         if etag.isalnum() and path.stat().st_size == size_bytes and os.access(path, os.R_OK):
@@ -155,7 +157,7 @@ def _lm_studio_homes() -> list[Path]:
 
 
 def _lm_studio_hashes() -> dict[Path, str]:
-    """The SHA-256 of the files that LM Studio remembers downloading."""
+    """Return the SHA-256 of each file in LM Studio's download history."""
     hashes = {}
     for home in _lm_studio_homes():
         with suppress(*_UNREADABLE):
@@ -194,9 +196,9 @@ def _of_hub_cache(folder: Path) -> list[FoundModel]:
 
 
 def _checkpoint_capabilities(folder: Path) -> tuple[str, ...]:
-    """Return what a checkpoint can do, by its config.
+    """Infer a checkpoint's capabilities from its config.
 
-    Nothing for the many other models in the hub's cache, such as those for speech.
+    The result is empty for the many unsupported models in the Hugging Face cache, such as speech models.
     """
     config = _json(folder / "config.json")
     classes = str(config.get("architectures"))

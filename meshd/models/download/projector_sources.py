@@ -1,7 +1,8 @@
-"""Finds the projector of a model that is pulled: in its repository, beside its file, or in its checkpoint.
+"""Finds a model's vision projector in its repository, next to its file, or in its checkpoint.
 
-A projector does not say which model it belongs to. So one beside a file must fit both by name and by the width of its rows, and
-one that does not is named in a warning. Blocking; only pulls import it. Errors: ModelRefused, UsageError, LocalError, OSError.
+A projector does not record which model it belongs to, so an adjacent file must match by both name and embedding size. A
+mismatch produces a warning. Only pulls import this module. All calls block, and may raise ModelRefused, UsageError,
+LocalError or OSError.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from meshd.models.quantize.projector import convert_projector, has_projector
 from meshd.models.sources.gguf_file import copy_checked
 from meshd.models.sources.source import FilesBeside
 
-_BEST_FIRST: Final = ("F16", "BF16", "Q8_0", "F32")  # an encoder loses more by quantisation than a language model
+# A vision encoder suffers more from quantisation than a language model does.
+_BEST_FIRST: Final = ("F16", "BF16", "Q8_0", "F32")
 _UNSTATED_WIDTH: Final = (
     None,
     "mlp",
@@ -32,7 +34,7 @@ _UNSTATED_WIDTH: Final = (
     "ldpv2",
     "resampler",
     "adapter",
-)  # these name the width of CLIP's own rows
+)  # These projector types report CLIP's embedding size, not the model's.
 
 _Config = Mapping[str, Any]
 
@@ -57,7 +59,7 @@ class ProjectorSource(SidecarSource):
             self._context.watch.add(given)
             if fault := _fault(open_gguf(given), config):
                 raise ModelRefused(f"{given.name} cannot be used: {fault}")
-        target.unlink(missing_ok=True)  # it may be a hard link to that of a stored model
+        target.unlink(missing_ok=True)  # The file may be a hard link to a stored model's projector.
         if given is not None:
             copy_checked(given, target, self._source.hashes, self._context)
         elif self._source.mixture:

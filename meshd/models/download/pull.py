@@ -58,15 +58,18 @@ from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 
 Accept = Callable[[bool, int], None]
-"""Called before weights are transferred, with whether they are a GGUF and their bytes. It raises to refuse them."""
+"""A callback that receives whether the weights are a GGUF and their size, and may raise to prevent the transfer."""
 
 Advise = Callable[[Source, Path], str]
-"""Returns a warning about a source, or "". Called with a folder that has the small files, before weights are transferred."""
+"""A callback that returns a warning about a source, or "".
+
+It receives a folder with the config and tokenizer files before the weights are transferred.
+"""
 
 TryOut = Callable[[Path, Callable[[], bool]], None]
-"""Called with a folder that has the tokenizer and the template, before weights are transferred. It raises to refuse them.
+"""A callback that tests the tokenizer and chat template in a folder, and may raise to prevent the transfer.
 
-If its trial fails, it calls the second argument, which is `check_tokenizer` for that folder.
+If the test fails, the callback calls its second argument, which runs `check_tokenizer` on that folder.
 """
 
 _NO_SOURCE: Final = "this device does not have its source under that name; pull the file or folder itself"
@@ -76,22 +79,25 @@ _NO_SOURCE: Final = "this device does not have its source under that name; pull 
 class PullOptions:
     """The options of a pull: the layers, variant and quantisation to store, and when to reuse a stored model."""
 
-    layers: LayerRange | None = None  # only these, if the store has the manifest (from a neighbour, for example)
+    # Only these layers are pulled, provided that the store already has the manifest, for example from a peer.
+    layers: LayerRange | None = None
     variant: Variant | None = None
-    quantize: str | None = None  # a checkpoint becomes a GGUF of this mixture
+    quantize: str | None = None  # If this is set, a checkpoint is converted to a GGUF with this quantisation.
     update: Update = Update.LOCAL
-    reuse: bool = False  # local files that were imported before, and have not changed, are not read again
-    offline: bool = False  # the hub is not asked whether it has a replaced model
-    allow_zeros: bool = False  # local weights are not searched for the holes of an unfinished download
+    reuse: bool = False  # If this is true, local files that are unchanged since their import are not read again.
+    offline: bool = False  # If this is true, the pull does not check whether the Hub still has a replaced model.
+    # If this is true, local weights are not scanned for the zero-filled holes of an incomplete download.
+    allow_zeros: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullHooks:
-    """The calls by which a pull informs its caller, and lets it check the model."""
+    """The callbacks through which a pull reports to its caller and lets it check the model."""
 
     progress: Progress = lambda *_: None
-    warn: Callable[[str], None] = lambda _: None  # gets the model's limitations before weights are transferred
-    log: Callable[[str], None] = lambda _: None  # gets each deletion of a replaced model
+    # This reports the model's limitations before the weights are transferred.
+    warn: Callable[[str], None] = lambda _: None
+    log: Callable[[str], None] = lambda _: None  # This reports each deletion of a replaced model.
     accept: Accept | None = None
     try_out: TryOut | None = None
     advise: Advise | None = None
@@ -100,10 +106,11 @@ class PullHooks:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullRoom:
-    """The facts about this device's room that a pull needs: its models' digests, and devices that can store layers.
+    """The information that a pull needs about this device's room (cluster).
 
-    ``digests`` are those of its models by name: a short name keeps the meaning that it has there, whatever file another program
-    holds for it. ``keepers`` store the layers of a GGUF of the hub if this disk is too small.
+    ``digests`` maps the room's model names to digests. A short name resolves to the room's model even if another
+    program has a different file for it. ``keepers`` gives access to the nodes that store the layers of a downloaded
+    GGUF if the local disk is too small.
     """
 
     digests: Mapping[str, str] | None = None
@@ -210,9 +217,9 @@ class _Pull:
             return stored
 
     def as_in_room(self, name: str, digest: str, found: FoundModel | None) -> StoredModel:
-        """Pull a model that a device of the room has imported from a local file.
+        """Pull a model that a device in the room imported from a local file.
 
-        Only the device that had the file may update it, and the hub has none.
+        The model is not on the Hub, and only the device that imported it may update it.
         """
         held = self.store.find(name)
         if held and found and remembered_source(held.path) and was_copied_from(held, found):
@@ -238,7 +245,7 @@ class _Pull:
         return job.take(found_source(replace(found, name=name), quantised=True))
 
     def from_source(self, name: str) -> StoredModel:
-        """Pull a path, or a name of the hub."""
+        """Pull a model from a local path or from the Hub."""
         source = recognise(name, quantised=self.quantised, known=self.store.names())
         source = source.obtainable(self.context)
         model = self.take(source, seeks_new="@" in name)
@@ -254,7 +261,8 @@ class _Pull:
             if has_changed(stored, found, self.store, quantised=self.quantised):
                 return self._with(replace(self.options, variant=own_parts(stored)))._copy(found)
             take_preset(found, stored, self.store, self.warn)
-        elif seeks_new and stored.manifest.revision and "/" in stored.name:  # it came from the hub's cache
+        elif seeks_new and stored.manifest.revision and "/" in stored.name:
+            # The model was imported from the Hugging Face cache.
             return self.by_name(stored.name, None)
         elif seeks_new and self.options.update is not Update.LOCAL:
             other = f"it is no copy of the one that {found.owner} has" if found else _NO_SOURCE
@@ -263,14 +271,15 @@ class _Pull:
         return stored if self._will_do(stored) else None
 
     def _copy(self, found: FoundModel) -> StoredModel:
-        """Import another program's model. A refusal names that program."""
+        """Import a model from another program's store. Error messages name that program."""
         self.warn(f"{found.name} is copied from {found.owner}, so nothing is downloaded")
         try:
             with disk_errors(found.path):
                 refuse_worse(
                     found, has_template=self.options.variant is not None and self.options.variant.template is not None
                 )
-            needs_receipt = found.owner == LM_STUDIO  # nothing else tells when its file has changed
+            # Only a saved fingerprint can show that an LM Studio file has changed.
+            needs_receipt = found.owner == LM_STUDIO
             job = self._with(replace(self.options, reuse=needs_receipt))
             model = job.take(found_source(found, quantised=self.quantised))
         except (StoreFull, DoesNotFit):
@@ -281,7 +290,7 @@ class _Pull:
         return model
 
     def _stays(self, model: StoredModel, obstacle: str) -> bool:
-        """Return whether the stored model will do although its source cannot be reached, and warn if so."""
+        """Return whether to use the stored model even though its source is unreachable, and warn if so."""
         stays = self.options.update is not Update.LOCAL and self.options.variant is None and self._will_do(model)
         if stays:
             self.warn(unchecked_warning(model, obstacle))
@@ -290,15 +299,15 @@ class _Pull:
     def _will_do(self, model: StoredModel) -> bool:
         return self.options.update is Update.ONLY or _intact(model, self.options.layers, self.context)
 
-    # --- taking it from there -----------------------------------------------------------------------------------------
+    # --- pulling from the source ---
 
     def take(self, source: Source, *, seeks_new: bool = False) -> StoredModel:
         """Pull the model from one source. With ``seeks_new``, also look for a projector that the stored model never had."""
         turn = self.progress.turn(self.store.pull_lock(source.place), source.name, self.warn)
         with turn, self.store.downloads.running(self.context.download_key(source), source.name):
-            self.store.sweep()  # leftovers of crashed pulls may occupy needed space
+            self.store.sweep()  # Files left by crashed pulls may be using space that this pull needs.
             fingerprint = ""
-            with suppress(OSError):  # the folder may forbid a listing
+            with suppress(OSError):  # Listing the folder may not be permitted.
                 fingerprint = source.fingerprint()
             try:
                 if fingerprint and self.options.reuse:
@@ -311,8 +320,9 @@ class _Pull:
                     self._discard_download(source)
                 raise
             if fingerprint and (self.options.reuse or self.options.variant is None):
-                with suppress(OSError):  # a receipt only saves time
-                    if source.fingerprint() == fingerprint:  # else the model may be of a later version
+                with suppress(OSError):  # Saving the fingerprint is only an optimisation.
+                    # If the source changed during the pull, the old fingerprint may not describe the model.
+                    if source.fingerprint() == fingerprint:
                         self.store.receipt(fingerprint).write_bytes(model.spec.digest.encode())
             self._discard_download(source)
             return model
@@ -322,7 +332,7 @@ class _Pull:
             downloads.discard(self.store.downloads.path(self.context.download_key(source)))
 
     def _take_once(self, source: Source, receipt: Path) -> StoredModel:
-        """Import local files, unless their ``receipt`` says that the stored model was made of these very ones."""
+        """Import local files, unless the ``receipt`` file shows that the stored model was built from them."""
         held = self.store.find(source.name) if receipt.is_file() else None
         is_their_copy = held is not None and receipt.read_bytes() == held.spec.digest.encode()
         return self._install(source.opened(self.context), held if is_their_copy else None, seeks_new=False)
@@ -338,7 +348,7 @@ class _Pull:
                 source = resolved
                 store.downloads.add_name(self.context.download_key(source), source.name)
                 held, source = source.stored_copy(context)
-        except LocalError as error:  # only the source knows which file the name means, but the store may have it
+        except LocalError as error:  # The source could not resolve the name, but the store may have a matching model.
             likely = None if isinstance(error, ModelRefused) else store.find(store.name_of(source.name))
             if likely is None or not self._stays(likely, error.message):
                 raise
@@ -376,19 +386,26 @@ class _Pull:
         if held is None or self.options.variant is not None:
             return self._assemble(source, held)
         if self.hooks.record is not None and self.options.layers is None and not held.qspec.is_file():
-            with disk_errors(self.store.root):  # it was pulled without an engine, or for an answer
+            # The qspec is missing if the model was pulled without an engine, or to serve a request.
+            with disk_errors(self.store.root):
                 self.hooks.record(held.path)
         return held
 
     def _is_usable(self, held: StoredModel, source: Source) -> bool:
-        """Whether a stored model needs nothing of its source. A reused one is not hashed, as a node does that before a load."""
+        """Return whether a stored model is usable without its source.
+
+        A reused model is not hashed here, because the node verifies it before loading.
+        """
         if self.options.reuse and source.local and self.options.variant is None:
             with suppress(MeshdError):
                 return held.open().held() == (held.spec.whole,)
         return _intact(held, self.options.layers, self.context)
 
     def _is_the_rooms(self, model: StoredModel) -> bool:
-        """Whether a model that this disk cannot hold may stay as it is: the room shares it, and the layers here are sound."""
+        """Return whether a model too large for this disk may remain partial.
+
+        It may if the room shares the model and the local layers are intact.
+        """
         keepers = self.context.keepers
         is_plain_pull = self.options.layers is None and self.options.variant is None
         if not is_plain_pull or keepers is None or len(keepers.nodes()) < 2:
@@ -425,7 +442,7 @@ class _Pull:
         return model
 
     def _give_up_replaced(self, name: str, digest: str) -> None:
-        """Delete the model that ``name`` meant before, if the gate allows it. Else say where it is kept."""
+        """Delete the model previously called ``name`` if the eviction rules allow it, or else report its new name."""
         kept = second_name(name, digest)
         facts = replaced.examine(self.store, kept, name)
         if not facts.ground and not self.options.offline:
@@ -438,7 +455,7 @@ class _Pull:
 
 
 def _intact(model: StoredModel, layers: LayerRange | None, context: PullContext) -> bool:
-    """True if every tensor of ``layers`` (None: all) is present and matches the manifest, if need be after a repair."""
+    """Return whether all tensors of ``layers`` (default: all) match the manifest, repairing them if necessary."""
     try:
         for entry in backup.restore(model.path):
             context.warn(entry.text(model.name))

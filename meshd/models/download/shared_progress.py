@@ -1,6 +1,7 @@
-"""Lets a pull that waits for another pull show the other's progress. Blocking.
+"""Lets a pull that is waiting for another pull display that pull's progress.
 
-Whoever holds a source's lock keeps its progress in a small file beside it. No pull fails because of that file.
+The process that holds a source's lock writes its progress to a small file next to the lock. Errors with that file never
+fail a pull. All calls block.
 """
 
 from __future__ import annotations
@@ -16,20 +17,21 @@ import msgspec
 from meshd.models.files import FileLock, Progress
 from meshd.system.deletion import delete_own
 
-_LOCK_WAIT_S: Final = 7 * 24 * 3600.0  # the other pull ends by itself if it stalls, and 100 GB may take days
+_LOCK_WAIT_S: Final = 7 * 24 * 3600.0  # A 100 GB pull may take days, and a stalled pull times out by itself.
 _WRITE_EVERY_S: Final = 1.0
-_FILE_BYTES: Final = 1024  # it is overwritten in place: after a truncation, ext4 would wait for the busy disk
+# The file has a fixed size and is overwritten in place, because truncating it makes ext4 wait for the busy disk.
+_FILE_BYTES: Final = 1024
 
 
 class _Note(msgspec.Struct):
-    """The model that is being pulled, and for each stage so far its done and total bytes."""
+    """The content of the progress file: the model name, and the completed and total bytes of each phase."""
 
     name: str = ""
     stages: dict[str, tuple[int, int]] = {}
 
 
 class SharedProgress:
-    """A `Progress` that goes to ``show``, and during a `turn` also to the pulls that wait."""
+    """A progress callback that calls ``show``, and inside `turn` also publishes progress to waiting pulls."""
 
     def __init__(self, show: Progress) -> None:
         self._show = show
@@ -53,7 +55,7 @@ class SharedProgress:
             self._note = _Note(name)
             self._file = file
             with contextlib.suppress(OSError):
-                file.touch()  # only now: later the store's disk may be gone
+                file.touch()  # The file is created only here, because the store's disk may disappear later.
             self._write(file)
             try:
                 yield
@@ -85,7 +87,7 @@ class _Follower:
         try:
             with self._file.open("rb") as opened:
                 note = msgspec.json.decode(opened.read(_FILE_BYTES), type=_Note)
-        except (OSError, ValueError):  # it is being written, or the pull is an older meshd's
+        except (OSError, ValueError):  # The file is being written, or the other pull is an older meshd version.
             return
         if note.name not in (self._name, self._seen.name):
             self._warn(f"another command is pulling {note.name}; its progress is shown until {self._name} can begin")

@@ -56,7 +56,7 @@ class SidecarSource(ABC):
             except (LocalError, ModelNotFound):
                 if wanted is not None:
                     raise
-                return model  # a stored model can be checked without its source
+                return model  # A stored model can be verified even if its source is unavailable.
             if found is None or (wanted not in (None, found) and not seeks_new):
                 if wanted is not None:
                     self._context.warn(
@@ -75,17 +75,17 @@ def named_after(model: str, candidates: Iterable[str], files: FilesBeside) -> li
 
 
 def is_alone(model: str, names: Iterable[str]) -> bool:
-    """Whether all models among ``names`` are quantisations of the same one."""
+    """Return whether all model files in ``names`` are quantisations of ``model``."""
     return {_family(name) for name in names if is_gguf_model(name)} <= {_family(model)}
 
 
 def likeness(name: str, model: str) -> int:
-    """How well a sidecar file's name fits that of a model's file; -1 if it names another model."""
+    """Score how well a sidecar's file name matches a model's file name. Returns -1 if it names another model."""
     theirs, own = _family(name), _family(model)
     return len(theirs) if theirs in own or own in theirs else -1
 
 
 def _family(name: str) -> str:
-    """A file's name without its quantisation and without the words that any sidecar file has."""
+    """Return a file name without its quantisation and generic words such as "mmproj"."""
     stem = gguf_name(Path(PurePosixPath(name).name)).lower()
     return _FILLER.sub("", stem.replace((quantisation_in(stem) or "").lower(), ""))

@@ -1,6 +1,7 @@
-"""Compares files with the hashes that their sources state: the hub, its cache, Ollama and LM Studio.
+"""Verifies files against the hashes recorded by the Hugging Face Hub, its cache, Ollama and LM Studio.
 
-A stated hash is a SHA-256, or for the hub's small files the SHA-1 that git gives a blob. Blocking. Errors: ModelRefused, OSError.
+A hash is a SHA-256, or git's blob SHA-1 for small files on the Hub. All calls block, and may raise ModelRefused or
+OSError.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _RECORDS: Final = ".cache/huggingface/download"
 
 @dataclass(slots=True)
 class Excerpt:
-    """Bytes ``[start, end)`` of a file that were read by themselves, and their CRC-32."""
+    """A byte range ``[start, end)`` that was read separately from the rest of its file, and its CRC-32."""
 
     start: int
     end: int
@@ -37,9 +38,10 @@ class Excerpt:
 
 
 class FileCheck:
-    """Hashes a file piece by piece, and tells whether it has the ``stated`` hash. A stated value that is no hash is ignored.
+    """Hashes a file incrementally and compares the result with ``stated``, unless that is not a hash.
 
-    A hash covers only the whole file. So ``excerpts`` of it, such as its header, are proven by comparing them with the whole.
+    The hash covers only the whole file, so ranges read earlier (``excerpts``), such as the header, are verified by
+    comparing them with the same bytes of the whole file.
     """
 
     def __init__(self, stated: str, size_bytes: int, excerpts: Iterable[Excerpt] = ()) -> None:
@@ -80,12 +82,12 @@ class FileCheck:
 
 
 def is_hash(text: str) -> bool:
-    """Return whether a text is a file's hash, which a mirror's etag need not be."""
+    """Return whether ``text`` is a SHA-256 or SHA-1 hash. A mirror's ETag may be neither."""
     return _HASH.fullmatch(text) is not None
 
 
 def require_stated(files: Iterable[Path], recorded: Mapping[Path, str], tell: Progress | None = None) -> None:
-    """Refuse the first of the local ``files`` that lacks its stated hash. ``recorded``: hashes by resolved paths."""
+    """Raise ModelRefused if a local file does not match its expected hash. ``recorded`` maps resolved paths to hashes."""
     for file in files:
         stated = _stated(file, recorded)
         if is_hash(stated) and not FileCheck(stated, file.stat().st_size).read(file, tell):
@@ -96,9 +98,9 @@ def require_stated(files: Iterable[Path], recorded: Mapping[Path, str], tell: Pr
 
 
 def has_hubs_hash(file: Path, recorded: Mapping[Path, str]) -> bool:
-    """Whether the hash that `require_stated` demands of a file is its publisher's, and so proves it finished.
+    """Return whether a file's expected hash comes from its publisher, so that a match shows it is complete.
 
-    Ollama's does not: it hashes whatever file it is given.
+    Ollama's hashes do not count, because Ollama hashes whatever file it is given.
     """
     is_ollamas = file.resolve().name.startswith("sha256-")
     return not is_ollamas and is_hash(_stated(file, recorded))
@@ -118,9 +120,10 @@ def _in_name(file: Path) -> str:
 
 
 def _in_download_record(file: Path) -> str:
-    """Return the hash that the record of a file's download states, or "".
+    """Return the hash in a file's download metadata, or "".
 
-    ``hf download --local-dir`` notes commit, etag and time of each file. One that was written later is the user's own.
+    ``hf download --local-dir`` records each file's commit, ETag and time. A file modified after that time is treated as
+    edited by the user.
     """
     for folder in file.parents[:2]:
         record = folder / _RECORDS / f"{file.relative_to(folder)}.metadata"

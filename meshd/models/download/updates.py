@@ -12,17 +12,17 @@ from meshd.models.storage.store import StoredModel
 class Update(Enum):
     """Where a pull of a stored model looks for a newer one."""
 
-    LOCAL = auto()  # only in the stores of other programs
-    ANYWHERE = auto()  # on the hub too
-    ONLY = auto()  # as `ANYWHERE`, but without a newer one the stored model is neither checked nor completed
+    LOCAL = auto()  # The pull checks only other programs' stores.
+    ANYWHERE = auto()  # The pull also checks the Hugging Face Hub.
+    ONLY = auto()  # This is like `ANYWHERE`, but an up-to-date model is neither verified nor completed.
 
 
 def unchecked_warning(model: StoredModel, why: str) -> str:
-    """The warning for a model that may be out of date."""
+    """Return the warning shown when the update check for a model was not possible."""
     return f"could not look for a newer {model.name}, so the stored one stays: {why}"
 
 
 def own_parts(model: StoredModel) -> Variant | None:
-    """The template and projector that the user gave the model, which its successor gets too. Raises UsageError."""
+    """Return the user-supplied chat template and projector, to carry over to an update. Raises UsageError."""
     own = given_parts(model)
     return Variant.of(None, own.get("template"), own.get("projector"))

@@ -1,7 +1,7 @@
-"""What a user may change about a model while it is pulled: its name, its chat template and its projector.
+"""User overrides for a pulled model: its name, chat template and projector.
 
-The template becomes one of the tokenizer's files. So the model gets a digest of its own, and every entry of a room makes the
-same prompts for it. Errors: UsageError; OSError from the disk.
+The template is stored as a tokenizer file. The model therefore gets its own digest, and every entry node renders the
+same prompts. Raises UsageError, or OSError from the disk.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from meshd.models.storage.store import StoredModel
 from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
 from meshd.vocabulary import is_model_name
 
-_TEMPLATE_CAP_BYTES: Final = 1 << 20  # the longest known ones have 60 kB
+_TEMPLATE_CAP_BYTES: Final = 1 << 20  # The longest known chat templates are 60 kB.
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,13 +51,15 @@ class Variant:
     def apply(self, folder: Path) -> None:
         """Put the template into a folder that is not installed yet."""
         if self.template is not None:
-            (folder / TEMPLATE_FILE).unlink(missing_ok=True)  # it may be a hard link to a download
+            (folder / TEMPLATE_FILE).unlink(missing_ok=True)  # The file may be a hard link to a download.
             (folder / TEMPLATE_FILE).write_bytes(self.template.encode())
 
 
 def share_files(model: StoredModel, folder: Path) -> dict[str, str]:
-    """Fill an empty folder with a whole model's files, and return its tensors' hashes. The weights are hard links, where the
-    file system has them."""
+    """Copy a complete model's files into an empty folder, and return its tensor hashes.
+
+    The weights are hard-linked if the file system supports it.
+    """
     for name in (*SMALL_FILES, INDEX_FILE):
         if (model.path / name).is_file():
             shutil.copyfile(model.path / name, folder / name)
@@ -65,7 +67,7 @@ def share_files(model: StoredModel, folder: Path) -> dict[str, str]:
     for name in {*sidecars, *(record.file for record in model.manifest.tensors.values())}:
         try:
             os.link(model.path / name, folder / name)
-        except (OSError, AttributeError):  # Termux's Python lacks the function
+        except (OSError, AttributeError):  # Termux's Python lacks `os.link`.
             shutil.copyfile(model.path / name, folder / name)
     return {name: record.sha256 for name, record in model.manifest.tensors.items()}
 

@@ -1,1 +1,4 @@
-"""Eviction: deleting layers that nobody has ordered deleted, to free a disk. It never takes the last copy."""
+"""Frees disk space by deleting layer files automatically, but never the last copy.
+
+Start with `gate.py` for the rules, then `service.py`.
+"""

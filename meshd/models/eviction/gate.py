@@ -1,7 +1,7 @@
-"""The gate: decides which files of weights may leave a disk without a person's order. Pure.
+"""The eviction rules: pure functions that decide which weight files may be deleted automatically.
 
-A finished file goes only if it provably exists elsewhere: at a neighbour that has promised to keep it, or at the hub.
-To pull another model under a name is no order to delete the former one.
+A complete file is deleted only if another copy is confirmed, on a peer that has promised to keep it or on the Hugging
+Face Hub. Pulling a different model under an existing name does not count as a request to delete the previous one.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class LayerFile:
     size_bytes: int
     is_finished: bool = True
     is_in_use: bool = False
-    promised_by: str = ""  # a neighbour's name
+    promised_by: str = ""  # This is the name of the peer that promised to keep a copy.
     is_at_hub: bool = False
 
     @property
@@ -36,13 +36,14 @@ class LayerFile:
 
 @dataclass(frozen=True, slots=True)
 class ReplacedModel:
-    """A model whose name has gone to another, with the facts that decide whether it may be deleted."""
+    """A model whose name now refers to another model, with the facts that decide whether it may be deleted."""
 
     has_another_name: bool = False
     has_weights: bool = True
     is_in_successor: bool = False
     is_at_hub: bool = False
-    has_own_parts: bool = False  # a user's template or projector, which neither the hub nor the successor has
+    # This is true if the user supplied a template or projector that neither the Hub nor the new model has.
+    has_own_parts: bool = False
 
     @property
     def ground(self) -> str:
@@ -57,11 +58,10 @@ class ReplacedModel:
 
 
 def evictions(files: Iterable[LayerFile], short_bytes: int | None) -> list[LayerFile]:
-    """Return the files to evict to free ``short_bytes``, or none if the evictable files are not enough.
+    """Return the files to evict to free ``short_bytes``, or an empty list if that much cannot be freed.
 
-    If ``short_bytes`` is None, return all evictable files.
-
-    Those go first that are cheapest to get back: unfinished ones, then a neighbour's, then the hub's.
+    If ``short_bytes`` is None, all evictable files are returned. The files that are cheapest to restore come first:
+    incomplete files, then files that a peer has, then files on the Hub.
     """
     allowed = sorted((file for file in files if file.ground), key=lambda file: (file.is_finished, not file.promised_by))
     if short_bytes is None:

@@ -1,6 +1,7 @@
-"""Asks the hub whether it still gives this device the files that a stored model was made of. Blocking.
+"""Checks whether this device can still download a stored model's source files from the Hub.
 
-As a job it takes the model's folder, and ends with status 0 if so. A repository may have been deleted, gated or rewritten.
+The repository may have been deleted, gated or rewritten. Run as a subprocess, this module takes the model's folder and
+exits with status 0 if the files are available. The check blocks.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from meshd.models.sources.table import source_of
 
 
 def is_at_hub(folder: Path, endpoint: str | None = None) -> bool:
-    """Whether the hub has the model in ``folder``. False if it cannot be asked. ``endpoint``: its address, if not the usual."""
+    """Return whether the Hub is reachable and still has the model in ``folder``. ``endpoint`` overrides its URL."""
     try:
         manifest = read_manifest(folder)
         return source_of(folder, manifest).still_has(manifest, endpoint)

@@ -1,11 +1,14 @@
-"""Notices of eviction, which keep two nodes from each relying on the other's copy. Blocking. Errors: StoreFull, StateError.
+"""Eviction notices, which stop two nodes from each deleting a file because the other has a copy.
 
-A node first puts a *notice* beside a file: an empty file with a random token in its name. Then it asks for a promise, and deletes
-the file only if its notice is still there. A neighbour that promises a file first takes down all notices on its own copy.
+A node first creates a *notice* next to the file: an empty marker with a random token in its name. It then asks a peer
+to promise to keep its copy, and deletes the file only if the notice still exists. Before promising, the peer removes
+all notices on its own copy. The peer can therefore delete its copy only under a later notice, which needs a later
+promise, so every chain of promises ends at a disk that has the file.
 
-So the neighbour can lose its copy only under a later notice, for which it needs a later promise. Such a chain ends at a disk that
-has the file. This needs no clock, so it holds however long a node freezes, and a crash leaves nothing that would block anybody.
-A neighbour that sees the asker's own notice has the same folder, as on a NAS, and is no second copy.
+The protocol uses no clock, so it is safe however long a node freezes, and a crash leaves nothing that blocks other
+nodes. A peer that sees the requester's own notice shares its folder, as on a NAS, and does not count as a second copy.
+
+All calls block, and may raise StoreFull or StateError.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ def take_down(folder: Path, names: Collection[str]) -> None:
             path for path in entries(folder.resolve()) if (said := NOTICE.fullmatch(path.name)) and said[1] in names
         ]
         if found:
-            with backup.locked(folder):  # a deletion that has begun ends first
+            with backup.locked(folder):  # Taking the lock waits for any deletion in progress.
                 delete_own(folder.resolve(), found)
 
 
@@ -52,10 +55,10 @@ def carry_out(folder: Path, going: Iterable[LayerFile], token: str) -> Iterator[
         for file in going:
             notice = _notice(file.path, token)
             if notice.exists() or not file.is_finished:
-                # The notice goes last, since `take_down` takes no lock where it finds none.
+                # The notice is deleted last, because `take_down` skips the lock if it finds no notice.
                 delete_own(file.path.parent, [file.path, spare_mark(file.path), notice])
                 yield file
-        os.utime(folder.parent)  # by which daemons notice a change
+        os.utime(folder.parent)  # Daemons watch this timestamp to detect changes to the store.
 
 
 def _notice(path: Path, token: str) -> Path:

@@ -1,6 +1,7 @@
-"""Gathers the gate's facts about a model whose name has gone to another. Blocking. Errors: StateError.
+"""Collects the facts that decide whether a replaced model may be deleted.
 
-The store keeps such a model as ``NAME-DIGEST`` (`second_name`). It loses that name only on a ground of the gate.
+When a name is reassigned, the store keeps the previous model as ``NAME-DIGEST`` (`second_name`) until the rules in
+`gate.py` allow its deletion. All calls block, and may raise StateError.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
 
 
 def examine(store: ModelStore, kept: str, name: str) -> ReplacedModel:
-    """Return what this store knows of the model ``kept``, which was called ``name``. Of a damaged one, nothing is proven."""
+    """Return the eviction facts for the model ``kept``, previously called ``name``.
+
+    A damaged model is assumed to have weights that its successor lacks.
+    """
     digests = store.digests()
     if list(digests.values()).count(digests.get(kept, "")) > 1:
         return ReplacedModel(has_another_name=True)
@@ -58,12 +62,12 @@ def differs_only_in_template(former: StoredModel, successor: StoredModel) -> boo
 
 
 def kept_text(name: str, kept: str) -> str:
-    """Tell the user that the gate has kept a replaced model."""
+    """Return the message that tells the user that a replaced model was kept."""
     return f"the former {name} stays as {kept}, since it may exist nowhere else; `meshd rm {kept}` frees its disk space"
 
 
 def deleted_text(name: str, ground: str) -> str:
-    """Tell the log that the gate has let a replaced model go."""
+    """Return the log message for the deletion of a replaced model."""
     return f"the former {name} is deleted: a user has given its name to another model, and {ground}"
 
 

@@ -1,8 +1,7 @@
-"""The evictor: confirms that layer files have other copies, deletes the files that `gate.py` allows, and logs why.
+"""Confirms that layer files have other copies, deletes those that `gate.py` allows, and logs why.
 
-Errors: StoreFull, StateError.
-
-Files that came only as spares are candidates for any download, and a model's other layers for its own next ones.
+Files fetched only as spares may be evicted for any download. A model's other layers may be evicted only for new layers
+of the same model. Raises StoreFull or StateError.
 """
 
 from __future__ import annotations
@@ -30,11 +29,12 @@ from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
 HUB_S: Final = 60.0
-_ROUNDS: Final = 8  # in which nodes that all want to delete the same layers ask each other
+# Nodes that try to delete the same layers at once cancel each other, so they try up to this many times.
+_ROUNDS: Final = 8
 _ROUND_PAUSE_S: Final = 1.0
 
 AskNeighbours = Callable[[str, str, Mapping[str, int], int, bool], Awaitable[Mapping[str, str]]]
-"""See `sharing.promises.ask_for_promises`."""
+"""A function that asks peers to keep their copies of files. See `sharing.promises.ask_for_promises`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,8 @@ class _Candidates:
     files: list[LayerFile]
     hub_has_failed: bool = False
     is_replaced: bool = False
-    twin: StoredModel | None = None  # a model with the same weights, whose files a neighbour is to promise instead
+    # If this is set, peers are asked to keep the files of this model instead, which has the same weights.
+    twin: StoredModel | None = None
 
     @property
     def unproven(self) -> dict[str, int]:
@@ -76,9 +77,10 @@ class _Candidates:
 
 
 class Evictor:
-    """Frees space in ``store``. ``in_use`` returns the layers in a model's folder that answers depend on.
+    """Frees disk space in ``store``.
 
-    Without a running node there are no ``neighbours``. A device that is ``offline`` does not count on the hub.
+    ``in_use`` returns the layers in a model folder that are needed to serve requests. ``neighbours`` is None if no node
+    is running. An ``offline`` device does not count the Hub as another copy.
     """
 
     def __init__(
@@ -98,7 +100,10 @@ class Evictor:
         self._one_at_a_time = trio.Lock()
 
     async def for_download(self, needed_bytes: int) -> list[Eviction]:
-        """Delete spares until ``needed_bytes`` fit, if that is enough. Raises StoreFull if only the gate stands in the way."""
+        """Delete spare layers until ``needed_bytes`` fit, if they can free enough space.
+
+        Raises StoreFull if they would be enough but the eviction rules protect them.
+        """
         if not await in_store_thread(self._store.short_bytes, needed_bytes):
             return []
         async with self._one_at_a_time:
@@ -111,7 +116,7 @@ class Evictor:
     ) -> None:
         """Free disk space for ``layers`` of the model in ``folder``, as `for_download` does.
 
-        Its other layers go first, ``but`` these.
+        The model's other layers are evicted first, except for the ranges in ``but``.
         """
         async with self._one_at_a_time:
             others = await self._models()
@@ -122,17 +127,17 @@ class Evictor:
             await self._evict(candidates, short_bytes, f"to free space for layers {layers}", asks_hub=may_pull)
 
     async def former_spares(self, folder: Path, *, but: Sequence[LayerRange]) -> None:
-        """Delete the spare files in ``folder`` that a neighbour promises to keep, except those of the layers ``but``."""
+        """Delete the spare files in ``folder`` that a peer promises to keep, except for the layer ranges in ``but``."""
         async with self._one_at_a_time:
             if (model := (await self._models()).get(folder)) is not None:
                 spares = await self._spares([model], but)
                 await self._evict(spares, None, "that no spare needs any more", asks_hub=False)
 
     async def ground_for_replaced(self, kept: str, name: str) -> str:
-        """Return why the model ``kept``, which was called ``name``, may be deleted; "" if it may exist nowhere else.
+        """Return why the model ``kept``, previously ``name``, may be deleted, or "" if it may be the last copy.
 
-        Layers that came from neighbours are evicted here, if those promise to keep them. The device that pulled the model asks
-        no neighbour, so that the last copy is a whole one.
+        Layers fetched from peers are evicted here if peers promise to keep them. The device that pulled the model never
+        relies on peers, so that the last copy is a complete one.
         """
         facts = await in_store_thread(replaced.examine, self._store, kept, name)
         former = await in_store_thread(self._store.find, kept)
@@ -142,14 +147,15 @@ class Evictor:
             return replace(facts, is_at_hub=True).ground
         was_pulled_here = await in_store_thread((former.path / SOURCE_FILE).exists)
         if not was_pulled_here and not self._in_use(former.path):
-            with suppress(StoreFull, ModelRefused):  # some layer has no other copy, or the model is damaged
+            with suppress(StoreFull, ModelRefused):  # Either a layer has no other copy, or the model is damaged.
                 await self._evict_whole(former, await in_store_thread(self._store.find, name))
         return (await in_store_thread(replaced.examine, self._store, kept, name)).ground
 
     async def _evict_whole(self, model: StoredModel, successor: StoredModel | None) -> None:
-        """Delete all layers of a replaced model, if neighbours promise to keep them all. Raises StoreFull if not.
+        """Delete all layers of a replaced model if peers promise to keep them all, or else raise StoreFull.
 
-        The whole room does this at once, and a node that gives a promise cancels its own eviction. So it takes some rounds.
+        All nodes do this at once, and a node that makes a promise cancels its own eviction, so it can take several
+        rounds.
         """
         is_twin = successor is not None and await in_store_thread(replaced.differs_only_in_template, model, successor)
         for round_ in range(_ROUNDS):
@@ -167,7 +173,7 @@ class Evictor:
         """Return each model's spare files, beginning with the model whose spares take the most space."""
         found = []
         for model in models:
-            with suppress(ModelRefused):  # of a damaged model, nothing can be proven
+            with suppress(ModelRefused):  # A damaged model is skipped, because other copies of it cannot be confirmed.
                 in_use = [*but, *self._in_use(model.path)]
                 found.append(_Candidates(model, await in_store_thread(spare_files.stored, model.path, in_use)))
         return sorted(found, key=lambda each: -total_bytes(each.files))
@@ -191,7 +197,7 @@ class Evictor:
         return done
 
     async def _prove(self, candidates: Sequence[_Candidates], wanted_bytes: int, token: str, *, asks_hub: bool) -> None:
-        """Ask the neighbours and then the hub to confirm other copies, until ``wanted_bytes`` may be evicted."""
+        """Ask peers and then the Hub to confirm other copies, until ``wanted_bytes`` may be evicted."""
 
         def lacking_bytes() -> int:
             return wanted_bytes - total_bytes(evictions(_files(candidates), None))
@@ -211,7 +217,7 @@ class Evictor:
         done = []
         try:
             await trio.to_thread.run_sync(gone.extend, notices.carry_out(model.path, going, token))
-        finally:  # also what went before the disk failed
+        finally:  # Files that were deleted before a disk error are logged too.
             for ground, group in groupby(gone, lambda file: file.ground):
                 files = list(group)
                 names = tuple(file.path.name for file in files)
@@ -250,7 +256,7 @@ async def _under_notice(candidates: Sequence[_Candidates]) -> AsyncIterator[str]
         yield token
     finally:
         for folder, names in noticed.items():
-            with trio.CancelScope(shield=True), suppress(MeshdError):  # one that is left harms nobody
+            with trio.CancelScope(shield=True), suppress(MeshdError):  # A leftover notice is harmless.
                 await trio.to_thread.run_sync(notices.take_down, folder, names)
 
 
@@ -259,7 +265,7 @@ def _is_from_hub(model: StoredModel) -> bool:
 
 
 async def _is_at_hub(model: StoredModel) -> bool:
-    """Whether the hub says now that it has the model's files. A job asks, as the hub's client is too large for the daemon."""
+    """Return whether the Hub still has the model's files. A subprocess checks, to keep the large Hub client out of the daemon."""
     with suppress(OSError, trio.TooSlowError):
         return (await run_job(module_command("meshd.models.eviction.hub_check", model.path), limit_s=HUB_S)).status == 0
     return False

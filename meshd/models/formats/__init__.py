@@ -1,1 +1,4 @@
-"""The formats of a stored model's parts: its tensors, spec, manifest, digest and qspec."""
+"""The file formats of a stored model: its tensors, spec, manifest, digest and qspec.
+
+Start with `spec.py`, then `manifest.py`.
+"""

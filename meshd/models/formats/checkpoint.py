@@ -37,7 +37,8 @@ DTYPE_BYTES: Final[Mapping[str, int]] = {
     **dict.fromkeys(("U64", "I64", "F64"), 8),
 }
 
-HEADER_CAP_BYTES: Final = 64 << 20  # 300,000 tensors; the largest mixture-of-experts files have a tenth of it
+# This fits 300,000 tensors, ten times as many as the largest mixture-of-experts files have.
+HEADER_CAP_BYTES: Final = 64 << 20
 JSON_CAP_BYTES: Final = 64 << 20
 TENSORS_CAP: Final = 500_000
 NAME_CAP: Final = 512
@@ -68,8 +69,11 @@ class TensorInfo:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """All headers of a folder. ``absent`` maps each tensor of a missing or damaged file to the file's name. ``damaged`` maps each
-    damaged file to the reason."""
+    """The tensor headers of all safetensors files in a folder.
+
+    ``absent`` maps each tensor in a missing or damaged file to the file's name. ``damaged`` maps each damaged file to
+    the reason.
+    """
 
     folder: Path
     tensors: Mapping[str, TensorInfo]
@@ -78,7 +82,7 @@ class Checkpoint:
 
     @property
     def names(self) -> list[str]:
-        """Every tensor that the checkpoint has, there or not, sorted."""
+        """The sorted names of all tensors, including those whose files are missing."""
         return sorted({*self.tensors, *self.absent})
 
     def refuse_damaged(self) -> None:
@@ -87,7 +91,7 @@ class Checkpoint:
             raise ModelRefused(reason)
 
     def need(self, names: Iterable[str]) -> tuple[TensorInfo, ...]:
-        """The headers of ``names``, which must be there. The error names the file and what it holds."""
+        """Return the headers of the named tensors. Raises ModelRefused, naming the file and its contents, if one is missing."""
         wanted = list(names)
         lacking = [name for name in wanted if name not in self.tensors]
         if not lacking:
@@ -101,12 +105,12 @@ class Checkpoint:
 
 
 def is_plain_file_name(text: str) -> bool:
-    """True for a name that cannot leave its folder on any platform."""
+    """Return whether a file name is safe from path traversal on every platform."""
     return _FILE_NAME.match(text) is not None
 
 
 def read_checkpoint(folder: Path) -> Checkpoint:
-    """The headers of a model folder: ``model.safetensors``, else the files that the index names, else `unindexed_files`."""
+    """Read a model folder's headers from ``model.safetensors``, the files in the index, or `unindexed_files`."""
     single, index = folder / SINGLE_FILE, folder / INDEX_FILE
     if single.is_file():
         tensors = {tensor.name: tensor for tensor in read_header(single)}
@@ -115,7 +119,8 @@ def read_checkpoint(folder: Path) -> Checkpoint:
         return _read_unindexed(folder)
     places = parse_index_untrusted(read_capped(index, JSON_CAP_BYTES), INDEX_FILE)
     files = sorted(set(places.values()))
-    if not any((folder / file).is_file() for file in files):  # the index may be left over from other files
+    # None of the indexed files exist, so the index may be stale.
+    if not any((folder / file).is_file() for file in files):
         with contextlib.suppress(ModelRefused):
             return _read_unindexed(folder)
     damaged: dict[str, str] = {}
@@ -157,7 +162,7 @@ def unindexed_files(names: Iterable[str], where: str) -> list[str]:
         raise ModelRefused(
             f"{where} has neither {SINGLE_FILE} nor {INDEX_FILE}: only safetensors checkpoints are loaded"
         )
-    if len(sets) > 1:  # "consolidated" duplicates the transformers checkpoint in the vendor's format
+    if len(sets) > 1:  # The "consolidated" files duplicate the transformers checkpoint in the vendor's format.
         sets = {key: files for key, files in sets.items() if not key[0].startswith("consolidated")}
     if len(sets) != 1:
         shown = ", ".join(files[0] for files in sets.values())
@@ -169,7 +174,7 @@ def unindexed_files(names: Iterable[str], where: str) -> list[str]:
 
 
 def _header_of(path: Path, damaged: dict[str, str]) -> dict[str, TensorInfo] | None:
-    """The tensors of a file by name; None when it is damaged, and why is noted in ``damaged``."""
+    """Return a file's tensors by name. If the file is damaged, record the reason in ``damaged`` and return None."""
     try:
         return {tensor.name: tensor for tensor in read_header(path)}
     except ModelRefused as error:
@@ -182,7 +187,7 @@ def _header_of(path: Path, damaged: dict[str, str]) -> dict[str, TensorInfo] | N
 
 
 def read_header(path: Path) -> tuple[TensorInfo, ...]:
-    """The tensors of one file in the order of their bytes."""
+    """Return the tensors of one file, sorted by offset."""
     return read_raw_header(path)[1]
 
 
@@ -201,7 +206,7 @@ def read_raw_header(path: Path) -> tuple[bytes, tuple[TensorInfo, ...]]:
 
 
 def parse_header_untrusted(header: bytes, file: str, file_bytes: int) -> tuple[TensorInfo, ...]:
-    """The tensors that a header declares for a file of ``file_bytes``. Raises only ModelRefused."""
+    """Validate a header against the file size, and return its tensors. Raises only ModelRefused."""
     if len(header) > HEADER_CAP_BYTES:
         raise ModelRefused(f"{file}: a header of {len(header)} bytes is above the limit")
     entries = parse_json_untrusted(header, file)
@@ -239,7 +244,7 @@ def parse_index_untrusted(text: bytes, file: str) -> dict[str, str]:
 
 
 def parse_json_untrusted(text: bytes, file: str) -> dict[str, Any]:
-    """A JSON object without repeated keys and without NaN. Raises only ModelRefused."""
+    """Parse a JSON object, rejecting duplicate keys and NaN. Raises only ModelRefused."""
     try:
         value = json.loads(user_text.decode(text), object_pairs_hook=_unique, parse_constant=_no_constant)
     except (ValueError, RecursionError) as error:
@@ -250,7 +255,7 @@ def parse_json_untrusted(text: bytes, file: str) -> dict[str, Any]:
 
 
 def read_capped(path: Path, cap_bytes: int) -> bytes:
-    """A small file's bytes. Raises ModelRefused when it is missing or above the cap."""
+    """Read a small file. Raises ModelRefused if it is missing or larger than ``cap_bytes``."""
     try:
         with path.open("rb") as file:
             data = file.read(cap_bytes + 1)
@@ -296,7 +301,7 @@ def _no_constant(text: str) -> Any:
 
 
 def _summary(names: list[str]) -> str:
-    """Name some tensors in one line, those of layers as ``layer 15, layer 16``."""
+    """Summarise tensor names in one line, grouping layer tensors as ``layer 15, layer 16``."""
     layers = {int(match[1]) for name in names if (match := _INSIDE_LAYER.search(f".{name}"))}
     others = [name for name in names if not _INSIDE_LAYER.search(f".{name}")]
     shown = [f"layer {layer}" for layer in sorted(layers)][:40] + others[:4]
@@ -313,7 +318,7 @@ ALIGNMENT_BYTES: Final = 64
 
 
 class Sha256(Protocol):
-    """A running SHA-256, which may do more with the bytes."""
+    """An incremental SHA-256 hasher. An implementation may also compute other checksums."""
 
     def update(self, data: bytes, /) -> None: ...
     def hexdigest(self) -> str: ...
@@ -324,7 +329,7 @@ class TensorPlan:
     """A tensor to write: its header entry and a lazy source of its little-endian bytes, in chunks."""
 
     name: str
-    dtype: str  # as safetensors spells it: BF16, F32, ...
+    dtype: str  # This is a safetensors dtype name, such as BF16 or F32.
     shape: tuple[int, ...]
     size_bytes: int
     load: Callable[[], Iterable[bytes]]
@@ -382,9 +387,9 @@ def _write(file: RawIOBase, data: bytes) -> None:
         left = left[file.write(left) or 0 :]
 
 
-# --- finite weights ---------------------------------------------------------------------------------------------------
-# One NaN in a weight turns every answer through its layer into noise. Interrupted writes and diverged training runs produce them.
-# The check needs numpy, so only pulls run it.
+# --- finite weights ---
+# One NaN in a weight corrupts every response that uses its layer. Interrupted writes and diverged training runs produce
+# NaNs. The check needs numpy, so only pulls run it.
 
 _CHUNK_BYTES: Final = 4 << 20
 _EXPONENTS: Final[Mapping[str, tuple[str, int]]] = {
@@ -393,7 +398,7 @@ _EXPONENTS: Final[Mapping[str, tuple[str, int]]] = {
     "F32": ("<u4", 0x7F800000),
     "F64": ("<u8", 0x7FF0000000000000),
 }
-"""dtype -> (its bits as an unsigned integer, the exponent's bits: all set means infinite or not a number)."""
+"""Maps each float dtype to its unsigned integer type and exponent mask. An all-ones exponent means infinity or NaN."""
 
 
 def refuse_not_finite(folder: Path, tensors: Iterable[TensorInfo], read_bytes: Callable[[int], None]) -> None:
@@ -416,5 +421,5 @@ def refuse_not_finite(folder: Path, tensors: Iterable[TensorInfo], read_bytes: C
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """Read a file's JSON object; an absent file is an empty one."""
+    """Read a JSON object from a file, or return an empty dict if the file does not exist."""
     return parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}

@@ -1,8 +1,9 @@
-"""Tensor hashing: building a folder's manifest, and checking what is stored against it.
+"""Hashes tensors to build a folder's manifest and to verify stored weights against it.
 
-`manifest` defines the model's identity. No hash is remembered from one check to the next: a worn card changes bytes
-and leaves size and date as they were. A core with SHA instructions hashes more than 1 GB a second. Blocking, so call it in a
-thread. Errors: ModelRefused naming file and tensor; OSError for a file that cannot be opened.
+`manifest` defines the model's identity. Hashes are never cached between checks, because a worn memory card corrupts
+bytes without changing a file's size or date. A core with SHA instructions hashes more than 1 GB per second. All calls
+block, so run them in a thread. They raise ModelRefused, naming the file and tensor, or OSError if a file cannot be
+opened.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ from meshd.models.gguf.embedder import embedder_in
 from meshd.system import device
 
 _CHUNK_BYTES: Final = 1 << 20
-_MOST_THREADS: Final = 4  # more would outrun most disks
-_TELL_S: Final = 0.25  # between reports of progress, each of which may renew a node's advert
+_MOST_THREADS: Final = 4  # More threads would hash faster than most disks can read.
+_TELL_S: Final = 0.25  # Progress reports are rate-limited, because each may update the node's gossip advertisement.
 
 
 class RunningHash(Protocol):
-    """A hash as those of ``hashlib`` are."""
+    """An incremental hasher with the ``hashlib`` interface."""
 
     def update(self, data: memoryview, /) -> None: ...
     def hexdigest(self) -> str: ...
@@ -48,7 +49,7 @@ NewHash = Callable[[TensorInfo], RunningHash]
 
 
 def new_sha256(_tensor: TensorInfo) -> RunningHash:
-    """The hash that a manifest has of each tensor."""
+    """Return a SHA-256 hasher, the algorithm that manifests use for tensors."""
     return hashlib.sha256()
 
 
@@ -59,9 +60,9 @@ def hash_tensors(
     stage: str = "verify",
     new: NewHash = new_sha256,
 ) -> dict[str, str]:
-    """Return each tensor's SHA-256, or its ``new`` hash, by name, reading in the order of the files.
+    """Hash the tensors in file order, and return the hashes by tensor name.
 
-    A tensor that the disk cannot read any more gets "".
+    ``new`` creates the hasher, SHA-256 by default. The hash of an unreadable tensor is "".
     """
     ordered = sorted(tensors, key=lambda tensor: (tensor.file, tensor.start))
     total = sum(tensor.size_bytes for tensor in ordered)
@@ -89,7 +90,7 @@ def hash_tensors(
 def hash_tensor(
     folder: Path, tensor: TensorInfo, tell: Callable[[int], None] = lambda _done_bytes: None, new: NewHash = new_sha256
 ) -> str:
-    """One tensor's hash; "" if the disk cannot read it any more."""
+    """Return one tensor's hash, or "" if the tensor cannot be read from disk."""
     total = new(tensor)
     left = tensor.size_bytes
     buffer = memoryview(bytearray(min(left, _CHUNK_BYTES)))
@@ -112,8 +113,11 @@ def make_manifest(
     survey: Survey | None = None,
     elsewhere: Mapping[str, TensorInfo] | None = None,
 ) -> Manifest:
-    """The manifest of a model's folder. ``hashes``: those that were computed while it was written. Tensors of missing files
-    are recorded without a hash. ``elsewhere``: all tensors, if their files lie on other devices."""
+    """Build the manifest of a model folder.
+
+    ``hashes`` are tensor hashes already computed while writing. Tensors in missing files are recorded without a hash.
+    ``elsewhere`` describes all tensors if their files are stored on other devices.
+    """
     folder = model if isinstance(model, ModelFolder) else open_folder(model)
     path = folder.path
     if elsewhere is not None:
@@ -129,11 +133,13 @@ def make_manifest(
     }
     records.update({tensor: TensorRecord(file, "", (), "") for tensor, file in checkpoint.absent.items()})
     config, tokenizer = config_sha256(folder.config), tokenizer_sha256(path)
-    if embedder_in(path) is not None:  # it stays uncut, and a pass takes about as much memory as keys and values would
+    # An embedding model is never sharded, and its forward pass needs about as much memory as a KV cache would.
+    if embedder_in(path) is not None:
         count = len(folder.anatomy.layers)
         survey = Survey((kv_values(folder.config, folder.config["hidden_size"]),) * count, (0,) * count)
     spec = read_spec(folder, name, "", survey)
-    # Released versions refuse a model with caches of its own. Any other must get the digest that they give it.
+    # Earlier releases reject models that need per-session caches. Every other model must keep the digest that those
+    # releases compute.
     divided = survey is not None and survey.division is not None and not survey.own_caches
     return Manifest(
         spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype, None if divided else survey)),
@@ -147,7 +153,7 @@ def make_manifest(
 
 
 def verify_small_files(path: Path) -> Manifest:
-    """Verify config and tokenizer against the manifest, and return that."""
+    """Verify the config and tokenizer against the manifest, and return the manifest."""
     manifest = read_manifest(path)
     config = parse_json_untrusted(read_capped(path / "config.json", JSON_CAP_BYTES), "config.json")
     if config_sha256(config) != manifest.config_sha256:
@@ -166,7 +172,7 @@ def damaged_tensors(
     progress: Progress | None = None,
     new: NewHash = new_sha256,
 ) -> list[str]:
-    """The names of those ``tensors`` whose bytes are not the manifest's."""
+    """Return the names of the ``tensors`` that do not match their hashes in the manifest."""
     for tensor in tensors:
         check_shape(tensor, manifest)
     found = hash_tensors(path, tensors, progress, new=new)

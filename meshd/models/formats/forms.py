@@ -1,7 +1,8 @@
-"""Switches a stored model between two forms: whole, as released versions run it, and divided (`gguf/division.py`).
+"""Switches a stored model between its unsharded form and its shardable (*divided*) form.
 
-Both have the same files, and so one digest and one folder. They differ in the manifest's survey and sizes, in the rows that an
-engine returns, and in the qspec. Blocking. Errors: ModelRefused, OSError.
+Earlier releases can only run these models unsharded (see `gguf/division.py`). Both forms have the same files, and so
+share a digest and a folder. They differ in the manifest's survey and sizes, in the activations that the engine returns,
+and in the qspec. All calls block, and may raise ModelRefused or OSError.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from meshd.system.deletion import delete_own
 
 
 def take_form(folder: Path, other: Manifest) -> bool:
-    """Make the model in ``folder`` whole or divided, to match another manifest with the same digest.
+    """Switch the model in ``folder`` to the form, shardable or not, of another manifest with the same digest.
 
-    The model loses its qspec. Returns False if it had that form already.
+    This deletes the model's qspec. Returns False if the model already had that form.
     """
     own = read_manifest(folder)
     if own.spec.digest != other.spec.digest:
@@ -32,7 +33,7 @@ def take_form(folder: Path, other: Manifest) -> bool:
 
 
 def keep_form(old: Path, new: Path) -> bool:
-    """Make a new copy whole or divided like the copy that it replaces, since other nodes may rely on that form.
+    """Give a new copy the same form, shardable or not, as the copy it replaces, since other nodes may rely on it.
 
     Returns whether the new copy changed.
     """

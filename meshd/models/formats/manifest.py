@@ -26,11 +26,13 @@ from meshd.vocabulary import ModelSpec
 
 MANIFEST_FILE: Final = "meshd-manifest.json"
 FORMAT: Final = 1
-GGUF_FORMAT: Final = 2  # versions that know format 1 alone refuse it, and could not compute the model
-SURVEY_FORMAT: Final = 3  # the same for a GGUF with a `Survey`
-OWN_CACHES_FORMAT: Final = 4  # and for one with caches of its own, or whose digest covers a division
-DIVIDED_FORMAT: Final = 5  # and for the divided form of a model that they run whole (`forms.py`)
-DIGEST_CHARS: Final = 32  # 128 bits: adverts carry it
+# Each later format number makes releases that cannot run such a model reject its manifest. Format 2 is a GGUF.
+GGUF_FORMAT: Final = 2
+SURVEY_FORMAT: Final = 3  # Format 3 is a GGUF with a `Survey`.
+OWN_CACHES_FORMAT: Final = 4  # Format 4 needs per-session caches, or its digest covers a `Division`.
+# Format 5 is the shardable form of a model that earlier releases run unsharded (see `forms.py`).
+DIVIDED_FORMAT: Final = 5
+DIGEST_CHARS: Final = 32  # Digests are truncated to 128 bits, because node advertisements carry them.
 
 TOKENIZER_FILES: Final = (
     *("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
@@ -52,7 +54,7 @@ class TensorRecord:
 
 @dataclass(frozen=True, slots=True)
 class SidecarRecord:
-    """An optional file of a model (`sidecars.py`). The digest does not cover it."""
+    """The hash and size of an optional model file (see `sidecars.py`), which the digest does not cover."""
 
     sha256: str
     size_bytes: int
@@ -60,12 +62,14 @@ class SidecarRecord:
 
 @dataclass(frozen=True, slots=True)
 class Provenance:
-    """A model's origin, kept for updates: its hub revision, its files' etags, and the parts that the user gave."""
+    """A model's origin, kept for updates: its Hub revision, its files' ETags, and the user's overrides."""
 
-    revision: str = ""  # the branch, tag or commit that the user chose; "" follows the hub's main
-    etags: dict[str, str] = field(default_factory=dict)  # of the hub's files that it was made of; "" for an absent one
-    own: tuple[str, ...] = ()  # the parts that the user gave: "template", "projector"
-    trusts_zeros: bool = False  # the hub's hash or the user says that its local files were finished
+    revision: str = ""  # This is the branch, tag or commit that the user chose. "" tracks main.
+    # These are the ETags of the source files on the Hub, with "" for a file that did not exist.
+    etags: dict[str, str] = field(default_factory=dict)
+    own: tuple[str, ...] = ()  # These are the parts that the user supplied: "template" or "projector".
+    # This is true if the Hub's hash or the user confirmed that the local source files are complete.
+    trusts_zeros: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +81,13 @@ class Manifest:
     config_sha256: str
     tokenizer_sha256: str
     tensors: Mapping[str, TensorRecord]
-    revision: str = ""  # the hub's commit, where the model came from there
+    revision: str = ""  # This is the source commit, if the model came from the Hub.
     projector: SidecarRecord | None = None
     survey: Survey | None = None
     draft_head: SidecarRecord | None = None
     origin: Provenance | None = None
-    divided: bool = False  # its survey has a division, and its digest is that of the whole form (`forms.py`)
+    # If this is true, the survey has a `Division`, but the digest is that of the unsharded form (see `forms.py`).
+    divided: bool = False
 
     @property
     def missing_files(self) -> tuple[str, ...]:
@@ -91,13 +96,13 @@ class Manifest:
 
 
 def config_sha256(config: Mapping[str, Any]) -> str:
-    """The hash of a config, whatever its layout and the tool that wrote it."""
+    """Return the hash of a config, ignoring its formatting and tool-specific keys."""
     kept = {key: value for key, value in config.items() if key not in _UNHASHED_CONFIG}
     return hashlib.sha256(_canonical(kept)).hexdigest()
 
 
 def tokenizer_sha256(folder: Path) -> str:
-    """The hash of everything that turns text into ids and back, the chat template included."""
+    """Return a combined hash of the tokenizer files, including the chat template."""
     total = hashlib.sha256()
     for name in TOKENIZER_FILES:
         path = folder / name
@@ -112,8 +117,10 @@ def tokenizer_sha256(folder: Path) -> str:
 def digest_of(
     config: str, tokenizer: str, tensors: Mapping[str, TensorRecord], dtype: str, survey: Survey | None = None
 ) -> str:
-    """The model's identity, from the hashes of its parts. It covers the division in ``survey``, which is given unless the
-    manifest is `Manifest.divided`."""
+    """Compute the digest that identifies a model from the hashes of its parts.
+
+    The digest covers the `Division` in ``survey``. Callers pass the survey unless `Manifest.divided` is set.
+    """
     total = hashlib.sha256(f"meshd model 1\n{config}\n{tokenizer}\n{dtype}\n".encode())
     if survey is not None and survey.division is not None:
         total.update(_canonical(["divided", survey.division.column_widths]))
@@ -124,9 +131,9 @@ def digest_of(
 
 
 def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
-    """The same model computed in another dtype: other name (``@int8``), other digest, other sizes.
+    """Return the spec of the same model run in another dtype, with its own name (``@int8``), digest and sizes.
 
-    int8 rows carry a scale each and KV stays as it was; the embedding is only looked up and stays too.
+    With int8, each weight row has a scale. The KV cache is unchanged, and so is the embedding, which is only looked up.
     """
     if dtype == spec.dtype:
         return spec
@@ -158,7 +165,7 @@ def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
 
 
 def digests_in_all_dtypes(stored: Iterable[str]) -> set[str]:
-    """Return every digest under which the models with the ``stored`` digests may be computed."""
+    """Return the ``stored`` digests plus the digests of all their dtype variants."""
     return {each for digest in stored for each in (digest, *(_digest_in(dtype, digest) for dtype in SAFETENSORS))}
 
 
@@ -167,7 +174,7 @@ def _digest_in(dtype: str, stored: str) -> str:
 
 
 def format_of(manifest: Manifest) -> int:
-    """The oldest format that can express the manifest."""
+    """Return the lowest format number that can represent the manifest."""
     if manifest.divided:
         return DIVIDED_FORMAT
     if manifest.survey is not None:
@@ -178,7 +185,7 @@ def format_of(manifest: Manifest) -> int:
 def write_manifest(folder: Path, manifest: Manifest) -> None:
     """Write the manifest into a folder that is not installed yet."""
     given = {key: value for key, value in asdict(manifest).items() if value is not None}
-    del given["divided"]  # the format says it
+    del given["divided"]  # The format number encodes this field.
     document = {"format": format_of(manifest), **given}
     (folder / MANIFEST_FILE).write_bytes(json.dumps(document, indent=1, sort_keys=True).encode())
 
@@ -189,7 +196,7 @@ def read_manifest(folder: Path) -> Manifest:
 
 
 def read_facts(folder: Path) -> GgufFacts:
-    """The facts of the GGUF model in ``folder``. Raises ModelRefused."""
+    """Read the GGUF metadata of the model stored in ``folder``. Raises ModelRefused."""
     config = parse_json_untrusted(read_capped(folder / "config.json", JSON_CAP_BYTES), "config.json")
     if (facts := facts_of(config, read_manifest(folder).survey)) is None:
         raise ModelRefused(f"{folder.name} is not a GGUF model")
@@ -197,7 +204,7 @@ def read_facts(folder: Path) -> GgufFacts:
 
 
 def parse_manifest_untrusted(text: bytes) -> Manifest:
-    """A manifest from a file or a peer. Raises only ModelRefused."""
+    """Parse and validate a manifest from a file or a peer. Raises only ModelRefused."""
     document = parse_json_untrusted(text, MANIFEST_FILE)
     if document.get("format") not in (FORMAT, GGUF_FORMAT, SURVEY_FORMAT, OWN_CACHES_FORMAT, DIVIDED_FORMAT):
         raise ModelRefused(

@@ -1,21 +1,23 @@
-"""The qspec file: a model's reference hidden states for fixed test prompts (the golden prompts), at each layer boundary.
+"""The qspec file: a model's reference hidden states at each layer boundary, for fixed (golden) prompts.
 
-Owns the layout of ``qspec.safetensors``. Per prompt ``K`` of n tokens::
+This module defines the layout of ``qspec.safetensors``. For each prompt ``K`` of n tokens, the file has::
 
     prompt.K.ids       I32 [n]
-    prompt.K.argmax    I32 [n]        greedy id after each position
-    prompt.K.margin    F32 [n]        distance of the two best logits there
-    prompt.K.residual  F32 [L+1, n, hidden]   before layer 0, after it, ..., after the last layer
+    prompt.K.argmax    I32 [n]                greedy token after each position
+    prompt.K.margin    F32 [n]                gap between the top two logits there
+    prompt.K.residual  F32 [L+1, n, hidden]   before layer 0, and after each layer
 
-A GGUF's has ``noise`` too, F32 [2, L]: the two rows of `inference.tolerance.Noise`. It may have ``drift.S``, F32 [L-S], for
-some first layers S: `Noise.later`. Versions that do not know these ignore them.
+A GGUF model's file also has ``noise``, F32 [2, L], with the two rows of `inference.tolerance.Noise`. For some start
+layers S it may have ``drift.S``, F32 [L-S], which is `Noise.later`. Versions that do not know these tensors ignore
+them.
 
-metadata: format, digest (of the model in its file's dtype), tool, revision. A file without a revision is *dated*: its prompts
-lack the begin token, and its recorder was not tried against it. All versions read both kinds.
+The metadata keys are format, digest (of the model in its stored dtype), tool and revision. A file without a revision is
+*dated*: its prompts lack the BOS token, and the engine that recorded it was not checked against it. All versions read
+both kinds.
 
-Reading seeks to the rows that are wanted and never takes the whole file into memory (SmolLM2-135M: 11 MB, an 8B model: 80 MB);
-it needs neither numpy nor safetensors. A file may come from a peer, so everything in it is checked against the model's spec.
-Errors: ModelRefused.
+The reader seeks to the requested rows and never loads the whole file (11 MB for SmolLM2-135M, 80 MB for an 8B model).
+It needs neither numpy nor safetensors. A file may come from a peer, so its contents are validated against the model's
+spec. Errors are raised as ModelRefused.
 """
 
 from __future__ import annotations
@@ -40,16 +42,17 @@ from meshd.models.formats.checkpoint import (
 )
 from meshd.vocabulary import ModelSpec
 
-# --- golden prompts ---------------------------------------------------------------------------------------------------
-# Short sequences of token ids derived from the vocabulary alone, so every device gets the same ones without a tokenizer. Ids come
-# from the middle: most vocabularies start with control tokens and end with added tokens and untrained padding. Special ids (EOS,
-# BOS, added tokens) are always skipped. But each prompt starts with the begin token: without it, Gemma multiplies every rounding.
+# --- golden prompts ---
+# The prompts are short token sequences derived from the vocabulary alone, so every device generates the same ones
+# without a tokenizer. Ids come from the middle, because most vocabularies start with control tokens and end with added
+# tokens and untrained padding. Special ids (EOS, BOS, added tokens) are skipped, except that each prompt starts with
+# BOS. Without BOS, Gemma amplifies every rounding error.
 
 PROMPTS: Final = 12
-QSPEC_CAP_BYTES: Final = 256 << 20  # released versions take no larger file from a neighbour
-_SLOW_BYTES = 500 << 20  # from here on a trial run takes a PC more than five seconds
-_FEWEST_PROMPTS: Final = 5  # those of one probe
-_BESIDE_ROWS_BYTES: Final = 1 << 20  # header, ids and noise
+QSPEC_CAP_BYTES: Final = 256 << 20  # Earlier releases reject a larger file from a peer.
+_SLOW_BYTES = 500 << 20  # For models of this size or more, the trial run takes over five seconds on a PC.
+_FEWEST_PROMPTS: Final = 5  # One verification probe uses this many prompts.
+_BESIDE_ROWS_BYTES: Final = 1 << 20  # This allows for the header, token ids and noise values.
 SHORTEST_TOKENS: Final = 9
 LONGEST_TOKENS: Final = 16
 _SEED: Final = "meshd golden prompts 1"
@@ -67,25 +70,25 @@ def golden_prompts(vocab_size: int, avoid: Container[int], begin: int | None = N
 
 
 def prompt_count(spec: ModelSpec) -> int:
-    """How many of the golden prompts are recorded. A model that is both deep and wide gets fewer, as every node stores them."""
+    """Return how many golden prompts to record. Very large models get fewer, because every node stores the file."""
     counts = range(_FEWEST_PROMPTS, PROMPTS + 1)
     return max((count for count in counts if _size_bytes(spec, count) <= QSPEC_CAP_BYTES), default=_FEWEST_PROMPTS)
 
 
 def is_slow_to_record(spec: ModelSpec) -> bool:
-    """Whether a model is so large that a user who wants an answer should not wait for its trial run."""
+    """Return whether a model is so large that the first request should not wait for its trial run."""
     return spec.dtype in GGUF and spec.weight_bytes(spec.whole) >= _SLOW_BYTES
 
 
 def qspec_bytes(spec: ModelSpec) -> int:
-    """Return the most bytes that a model's qspec takes."""
+    """Return an upper bound on the size of a model's qspec file."""
     return _size_bytes(spec, prompt_count(spec))
 
 
 def largest_qspec_bytes(spec: ModelSpec) -> int:
-    """Return the largest size in bytes that a neighbour's qspec of this model may have.
+    """Return the maximum accepted size in bytes of a qspec file from a peer.
 
-    Earlier versions recorded all prompts.
+    The limit allows for earlier versions, which always recorded all prompts.
     """
     return max(_size_bytes(spec, PROMPTS), QSPEC_CAP_BYTES)
 
@@ -111,17 +114,17 @@ _REVISION: Final = "2"
 PROMPTS_CAP: Final = 64
 _VALUE_BYTES: Final = 4
 DRAFT_FILE: Final = f".{QSPEC_FILE}.new"
-REFUSED: Final = 1  # the exit status of a recording that the model itself has failed
-DISK_FULL: Final = 73  # the exit status of a recording that ran out of disk space (EX_CANTCREAT)
+REFUSED: Final = 1  # The recording process exits with this status if the model itself fails.
+DISK_FULL: Final = 73  # The recording process exits with this status if the disk is full (EX_CANTCREAT).
 
 
 def notes_of(draft: Path) -> Path:
-    """Return the path of the file that says how much of an unfinished qspec is recorded."""
+    """Return the path of the progress file for a partially recorded qspec."""
     return draft.with_name(f"{draft.name}.notes")
 
 
 def noise_of(draft: Path, boundary: int) -> Path:
-    """Return the path of the noise that was measured up to ``boundary``, for whoever records the following layers."""
+    """Return the path of the noise measured up to ``boundary``, which recording the later layers needs."""
     return draft.with_suffix(f".{boundary}")
 
 
@@ -175,11 +178,11 @@ class QspecFile:
         self.golden: tuple[RecordedPrompt, ...] = tuple(prompts)
 
     def is_replaced(self) -> bool:
-        """Whether the path has another file by now, or none. Nodes may share a store."""
+        """Return whether the file was replaced or deleted since it was opened, for example by a node sharing the store."""
         return _stamp(self.path) != self._stamp
 
     def rows(self, prompt: int, boundary: int, start: int, end: int) -> bytes:
-        """fp32 residual rows of positions ``[start, end)``, entering layer ``boundary``."""
+        """Return the fp32 hidden states that enter layer ``boundary`` at positions ``[start, end)``."""
         place, n = self._places[prompt], len(self.golden[prompt].ids)
         if not (0 <= boundary < self._boundaries and 0 <= start <= end <= n):
             raise ModelRefused(f"{self.path} has no rows {start}..{end} at boundary {boundary}")
@@ -195,8 +198,11 @@ class QspecFile:
 
 
 class QspecWriter:
-    """Writes a qspec boundary by boundary, in any order. The output depends only on the data. Resumes an unfinished file of the
-    same model. ``starts``: the first layers for `later_drift`."""
+    """Writes a qspec file one layer boundary at a time, in any order.
+
+    The output depends only on the data, and an incomplete file for the same model is resumed. ``starts`` lists the
+    start layers for `later_drift`.
+    """
 
     def __init__(
         self, path: Path, spec: ModelSpec, prompts: Sequence[tuple[int, ...]], starts: Sequence[int] = ()
@@ -229,7 +235,7 @@ class QspecWriter:
             self._put(f"prompt.{number}.ids", struct.pack(f"<{len(ids)}i", *ids))
 
     def residual(self, prompt: int, boundary: int, rows: bytes) -> None:
-        """Write the rows of ``prompt`` that enter layer ``boundary``."""
+        """Write the hidden states of ``prompt`` that enter layer ``boundary``."""
         size = self._lengths[prompt] * self._row_bytes
         if len(rows) != size:
             raise ModelRefused(f"{len(rows)} bytes are not the rows of golden prompt {prompt}")

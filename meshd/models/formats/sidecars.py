@@ -1,7 +1,7 @@
 """Sidecar files: optional parts of a stored model, each a GGUF in the model's folder.
 
-The manifest has their hashes beside the digest, so a model is the same with and without them. Only the nodes that hold the layer
-which uses one fetch it. Blocking, standard library only.
+The manifest lists their hashes outside the digest, so they do not affect the model's identity. A node fetches a sidecar
+only if it holds the layer that uses it. All calls block, and use only the standard library.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from meshd.vocabulary import LayerRange, ModelSpec
 
 @dataclass(frozen=True, slots=True)
 class Sidecar:
-    """One kind of optional file of a model, such as its projector.
+    """One kind of optional model file, such as the vision projector.
 
-    ``field`` names its record in the manifest. ``last``: the last layer uses it, and not the first.
+    ``field`` is the name of its record in the manifest. It is used with the last layer if ``last`` is true, and
+    otherwise with the first.
     """
 
     field: str
@@ -44,21 +45,21 @@ class Sidecar:
         return LayerRange(layer, layer + 1)
 
     def is_in(self, folder: Path, record: SidecarRecord) -> bool:
-        """Whether the model's folder has this very file, undamaged."""
+        """Return whether the model folder has this sidecar with the expected hash and size."""
         try:
             return record_of(folder / self.file) == record
         except OSError:
             return False
 
     def as_tensor(self, record: SidecarRecord) -> TensorInfo:
-        """Describe the sidecar file as one tensor of bytes, the form in which neighbours transfer it."""
+        """Describe the sidecar file as a single byte tensor, which is how peers transfer it."""
         return TensorInfo(self.file, self.file, "U8", (record.size_bytes,), 0, record.size_bytes)
 
 
 PROJECTOR: Final = Sidecar("projector", "mmproj.gguf")
-"""The vision encoder that turns pictures into the model's rows."""
+"""The vision encoder, which turns images into input embeddings."""
 DRAFT_HEAD: Final = Sidecar("draft_head", "mtp.gguf", last=True)
-"""The block with which the model guesses its own next tokens (multi-token prediction, MTP)."""
+"""The multi-token prediction (MTP) block, with which a model drafts its own next tokens."""
 
 SIDECARS: Final = {sidecar.file: sidecar for sidecar in (PROJECTOR, DRAFT_HEAD)}
 

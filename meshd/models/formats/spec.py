@@ -44,13 +44,13 @@ from meshd.models.gguf.architectures import (
 from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.vocabulary import LayerRange, ModelSpec
 
-# --- tensors by layer -------------------------------------------------------------------------------------------------
-# `dissect` finds the decoder's layer list from tensor names (``model.layers.N.``, ``transformer.h.N.``, ...). Embeddings go with
-# the first layer, final norm and head with the last. Vision and audio parts are left out.
+# --- tensors by layer ---
+# `dissect` finds the decoder's layer list from tensor names (``model.layers.N.``, ``transformer.h.N.``, ...).
+# Embeddings go with the first layer, and the final norm and head with the last. Vision and audio parts are left out.
 #
-# Invariants: every layer below ``num_layers`` has tensors, and a tied head is the embedding. As in transformers, a stored head
-# overrides the config, which can be wrong. An unrecognised tensor outside the layers goes to both ends: an extra one is cheap, a
-# missing one is not.
+# Invariants: every layer below ``num_layers`` has tensors, and a tied head is the embedding. As in transformers, a
+# stored head overrides the config, which can be wrong. An unrecognised tensor outside the layers goes with both the
+# first and the last layer, because an extra tensor costs little and a missing one breaks the model.
 
 _HEAD_PARTS: Final = frozenset({"lm_head", "embed_out", "output"})
 _TABLE_PARTS: Final = (
@@ -61,7 +61,7 @@ _TABLE_PARTS: Final = (
     "tok_embeddings",
     "embeddings",
     "embedding",
-    "token_embd",  # in a GGUF
+    "token_embd",  # This is the name in a GGUF.
 )
 _TAIL_PART: Final = re.compile(r"norm|ln_f|layernorm_f|project_out|^head$")
 _FIRST_PART: Final = re.compile(r"emb|wte|wpe|project_in")
@@ -74,7 +74,7 @@ _BUFFERS: Final = re.compile(r"rotary_emb\.inv_freq\Z|\.attn\.(masked_)?bias\Z|a
 class Anatomy:
     """A model's tensor names, grouped into the layers, the embedding before them, and the norm and head after them.
 
-    ``table`` is the embedding matrix, which ``last`` has too where the head is tied to it.
+    ``table`` is the embedding matrix. It also appears in ``last`` if the output head is tied to it.
     """
 
     layers: tuple[tuple[str, ...], ...]
@@ -122,7 +122,7 @@ def dissect(names: Iterable[str], num_layers: int, tie: bool | None) -> Anatomy:
         index = _index(name, prefix)
         if index is None:
             outside.append(name)
-        elif index < num_layers:  # later ones are unused draft heads (multi-token prediction)
+        elif index < num_layers:  # Higher indices are unused draft heads (multi-token prediction).
             layers[index].append(name)
     outer = [name for name in outside if _is_text(name, root)]
     heads = [name for name in outer if _HEAD_PARTS.intersection(name.split("."))]
@@ -143,9 +143,9 @@ def dissect(names: Iterable[str], num_layers: int, tie: bool | None) -> Anatomy:
 
 
 def _layer_list(names: list[str], num_layers: int) -> str:
-    """Return the prefix of tensor names under which all layers ``0 .. num_layers-1`` lie.
+    """Return the tensor name prefix that contains all layers ``0 .. num_layers-1``.
 
-    Prefers the text model's, then the largest.
+    Only text model prefixes are considered, and the one with the most tensors wins.
     """
     found: defaultdict[str, set[int]] = defaultdict(set)
     sizes: defaultdict[str, int] = defaultdict(int)
@@ -188,9 +188,10 @@ def _is_first(name: str) -> bool:
 
 
 def _is_last(name: str) -> bool:
-    """Return whether a tensor belongs behind the last layer.
+    """Return whether a tensor is needed after the last layer.
 
-    Norms of embeddings count too: BLOOM's comes first, LFM2's ``embedding_norm`` is its final one.
+    Embedding norms count too, because the name is ambiguous: BLOOM applies its norm first, but LFM2's
+    ``embedding_norm`` is the final norm.
     """
     return any(_TAIL_PART.search(part) for part in name.split(".")[:-1])
 
@@ -206,7 +207,7 @@ def _table(outer: list[str]) -> str:
 # --- the spec ---------------------------------------------------------------------------------------------------------
 
 DTYPE_NAMES: Final[Mapping[str, str]] = {"BF16": "bf16", "F16": "fp16", "F32": "fp32"}
-DEFAULT_CONTEXT: Final = 2048  # configs without one (BLOOM) were trained on this much
+DEFAULT_CONTEXT: Final = 2048  # Models whose config has no context length (BLOOM) were trained with this one.
 
 _CLASS_ENDING: Final = re.compile(r"(Config|Model|LMHeadModel|PreTrainedModel|For[A-Z]\w+)\Z")
 _TEXT_PARTS: Final = ("text_config", "llm_config", "language_config", "thinker_config")
@@ -248,7 +249,7 @@ class ModelFolder:
 
 
 def open_folder(path: Path) -> ModelFolder:
-    """Read a model folder's config and headers. Refuses models that need remote code or cannot be cut."""
+    """Read a model folder's config and headers. Rejects models that need remote code or cannot be sharded."""
     config = parse_json_untrusted(read_capped(path / "config.json", JSON_CAP_BYTES), "config.json")
     refuse_unsafe(config)
     text = text_config(config)
@@ -258,16 +259,16 @@ def open_folder(path: Path) -> ModelFolder:
 
 
 def tensors_of(path: Path, layers: LayerRange) -> tuple[TensorInfo, ...]:
-    """Return the tensors that serving ``layers`` needs of the folder at ``path``, for the stage loader.
+    """Return the tensors in the folder at ``path`` that a stage needs to load ``layers``.
 
-    Disk errors become StateError.
+    Disk errors are raised as StateError.
     """
     with disk_errors(path):
         return open_folder(path).tensors_of(layers)
 
 
 def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None = None) -> ModelSpec:
-    """The spec of a folder. Layers whose file is missing count like the median of the others."""
+    """Build the spec of a model folder. A layer whose file is missing is assumed to have the median layer size."""
     text = text_config(folder.config)
     hidden = _number(text, _HIDDEN)
     tensors, anatomy = folder.checkpoint.tensors, folder.anatomy
@@ -299,7 +300,8 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
             for layer, size in enumerate(known)
         ),
         embed_bytes=embed_bytes,
-        # A tied head counts as all of `embed_bytes`, positions included: a node with both ends subtracts exactly that again.
+        # A tied head counts as the full `embed_bytes`, including position embeddings, because a node that holds both
+        # the first and last layer subtracts exactly that amount.
         head_bytes=tail_bytes + (embed_bytes if anatomy.tied else 0),
         tied=anatomy.tied,
         kv_bytes_per_token_layer=ceil(values * DTYPES[dtype].kv_bytes),
@@ -322,7 +324,7 @@ def with_session_memory(spec: ModelSpec, facts: GgufFacts) -> ModelSpec:
 
 
 def text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The part of a config that describes the language model: nested in multimodal ones."""
+    """Return the language model's section of a config, which is nested in multimodal configs."""
     for key in _TEXT_PARTS:
         part = config.get(key)
         if isinstance(part, dict):
@@ -331,13 +333,14 @@ def text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def refuse_unsafe(config: Mapping[str, Any]) -> None:
-    """Refuse a config that asks for code of its own, for another kind of model, or for weights that are not numbers."""
+    """Raise ModelRefused if a config needs remote code, or describes an encoder-decoder or quantised weights."""
     for part in (config, text_config(config)):
         if _wants_code(part):
             raise ModelRefused("config.json has auto_map: the model wants code from its repository, which is never run")
         if part.get("is_encoder_decoder") is True:
             raise ModelRefused("config.json describes an encoder-decoder; only causal language models can be sharded")
-        quantised = part.get("quantization_config") or part.get("quantization")  # the latter in MLX checkpoints
+        # MLX checkpoints use the key "quantization".
+        quantised = part.get("quantization_config") or part.get("quantization")
         if quantised:
             facts = quantised if isinstance(quantised, dict) else {"quant_method": quantised}
             method = facts.get("quant_method") or f"MLX, {facts.get('bits')} bits"
@@ -347,8 +350,11 @@ def refuse_unsafe(config: Mapping[str, Any]) -> None:
 
 
 def _wants_code(part: Mapping[str, Any]) -> bool:
-    """True where ``auto_map`` names classes that transformers does not have itself. Phi-3 and others came with code before
-    transformers had theirs, and still name it. Tokenizers are read without code in any case."""
+    """Return whether ``auto_map`` names classes that transformers does not provide.
+
+    Phi-3 and others shipped custom code before transformers supported them, and still refer to it. Tokenizer classes
+    are ignored, because tokenizers are always loaded without remote code.
+    """
     named = part.get("auto_map")
     if not named:
         return False
@@ -356,11 +362,11 @@ def _wants_code(part: Mapping[str, Any]) -> bool:
     places = named.items() if isinstance(named, dict) else [("AutoModel", named)]
     classes = [str(place).rpartition(".")[2] for key, place in places if key.startswith(("AutoConfig", "AutoModel"))]
     own = all(_CLASS_ENDING.sub("", name).lower() == re.sub("[_-]", "", kind).lower() for name in classes)
-    library = importlib.util.find_spec("transformers")  # found, not imported
+    library = importlib.util.find_spec("transformers")  # This locates the package without importing it.
     folders = [Path(folder) for folder in (library.submodule_search_locations or () if library is not None else ())]
     known = not folders or any(
         (folder / "models" / kind).is_dir() for folder in folders
-    )  # without it no layers run here
+    )  # The check is skipped without transformers, since no layers run here then.
     return not (own and known)
 
 
@@ -373,7 +379,7 @@ class EndIds:
 
 
 def end_ids(path: Path, config: Mapping[str, Any]) -> EndIds:
-    """Return the EOS and BOS ids of config, text config, generation config and tokenizer config, or its older companion."""
+    """Collect the EOS and BOS ids from the model, generation and tokenizer configs and ``special_tokens_map.json``."""
     parts = [config, text_config(config), read_json(path / "generation_config.json")]
     eos = {token for part in parts for token in _ids(part.get("eos_token_id"))}
     begins = [token for part in parts for token in _ids(part.get("bos_token_id"))]
@@ -396,7 +402,7 @@ def _token_texts(value: Any) -> list[str]:
 
 
 def _token_id(path: Path, tokenizer: Mapping[str, Any], text: str) -> list[int]:
-    """The id of a token's text: from the tokenizer config's table, else from the (large) tokenizer file."""
+    """Look up a token's id in the tokenizer config, falling back to the much larger ``tokenizer.json``."""
     table = tokenizer.get("added_tokens_decoder")
     if isinstance(table, dict):
         for key, entry in table.items():
@@ -421,7 +427,7 @@ def added_tokens(folder: Path) -> list[dict[str, Any]]:
         OSError,
         ValueError,
         RecursionError,
-    ):  # the full reader knows other encodings, and names faults
+    ):  # The full reader handles other encodings and gives better errors.
         added = read_json(path).get("added_tokens")
     return [entry for entry in added if isinstance(entry, dict)] if isinstance(added, list) else []
 
@@ -443,7 +449,10 @@ def _number(config: Mapping[str, Any], keys: tuple[str, ...], *, default: int | 
 
 
 def kv_values(text: Mapping[str, Any], hidden: int) -> int:
-    """Values of KV per token and layer: an upper bound where layers differ or keys are compressed (MLA is kept expanded)."""
+    """Return the number of KV cache values per token and layer.
+
+    This is an upper bound if layers differ or keys are compressed. MLA is counted in its expanded form.
+    """
     heads = _number(text, _HEADS, default=1)
     if type(text.get("kv_lora_rank")) is int:
         keys = _number(text, ("qk_nope_head_dim",), default=0) + _number(text, ("qk_rope_head_dim",), default=0)
@@ -452,7 +461,7 @@ def kv_values(text: Mapping[str, Any], hidden: int) -> int:
 
 
 def head_size(text: Mapping[str, Any], hidden: int) -> int:
-    """The width of an attention head, the largest where they differ."""
+    """Return the attention head size, or the largest one if they differ."""
     return max(_number(text, (key,), default=0) for key in _HEAD_DIM) or -(-hidden // _number(text, _HEADS, default=1))
 
 
@@ -483,6 +492,6 @@ def _dtype(checkpoint: Checkpoint) -> str:
 
 
 def _bytes(folder: ModelFolder, names: tuple[str, ...]) -> int | None:
-    """Bytes of the tensors; None when one of them is in a missing file."""
+    """Return the total size of the named tensors, or None if one is in a missing file."""
     tensors = folder.checkpoint.tensors
     return sum(tensors[name].size_bytes for name in names) if all(name in tensors for name in names) else None

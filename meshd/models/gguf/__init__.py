@@ -1,5 +1,6 @@
-"""GGUF, llama.cpp's file format.
+"""Support for GGUF, llama.cpp's file format.
 
-`reader` parses a file. `keep` stores it quantised, for llama.cpp; `convert` makes a bf16 checkpoint of it, for torch.
-`architectures` has the rules for cutting a model into stages, and `tokenizer` translates its vocabulary.
+Start with `reader`, which parses a file. `keep` stores it quantised for llama.cpp, and `convert` turns it into a bf16
+checkpoint for torch. `architectures` has the rules for sharding a model into pipeline stages, and `tokenizer` converts
+its vocabulary.
 """

@@ -1,12 +1,14 @@
-"""GGUF architectures: a stored model's config, where it may be cut, and the metadata of each part. Pure.
+"""Per-architecture rules for sharding a GGUF model, and the metadata that each shard needs.
 
-Given the right metadata, llama.cpp loads layers ``a..b`` as a small model. The rules differ by architecture, and a wrong rule
-silently gives wrong answers. The common architectures are listed below, and tests prove that their parts give the whole model's
-logits bit for bit. For any other model the library is asked when it is pulled (`Survey`). If its parts differ from the whole, it
-stays *uncut*: each of its replicas is one device. The largest models need more than that to be cut (`division.py`).
+Given the right metadata, llama.cpp loads layers ``a..b`` as a small model, called a *slice*. The rules differ by
+architecture, and a wrong rule silently produces wrong output. The common architectures are listed below, and tests
+verify that their slices reproduce the whole model's logits bit for bit. Any other model is inspected in llama.cpp when
+it is pulled (`Survey`). If its slices do not match the whole, it stays unsharded (*uncut*), and each replica runs on
+one device. The largest models need the extra support in `division.py`.
 
-The library rejects some layer ranges; it may require a sliding-window layer, for example. Such a part gets *stand-ins*, layers of
-zeros that no row passes through (`BlockLayout`). Errors: ModelRefused naming the architecture.
+llama.cpp rejects some layer ranges, for example because it requires a sliding-window layer. Such a slice is padded with
+zero-weight placeholder layers that no activations pass through (`BlockLayout`). All functions are pure, and raise
+ModelRefused naming the architecture.
 """
 
 from __future__ import annotations
@@ -32,22 +34,21 @@ SECTION: Final = "gguf"
 class Architecture:
     """How llama.cpp treats the layers of one architecture."""
 
-    embedding: str = "embd"  # the library's name for what enters the first layer
-    window: int = (
-        0  # unless the file lists them, every Nth layer has full attention and the others use a sliding window
-    )
-    recurrent: int = 0  # the same for layers with a recurrent state
-    stride: int = 1  # period of a layer pattern hard-coded in the library
-    fewest: int = 1  # fewest layers that the library loads
-    whole: int = 0  # it recognises a variant by this number of layers: each part is padded to that many
-    large: int = 0  # the variant with this number of layers scales its attention otherwise
-    output: str = "l_out"  # the name of a layer's result, without the layer's number
-    lookup: str = ""  # the name of the token table's rows, where the library is left to make the embeddings of them
-    uncut: bool = False  # the layers run only all together, and need the token ids
+    embedding: str = "embd"  # This is the name of the first layer's input in llama.cpp's graph.
+    window: int = 0  # By default every Nth layer has full attention, and the others use a sliding window.
+    recurrent: int = 0  # By default every Nth layer has full attention, and the others are recurrent.
+    stride: int = 1  # This is the period of a layer pattern that is hard-coded in llama.cpp.
+    fewest: int = 1  # This is the minimum number of layers that llama.cpp will load.
+    whole: int = 0  # llama.cpp detects a variant by this layer count, so each slice is padded to it.
+    large: int = 0  # The variant with this layer count uses a different attention scale.
+    output: str = "l_out"  # This is the name of a layer's output in the graph, without the layer number.
+    # This names the embedding lookup in the graph, if llama.cpp itself turns the looked-up rows into the input.
+    lookup: str = ""
+    uncut: bool = False  # If this is true, the model cannot be sharded, and its layers need the token ids.
 
     @property
     def scaled(self) -> bool:
-        """True where meshd multiplies embeddings by the root of their width."""
+        """Whether meshd multiplies the embeddings by the square root of the hidden size."""
         return self.embedding == "inp_scaled" and not self.lookup
 
 
@@ -71,13 +72,13 @@ ARCHITECTURES: Final[Mapping[str, Architecture]] = {
 
 @dataclass(frozen=True, slots=True)
 class Quirks:
-    """Special behaviour of llama.cpp for one architecture, listed or surveyed, that a survey cannot detect."""
+    """Architecture-specific llama.cpp behaviour that automatic inspection (`Survey`) cannot detect."""
 
-    prunes_rows: bool = False  # its last layers compute only the wanted rows, under a mask of their own
-    mixes_states: bool = False  # in a pass of several sessions, recurrent states are written to the wrong place
-    single_rows: bool = False  # several rows of an answer get another graph than one
-    inexact: bool = False  # the last bits depend on the other sessions in the cache, even in a pass of their own
-    no_flash_attention: bool = False  # the library turns it off
+    prunes_rows: bool = False  # The last layers compute only the requested outputs, with a separate mask.
+    mixes_states: bool = False  # In a batch of several sessions, recurrent states are written to the wrong place.
+    single_rows: bool = False  # Decoding several tokens at once uses a different graph than decoding one.
+    inexact: bool = False  # Low-order bits depend on the other sessions in the cache, even without batching.
+    no_flash_attention: bool = False  # llama.cpp disables flash attention for this architecture.
 
 
 QUIRKS: Final[Mapping[str, Quirks]] = {
@@ -91,14 +92,12 @@ QUIRKS: Final[Mapping[str, Quirks]] = {
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The facts found by inspecting a model in llama.cpp, for a model that the architecture table does not cover.
+    """The results of inspecting a model in llama.cpp, for models not in the architecture table.
 
-    The manifest keeps them.
-
-    By layer: ``cached`` counts a token's values in the KV cache, and ``states`` the bytes of a session's recurrent state.
-    ``span`` is the window of the layers in ``windowed``. ``stride`` is 0 for a model that stays uncut.
-    ``own_caches``: the library cannot share a cache in parts, so each session has its own. The other fields are those of
-    `Architecture`, which a ``division`` adds to.
+    The manifest stores them. For each layer, ``cached`` is the number of KV cache values per token, and ``states`` is
+    the size in bytes of a session's recurrent state. ``span`` is the window size of the layers in ``windowed``.
+    ``stride`` is 0 if the model cannot be sharded. ``own_caches`` means that llama.cpp cannot share part of a cache, so
+    each session has its own. The other fields match those of `Architecture`, and ``division`` extends them.
     """
 
     cached: tuple[Size, ...]
@@ -114,20 +113,21 @@ class Survey:
 
 
 PLANNED_STATES: Final = 13
-"""So many recurrent states of a surveyed model count as its weights, because the engine allocates them at its start."""
+"""The number of recurrent states counted with a surveyed model's weights, because the engine allocates them at startup."""
 WINDOW_KEY: Final = "attention.sliding_window"
 
-_SURVEY: Final = "meshd.survey"  # its key in `GgufFacts.values`
+_SURVEY: Final = "meshd.survey"  # The survey is stored under this key in `GgufFacts.values`.
 _WINDOWED: Final = "attention.sliding_window_pattern"
 _RECURRENT: Final = "attention.recurrent_layers"
 _DENSE: Final = "leading_dense_block_count"
-_INDEXED_RATIO: Final = 4  # DeepSeek V4 has an indexer where it compresses so many tokens into one
-_NOT_BY_LAYER: Final = re.compile(r"\.rope\.dimension_sections\Z|\.(ple|engram)\.")  # lists that are about other things
-_SOFTMAX, _SIGMOID = 1, 2  # the library's numbers for the ways to weigh experts
+_INDEXED_RATIO: Final = 4  # DeepSeek V4 layers with this token compression ratio have an indexer.
+# These keys hold lists that are not indexed by layer.
+_NOT_BY_LAYER: Final = re.compile(r"\.rope\.dimension_sections\Z|\.(ple|engram)\.")
+_SOFTMAX, _SIGMOID = 1, 2  # These are llama.cpp's ids for the expert gating functions.
 
 
 def _own(metadata: Metadata, key: str) -> Any:
-    """The value of one of the architecture's own keys, or None."""
+    """Return the value of the metadata key ``ARCHITECTURE.key``, or None."""
     return metadata.get(f"{metadata['general.architecture']}.{key}")
 
 
@@ -164,7 +164,7 @@ def quirks_of(metadata: Metadata) -> Quirks:
 
 
 def layer_count(metadata: Metadata) -> int:
-    """The number of layers, excluding draft blocks. Raises ModelRefused."""
+    """Return the number of layers, excluding draft heads. Raises ModelRefused."""
     if (survey := metadata.get(_SURVEY)) is not None:
         return len(survey.cached)
     name = metadata["general.architecture"]
@@ -178,7 +178,7 @@ def layer_count(metadata: Metadata) -> int:
 def stride_of(metadata: Metadata) -> Stride:
     """Return the alignment of the layers at which a stage may begin.
 
-    An unaligned range would compute stand-ins for every token.
+    An unaligned stage would have to compute placeholder layers for every token.
     """
     rules, count = architecture_of(metadata), layer_count(metadata)
     if (division := division_of(metadata)) is not None:
@@ -187,12 +187,12 @@ def stride_of(metadata: Metadata) -> Stride:
 
 
 def survey_of(metadata: Metadata) -> Survey | None:
-    """Return a model's survey; None for one that the table covers."""
+    """Return a model's `Survey`, or None if the architecture table covers the model."""
     return metadata.get(_SURVEY)
 
 
 def division_of(metadata: Metadata) -> Division | None:
-    """Return a model's `Division`; None unless it needs one to be cut."""
+    """Return a model's `Division`, or None if it does not need one to be sharded."""
     survey = survey_of(metadata)
     return survey.division if survey else None
 
@@ -203,7 +203,7 @@ def row_width(survey: Survey | None, model_width: int) -> int:
 
 
 def pieces_of(metadata: Metadata) -> list[LayerRange]:
-    """The shortest ranges that a stage can compute alone."""
+    """Return the smallest layer ranges that a stage can run on its own."""
     count = layer_count(metadata)
     if (division := division_of(metadata)) is not None:
         return division.pieces(count)
@@ -216,7 +216,7 @@ def pieces_of(metadata: Metadata) -> list[LayerRange]:
 
 
 def windowed_layers(metadata: Metadata) -> list[int]:
-    """The layers with a sliding window."""
+    """Return the layers that use sliding-window attention."""
     if (survey := metadata.get(_SURVEY)) is not None:
         return list(survey.windowed)
     usual = architecture_of(metadata).window
@@ -225,14 +225,16 @@ def windowed_layers(metadata: Metadata) -> list[int]:
 
 
 def attention_span(metadata: Metadata) -> int:
-    """The tokens in a sliding window; 0 without one."""
+    """Return the sliding window size in tokens, or 0 if the model has none."""
     survey = metadata.get(_SURVEY)
     return int(_own(metadata, WINDOW_KEY) or 0 if survey is None else survey.span)
 
 
 def window_of(metadata: Metadata) -> SlidingWindow | None:
-    """The model's sliding window, if the engine can drop what has left it. That takes a window which the file sets, and no
-    recurrent layers."""
+    """Return the model's sliding window, if the engine can evict KV entries that fall outside it.
+
+    This requires that the file declares the window size and that the model has no recurrent layers.
+    """
     windowed = windowed_layers(metadata)
     if not windowed or recurrent_layers(metadata) or _own(metadata, WINDOW_KEY) != (span := attention_span(metadata)):
         return None
@@ -241,14 +243,14 @@ def window_of(metadata: Metadata) -> SlidingWindow | None:
 
 
 def attention_layers(metadata: Metadata) -> list[int]:
-    """The layers that keep keys and values for each token."""
+    """Return the layers that have a per-token KV cache."""
     if (survey := metadata.get(_SURVEY)) is not None:
         return _marked(list(survey.cached), len(survey.cached))
     return sorted(set(range(layer_count(metadata))) - set(recurrent_layers(metadata)))
 
 
 def recurrent_layers(metadata: Metadata) -> list[int]:
-    """The layers that keep one state for a session."""
+    """Return the layers that keep one recurrent state per session."""
     if (survey := metadata.get(_SURVEY)) is not None:
         return _marked(list(survey.states), len(survey.states))
     usual = architecture_of(metadata).recurrent
@@ -267,7 +269,7 @@ def _marked(pattern: int | list[Any], count: int) -> list[int]:
 
 
 def cached_values(metadata: Metadata, layers: Iterable[int]) -> int:
-    """The number of KV cache values per token in ``layers``."""
+    """Return the number of KV cache values per token in ``layers``."""
     if (survey := metadata.get(_SURVEY)) is not None:
         return int(sum(survey.cached[layer] for layer in layers))
     recurrent = recurrent_layers(metadata)
@@ -276,7 +278,7 @@ def cached_values(metadata: Metadata, layers: Iterable[int]) -> int:
 
 
 def _cached_heads(metadata: Metadata, layers: Iterable[int]) -> list[tuple[int, int, int]]:
-    """For each layer: the number of heads in its KV cache, and the widths of their keys and of their values."""
+    """Return each layer's KV head count, key size and value size."""
     windowed = windowed_layers(metadata)
 
     def number(key: str, layer: int) -> int:
@@ -298,7 +300,7 @@ def _cached_heads(metadata: Metadata, layers: Iterable[int]) -> list[tuple[int, 
 
 
 def why_no_q8(metadata: Metadata) -> str:
-    """Why a model's keys and values cannot be stored in Q8_0 blocks; "" if they can."""
+    """Return why a model's KV cache cannot be quantised to Q8_0, or "" if it can."""
     survey = survey_of(metadata)
     heads = _cached_heads(metadata, attention_layers(metadata))
     if not heads:
@@ -310,13 +312,14 @@ def why_no_q8(metadata: Metadata) -> str:
     uneven = [width for _, *widths in heads for width in widths if width % Q8_BLOCK_VALUES]
     if uneven:
         return f"its heads have {uneven[0]} values, which is no multiple of {Q8_BLOCK_VALUES}"
-    # llama.cpp rotates heads of an even number of blocks, and judges a whole slice by its first layer.
+    # llama.cpp rotates heads that span an even number of blocks, and decides this for all loaded layers from the first
+    # one.
     rotations = {tuple(width // Q8_BLOCK_VALUES % 2 for width in widths) for _, *widths in heads}
     return "its heads differ in width so that nodes would store them differently" if len(rotations) > 1 else ""
 
 
 def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:
-    """Bytes of recurrent state per session in ``layers``."""
+    """Return the bytes of recurrent state per session in ``layers``."""
     if (survey := metadata.get(_SURVEY)) is not None:
         return int(sum(survey.states[layer] for layer in layers))
     kernel, inner, size, groups = (
@@ -331,9 +334,9 @@ def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class BlockLayout:
-    """The blocks of a model's slice, each given as the model layer whose kind and shapes it has.
+    """The blocks of a model slice, each given as the index of the model layer whose type and shapes it has.
 
-    Blocks outside ``real`` are stand-ins.
+    Blocks outside ``real`` are placeholders.
     """
 
     blocks: tuple[int, ...]
@@ -341,7 +344,7 @@ class BlockLayout:
 
 
 def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
-    """Return a slice's blocks: ``layers``, plus the stand-in layers without which llama.cpp aborts or miscomputes."""
+    """Return a slice's blocks: ``layers``, plus the placeholders that llama.cpp needs to run it correctly."""
     rules, count = architecture_of(metadata), layer_count(metadata)
     own = range(layers.start, layers.end)
     if rules.uncut and len(own) < count:
@@ -352,18 +355,21 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     more = [kind[0] for kind in kinds if kind and not set(kind) & set(own)]
     more += [layers.start] * ((count if count == rules.whole else rules.fewest) - len(own) - len(more))
     before = list(range(layers.start - layers.start % rules.stride, layers.start))
-    if metadata["general.architecture"] == "llama4" and len(own) < count:  # it wants a layer without rotation
+    # For Llama 4, llama.cpp requires a layer without RoPE.
+    if metadata["general.architecture"] == "llama4" and len(own) < count:
         more = list(range(layers.end, min(count, layers.start - len(before) + rules.stride)))
     while len(own) < count and _is_lite(metadata, len(before) + len(own) + len(more)):
         more.append(layers.start)
-    if layers.end == count:  # otherwise they go after the exit point and are never computed
+    # In the last stage, placeholders go first. In other stages they follow the output layer and are never computed.
+    if layers.end == count:
         before, more = before + more, []
     return BlockLayout((*before, *own, *more), range(len(before), len(before) + len(own)))
 
 
 def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) -> BlockLayout:
     count = layer_count(metadata)
-    leading = max(_own(metadata, key) or 0 for key in (_DENSE, "hash_layer_count"))  # such layers must come first
+    # Dense layers and hash layers must come first.
+    leading = max(_own(metadata, key) or 0 for key in (_DENSE, "hash_layer_count"))
     if not {layers.start, layers.end} <= {0, *division.cuts, count}:
         legal = ", ".join(map(str, division.cuts))
         raise ModelRefused(f"layers {layers} are not a valid range: this model can be split only at {legal}")
@@ -373,15 +379,16 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     indexing = _layers_with(metadata, "attention.compress_ratios", _INDEXED_RATIO)
 
     def stand_in(kind: list[int]) -> int:
-        """Choose a stand-in among the layers ``kind``, preferring one at which the model may be cut, then a non-leading one."""
+        """Choose a placeholder from ``kind``, preferring a layer at a shard boundary, then a non-leading layer."""
         return min(kind, key=lambda layer: (layer not in (0, *division.cuts), layer < leading, layer))
 
-    # A recurrent state takes memory for every session, so most stand-ins of the lead do without.
+    # Recurrent state costs memory in every session, so most leading placeholders are made non-recurrent.
     replaced = [layer for layer in recurrent[1:] if layer >= leading and others]
     before = [stand_in(others) if layer in replaced else layer for layer in range(min(division.lead, layers.start))]
     own = range(layers.start, layers.end)
     after: list[int] = []
-    # Without a layer that reads the large table, the library saves the indexer's cells of a hybrid without their positions.
+    # Unless some layer reads the per-layer embedding table, llama.cpp saves a hybrid model's indexer cells without
+    # their positions.
     at_table = _own(metadata, TABLE_LAYERS) if recurrent and others else None
     for kind in (at_table, windowed_layers(metadata), recurrent, others, rotating, indexing):
         if kind and set(kind).isdisjoint([*before, *own, *after]):
@@ -394,24 +401,24 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
 
 
 def _layers_with(metadata: Metadata, key: str, value: int) -> list[int]:
-    """Return the layers that have ``value`` in the list under ``key``; none if that is no list."""
+    """Return the layers whose entry in the metadata list ``key`` is ``value``, or none if the key is not a list."""
     values = _own(metadata, key)
     return _marked([each == value for each in values], layer_count(metadata)) if isinstance(values, list) else []
 
 
 def has_table(metadata: Metadata, layout: BlockLayout) -> bool:
-    """Return whether a slice of the model needs the large table of per-layer embeddings.
+    """Return whether a slice of the model needs the per-layer embedding table.
 
-    False for the part of a divided model in which no block reads the large table. The library refuses a tensor without use.
+    For a model with a `Division`, the table is omitted if no block reads it, because llama.cpp rejects unused tensors.
     """
     readers = _own(metadata, TABLE_LAYERS) or ()
     return division_of(metadata) is None or any(layer in readers for layer in layout.blocks)
 
 
 def text_only(key: str) -> bool:
-    """Return whether a key of the metadata is kept for computing text.
+    """Return whether a metadata key is kept for text-only inference.
 
-    False for the key by which Qwen3-VL adds parts of a picture to several layers. For text it adds zeros.
+    Qwen3-VL's DeepStack key is dropped. It adds image features to several layers, and would only add zeros for text.
     """
     return not key.endswith(".n_deepstack_layers") or not key.startswith("qwen3vl")
 
@@ -441,9 +448,9 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
         own = {key.removeprefix(f"{name}."): value for key, value in metadata.items()}
         changed |= renumbered(own, blocks, layout.real)
     heads = by_layer.get(f"{name}.attention.head_count")
-    if heads and not heads[0]:  # the library sizes every layer's attention by the first one's heads
+    if heads and not heads[0]:  # llama.cpp sizes every layer's attention by the first layer's head count.
         heads[0] = _own(metadata, "attention.head_count")[0]
-    if name == "deepseek2":  # older files leave both to the number of layers
+    if name == "deepseek2":  # For older files, llama.cpp infers these two keys from the layer count.
         glm = count in (47, 48) and _own(metadata, "vocab_size") == 154_880
         changed["expert_gating_func"] = _own(metadata, "expert_gating_func") or (_SIGMOID if glm else _SOFTMAX)
         changed["attention.q_lora_rank"] = _own(metadata, "attention.q_lora_rank") or 0
@@ -466,11 +473,11 @@ def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, b
     """Return the small shared tensors, such as RoPE frequency factors, that a slice of the model needs."""
     metadata, shared = facts.values, dict(facts.shared)
     if facts.architecture == "gemma4" and set(layout.blocks) <= set(windowed_layers(metadata)):
-        shared.pop("rope_freqs.weight", None)  # the loader refuses a tensor that no layer reads
+        shared.pop("rope_freqs.weight", None)  # llama.cpp rejects a tensor that no layer reads.
     if not has_table(metadata, layout):
         shared.pop(f"{TABLE}.scale", None)
-    # LongRoPE: the library selects a set by its pool size, which grows and differs between nodes. So both sets get the values
-    # used for the model's full context.
+    # For LongRoPE, llama.cpp picks the short or long factors by the KV cache size, which grows and differs between
+    # nodes. Both sets therefore get the values used at the model's full context length.
     sets = "rope_factors_short.weight", "rope_factors_long.weight"
     if all(name in shared for name in sets):
         context = _own(metadata, "context_length") or 0
@@ -481,9 +488,12 @@ def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, b
 
 @dataclass(frozen=True, slots=True)
 class GgufFacts:
-    """The GGUF section of `config.json`. ``dtype`` is the type of most bytes, ``quantisation`` the name of the mixture (Q4_K_M).
-    ``metadata`` maps a key to its type and value, ``types`` a tensor to its type. ``shared`` has the type and bytes of small
-    tensors that every stage needs (RoPE factors)."""
+    """The GGUF section of a stored model's `config.json`.
+
+    ``dtype`` is the dominant tensor type, and ``quantisation`` is the name of the scheme, such as Q4_K_M. ``metadata``
+    maps each key to its type and value, and ``types`` maps each tensor to its type. ``shared`` has the type and bytes
+    of the small tensors that every stage needs, such as RoPE factors.
+    """
 
     dtype: str
     quantisation: str
@@ -498,7 +508,7 @@ class GgufFacts:
 
     @property
     def values(self) -> dict[str, Any]:
-        """The metadata without types, and the survey."""
+        """The metadata values without their types, plus the `Survey`."""
         return {key: value for key, (_, value) in self.metadata.items()} | {_SURVEY: self.survey}
 
 
@@ -509,7 +519,7 @@ def _from_json(kind: str, value: Any) -> Any:
 
 
 def facts_of(config: Mapping[str, Any], survey: Survey | None) -> GgufFacts | None:
-    """The GGUF facts in a stored config and manifest; None for other formats. Raises ModelRefused if they are damaged."""
+    """Parse the GGUF section of a stored config, or return None for other formats. Raises ModelRefused if corrupt."""
     section = config.get(SECTION)
     if section is None:
         return None

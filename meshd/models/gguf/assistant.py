@@ -1,4 +1,4 @@
-"""Gemma 4's draft head, its *assistant*: which models can have one, and whether a file is theirs. Pure."""
+"""Checks which models support Gemma 4's draft head (its *assistant*), and whether a file matches a model."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from meshd.models.gguf.architectures import Metadata, layer_count, listed, windo
 from meshd.models.gguf.reader import Gguf, GgufTensor
 
 ASSISTANT: Final = "gemma4-assistant"
-"""Its architecture."""
+"""The GGUF architecture name of Gemma 4's draft head."""
 
 _MODEL: Final = "gemma4"
 _SAME_KEYS: Final = tuple(
@@ -17,11 +17,11 @@ _SAME_KEYS: Final = tuple(
     for key in ("attention.key_length", "attention.value_length", "rope.dimension_count")
     for ending in ("", "_swa")
 )
-_UNUSED: Final = "masked_embd"  # tensors for a shortcut that llama.cpp does not take
+_UNUSED: Final = "masked_embd"  # Tensors with this prefix serve an optimisation that llama.cpp does not use.
 
 
 def takes_assistant(model: Metadata) -> bool:
-    """Whether a model is a Gemma 4 that ends with a windowed and a full layer, each with a KV of its own."""
+    """Return whether a model is a Gemma 4 ending in a sliding-window and a full-attention layer with separate KV caches."""
     if model.get("general.architecture") != _MODEL or listed(model) is None:
         return False
     last = layer_count(model) - 1
@@ -54,7 +54,7 @@ def assistant_tensors(file: Gguf, model: Metadata, vocab_size: int) -> dict[str,
 
 
 def _reads_the_cache(own: Metadata, model: Metadata) -> bool:
-    """Whether the heads of each of the assistant's layers fit the KV of the model's layer that it reads."""
+    """Return whether each draft head layer's attention heads match the KV cache of the model layer that it reads."""
     windowed = own.get("attention.sliding_window_pattern")
     if not isinstance(windowed, list) or not len(windowed) == own.get("block_count") == own.get("nextn_predict_layers"):
         return False
@@ -69,7 +69,7 @@ def _reads_the_cache(own: Metadata, model: Metadata) -> bool:
 
 
 def _of_layer(value: Any, layer: int) -> int:
-    """Return a layer's number from a key that has one for all layers, or a list. 0 if it has none."""
+    """Return one layer's value from a metadata entry that is a scalar or a per-layer list, or 0 if it is missing."""
     if isinstance(value, list):
         value = value[layer] if layer < len(value) else 0
     return value if type(value) is int else 0

@@ -39,7 +39,7 @@ def chunked_files(names: Iterable[str]) -> dict[str, list[str]]:
 
 
 def join_advice(chunks: Sequence[str]) -> str:
-    """Return the steps that make a model of these chunks, with a command for this system's shell."""
+    """Return instructions for joining these chunks, with a command for this system's shell."""
     whole = joined_name(chunks[0])
     numbered = [match for match in map(_CHUNK.fullmatch, chunks) if match and match["count"]]
     count = max((int(match["count"]) for match in numbered), default=0)

@@ -77,7 +77,8 @@ SAMPLING_NAMES: Final = {
 ROPE_FACTORS: Final = "rope_freqs.weight"
 """The tensor of RoPE scaling factors. A Hugging Face checkpoint has the scaling in its config."""
 
-_ORIGINAL_CONTEXTS: Final = (8192, *(1 << power for power in range(8, 21) if power != 13))  # Meta's own first
+# Meta's original context length, 8192, is tried first.
+_ORIGINAL_CONTEXTS: Final = (8192, *(1 << power for power in range(8, 21) if power != 13))
 
 _LAYER = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
 
@@ -90,7 +91,7 @@ class GgufLayout:
     config: Mapping[str, Any]
 
     def checkpoint_name(self, gguf_name: str) -> str:
-        """The tensor's name in a Hugging Face checkpoint. Raises ModelRefused for one that this architecture lacks."""
+        """Return the tensor's name in a Hugging Face checkpoint. Raises ModelRefused for an unknown tensor."""
         outer = OUTER_NAMES.get(gguf_name)
         if outer is not None:
             return outer
@@ -101,7 +102,7 @@ class GgufLayout:
         return f"model.layers.{int(match[1])}.{inner}"
 
     def permuted_heads(self, gguf_name: str) -> int | None:
-        """The number of heads whose rows llama.cpp permuted in this tensor; None when it is stored as it was."""
+        """Return the number of heads whose rows llama.cpp permuted in this tensor, or None if it is not permuted."""
         if self.architecture != "llama":
             return None
         match = _LAYER.match(gguf_name)
@@ -116,8 +117,10 @@ class GgufLayout:
 def read_layout(
     metadata: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]], rope_factors: Sequence[float] | None = None
 ) -> GgufLayout:
-    """The layout of a GGUF from its metadata, its tensors' shapes (row-major, as numpy has them) and the values of
-    `ROPE_FACTORS`, if it has that tensor."""
+    """Derive a GGUF's architecture and transformers config from its metadata and row-major tensor shapes.
+
+    ``rope_factors`` holds the values of the `ROPE_FACTORS` tensor, if there is one.
+    """
     architecture = str(metadata.get("general.architecture", ""))
     if architecture not in ARCHITECTURES:
         known, cure = ", ".join(sorted(ARCHITECTURES)), "pull the model's safetensors checkpoint instead"
@@ -162,7 +165,7 @@ def read_layout(
 
 
 class _Keys:
-    """The architecture's own keys of the metadata, checked as they are read."""
+    """Reads and validates the metadata keys under an architecture's prefix."""
 
     def __init__(self, architecture: str, metadata: Mapping[str, Any]) -> None:
         self._prefix = architecture
@@ -184,7 +187,7 @@ class _Keys:
 
 
 def _refuse_variants(keys: _Keys) -> None:
-    """Refuse variants of a known architecture that would load but answer wrongly."""
+    """Reject variants of a known architecture that would load but produce wrong output."""
     if keys.get("expert_count"):
         raise ModelRefused(
             "GGUF with experts (MoE) cannot be converted; pull the model's safetensors checkpoint instead"
@@ -229,7 +232,7 @@ def _kept_share(wave: float, context: int) -> float:
 
 
 def _shortest_float32(value: float) -> float:
-    """The shortest decimal that is the same float32: GGUF stores 1e-05 as 9.999999747378752e-06."""
+    """Return the shortest decimal that rounds to the same float32. GGUF stores 1e-05 as 9.999999747378752e-06."""
     packed = struct.pack("<f", value)
     for digits in range(1, 10):
         short = float(f"{value:.{digits}g}")
@@ -277,7 +280,10 @@ def write_small_files(
     *,
     indent: int | None = None,
 ) -> None:
-    """Write everything but the weights. ``tokenizer``: see `tokenizer_files`; with ``indent`` a large one takes seconds."""
+    """Write the config and tokenizer files.
+
+    ``tokenizer`` is the result of `tokenizer_files`. Writing a large tokenizer with ``indent`` takes seconds.
+    """
     _write_json(target / "config.json", config)
     if tokenizer is not None:
         if tokenizer[0] is not None:
@@ -287,12 +293,12 @@ def write_small_files(
     for key, name in SAMPLING_NAMES.items():
         value = metadata.get(f"general.sampling.{key}")
         if isinstance(value, int | float) and abs(value) < 1e9:
-            generation[name] = round(value, 6)  # stored as float32
+            generation[name] = round(value, 6)  # Rounding removes the noise of float32 storage.
     _write_json(target / "generation_config.json", generation | beside_digest(metadata))
 
 
 def _refuse_unknown_types(model: Gguf) -> None:
-    """Dequantise one block of each type that occurs: the package knows some types by name only."""
+    """Reject tensor types that the ``gguf`` package names but cannot dequantise, by trying one block of each."""
     import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
     import numpy as np  # noqa: PLC0415  see above
 
@@ -306,7 +312,7 @@ def _refuse_unknown_types(model: Gguf) -> None:
 
 def _plans(model: Gguf, layout: GgufLayout) -> Iterator[TensorPlan]:
     for tensor in model.tensors:
-        if tensor.name == ROPE_FACTORS:  # stored in the config
+        if tensor.name == ROPE_FACTORS:  # The RoPE scaling is stored in the config instead.
             continue
         shape, heads = tensor.shape, layout.permuted_heads(tensor.name)
         if heads is not None and shape[0] % (2 * heads):
@@ -321,7 +327,7 @@ def _plans(model: Gguf, layout: GgufLayout) -> Iterator[TensorPlan]:
 
 
 def _bf16_bytes(tensor: GgufTensor, heads: int | None) -> tuple[bytes]:
-    """The tensor dequantised, its rotary rows back in transformers' order, rounded to nearest even."""
+    """Dequantise a tensor to bf16, rounding to nearest even and restoring transformers' RoPE row order."""
     import numpy as np  # noqa: PLC0415  see _refuse_unknown_types
 
     try:
@@ -347,9 +353,9 @@ def _reading_order(name: str) -> tuple[int, int, str]:
 
 
 def _write_tokenizer(path: Path, tokenizer: Mapping[str, Any], indent: int | None) -> None:
-    """Write the very bytes of `_write_json`, which are part of the digest.
+    """Write a tokenizer with exactly the bytes that `_write_json` produces, since the digest covers them.
 
-    msgspec is several times as fast, but spells floats otherwise.
+    msgspec is several times faster but formats floats differently, so it is used only when there are none.
     """
     model = tokenizer.get("model", {})
     may_have_floats = model.get("type") != "BPE" or model.get("dropout") is not None

@@ -1,14 +1,16 @@
-"""Cuts a model into stages when its layers pass on more than one hidden state for each token. Pure.
+"""Shards models whose layers pass on more than one hidden state per token.
 
-The survey finds out from llama.cpp's graph what crosses each boundary (`Division`). All of that travels side by side as one wide
-row, whose columns are the same at every boundary:
+The survey inspects llama.cpp's graph to find what crosses each layer boundary (`Division`). Those tensors are
+concatenated into one row per token, with the same columns at every boundary:
 
-* the *streams*, which every layer makes for the next;
-* the first stream as it was at some earlier boundaries, which later layers read again (Kimi K3);
-* what the first stage has looked up in a large table for a later layer (DeepSeek V4.1), so that only one device needs that table;
-* the token's id, if layers read it.
+* the *streams*, which each layer passes to the next;
+* the first stream's values at some earlier boundaries, which later layers read again (Kimi K3);
+* embeddings that the first stage looks up for later layers (DeepSeek V4.1), so that only one device needs the large
+  table;
+* the token id, if any layer reads it.
 
-Columns that are not made yet are zero. Before layer 0, the first columns hold the row of the token table.
+Columns that have not been computed yet are zero. Before layer 0, the first columns hold the token embedding. All
+functions are pure.
 """
 
 from __future__ import annotations
@@ -26,16 +28,19 @@ Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
 NodeName = Annotated[str, msgspec.Meta(max_length=64)]
 
 OWN_CACHES: Final = ("deepseek4", "deepseek41", "glm5-next", "qwen4exp")
-"""The architectures at which llama.cpp ends the process if sessions share a part of their cache."""
+"""The architectures for which llama.cpp aborts if sessions share part of their cache."""
 DIVIDED: Final = (*OWN_CACHES, "kimi-k3", "mistral-large4", "mimo2", "minimax-01", "ernie4_5-moe")
-"""The architectures for which a division is sought. Released nodes cannot take part in it, so the smaller ones go without."""
+"""The architectures that may be sharded with a `Division`. Earlier releases cannot run one, so smaller models are omitted."""
 TABLE: Final = "per_layer_token_embd"
-"""The name of the large table, before ``.weight``."""
+"""The name of the per-layer embedding table, without ``.weight``."""
 TABLE_LAYERS: Final = "ple.layers"
 ID_UNIT: Final = 2.0**-24
-"""An id travels as so many of these. That is exact, and too small to hide an error of the other columns from a probe."""
+"""The scale applied to token ids sent among activations.
 
-_LEAST_BUCKETS: Final = 2  # of a head of the table
+It is lossless, and small enough not to mask errors in the other columns during verification.
+"""
+
+_LEAST_BUCKETS: Final = 2  # This is the minimum vocabulary size of one head of the per-layer embedding table.
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +61,7 @@ class LookedUp:
 
 @dataclass(frozen=True, slots=True)
 class Factor:
-    """The factor by which ``layer`` multiplies the graph's input ``name``. The library derives it from the number of layers."""
+    """The factor by which ``layer`` multiplies the graph input ``name``. llama.cpp derives it from the layer count."""
 
     layer: Size
     name: NodeName
@@ -65,11 +70,11 @@ class Factor:
 
 @dataclass(frozen=True, slots=True)
 class Division:
-    """The layer boundaries at which a model may be cut, and the tensors that cross them.
+    """The layer boundaries at which a model may be sharded, and the tensors that cross them.
 
-    ``last`` is the name that the first stream has after a slice's last block, if that is another. ``kept`` are the boundaries
-    whose first stream is read again. ``id_layers`` read the token's id. A slice begins with a stand-in for each of the model's
-    first ``lead`` layers that it lacks.
+    ``last`` is the first stream's name after a slice's final block, if it differs there. ``kept`` lists the boundaries
+    whose first stream later layers read again. ``id_layers`` lists the layers that read the token id. A slice begins
+    with a placeholder for each of the model's first ``lead`` layers that it lacks.
     """
 
     cuts: tuple[Size, ...]
@@ -91,11 +96,11 @@ class Division:
 
     @property
     def width(self) -> int:
-        """The number of values in a row."""
+        """The number of values sent between stages for each token."""
         return sum(self.column_widths)
 
     def pieces(self, count: int) -> list[LayerRange]:
-        """Return the layer ranges between consecutive cuts, for a model of ``count`` layers."""
+        """Return the layer ranges between consecutive shard boundaries, for a model of ``count`` layers."""
         return [LayerRange(start, end) for start, end in pairwise([0, *self.cuts, count])]
 
     def reads_ids(self, layers: LayerRange) -> bool:
@@ -110,10 +115,10 @@ class Division:
 
 
 def renumbered(own: Mapping[str, Any], blocks: Sequence[int], real: range) -> dict[str, Any]:
-    """Return the GGUF keys that hold layer numbers, renumbered for a slice; None marks a key to drop.
+    """Return the GGUF keys that hold layer numbers, renumbered for a slice. None marks a key to drop.
 
-    ``own`` has the model's keys without their architecture. ``blocks`` are the layers that the slice's blocks are like, and
-    those outside ``real`` are stand-ins.
+    ``own`` has the model's keys without the architecture prefix. ``blocks`` gives the model layer for each block of the
+    slice, and blocks outside ``real`` are placeholders.
     """
     block_of = {blocks[block]: block for block in real}
     changed: dict[str, Any] = {}
@@ -132,9 +137,9 @@ def renumbered(own: Mapping[str, Any], blocks: Sequence[int], real: range) -> di
 
 
 def _table_keys(own: Mapping[str, Any], blocks: Sequence[int], *, is_first: bool) -> dict[str, Any]:
-    """Return a slice's GGUF keys for the large table of per-layer embeddings.
+    """Return a slice's GGUF keys for the per-layer embedding table.
 
-    A later slice is given what its layers look up, so it gets the smallest table that the library takes.
+    Later slices receive their embeddings from the first stage, so they get the smallest table that llama.cpp accepts.
     """
     readers = [block for block, layer in enumerate(blocks) if layer in own[TABLE_LAYERS]]
     if is_first or not readers:

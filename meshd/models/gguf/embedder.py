@@ -1,7 +1,7 @@
-"""Embedders: models that turn a text into a vector, or a query and a document into a score.
+"""Describes *embedders*: embedding models and rerankers.
 
-An embedder is stored as a GGUF and is never cut. Its `EmbedderSpec` is a section of ``config.json``, so it is part of the digest,
-and every node makes the same vector of a text. Errors: ModelRefused.
+An embedder is stored as a GGUF and is never sharded. Its `EmbedderSpec` is a section of ``config.json`` and so part of
+the digest, which ensures that every node computes the same vector for a text. Errors are raised as ModelRefused.
 """
 
 from __future__ import annotations
@@ -23,42 +23,45 @@ EMBEDDER_SECTION: Final = "embedder"
 EmbedderTask = Literal["embedding", "rerank"]
 PoolingMode = Literal["mean", "cls", "last", "max", "mean_sqrt_len", "weighted_mean"]
 HeadStep = Literal["linear", "tanh", "gelu", "silu", "relu", "norm", "softmax", "unit"]
-"""``norm`` is a layer norm, and ``unit`` scales to the length 1. The others are a linear layer, followed by that activation."""
+"""A step after pooling.
+
+``norm`` is a layer norm, ``unit`` is L2 normalisation, and the others are a linear layer followed by that activation.
+"""
 
 POOLING_TYPES: Final[Mapping[PoolingMode, int]] = {"mean": 1, "cls": 2, "last": 3}
-"""llama.cpp's numbers for the modes that a GGUF can name."""
+"""llama.cpp's ids for the pooling modes that a GGUF can declare."""
 _RANK: Final = 4
 
 ENCODERS: Final = frozenset(
     {"bert", "nomic-bert", "nomic-bert-moe", "jina-bert-v2", "jina-bert-v3", "modern-bert", "neo-bert", "eurobert"}
     | {"gemma-embedding", "gemma-embedding2"}
 )
-"""llama.cpp's architectures that read a text in both directions, and cannot continue it."""
+"""llama.cpp's bidirectional encoder architectures, which cannot generate text."""
 
 _Ids = tuple[Annotated[int, Meta(ge=0)], ...]
 
 
 class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
-    """An embedder's settings for the steps before and after its layers, such as special tokens and pooling.
+    """An embedding model's pre- and post-processing settings, such as special tokens and pooling.
 
-    A text becomes ``before``, its own ids, ``after``. A pair has ``between`` between its texts, unless a ``template`` with
-    ``{query}`` and ``{document}`` frames them. The last layer's rows are pooled into one, which goes through the ``head``.
-    The results of several modes of pooling are joined.
+    An input's tokens are wrapped in ``before`` and ``after``. The texts of a pair are separated by ``between``, unless
+    a ``template`` with ``{query}`` and ``{document}`` is set. The last hidden states are pooled and passed through
+    ``head``. The results of several pooling modes are concatenated.
     """
 
     task: EmbedderTask
     pooling: PoolingMode | Annotated[tuple[PoolingMode, ...], Meta(min_length=2, max_length=6)]
-    dimensions: Annotated[int, Meta(ge=1, le=1 << 16)]  # of the result; 1 for a score
-    context: Annotated[int, Meta(ge=8)]  # the most tokens of an input, with those around it
-    head: tuple[tuple[str, HeadStep], ...] = ()  # each step with the name of its tensors, without ``.weight``
-    normalize: bool = False  # vectors have the length 1
-    sigmoid: bool = False  # released entries give scores from 0 to 1 only with this
+    dimensions: Annotated[int, Meta(ge=1, le=1 << 16)]  # This is the output size, or 1 for a reranker.
+    context: Annotated[int, Meta(ge=8)]  # This is the maximum input length, including special tokens.
+    head: tuple[tuple[str, HeadStep], ...] = ()  # Each step is paired with its tensor name, without ``.weight``.
+    normalize: bool = False  # If this is true, vectors are scaled to unit length.
+    sigmoid: bool = False  # Entry nodes of earlier releases return scores from 0 to 1 only if this is set.
     before: _Ids = ()
     between: _Ids = ()
     after: _Ids = ()
-    typed: bool = False  # a pair's second text has the token type 1, as in BERT
+    typed: bool = False  # If this is true, a pair's second text has token type 1, as in BERT.
     template: str = ""
-    prompt: str = ""  # goes before every text
+    prompt: str = ""  # This is prepended to every input.
     lowercase: bool = False
 
     @property
@@ -67,20 +70,20 @@ class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
 
 
 def is_embedder(metadata: Mapping[str, Any]) -> bool:
-    """True for the metadata of a GGUF that is an encoder, or says how it pools."""
+    """Return whether a GGUF's metadata describes an encoder or declares a pooling type."""
     name = metadata.get("general.architecture")
     return str(name) in ENCODERS or metadata.get(f"{name}.pooling_type") in (*POOLING_TYPES.values(), _RANK)
 
 
 def embedder_in(folder: Path) -> EmbedderSpec | None:
-    """The spec of a stored model; None for one that generates."""
+    """Return a stored model's `EmbedderSpec`, or None for a generative model."""
     path = folder / "config.json"
     config = parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}
     return embedder_untrusted(config[EMBEDDER_SECTION]) if {SECTION, EMBEDDER_SECTION} <= config.keys() else None
 
 
 def embedder_untrusted(section: object) -> EmbedderSpec:
-    """Check a spec that is given as plain data."""
+    """Validate decoded JSON and convert it to an `EmbedderSpec`."""
     try:
         return msgspec.convert(section, EmbedderSpec)
     except msgspec.ValidationError as error:
@@ -132,7 +135,7 @@ def _special_ids(metadata: Mapping[str, Any]) -> dict[str, list[Any]]:
     keys = {key.removeprefix("tokenizer.ggml."): value for key, value in metadata.items()}
     model, pre = keys.get("model"), str(keys.get("pre"))
     if model == "bert":
-        separator = [keys.get("seperator_token_id", 102)]  # so the format spells it
+        separator = [keys.get("seperator_token_id", 102)]  # The misspelling is part of the GGUF format.
         return {"before": [keys.get("bos_token_id", 101)], "between": separator, "after": separator}
 
     def added(key: str, token: int | None, *, usually: bool) -> list[Any]:

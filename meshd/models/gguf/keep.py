@@ -1,13 +1,14 @@
-"""Stores a GGUF as it is: no tensor is converted, and the model stays as small as its file.
+"""Stores a GGUF without converting its tensors, so the model stays as small as its file.
 
-A stored GGUF model is a folder like any other, so hashing, checking, sharing and resuming work as for all models:
+A stored GGUF is an ordinary model folder, so hashing, verification, sharing and resuming work as for any model:
 
-* its tensors lie in safetensors files, each as the bytes that the GGUF has for it (``U8``, a row of blocks for each row of the
-  matrix), under the GGUF's name;
-* ``config.json`` has the usual keys, and under ``gguf`` the file's own metadata with its types (`architectures.GgufFacts`);
-* the tokenizer's files are made from the metadata, as for a converted GGUF.
+* The tensors are stored in safetensors files under their GGUF names, as raw ``U8`` bytes with one row of blocks per
+  matrix row.
+* ``config.json`` has the usual keys, plus the typed GGUF metadata under ``gguf`` (`architectures.GgufFacts`).
+* The tokenizer files are generated from the metadata, as for a converted GGUF.
 
-Needs the ``gguf`` package: only pulls import it. Errors: ModelRefused naming the tensor or the key; OSError from the disk.
+This module needs the ``gguf`` package, so only pulls import it. It raises ModelRefused, naming the tensor or key, or
+OSError.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _ENDS: Final = ("token_embd.weight", "output_norm.weight", "output.weight")
 _SHARED_CAP_BYTES: Final = 64 << 10
 _KEPT: Final = ("general.architecture", "general.quantization_version")
 _DESCRIPTIVE: Final = ("general.", "tokenizer.", "split.", "quantize.")
-_INTEGERS: Final = frozenset({"I8", "I16", "I32", "I64"})  # of tables that some architectures look up
+_INTEGERS: Final = frozenset({"I8", "I16", "I32", "I64"})  # Some architectures have integer lookup tables.
 
 
 def lay_out(
@@ -53,7 +54,7 @@ def lay_out(
         config |= {EMBEDDER_SECTION: msgspec.to_builtins(embedder), "max_position_embeddings": embedder.context}
         tokenizer = tokenizer or word_piece_tokenizer(model.metadata)
     files = {file: names for file, names in dissect(placed, layers, None).files().items() if names}
-    with paused_collector():  # a vocabulary has a million objects
+    with paused_collector():  # A vocabulary has about a million objects, which makes garbage collection slow.
         write_small_files(
             target, config, kept_tokenizer(model) if tokenizer is None else (tokenizer, {}), model.metadata
         )
@@ -65,7 +66,7 @@ def lay_out(
 
 
 def kept_tokenizer(model: Gguf) -> tuple[Json | None, Json] | None:
-    """``tokenizer.json``, unless only llama.cpp can read this vocabulary, and ``tokenizer_config.json``."""
+    """Return ``tokenizer.json`` and ``tokenizer_config.json``. The first is None if only llama.cpp can read the vocabulary."""
     try:
         return tokenizer_files(model.metadata, as_library=True)
     except ModelRefused:
@@ -73,7 +74,7 @@ def kept_tokenizer(model: Gguf) -> tuple[Json | None, Json] | None:
 
 
 def stored_tensors(model: Gguf) -> Iterator[tuple[str, GgufTensor]]:
-    """The tensors to store, by name: all but draft blocks and those that `is_shared`."""
+    """Yield the name and tensor of each weight to store, skipping draft heads and the tensors kept in the config."""
     layers = _stored_layers(model)
     for tensor in model.tensors:
         match = _LAYER.match(tensor.name)
@@ -82,10 +83,14 @@ def stored_tensors(model: Gguf) -> Iterator[tuple[str, GgufTensor]]:
 
 
 def needs_survey(model: Gguf) -> bool:
-    """True unless the table of architectures covers this model, with all its tensors, or it is an embedder."""
+    """Return whether a model must be inspected in llama.cpp because the architecture table does not fully cover it.
+
+    Embedding models are never inspected.
+    """
     outer = (tensor for tensor in model.tensors if not _LAYER.match(tensor.name) and not is_shared(tensor))
     unlisted = listed(model.metadata) is None or any(tensor.name not in _ENDS for tensor in outer)
-    new = any(tensor.kind == "Q2_0" for tensor in model.tensors)  # a survey keeps it from versions that lack the type
+    # Adding a survey makes the meshd versions that lack this type reject the model.
+    new = any(tensor.kind == "Q2_0" for tensor in model.tensors)
     return (unlisted or new) and not is_embedder(model.metadata)
 
 
@@ -157,13 +162,13 @@ def declared_quantisation(metadata: Mapping[str, Any]) -> str | None:
     said = metadata.get("general.file_type")
     if said not in set(gguf.LlamaFileType) - {gguf.LlamaFileType.GUESSED}:
         return None
-    return str(gguf.LlamaFileType(said).name.partition("_")[2])  # MOSTLY_Q4_K_M
+    return str(gguf.LlamaFileType(said).name.partition("_")[2])  # The enum names look like MOSTLY_Q4_K_M.
 
 
 def _shared(model: Gguf) -> Iterator[tuple[str, list[str]]]:
     """Yield the small tensors that every stage needs, such as RoPE factors.
 
-    Without them a stage still loads, but every row is wrong.
+    Without them a stage still loads, but its output is wrong.
     """
     for tensor in filter(is_shared, model.tensors):
         yield tensor.name, [tensor.kind, b"".join(tensor.pieces()).hex()]
@@ -176,6 +181,6 @@ def is_shared(tensor: GgufTensor) -> bool:
 
 
 def stored_form(tensor: GgufTensor) -> tuple[str, str, tuple[int, ...], int]:
-    """Name, dtype, shape and size in a safetensors header."""
+    """Return a tensor's name, dtype, shape and size for the safetensors header."""
     rows = tensor.shape[:-1]
     return tensor.name, "U8", (*rows, tensor.size_bytes // prod(rows)), tensor.size_bytes

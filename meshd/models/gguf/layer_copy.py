@@ -1,7 +1,7 @@
-"""Copies the tensors of a local GGUF into the store's files, one for each layer, and hashes them on the way. Blocking.
+"""Copies a local GGUF's tensors into the store, one file per layer, and hashes them on the way.
 
-Beside each finished file lies a note of its tensors' hashes. A copy that was interrupted keeps the files that still have them.
-Errors: ModelRefused, OSError.
+The tensor hashes are saved next to each finished file. A resumed copy keeps the files that still match them. All calls
+block, and may raise ModelRefused or OSError.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from meshd.models.gguf.reader import GgufTensor
 from meshd.models.storage.checksums import Sha256WithChecksum
 from meshd.system.deletion import delete_own
 
-WRITERS: Final = 2  # one core may hash more slowly than the disk copies
+WRITERS: Final = 2  # A single core may hash more slowly than the disk copies.
 _TELL_S: Final = 0.25
 
 
 class LayerCopy:
-    """A resumable copy into ``folder``, which is the caller's own. ``files`` has the tensors of each file."""
+    """A resumable copy into ``folder``, which the caller owns. ``files`` lists the tensors of each file."""
 
     def __init__(self, files: Mapping[str, Sequence[GgufTensor]], folder: Path) -> None:
         self._files = files
@@ -40,11 +40,11 @@ class LayerCopy:
         self._done_bytes = dict.fromkeys(files, 0)
         self._unwanted = threading.Event()
         self._flushes: list[Future[None]] = []
-        self.checksums: list[Sha256WithChecksum] = []  # of the tensors, after `run`
+        self.checksums: list[Sha256WithChecksum] = []  # `run` fills this with one checksum per tensor.
 
     @property
     def lacking_bytes(self) -> int:
-        """The bytes that the disk still needs. A file that is written again first frees its own."""
+        """The additional disk space that the copy needs. A file that must be rewritten reuses its own space."""
         return sum(max(0, size - self._stored_bytes(file)) for file, size in self._sizes.items())
 
     def _stored_bytes(self, file: str) -> int:
@@ -121,6 +121,6 @@ class LayerCopy:
 
 
 def _read_once(tensor: GgufTensor) -> Iterator[bytes]:
-    """Yield a tensor's bytes, and then leave the page cache to the copy, which is loaded next."""
+    """Yield a tensor's bytes, then drop them from the page cache in favour of the copy, which is loaded next."""
     yield from tensor.pieces()
     forget_cached(tensor.file, tensor.start, tensor.size_bytes)

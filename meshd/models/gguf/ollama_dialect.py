@@ -1,7 +1,7 @@
-"""Recognises the GGUF files that Ollama's own converter writes. Pure.
+"""Recognises the non-standard GGUF files that Ollama's own converter writes.
 
-Ollama patches them while it loads them (``llama/compat`` in its source, where these marks come from). llama.cpp alone refuses
-most of them, and computes some with wrong defaults: Gemma 3 with a hundredth of its RoPE base, for example.
+Ollama patches them at load time (see ``llama/compat`` in its source, where these markers come from). Plain llama.cpp
+rejects most of them, and runs some with wrong defaults, such as Gemma 3 with a hundredth of its RoPE base.
 """
 
 from __future__ import annotations
@@ -10,17 +10,18 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 _ARCHITECTURES: Final = frozenset({"gptoss", "glm4moelite", "qwen25vl", "deepseekocr", "glmocr", "nemotron_h_omni"})
-_KEYS: Final = (  # behind the architecture's name
+_KEYS: Final = (  # In the file, each key is prefixed with the architecture name.
     *("rope.global.freq_base", "rope.local.freq_base", "rope.swa.freq_base", "rope.swa.dimension_count"),
     *("rope.scaling.beta_fast", "rope.scaling.mscale_all_dim", "rope.scaling_beta", "rope.mrope_interleaved"),
     *("mm.tokens_per_image", "vision.block_count", "ssm.v_head_reordered"),
 )
 _GEMMA_KEYS: Final = ("tokenizer.ggml.add_padding_token", "tokenizer.ggml.add_unknown_token")
-_TENSORS: Final = ("v.", "mm.", "a.", "mtp.", "model.vision_tower.", "dense.0.")  # llama.cpp's files have them apart
+# Standard GGUFs keep these tensors in separate files.
+_TENSORS: Final = ("v.", "mm.", "a.", "mtp.", "model.vision_tower.", "dense.0.")
 
 
 def ollama_mark(metadata: Mapping[str, Any], tensors: Iterable[str] = ()) -> str:
-    """Name the architecture, key or tensor which shows that a GGUF is in Ollama's dialect; "" if there is none."""
+    """Return the architecture, key or tensor that marks a GGUF as Ollama-specific, or "" if there is none."""
     architecture = str(metadata.get("general.architecture"))
     if architecture == "clip":
         return ""

@@ -1,4 +1,4 @@
-"""How each architecture takes picture embeddings; meshd refuses pictures where it does not know how. Pure."""
+"""Describes how each architecture accepts image embeddings. meshd rejects images for any other architecture."""
 
 from __future__ import annotations
 
@@ -7,27 +7,28 @@ from typing import Final
 from meshd.models.gguf.architectures import Metadata, listed
 
 _SURVEYED: Final = ("qwen2vl", "lfm2", "lfm2moe", "llama4", "muse-glimmer", "gemma4")
-"""Architectures beyond the table whose graphs take a picture's rows as they take embeddings, except for `picture_scale`."""
+"""Additional architectures that accept image embeddings just like token embeddings, apart from `picture_scale`."""
 
 _ON_A_GRID: Final = ("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger", "qwen2.5o")
 
 
 def has_grid(metadata: Metadata) -> bool:
-    """Whether the model rotates a picture's rows by their place in it (M-RoPE)."""
+    """Return whether the model encodes each patch's position within the image (M-RoPE)."""
     return any(metadata.get(f"{metadata['general.architecture']}.rope.dimension_sections") or ())
 
 
 def picture_scale(metadata: Metadata) -> float:
-    """Return the factor that scales a projector's picture embeddings to a stage's input."""
+    """Return the factor by which image embeddings are scaled before they enter a stage."""
     name = metadata["general.architecture"]
-    if listed(metadata):  # its stages take rows that are scaled already
+    if listed(metadata):  # Stages of these architectures expect embeddings that are already scaled.
         return float(metadata.get(f"{name}.embedding_scale") or 1.0)
-    # The library takes every row for a token's, and Gemma scales only those.
+    # llama.cpp treats every input as a token embedding, but Gemma should scale only real tokens, so this cancels the
+    # scaling.
     return float(metadata[f"{name}.embedding_length"] ** -0.5) if name == "gemma4" else 1.0
 
 
 def why_no_pictures(metadata: Metadata, projector_type: str | None) -> str:
-    """Return why a model cannot take the rows of such a projector; "" if it can."""
+    """Return why a model cannot use this type of vision projector, or "" if it can."""
     name = metadata["general.architecture"]
     if listed(metadata) is None and name not in _SURVEYED:
         return f"meshd cannot give images to this model of the architecture {name!r} yet"

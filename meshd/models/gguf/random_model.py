@@ -1,4 +1,4 @@
-"""A small Llama with random weights, to try an engine where no model is stored. Its tokens are bytes."""
+"""Generates a small byte-level Llama with random weights, for testing an engine when no model is stored."""
 
 from __future__ import annotations
 

@@ -22,7 +22,8 @@ from meshd.models.unfinished.holes import HOLE_BYTES, unfinished
 
 _HEADER_CAP: Final = 256 << 20
 _READ_AHEAD_BYTES: Final = 256 << 10
-_MAX_VALUES: Final = 4 << 20  # each takes up to 100 bytes here; the largest vocabularies have 1.3 million
+# Each parsed value takes up to 100 bytes of memory. The largest vocabularies have 1.3 million values.
+_MAX_VALUES: Final = 4 << 20
 _NAMED_TOKENS: Final = tuple(f"tokenizer.ggml.{name}_token_id" for name in ("bos", "eos", "unknown", "padding"))
 _VERSIONS: Final = (2, 3)
 _SPLIT: Final = frozenset({"split.no", "split.count", "split.tensors.count"})
@@ -68,7 +69,7 @@ class GgufTensor:
                 yield piece
 
     def values(self) -> Any:
-        """Its values as a float32 array. Raises NotImplementedError for a type that the ``gguf`` package knows by name only."""
+        """Dequantise the tensor to a float32 array. Raises NotImplementedError if the ``gguf`` package cannot."""
         import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
         import numpy as np  # noqa: PLC0415  see above
 
@@ -78,8 +79,11 @@ class GgufTensor:
 
 @dataclass(frozen=True, slots=True)
 class Gguf:
-    """A GGUF's ``metadata`` by key, the type of each value (of an array: of its elements) as GGUF spells it, and its tensors, one
-    part after the other. All headers end within ``header_bytes``."""
+    """A parsed GGUF: its metadata, and the tensors of all its parts in order.
+
+    ``types`` has the GGUF type of each metadata value, or the element type for an array. ``header_bytes`` is the size
+    of the longest header.
+    """
 
     metadata: Mapping[str, Any]
     types: Mapping[str, str]
@@ -88,19 +92,19 @@ class Gguf:
 
 
 def gguf_name(path: Path) -> str:
-    """The model's name in a file name: without ``.gguf`` and without the number of a part."""
+    """Return a GGUF's file name without the ``.gguf`` suffix and the part number."""
     match = _PART.match(path.name)
     return match["name"] if match else path.stem
 
 
 def part_count(path: Path) -> int:
-    """The number of files that a GGUF has, by the name of one of them."""
+    """Return how many files a GGUF is split into, according to the name of one of them."""
     match = _PART.match(path.name)
     return int(match["count"]) if match else 1
 
 
 def gguf_parts(path: Path) -> tuple[Path, ...]:
-    """All files of the GGUF that ``path`` is, or is a part of, in order. ModelRefused names the parts that are missing."""
+    """Return all files of the GGUF that ``path`` belongs to, in order. Raises ModelRefused if any is missing."""
     match = _PART.match(path.name)
     if match is None:
         return (path,)
@@ -118,14 +122,17 @@ def gguf_parts(path: Path) -> tuple[Path, ...]:
 
 
 def open_gguf(path: Path, sizes: Mapping[Path, int] | None = None) -> Gguf:
-    """Read the headers of the GGUF at ``path``, of all its parts if it is split. ``sizes`` has the full sizes of files of which
-    only the beginning is here."""
+    """Read the headers of the GGUF at ``path``, including all parts if it is split.
+
+    ``sizes`` gives the full sizes of files whose header alone was downloaded.
+    """
     parts = gguf_parts(path)
     headers = [_read(part, (sizes or {}).get(part)) for part in parts]
     first = headers[0].metadata
     tensors = tuple(tensor for header in headers for tensor in header.tensors)
     for number, (part, header) in enumerate(zip(parts, headers, strict=True)):
-        said, count = header.metadata.get("split.no", 0), header.metadata.get("split.count") or 1  # 0 in merged ones
+        # Merged files have a split count of 0.
+        said, count = header.metadata.get("split.no", 0), header.metadata.get("split.count") or 1
         if (said, count) != (number, len(parts)):
             raise ModelRefused(
                 f"{part.name} is part {said + 1} of {count} of a split GGUF: give all parts their own names back "
@@ -185,11 +192,12 @@ class _Header:
 
     @contextmanager
     def refusing_holes(self, path: Path) -> Iterator[None]:
-        """Blame a failure inside this block on an unfinished download, if the parser has come upon a hole."""
+        """Report a parse error inside this block as an incomplete download, if the parser reached a run of zeros."""
         try:
             yield
         except _UNPARSABLE as error:
-            latest_start = max(self._at - struct.calcsize("Q"), 0)  # any number may end in zeros
+            # The zeros may have begun inside the last number that was read.
+            latest_start = max(self._at - struct.calcsize("Q"), 0)
             self._read_up_to(latest_start + HOLE_BYTES)
             if not self._is_parsed and self._data.find(bytes(HOLE_BYTES), 0, latest_start + HOLE_BYTES) >= 0:
                 raise ModelRefused(unfinished(path.name, "its header")) from error
@@ -259,7 +267,7 @@ class _Header:
         return value
 
     def _count(self, form: str, weight: int = 1) -> int:
-        """Read the length of a list, whose entries each take the memory of ``weight`` values."""
+        """Read a list's length, counting each entry as ``weight`` values against the header's memory limit."""
         count: int = self._number(form)
         self._values += count * weight
         if self._values > _MAX_VALUES:

@@ -1,7 +1,8 @@
-"""Has llama.cpp survey a GGUF model by its header, before any weight is fetched (`inference/llama_engine/survey`).
+"""Inspects a GGUF model in llama.cpp using only its header, before any weights are fetched.
 
-The library ends its process at some models and at some cuts. So it runs in a child, which reports each result as soon as it has
-one; the last report counts. Errors: ModelRefused naming the architecture.
+llama.cpp aborts on some models and shard boundaries, so the survey (`inference/llama_engine/survey`) runs in a
+subprocess. That process prints each result as soon as it has one, and the last result is used. Raises ModelRefused
+naming the architecture.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from meshd.models.gguf.keep import needs_survey
 from meshd.models.gguf.reader import Gguf
 from meshd.system.python import module_command
 
-_LIMIT_S: Final = 3600.0  # most models take seconds, but the 93 layers of Kimi K3 take a fast core 80 s
+_LIMIT_S: Final = 3600.0  # Most models take seconds, but Kimi K3's 93 layers take 80 s on a fast core.
 
 
 def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
-    """The survey of ``model``, whose config is in ``folder``. None if it needs none."""
+    """Inspect ``model``, whose config is in ``folder``, in llama.cpp. Returns None if that is not needed."""
     if not needs_survey(model):
         return None
     architecture = model.metadata["general.architecture"]
@@ -43,7 +44,7 @@ def _ask_library(model: Gguf, folder: Path, *flags: str) -> Survey:
     refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
     if importlib.util.find_spec("llama_cpp") is None:
         raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` installs it")
-    quiet = os.environ | {"GGML_NO_BACKTRACE": "1"}  # else the library starts a debugger as it ends
+    quiet = os.environ | {"GGML_NO_BACKTRACE": "1"}  # Otherwise llama.cpp starts a debugger when it aborts.
     try:
         child = subprocess.run(  # noqa: S603  no shell, our own module
             command, input=header_of(model), env=quiet, capture_output=True, timeout=_LIMIT_S, check=False
@@ -64,7 +65,7 @@ def _ask_library(model: Gguf, folder: Path, *flags: str) -> Survey:
 
 
 def header_of(model: Gguf) -> bytes:
-    """The metadata without the vocabulary, and each tensor's type and shape."""
+    """Encode the metadata, without the vocabulary, and each tensor's type and shape as JSON."""
     keys = (key for key in model.metadata if not key.startswith(("tokenizer.", "split.", "general.alignment")))
     metadata = {key: (model.types[key], model.metadata[key]) for key in keys}
     return json.dumps([metadata, {tensor.name: (tensor.kind, tensor.shape) for tensor in model.tensors}]).encode()

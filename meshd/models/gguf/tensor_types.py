@@ -12,7 +12,7 @@ from typing import Any, Final
 import gguf
 
 _NEWER: Final = {"NVFP4": (40, 64, 36), "Q1_0": (41, 128, 18), "Q2_0": (42, 64, 18), "F8_E4M3": (43, 1, 1)}
-"""Each type's number, and then as in `BLOCKS`."""
+"""The types that the ``gguf`` package lacks, as ``name -> (type id, values per block, bytes per block)``."""
 _NUMBERS: Final = {kind.name: kind.value for kind in gguf.GGMLQuantizationType}
 
 TYPES: Final[Any] = IntEnum("TYPES", _NUMBERS | {name: number for name, (number, _, _) in _NEWER.items()})  # type: ignore[misc]  # its members are not literals
@@ -20,4 +20,4 @@ BLOCKS: Final[Mapping[int, tuple[int, int]]] = {
     **gguf.GGML_QUANT_SIZES,
     **{number: (values, size) for number, values, size in _NEWER.values()},
 }
-"""The values in a block of each type, and its bytes."""
+"""Maps each type id to its values per block and bytes per block."""

@@ -19,16 +19,16 @@ from meshd.errors import ModelRefused
 
 Json = dict[str, Any]
 
-_NORMAL, _UNKNOWN, _CONTROL, _USER_DEFINED = 1, 2, 3, 4  # llama.cpp's token types
+_NORMAL, _UNKNOWN, _CONTROL, _USER_DEFINED = 1, 2, 3, 4  # These are llama.cpp's token types.
 
 LIBRARY_KEY: Final = "gguf_vocabulary"
-"""In ``tokenizer_config.json``: the GGUF's own keys with their types, where only llama.cpp can read them."""
+"""The key in ``tokenizer_config.json`` that holds the typed GGUF metadata of a vocabulary that only llama.cpp can read."""
 
 TEMPLATES_KEY: Final = "chat_templates"
-"""In ``generation_config.json``: a GGUF's further chat templates, by name."""
+"""The key in ``generation_config.json`` that holds a GGUF's additional chat templates, by name."""
 
 SUPPRESS_KEY: Final = "suppress_tokens"
-"""In ``generation_config.json``, as transformers has it: ids that are never drawn."""
+"""The standard key in ``generation_config.json`` for the token ids that are never sampled."""
 
 _CONFIG_KEYS: Final = frozenset(
     {"tokenizer_class", "add_bos_token", "clean_up_tokenization_spaces", "chat_template"}
@@ -51,11 +51,12 @@ _ENDS: Final = frozenset(
     ]
 )
 
-# Parts of the patterns that the models' own tokenizer.json files have
+# These regex fragments come from the models' original tokenizer.json files.
 _WORD: Final = r"[^\r\n\p{L}\p{N}]?\p{L}+"
 _SUFFIX: Final = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
-_NOT_LOWER, _NOT_UPPER = r"[\p{L}\p{M}&&[^a-z]]", r"[\p{L}\p{M}&&[^A-Z]]"  # llama.cpp has case for ASCII only
+# llama.cpp distinguishes case only for ASCII.
+_NOT_LOWER, _NOT_UPPER = r"[\p{L}\p{M}&&[^a-z]]", r"[\p{L}\p{M}&&[^A-Z]]"
 
 
 def _camel(upper: str, lower: str) -> tuple[str, str]:
@@ -86,9 +87,9 @@ class PreTokenizer:
     """A pre-tokenizer that llama.cpp names. ``in_library`` has llama.cpp's steps if they differ from the model's own."""
 
     steps: Json
-    ignore_merges: bool = False  # a word that is a token is that token, whatever the merges give
-    adds_bos: bool = False  # where the file has no ``add_bos_token``
-    normalizer: Json | None = None  # llama.cpp has none
+    ignore_merges: bool = False  # If this is true, a word found in the vocabulary skips the BPE merges.
+    adds_bos: bool = False  # This is the default for files without ``add_bos_token``.
+    normalizer: Json | None = None  # llama.cpp does not apply a normaliser.
     in_library: Json | None = None
 
 
@@ -156,18 +157,22 @@ _NAMES: Final[Sequence[tuple[str, PreTokenizer]]] = (
         "deepseek-coder",
         PreTokenizer(
             _deepseek_coder(f"{_ASIAN}+"),
-            in_library=_deepseek_coder(rf"(?:(?!\s){_ASIAN})+"),  # it takes all spaces for one character
+            # llama.cpp treats all whitespace characters as the same character.
+            in_library=_deepseek_coder(rf"(?:(?!\s){_ASIAN})+"),
         ),
     ),
 )
 
 PRE_TOKENIZERS: Final[Mapping[str, PreTokenizer]] = {name: kind for names, kind in _NAMES for name in names.split()}
-"""Keyed by llama.cpp's names, including aliases. llama.cpp treats a missing name as ``default``."""
+"""The pre-tokenizers by llama.cpp's names, including aliases. llama.cpp treats a missing name as ``default``."""
 
 
 def tokenizer_files(metadata: Mapping[str, Any], *, as_library: bool = False) -> tuple[Json, Json] | None:
-    """``(tokenizer.json, tokenizer_config.json)`` of a GGUF; None for one that has no tokenizer. ``as_library``: with llama.cpp's
-    ids, even where they differ from those of the model's own tokenizer."""
+    """Build ``(tokenizer.json, tokenizer_config.json)`` for a GGUF, or return None if it has no tokenizer.
+
+    With ``as_library``, the result reproduces llama.cpp's token ids even where they differ from the original
+    tokenizer's.
+    """
     model = metadata.get("tokenizer.ggml.model")
     if model in (None, "none", "no_vocab"):
         return None
@@ -198,16 +203,17 @@ def tokenizer_files(metadata: Mapping[str, Any], *, as_library: bool = False) ->
         **(_in_library(metadata) if as_library and model == "gpt2" else {}),
         "post_processor": _bos_template(tokens, bos_id) if adds_bos and bos_id is not None else None,
     }
-    if as_library and re.search("phi-?3", str(metadata.get("general.name")), re.IGNORECASE):  # as llama.cpp detects it
+    # llama.cpp also detects Phi-3 by name.
+    if as_library and re.search("phi-?3", str(metadata.get("general.name")), re.IGNORECASE):
         for token in pipeline["added_tokens"]:
             token["rstrip"] = token["content"] not in ("<unk>", "<s>", "<|endoftext|>")
     return pipeline, _tokenizer_config(metadata, tokens, adds_bos=adds_bos)
 
 
 def library_config(metadata: Mapping[str, Any], types: Mapping[str, str]) -> Json:
-    """``tokenizer_config.json`` for a vocabulary that `tokenizer_files` refuses. ``types`` are those of the GGUF's keys."""
+    """Build ``tokenizer_config.json`` for a vocabulary that only llama.cpp can read. ``types`` has the GGUF key types."""
     config = _tokenizer_config(metadata, _strings(metadata, "tokenizer.ggml.tokens"), adds_bos=False)
-    del config["add_bos_token"]  # the library decides
+    del config["add_bos_token"]  # llama.cpp decides whether to add BOS.
     keys = [key for key in metadata if key.startswith("tokenizer.ggml.") or key == "general.name"]
     return {**config, LIBRARY_KEY: {key: [types[key], metadata[key]] for key in keys}}
 
@@ -215,8 +221,8 @@ def library_config(metadata: Mapping[str, Any], types: Mapping[str, str]) -> Jso
 def beside_digest(metadata: Mapping[str, Any]) -> Json:
     """Return the GGUF's tool-use template and suppressed tokens as keys for ``generation_config.json``.
 
-    The tokenizer's own files are part of the digest, so they can take nothing new. The generation config is not, and every
-    version passes it on to its neighbours.
+    Adding them to the tokenizer files would change the model's digest. The generation config is outside the digest, and
+    every meshd version shares it with peers.
     """
     template = metadata.get("tokenizer.chat_template.tool_use")
     suppressed = metadata.get("tokenizer.ggml.suppress_tokens")
@@ -233,15 +239,15 @@ def is_of_gguf(config: Mapping[str, Any]) -> bool:
 
 
 def end_tokens(metadata: Mapping[str, Any]) -> list[int]:
-    """The ids at which llama.cpp ends an answer: those that the file names, and some that it knows by their text.
+    """Return the token ids at which llama.cpp stops generating: those in the metadata, and some recognised by text.
 
-    They are part of the digest, so more of them belong in `special_tokens.py`.
+    These ids affect the digest, so add any new stop tokens in `special_tokens.py` instead.
     """
     named = [metadata.get(f"tokenizer.ggml.{key}_token_id") for key in ("eos", "eot", "eom")]
     tokens = metadata.get("tokenizer.ggml.tokens")
     known = {text: index for index, text in enumerate(tokens if isinstance(tokens, list) else ()) if text in _ENDS}
     ends = {index for index in (*named, *known.values()) if type(index) is int}
-    if "<|return|>" in known:  # GPT-OSS ends its reasoning with this one, and goes on
+    if "<|return|>" in known:  # GPT-OSS ends its reasoning with <|end|> and then continues.
         ends.discard(known.get("<|end|>", -1))
     return sorted(ends)
 
@@ -256,7 +262,7 @@ def adds_begin_token(metadata: Mapping[str, Any]) -> bool:
 
 
 def pre_tokenizer(metadata: Mapping[str, Any]) -> PreTokenizer:
-    """The pre-tokenizer that a GGUF of byte-level BPE names. ModelRefused for one that is not known."""
+    """Return the pre-tokenizer of a byte-level BPE GGUF. Raises ModelRefused if it is unknown."""
     name = str(metadata.get("tokenizer.ggml.pre") or "default")
     if name not in PRE_TOKENIZERS:
         raise ModelRefused(
@@ -296,7 +302,7 @@ def _in_library(metadata: Mapping[str, Any]) -> Json:
 
 
 def added_token(index: int, text: str, *, special: bool) -> Json:
-    """An entry of ``added_tokens`` in a ``tokenizer.json``."""
+    """Build an entry for ``added_tokens`` in ``tokenizer.json``."""
     return {
         "id": index,
         "content": text,
@@ -349,11 +355,11 @@ def _strings(metadata: Mapping[str, Any], key: str) -> list[str]:
 # llama.cpp's tokenizer model ``llama``, as BPE. SentencePiece stores scores, but ``tokenizers`` needs ordered merges. As in
 # transformers, every split of a piece into two others is a merge, best score first.
 
-_SPACE: Final = "\u2581"  # how SentencePiece writes a space
+_SPACE: Final = "\u2581"  # SentencePiece represents a space with this character.
 
 
 def sentencepiece_bpe(metadata: Mapping[str, Any], tokens: Sequence[str]) -> Json:
-    """``normalizer``, ``pre_tokenizer``, ``decoder`` and ``model`` of a tokenizer.json."""
+    """Build the ``normalizer``, ``pre_tokenizer``, ``decoder`` and ``model`` sections for a SentencePiece vocabulary."""
     scores = metadata.get("tokenizer.ggml.scores")
     if not isinstance(scores, list) or len(scores) != len(tokens):
         raise ModelRefused("GGUF key 'tokenizer.ggml.scores' is missing or has another length than the tokens")
@@ -385,7 +391,7 @@ def sentencepiece_bpe(metadata: Mapping[str, Any], tokens: Sequence[str]) -> Jso
 
 
 def _merges(tokens: Sequence[str], scores: Sequence[float]) -> list[list[str]]:
-    """Return every pair of tokens that spells a token: the best score first, and then the longest left and right part."""
+    """Return every pair of tokens that concatenates to a token, sorted by score and then by the parts' lengths."""
     known = set(tokens)
     merges = []
     best_first = sorted(range(len(tokens)), key=scores.__getitem__, reverse=True)
@@ -407,4 +413,4 @@ _STEPS: Final[Mapping[str, Callable[[Mapping[str, Any], Sequence[str]], Json]]] 
     "gpt2": _byte_level_bpe,
     "llama": sentencepiece_bpe,
 }
-"""llama.cpp's tokenizer model -> the pipeline without its ends."""
+"""Maps each llama.cpp tokenizer model to the function that builds the main sections of ``tokenizer.json``."""

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from meshd.models.gguf.tokenizer import Json, added_token
 
-_WORD_START: Final = "\u2581"  # a GGUF marks the pieces that begin a word, and BERT the others
+_WORD_START: Final = "\u2581"  # GGUF marks the pieces that begin a word, while BERT marks the continuations.
 _CONTINUED: Final = "##"
-_SPECIAL_TYPES: Final = (2, 3)  # unknown and control
+_SPECIAL_TYPES: Final = (2, 3)  # These are the token types UNKNOWN and CONTROL.
 _USUAL_UNKNOWN: Final = 100
 
 

@@ -33,9 +33,12 @@ _SCALARS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One tensor, ``shape`` row-major. ``pieces`` gives its bytes, or arrays of them; None is a hole of zeros.
-    ``place``: the file and the offset at which the store has these very bytes. Whoever maps them from there calls
-    ``check`` first. ``take_packed`` gives them as meshd's kernels need them, if they were packed ahead of the load."""
+    """One tensor to write, with a row-major ``shape``.
+
+    ``pieces`` yields its data as bytes or arrays. If it is None, the tensor is left as a sparse hole. ``place`` is the
+    file and offset of the same bytes in the store, and callers must call ``check`` before mapping them. ``take_packed``
+    returns the data in the layout of meshd's kernels, if it was packed before the load.
+    """
 
     name: str
     kind: IntEnum
@@ -54,7 +57,7 @@ class Part:
 def write_gguf(
     path: Path, metadata: Mapping[str, tuple[str, Any]], parts: list[Part], progress: Callable[[float], None]
 ) -> None:
-    """Write a GGUF of version 3. The ``gguf`` package's writer leaves no holes."""
+    """Write a version 3 GGUF. The ``gguf`` package's writer is not used, because it cannot write sparse files."""
     head = bytearray(struct.pack("<4sIQQ", b"GGUF", 3, len(parts), len(metadata)))
     for key, (kind, value) in metadata.items():
         head += _text(key) + _typed(kind, value)

@@ -1,5 +1,5 @@
-"""Makes a GGUF of a safetensors checkpoint, with numpy alone.
+"""Converts a safetensors checkpoint to a quantised GGUF, using only numpy.
 
-`mixtures` chooses each tensor's type, `blocks` quantises rows, `vocabulary` and `conversion` describe the GGUF that a checkpoint
-becomes, and `writer` streams the weights into it.
+Start with `writer`, which streams the weights into the result. `mixtures` chooses each tensor's type, `blocks`
+quantises rows, and `vocabulary` and `conversion` plan the GGUF's metadata and tensors.
 """

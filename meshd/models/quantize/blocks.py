@@ -1,11 +1,12 @@
 """Quantises float32 rows to ggml's block types.
 
-The ``gguf`` package has the simple types. The K-quants are here: Iwan Kawrakow's search for scales (llama.cpp, pull
-request 1684), for many groups at once. llama.cpp's own code is not called, because compilers may fuse its multiplications and
-additions on ARM, so that two devices would make two different models of one checkpoint. numpy rounds every step, and so gives
-on every device the weights that llama.cpp gives on x86. That is also why the order of the operations below must not change.
+The ``gguf`` package handles the simple types. This module implements the K-quants, as a vectorised form of Iwan
+Kawrakow's scale search (llama.cpp pull request 1684). llama.cpp's own code is not called, because compilers may use
+fused multiply-add on ARM, and two devices would then produce different models from one checkpoint. numpy rounds every
+step, so every device gets the weights that llama.cpp produces on x86. For the same reason, the order of operations
+below must not change.
 
-A block has 256 weights in groups of 16 or 32. ``x`` holds one group in each column.
+A block has 256 weights in groups of 16 or 32. ``x`` holds one group per column.
 """
 
 from __future__ import annotations
@@ -17,17 +18,18 @@ from typing import Any, Final
 import gguf
 import numpy as np
 
-Array = Any  # numpy has no types of its own here, see pyproject.toml
+Array = Any  # numpy's type hints are not used here (see pyproject.toml).
 
 _BLOCK: Final = 256
-_AT_ONCE: Final = 1 << 18  # weights: few enough for the cache, and enough that threads seldom wait for the interpreter
-_TINY: Final = 1e-15  # a group below this counts as zero
+# A batch of this many weights fits the CPU cache, yet is large enough that threads rarely wait for the GIL.
+_AT_ONCE: Final = 1 << 18
+_TINY: Final = 1e-15  # A group whose values are all smaller than this counts as zero.
 _F: Final = np.float32
 
 
 def quantize(rows: Array, kind: str) -> bytes:
-    """The bytes of ``rows`` in the type ``kind``. Their width must be a multiple of its block."""
-    with np.errstate(all="ignore"):  # groups of zeros divide by zero, and are masked afterwards
+    """Quantise ``rows`` to the type ``kind``. The row length must be a multiple of that type's block size."""
+    with np.errstate(all="ignore"):  # All-zero groups divide by zero, and are masked afterwards.
         if kind not in _K_QUANTS:
             return bytes(gguf.quants.quantize(rows, gguf.GGMLQuantizationType[kind]).tobytes())
         flat = rows.reshape(-1)
@@ -90,7 +92,7 @@ _K_QUANTS: Final[Mapping[str, Callable[[Array], list[Array]]]] = {
 def _fit_line(
     x: Array, weight: Array, top: int, *, start: float, steps: int, error: Callable[..., Array]
 ) -> tuple[Array, Array]:
-    """Scale and offset with which ``scale * level - offset`` is nearest to ``x``, for levels from 0 to ``top``.
+    """Find the scale and offset for which ``scale * level - offset`` best fits ``x``, with levels from 0 to ``top``.
 
     Each step rounds to a slightly different grid, and fits a line to those levels by weighted least squares.
     """
@@ -127,7 +129,7 @@ def _fit_line(
 
 
 def _fit_scale(x: Array, half: int) -> Array:
-    """The scale with which ``scale * level`` is nearest to ``x``, for levels from ``-half`` to ``half - 1``."""
+    """Find the scale for which ``scale * level`` best fits ``x``, with levels from ``-half`` to ``half - 1``."""
     extreme, weight = _extreme(x), x * x
     cubes = weight * x
 
@@ -184,23 +186,24 @@ def _of(unit: Array, multiples: Array) -> Array:
 
 
 def _levels(x: Array, scale: Array, low: int, high: int) -> Array:
-    """Each weight's level, counted from ``low``, with one block in each row."""
+    """Return each weight's quantisation level relative to ``low``, with one block per row."""
     return (_nearest(_ratio(x, scale), low, high) - low).astype(np.uint8).T.reshape(-1, _BLOCK)
 
 
 def _pack(values: Array, bits: int, apart: int) -> Array:
-    """Pack the lowest ``bits`` of ``values`` into bytes. Those that share a byte lie ``apart`` from each other in their row."""
+    """Pack the lowest ``bits`` bits of ``values`` into bytes. Values that share a byte are ``apart`` positions apart."""
     fields = (values & (1 << bits) - 1).reshape(len(values), -1, 8 // bits, apart)
     shifts: Array = np.arange(0, 8, bits, dtype=np.uint8)[:, None]
     return np.bitwise_or.reduce(fields << shifts, axis=2).reshape(len(values), -1)
 
 
 def _groups(values: Array, size: int) -> Array:
-    return np.ascontiguousarray(values.reshape(-1, size).T)  # numpy then adds its rows one by one, in order
+    # With this layout, numpy sums the rows sequentially, in a fixed order.
+    return np.ascontiguousarray(values.reshape(-1, size).T)
 
 
 def _extreme(x: Array) -> Array:
-    """The first value of the largest magnitude in each column."""
+    """Return the value with the largest magnitude in each column, taking the first in a tie."""
     return np.take_along_axis(x, np.abs(x).argmax(0)[None], 0)[0]
 
 

@@ -1,8 +1,9 @@
-"""The GGUF that a checkpoint becomes: its metadata, its tensors, and where the rows of each come from.
+"""Plans a checkpoint's conversion to GGUF: the metadata, the tensors, and the source of each tensor.
 
-Only small files and headers are read, so a model is refused before its weights are downloaded. Names, keys and the order of rows
-are those of llama.cpp's ``convert_hf_to_gguf.py``. Invariant: the result depends only on the checkpoint's files and the mixture,
-because it determines the model's digest. Errors: ModelRefused naming the architecture, key or tensor.
+Only small files and headers are read, so an unsupported model is rejected before its weights are downloaded. Names,
+keys and row order match llama.cpp's ``convert_hf_to_gguf.py``. The result must depend only on the checkpoint's files
+and the quantisation, because it determines the model's digest. Raises ModelRefused naming the architecture, key or
+tensor.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ ARCHITECTURES: Final[Mapping[str, str]] = {
     "qwen3": "qwen3",
     "qwen3_moe": "qwen3moe",
 }
-"""``model_type`` in ``config.json`` -> llama.cpp's architecture."""
+"""Maps ``model_type`` in ``config.json`` to llama.cpp's architecture name."""
 
 _ASSUMED: Final[Mapping[str, Any]] = {
     "hidden_act": "silu",
@@ -47,17 +48,17 @@ _ASSUMED: Final[Mapping[str, Any]] = {
 
 _MIXTRAL: Final = {"block_sparse_moe": "mlp", "w1": "gate_proj", "w2": "down_proj", "w3": "up_proj"}
 _YARN: Final = {"attention_factor": "yarn_attn_factor", "beta_fast": "yarn_beta_fast", "beta_slow": "yarn_beta_slow"}
-_MOST: Final = 1 << 24  # of any count in a config
+_MOST: Final = 1 << 24  # This is the upper limit for any integer in a config.
 
 Shape = tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class SourcePart:
-    """A tensor of the checkpoint, which becomes the bytes of ``tensor`` from ``offset`` on. Only experts share a tensor.
+    """A checkpoint tensor that is written into the GGUF ``tensor`` at byte ``offset``.
 
-    ``head_rows`` is the size of a head whose rows are interleaved, else 0: llama.cpp rotates neighbours where transformers
-    rotates halves. ``added`` goes on every value.
+    Only MoE experts share a GGUF tensor. ``head_rows`` is the head size if rows must be interleaved, or else 0:
+    llama.cpp's RoPE rotates adjacent pairs, while transformers rotates halves. ``added`` is added to every value.
     """
 
     source: TensorInfo
@@ -84,8 +85,11 @@ class Conversion:
 def plan_conversion(
     folder: Path, read_headers: Callable[[], Iterable[TensorInfo]], mixture: str, scratch: Path
 ) -> Conversion:
-    """The conversion of a checkpoint whose small files are in ``folder``. Its headers are read once those are accepted.
-    ``scratch`` gets the one tensor that is computed from the config."""
+    """Plan the conversion of a checkpoint whose config and tokenizer are in ``folder``.
+
+    The tensor headers are read only after those files are accepted. The RoPE factors, which are computed from the
+    config, are written to ``scratch``.
+    """
     given = read_json(folder / "config.json")
     config = _Config(language_config(given))
     keys = _sampling_keys(folder) | vocabulary_keys(folder, config.given, config.count("vocab_size"))
@@ -126,7 +130,7 @@ def plan_weights(
 
 
 def gguf_of(keys: Keys, tensors: Iterable[GgufTensor]) -> Gguf:
-    """The headers of a GGUF that is yet to be made."""
+    """Build the in-memory header of a GGUF whose data has not been written yet."""
     metadata, types = ({key: entry[at] for key, entry in keys.items()} for at in (1, 0))
     return Gguf(metadata, types, tuple(tensors), 0)
 
@@ -138,7 +142,7 @@ def size_of(weights: int, kind: str) -> int:
 
 
 class _Config:
-    """A ``config.json`` whose model llama.cpp computes as transformers does."""
+    """A ``config.json``, validated so that llama.cpp computes the same results as transformers."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         refuse_unsafe(given)
@@ -162,7 +166,8 @@ class _Config:
         if kind in ("mixtral", "qwen3_moe"):
             self.experts = self.count("num_local_experts" if "num_local_experts" in given else "num_experts")
         self.feed = self.count("moe_intermediate_size" if kind == "qwen3_moe" else "intermediate_size")
-        rope = given.get("rope_parameters") or given.get("rope_scaling")  # the former since transformers 5
+        # transformers 5 renamed rope_scaling to rope_parameters.
+        rope = given.get("rope_parameters") or given.get("rope_scaling")
         self.rope = {"rope_theta": given.get("rope_theta"), **(rope if isinstance(rope, dict) else {})}
         self.rope_type = self.rope.get("rope_type") or self.rope.get("type") or "default"
         if self.rope_type not in ("default", "linear", "yarn", *(("llama3",) if self.architecture == "llama" else ())):
@@ -174,7 +179,7 @@ class _Config:
 
 
 def count_in(given: Mapping[str, Any], key: str, default: int | None = None) -> int:
-    """A positive whole number of a config."""
+    """Read a positive integer from a config."""
     value = default if given.get(key) is None else given[key]
     if type(value) is not int or not 0 < value <= _MOST:
         raise ModelRefused(f"config.json: {key} is {value!r}, and must be a count")
@@ -182,7 +187,7 @@ def count_in(given: Mapping[str, Any], key: str, default: int | None = None) -> 
 
 
 def number_in(given: Mapping[str, Any], key: str, default: float | None = None) -> float:
-    """A positive number, as the float32 that a GGUF would hold."""
+    """Read a positive number from a config, rounded to float32 as in a GGUF."""
     value = default if given.get(key) is None else given[key]
     if not isinstance(value, int | float) or not 1e-30 < value < 1e30:
         raise ModelRefused(f"config.json: {key} is {value!r}, and must be a positive number")
@@ -193,7 +198,7 @@ def number_in(given: Mapping[str, Any], key: str, default: float | None = None) 
 
 
 def _expected(config: _Config, *, tied: bool) -> Iterator[tuple[str, list[str], Shape]]:
-    """Each tensor of the GGUF, the checkpoint's tensors that it consists of, and their shape. Biases may be absent."""
+    """Yield each GGUF tensor's name, its source tensors in the checkpoint, and their shape. Biases may be absent."""
     width, feed, table = config.width, config.feed, (config.count("vocab_size"), config.width)
     queries, keys = config.heads * config.head, config.kv_heads * config.head
     attention = {"q": (queries, width), "k": (keys, width), "v": (keys, width), "output": (width, queries)}
@@ -218,9 +223,9 @@ def _expected(config: _Config, *, tied: bool) -> Iterator[tuple[str, list[str], 
 
 
 def _as_usual(tensor: TensorInfo) -> Iterator[TensorInfo]:
-    """Yield a checkpoint's tensor under its standard name.
+    """Yield a checkpoint tensor under its standard name.
 
-    All experts in one tensor, as transformers 5 can save them, come one by one.
+    A fused tensor of all experts, as transformers 5 can save, is split into the individual experts' tensors.
     """
     name = ".".join(_MIXTRAL.get(word, word) for word in tensor.name.split("."))
     stem, _, fused = name.removesuffix(".weight").rpartition(".")
@@ -236,7 +241,7 @@ def _as_usual(tensor: TensorInfo) -> Iterator[TensorInfo]:
 
 
 def take_tensor(sources: dict[str, TensorInfo], name: str, shape: Shape) -> TensorInfo:
-    """Remove a tensor of floats from ``sources``. It must have that shape."""
+    """Remove and return a float tensor from ``sources``, checking that it has the given shape."""
     tensor = sources.pop(name, None)
     if tensor is None:
         raise ModelRefused(f"tensor {name!r} is in no file of the checkpoint")
@@ -266,7 +271,7 @@ def _rope_factors(config: _Config) -> list[float]:
 
 
 def general_keys(architecture: str, mixture: str) -> Keys:
-    """The keys that every GGUF has."""
+    """Return the metadata keys that every GGUF has."""
     return {
         "general.architecture": ("STRING", architecture),
         "general.quantization_version": ("UINT32", gguf.GGML_QUANT_VERSION),

@@ -83,7 +83,7 @@ class _Plan:
         self.keys |= {f"{self.architecture}.{key}": (kinds[type(value)], value) for key, value in values.items()}
 
     def add(self, name: str, source: str, shape: Shape, *, skipped: int = 0, added: float = 0.0) -> None:
-        """Make tensor ``name`` of ``source``, without its first ``skipped`` rows, and with ``added`` on every value."""
+        """Add tensor ``name`` from ``source``, dropping the first ``skipped`` rows and adding ``added`` to every value."""
         tensor = take_tensor(self.sources, source, (shape[0] + skipped, *shape[1:]))
         tensor = replace(tensor, shape=shape, start=tensor.start + tensor.size_bytes // tensor.shape[0] * skipped)
         large = name == "token_embd.weight" or name.startswith("blk.")
@@ -102,7 +102,7 @@ class _Plan:
             self.add(f"{name}.bias", f"{source}.bias", shape[:1])
 
     def blocks(self, prefix: str, modules: Mapping[str, tuple[Any, ...]], *, biased: bool = True) -> None:
-        """Add the same modules to every layer: llama.cpp's name -> the checkpoint's name and the shape."""
+        """Add the same modules to every layer. ``modules`` maps llama.cpp's names to the checkpoint's names and shapes."""
         for layer in range(self.layers):
             for name, (source, *shape) in modules.items():
                 self.module(f"blk.{layer}.{name}", f"{prefix}.{layer}.{source}", *shape, biased=biased)
@@ -152,9 +152,10 @@ _DISTILBERT_LAYER: Final = (
 
 
 def _like_bert(plan: _Plan, prefix: str, layer: str, skipped: int = 0) -> None:
-    """Plan an encoder that is built like BERT.
+    """Plan a BERT-style encoder.
 
-    ``layer`` names the modules of one layer. ``skipped``: the first rows of the table of positions, which no token gets.
+    ``layer`` lists the module names of one layer. ``skipped`` is the number of unused rows at the start of the position
+    embeddings.
     """
     plan.assume(hidden_act=_GELU, position_embedding_type=("absolute",), is_decoder=(False,))
     width, feed = plan.count("hidden_size"), plan.count("intermediate_size")
@@ -192,7 +193,7 @@ def _roberta(plan: _Plan) -> None:
 
 
 def _mpnet(plan: _Plan) -> None:
-    """Plan MPNet: BERT with a bias on attention by distance, which the engine adds (`llama_engine/graph/relative_bias.py`)."""
+    """Plan MPNet: BERT plus a relative position bias, which `llama_engine/graph/relative_bias.py` adds."""
     plan.assume(relative_attention_num_buckets=(32,))
     _like_bert(plan, "encoder.layer", _MPNET_LAYER, skipped=2)
     plan.module("attn_rel_b", "encoder.relative_attention_bias", 32, plan.count("num_attention_heads"))
@@ -232,7 +233,7 @@ def _nomic_bert(plan: _Plan) -> None:
 def _alternating_attention(plan: _Plan, period: int, full_at: int, thetas: Mapping[str, tuple[str, float]]) -> None:
     """Add the GGUF keys for a model that alternates sliding-window layers with full-attention layers.
 
-    ``thetas``: the older key and the default of each kind's base.
+    ``thetas`` gives the legacy config key and the default RoPE base for each layer type.
     """
     kinds = ["full_attention" if at % period == full_at else "sliding_attention" for at in range(plan.layers)]
     plan.assume(layer_types=(kinds,), rope_scaling=())
@@ -274,7 +275,7 @@ def _modern_bert(plan: _Plan) -> None:
         "ffn_down": ("mlp.Wo", width, feed),
     }
     plan.blocks("layers", modules, biased=False)
-    for layer in range(1, plan.layers):  # the first has none
+    for layer in range(1, plan.layers):  # The first layer has no attention norm.
         plan.module(f"blk.{layer}.attn_norm", f"layers.{layer}.attn_norm", width, biased=False)
     plan.classify("head.dense", plan.config.get("classifier_activation") or "gelu", "classifier", norm="head.norm")
 
@@ -286,7 +287,7 @@ def _embedding_gemma(plan: _Plan) -> None:
     head, kv_heads = plan.count("head_dim", 256), plan.count("num_key_value_heads")
     queries, keys = plan.count("num_attention_heads") * head, kv_heads * head
     plan.assume(query_pre_attn_scalar=(head,), hidden_activation=_GELU, attn_logit_softcapping=())
-    if plan.mixture == "F16":  # its activations exceed the range of that type
+    if plan.mixture == "F16":  # This model's activations overflow F16.
         plan.mixture = "BF16"
     plan.set({"attention.head_count_kv": kv_heads, "attention.key_length": head, "attention.value_length": head})
     plan.set({"attention.layer_norm_rms_epsilon": number_in(plan.config, "rms_norm_eps", 1e-6)})
@@ -313,14 +314,14 @@ def _embedding_gemma(plan: _Plan) -> None:
         "attn_q_norm": ("self_attn.q_norm", head),
         "attn_k_norm": ("self_attn.k_norm", head),
     }
-    plan.add("output_norm.weight", "norm.weight", (width,), added=1.0)  # Gemma's norms multiply by 1 + weight
+    plan.add("output_norm.weight", "norm.weight", (width,), added=1.0)  # Gemma's norms multiply by 1 + weight.
     for layer in range(plan.layers):
         for name, (source, size) in norms.items():
             plan.add(f"blk.{layer}.{name}.weight", f"layers.{layer}.{source}.weight", (size,), added=1.0)
 
 
 def _decoder(plan: _Plan) -> None:
-    """Plan a language model without its head, converted like one that chats."""
+    """Plan a decoder-based embedding model, which is converted like a chat model without its output head."""
     plan.assume(is_causal=(True,), use_bidirectional_attention=(False,))
     tensors = [replace(each, name=f"model.{name}") for name, each in plan.sources.items() if "lm_head" not in name]
     config = plan.config | {"tie_word_embeddings": True}
@@ -345,23 +346,23 @@ FAMILIES: Final[Mapping[str, Callable[[_Plan], None]]] = {
     "gemma3_text": _embedding_gemma,
     **dict.fromkeys(("qwen2", "qwen3", "llama", "mistral"), _decoder),
 }
-"""``model_type`` in ``config.json`` -> its conversion."""
+"""Maps ``model_type`` in ``config.json`` to the function that plans its conversion."""
 
 
-# --- the whole --------------------------------------------------------------------------------------------------------
+# --- entry points ---
 
 
 def is_embedder_checkpoint(origin: Path | HubRepository) -> bool:
     """True for an encoder, a classifier, or any checkpoint that sentence-transformers has saved."""
     files = CheckpointFiles(origin)
     config = files.json("config.json")
-    if not config or SECTION in config:  # the latter is a folder of meshd's own store
+    if not config or SECTION in config:  # A config with a GGUF section belongs to a model in meshd's own store.
         return False
     return str(config.get("model_type")) in _ENCODERS or is_classifier(config) or bool(files.modules())
 
 
 def plan_embedder(files: CheckpointFiles, mixture: str, scratch: Path) -> Conversion:
-    """The conversion of a checkpoint for which `is_embedder_checkpoint` holds."""
+    """Plan the GGUF conversion of a checkpoint that `is_embedder_checkpoint` accepts."""
     config = files.json("config.json")
     kind = str(config.get("model_type"))
     if kind not in FAMILIES:
@@ -369,7 +370,7 @@ def plan_embedder(files: CheckpointFiles, mixture: str, scratch: Path) -> Conver
             f"meshd cannot convert an embedding model of type {kind[:40]!r} (only {', '.join(FAMILIES)}): "
             "pull a GGUF of it, if llama.cpp runs it"
         )
-    if kind != "nomic_bert":  # it names code of its own, which llama.cpp replaces
+    if kind != "nomic_bert":  # nomic_bert asks for remote code, but llama.cpp implements it natively.
         refuse_unsafe(config)
     plan = _Plan(config, files.tensors(), mixture, scratch)
     FAMILIES[kind](plan)
@@ -380,7 +381,8 @@ def plan_embedder(files: CheckpointFiles, mixture: str, scratch: Path) -> Conver
     for module in head:
         plan.sources = {tensor.name: tensor for tensor in files.tensors(module.folder)}
         plan.module(module.name, module.source, *module.shape)
-    plan.set({"pooling_type": POOLING_TYPES.get(spec.pooling_modes[0], POOLING_TYPES["mean"])})  # it marks an embedder
+    # This key marks the GGUF as an embedding model.
+    plan.set({"pooling_type": POOLING_TYPES.get(spec.pooling_modes[0], POOLING_TYPES["mean"])})
     model = gguf_of(plan.keys | general_keys(plan.architecture, plan.mixture), plan.made)
     checked = embedder_untrusted(msgspec.to_builtins(spec))
     return Conversion(model, tuple(plan.parts), checked, json.loads(tokenizer.to_str()))

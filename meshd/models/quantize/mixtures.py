@@ -1,7 +1,8 @@
-"""Which type each tensor gets in a mixture such as Q4_K_M, as ``llama-quantize`` decides it without an importance matrix. Pure.
+"""Chooses each tensor's type in a quantisation scheme (a *mixture*) such as Q4_K_M.
 
-A mixture has one usual type, and spends more bits where errors cost most: on the head, on the values of attention, and on the
-last matrix of some layers. Source: llama.cpp ``src/llama-quant.cpp``.
+The choices match ``llama-quantize`` without an importance matrix (llama.cpp's ``src/llama-quant.cpp``). A scheme has
+one default type, and uses more bits where errors cost most: the output head, the attention values, and the down
+projection of some layers.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ MIXTURES: Final[Mapping[str, str]] = {
     **dict.fromkeys(("Q5_K_S", "Q5_K_M"), "Q5_K"),
     **{kind: kind for kind in ("Q6_K", "Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0", "F16", "BF16")},
 }
-"""The mixtures that meshd makes, and the usual type of each."""
+"""The quantisation schemes that meshd can produce, and the default tensor type of each."""
 
 _ALIASES: Final = {"Q3_K": "Q3_K_M", "Q4_K": "Q4_K_M", "Q5_K": "Q5_K_M", "FP16": "F16"}
 _NARROW: Final = {"Q2_K": "Q4_0", "Q3_K": "Q4_0", "Q4_K": "Q5_0", "Q5_K": "Q5_1", "Q6_K": "Q8_0"}
@@ -28,9 +29,9 @@ _NARROW: Final = {"Q2_K": "Q4_0", "Q3_K": "Q4_0", "Q4_K": "Q5_0", "Q5_K": "Q5_1"
 
 @dataclass(frozen=True, slots=True)
 class Build:
-    """The facts of a model on which its tensors' types depend.
+    """The model properties that determine its tensors' quantisation types.
 
-    ``group`` is the number of heads that share their keys and values.
+    ``group`` is the number of query heads per KV head.
     """
 
     architecture: str
@@ -41,7 +42,7 @@ class Build:
 
 
 def mixture_named(text: str) -> str:
-    """The mixture that a user means. Raises UsageError with those that there are."""
+    """Normalise a quantisation name. Raises UsageError, listing the valid names, if it is unknown."""
     name = _ALIASES.get(text.strip().upper(), text.strip().upper())
     if name not in MIXTURES:
         raise UsageError(f"meshd cannot quantise to {text[:40]!r}: take one of {', '.join(MIXTURES)}")
@@ -49,9 +50,9 @@ def mixture_named(text: str) -> str:
 
 
 def tensor_type(mixture: str, build: Build, name: str, shape: tuple[int, ...]) -> str:
-    """The type of the GGUF's tensor ``name``."""
+    """Return the quantisation type for the GGUF tensor ``name``."""
     usual = MIXTURES[mixture]
-    if len(shape) == 1 or "ffn_gate_inp" in name:  # norms, biases, and the router of experts
+    if len(shape) == 1 or "ffn_gate_inp" in name:  # Norms, biases and the MoE router are not quantised.
         return "F32"
     if usual in ("F16", "BF16"):
         return usual
@@ -69,12 +70,13 @@ def tensor_type(mixture: str, build: Build, name: str, shape: tuple[int, ...]) -
 
 
 def _in_layer(build: Build, layer: int, role: str) -> Mapping[str, str]:
-    """``mixture -> type`` for the mixtures that give this matrix more bits than usual."""
+    """Return this matrix's type in each quantisation scheme that gives it more bits than the default."""
     eighth = build.layers // 8
     favoured = layer < eighth or layer >= 7 * build.layers // 8 or (layer - eighth) % 3 == 2
     medium = dict.fromkeys(("Q4_K_M", "Q5_K_M"), "Q6_K") if favoured else {}
     match role:
-        case "attn_k" | "attn_v" if build.experts == 8:  # Mixtral: attention is a small part of it
+        case "attn_k" | "attn_v" if build.experts == 8:
+            # In Mixtral, attention is a small fraction of the weights, so more bits cost little.
             return dict.fromkeys(MIXTURES, "Q8_0")
         case "attn_output" if build.experts == 8:
             return dict.fromkeys(("Q2_K", "Q3_K_S", "Q3_K_M", "Q4_K_S", "Q4_K_M"), "Q5_K")

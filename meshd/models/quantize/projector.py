@@ -1,7 +1,7 @@
-"""Makes the projector of a checkpoint that sees pictures, and tells its language model apart. Only for SmolVLM and Idefics3.
+"""Splits a SmolVLM or Idefics3 checkpoint into its vision projector and its language model.
 
-Names, types and keys are those of llama.cpp's ``convert_hf_to_gguf.py --mmproj --outtype f16``. The result depends only on the
-checkpoint, so every device that makes it gets the same hash. Errors: ModelRefused, LocalError, OSError.
+Names, types and keys match llama.cpp's ``convert_hf_to_gguf.py --mmproj --outtype f16``. The projector depends only on
+the checkpoint, so every device produces the same hash. Raises ModelRefused, LocalError or OSError.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ _PREPROCESSOR: Final = "preprocessor_config.json"
 
 
 def has_projector(config: Mapping[str, Any]) -> bool:
-    """Whether `convert_projector` makes one of this checkpoint."""
+    """Return whether `convert_projector` can build a vision projector from this checkpoint."""
     return config.get("model_type") in _SEEING
 
 
 def language_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The config of a checkpoint's language model."""
+    """Return the config of a checkpoint's language model."""
     if not has_projector(config) or not isinstance(config.get("text_config"), dict):
         return config
     return {"model_type": "llama", "num_attention_heads": 32, "num_hidden_layers": 32, **config["text_config"]}
 
 
 def language_tensors(config: Mapping[str, Any], tensors: Iterable[TensorInfo]) -> Iterator[TensorInfo]:
-    """Yield a checkpoint's tensors without those for pictures, under the names of a text-only model."""
+    """Yield a checkpoint's tensors except the vision tensors, renamed as in a text-only model."""
     seeing = has_projector(config)
     for tensor in tensors:
         if not (seeing and tensor.name.startswith(_OF_VISION)):

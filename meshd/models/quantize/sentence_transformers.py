@@ -1,7 +1,7 @@
-"""Reads what sentence-transformers puts around a checkpoint: pooling, dense layers, normalisation, length and tokenizer.
+"""Reads sentence-transformers settings: pooling, dense layers, normalisation, length and tokenizer.
 
-A folder lists its modules in ``modules.json``. An encoder without that file pools by the mean, and a classifier with one label
-is a cross-encoder, as in that library. What meshd would not compute is refused by name. Errors: ModelRefused.
+A folder lists its modules in ``modules.json``. As in sentence-transformers, an encoder without that file uses mean
+pooling, and a classifier with one label is a cross-encoder. An unsupported feature raises ModelRefused, which names it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from meshd.models.tokenizer.tokenizer_json import TOKENIZER_FILE
 
 _MODULES_FILE: Final = "modules.json"
 _FOLDER: Final = re.compile(r"\w[\w.-]*", re.ASCII)
-_POOLING: Final[Mapping[str, PoolingMode]] = {  # older versions' flags too, in the order in which they join the results
+# The keys include the flags of older versions, in the order in which those concatenate the results.
+_POOLING: Final[Mapping[str, PoolingMode]] = {
     **dict.fromkeys(("cls", "cls_token"), "cls"),
     **dict.fromkeys(("max", "max_tokens"), "max"),
     **dict.fromkeys(("mean", "mean_tokens"), "mean"),
@@ -55,23 +56,23 @@ _ACTIVATIONS: Final[Mapping[str, HeadStep]] = {
 
 @dataclass(frozen=True, slots=True)
 class CheckpointFiles:
-    """The files of a folder or a repository, by their names inside it."""
+    """Gives access by name to the files of a local folder or a Hub repository."""
 
     origin: Path | HubRepository
 
     def path(self, name: str) -> Path | None:
-        """A small file on this disk; None if there is none of that name."""
+        """Return the local path of a small file, downloading it if needed, or None if it does not exist."""
         if isinstance(self.origin, Path):
             return self.origin / name if (self.origin / name).is_file() else None
         remote = self.origin.describe(name)
         return self.origin.fetch([remote], None)[0] if remote is not None else None
 
     def json(self, name: str) -> Json:
-        """Read a file's JSON object; an absent file is an empty one."""
+        """Read a JSON object from a file, or return an empty dict if the file does not exist."""
         return read_json(path) if (path := self.path(name)) else {}
 
     def tensors(self, module: str = "") -> list[TensorInfo]:
-        """The checkpoint's tensors, or those of a module, whose files are then named with its folder."""
+        """Return the tensors of the checkpoint, or of the subfolder ``module``, whose file names then include that folder."""
         origin, file = self.origin, f"{module}/{SINGLE_FILE}"
         if not isinstance(origin, Path):
             return list(read_file_header(origin, origin.require(file))) if module else read_headers(origin)
@@ -83,7 +84,7 @@ class CheckpointFiles:
         return [TensorInfo(t.name, file, t.dtype, t.shape, t.start, t.end) for t in read_header(origin / file)]
 
     def modules(self) -> list[tuple[str, str]]:
-        """The class and the folder of each module that ``modules.json`` lists."""
+        """Return the class and folder of each module in ``modules.json``."""
         if (path := self.path(_MODULES_FILE)) is None:
             return []
         try:
@@ -107,12 +108,12 @@ class HeadModule:
 
 
 def is_classifier(config: Mapping[str, Any]) -> bool:
-    """True for a checkpoint that ends in a classifier of whole texts."""
+    """Return whether a checkpoint is a sequence classifier."""
     return "ForSequenceClassification" in str(config.get("architectures"))
 
 
 def read_tokenizer(files: CheckpointFiles) -> Any:
-    """The checkpoint's tokenizer, without the truncation and padding that it was saved with."""
+    """Load the checkpoint's tokenizer, with its saved truncation and padding disabled."""
     settings = files.json("tokenizer_config.json")
     if settings.get("truncation_side", "right") != "right":
         raise ModelRefused("tokenizer_config.json cuts long texts on the left, which meshd does not do")
@@ -126,7 +127,7 @@ def read_tokenizer(files: CheckpointFiles) -> Any:
         else:
             options = {"lowercase": settings.get("do_lower_case", True), "strip_accents": settings.get("strip_accents")}
             tokenizer = Tokenizer.from_str(BertWordPieceTokenizer(str(words), **options).to_str())
-    except Exception as error:  # the library raises bare Exception for anything it cannot read
+    except Exception as error:  # `tokenizers` raises a bare Exception for anything it cannot read.
         raise ModelRefused(f"{TOKENIZER_FILE if whole else 'vocab.txt'} cannot be used: {error}") from error
     tokenizer.no_truncation()
     tokenizer.no_padding()
@@ -144,9 +145,9 @@ def _shortened(context: int, length: object) -> int:
 def read_pipeline(
     files: CheckpointFiles, layers: EmbedderSpec, tokenizer: Any
 ) -> tuple[EmbedderSpec, list[HeadModule]]:
-    """Return an embedder's whole spec and the modules of its head.
+    """Return an embedding model's complete spec, and the weights that its head modules add.
 
-    ``layers`` is what the checkpoint alone says. Also returns the weights that the modules add.
+    ``layers`` is the spec derived from the transformer checkpoint alone.
     """
     own, general = files.json("sentence_bert_config.json"), files.json("config_sentence_transformers.json")
     length = own.get("max_seq_length") or files.json("tokenizer_config.json").get("model_max_length")
@@ -172,9 +173,9 @@ def read_pipeline(
 def _with_modules(
     spec: EmbedderSpec, files: CheckpointFiles, modules: Sequence[tuple[str, str]]
 ) -> tuple[EmbedderSpec, list[HeadModule]]:
-    """Add the modules behind the transformer: its pooling, and then the steps of the head."""
+    """Add the modules that follow the transformer: the pooling, and then the steps of the head."""
     (first, folder), *rest = modules
-    if first != "Pooling":  # as in ColBERT, which has a vector for each token
+    if first != "Pooling":  # Models without pooling, such as ColBERT, produce one vector per token.
         raise _not_computed(first)
     modes = _pooling_modes(files, folder, spec)
     width, head, weights = spec.dimensions * len(modes), list[tuple[str, HeadStep]](), list[HeadModule]()
@@ -243,7 +244,7 @@ def _activation(config: Json, folder: str) -> HeadStep:
 def _has_sigmoid(config: Json, general: Json) -> bool:
     """Return whether a cross-encoder's score passes through a sigmoid.
 
-    Versions of the library have saved a cross-encoder's activation in three places.
+    Different sentence-transformers versions save this setting in three different places.
     """
     section = config.get("sentence_transformers")
     said = general.get("activation_fn") or (section.get("activation_fn") if isinstance(section, dict) else None)

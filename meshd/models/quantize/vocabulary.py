@@ -1,7 +1,7 @@
-"""A checkpoint's tokenizer as the keys of a GGUF, the reverse of `gguf/tokenizer.py`.
+"""Converts a checkpoint's tokenizer to GGUF metadata, the reverse of `gguf/tokenizer.py`.
 
-A GGUF only names its pre-tokenizer. The name is found by trying each on sample texts, and the tokenizer that is rebuilt from the
-keys must then give the checkpoint's own ids. Errors: ModelRefused.
+A GGUF identifies its pre-tokenizer only by name, which is found by trying each known one on sample texts. The tokenizer
+rebuilt from the metadata must then produce the original ids. Errors are raised as ModelRefused.
 """
 
 from __future__ import annotations
@@ -30,13 +30,14 @@ _SAMPLES: Final = (
     'def f(x):\r\n\tif x  >= 10:\n        return {"a/b": [x]}  # done...\n/usr/bin/\n/ \n \n',
     "Grüße aus Köln, ça va? Привет, мир! 你好世界。こんにちは 한국어 नमस्ते दुनिया ภาษาไทย مرحبا 🦙🚀",
 )
-_LOOKS_SPECIAL: Final = re.compile(r"<[|\uff5c].*[|\uff5c]>|<unused.*>|<pad>|<mask>")  # some makers do not mark them
+# Some publishers do not mark these tokens as special.
+_LOOKS_SPECIAL: Final = re.compile(r"<[|\uff5c].*[|\uff5c]>|<unused.*>|<pad>|<mask>")
 _BYTE: Final = re.compile(r"<0x[0-9A-F]{2}>")
-_SPACE: Final = "\u2581"  # how SentencePiece writes a space
+_SPACE: Final = "\u2581"  # SentencePiece represents a space with this character.
 
 
 def vocabulary_keys(folder: Path, config: Mapping[str, Any], size: int) -> Keys:
-    """The keys ``tokenizer.*`` for the checkpoint in ``folder``, whose embedding has ``size`` rows."""
+    """Return the ``tokenizer.*`` GGUF keys for the checkpoint in ``folder``, whose embedding has ``size`` rows."""
     if (fault := tokenizer_fault(folder)) is not None:
         raise ModelRefused(f"a GGUF needs the checkpoint's tokenizer, which cannot be read ({fault})")
     own = Tokenizer.from_str(tokenizer_json(folder))
@@ -58,7 +59,7 @@ def vocabulary_keys(folder: Path, config: Mapping[str, Any], size: int) -> Keys:
 
 
 def _tokens(pipeline: Json, settings: Json, size: int) -> tuple[list[str], list[int]]:
-    """Text and type for each row of the embedding. Rows without a token are padding."""
+    """Return the token text and type for each embedding row. Rows without a token are padding."""
     model = pipeline["model"]
     found = {
         index: (text, TokenType.BYTE if model["byte_fallback"] and _BYTE.fullmatch(text) else TokenType.NORMAL)
@@ -66,7 +67,7 @@ def _tokens(pipeline: Json, settings: Json, size: int) -> tuple[list[str], list[
     }
     if max(found, default=0) >= size:
         raise ModelRefused(f"the tokenizer has {max(found) + 1} tokens, and the model only {size}")
-    listed = settings.get("added_tokens_decoder")  # transformers adds these to those of tokenizer.json
+    listed = settings.get("added_tokens_decoder")  # transformers adds these tokens to those in tokenizer.json.
     added = {
         int(index): token
         for index, token in (listed.items() if isinstance(listed, dict) else ())
@@ -128,7 +129,8 @@ def _special_tokens(folder: Path, config: Mapping[str, Any], settings: Json, own
     bos = ends.bos if named("bos") is None else named("bos")
     stops = sorted(ends.eos, key=lambda token: (token != named("eos"), token))
     found = {"bos": bos, "unknown": named("unk"), "padding": named("pad")}
-    found |= zip(("eos", "eot", "eom"), stops, strict=False)  # llama.cpp knows further ones by their text
+    # llama.cpp recognises any further stop tokens by their text.
+    found |= zip(("eos", "eot", "eom"), stops, strict=False)
     adds_bos = settings.get("add_bos_token")
     if not isinstance(adds_bos, bool):
         adds_bos = own.encode("").ids[:1] == [bos]
@@ -151,7 +153,7 @@ def _templates(folder: Path, settings: Json) -> Keys:
 
 
 def _check(own: Any, keys: Keys, added: Sequence[str]) -> None:
-    """Refuse keys from which llama.cpp would get other ids than the checkpoint's tokenizer gives."""
+    """Raise ModelRefused if llama.cpp would tokenise differently with ``keys`` than the checkpoint's tokenizer does."""
     files = tokenizer_files({key: value for key, (_, value) in keys.items()}, as_library=True)
     rebuilt = Tokenizer.from_str(json.dumps(files and files[0]))
     for text in (*_SAMPLES, *added):

@@ -1,7 +1,7 @@
-"""Streams a checkpoint's weights through the quantiser, from a folder or from the hub.
+"""Streams a checkpoint's weights from a folder or the Hub through the quantiser.
 
-A few megabytes of rows are in memory at a time, and the checkpoint is never stored. The result goes straight into the files of
-the store, with a note of how far it has come, so an interrupted pull continues. Errors: ModelRefused, LocalError, OSError.
+Only a few megabytes are in memory at a time, and the checkpoint is never stored. The output goes directly into the
+store's files, and progress is saved so that an interrupted pull can resume. Raises ModelRefused, LocalError or OSError.
 """
 
 from __future__ import annotations
@@ -45,12 +45,13 @@ from meshd.vocabulary import LayerRange
 _CHUNK_WEIGHTS: Final = 1 << 19
 _EXCERPTS: Final = "excerpts.json.notes"
 _MOST_THREADS: Final = 8
-_NOTE_EVERY_BYTES: Final = 64 << 20  # of the checkpoint: what a killed process or a power cut loses at most
+# Progress is saved after this many checkpoint bytes, which limits what a crash or power cut can lose.
+_NOTE_EVERY_BYTES: Final = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class _Rows:
-    """Quantised rows of ``part``, which begin at ``offset`` in its tensor and were made of ``read_bytes``."""
+    """Quantised rows of ``part`` that start at ``offset`` in its tensor. ``read_bytes`` is their original size."""
 
     part: SourcePart
     offset: int
@@ -86,7 +87,7 @@ class Quantizer:
         self._key = hashlib.sha256(f"{version} {mixture}".encode()).hexdigest()[:16]
 
     def _with_shared(self, scratch: Path) -> Iterator[GgufTensor]:
-        """The GGUF's tensors. The small ones that go into the stored config are made at once, as files in ``scratch``."""
+        """Yield the GGUF's tensors. The small ones kept in the config are converted immediately, into ``scratch``."""
         shared = {part.tensor.name: part for part in self._conversion.parts if is_shared(part.tensor)}
         for tensor in self._conversion.model.tensors:
             if (part := shared.get(tensor.name)) is None:
@@ -105,16 +106,16 @@ class Quantizer:
         return sum(tensor.size_bytes for tensor in self.model.tensors)
 
     def lacking_bytes(self, partial: Path) -> int:
-        """The disk space that `write` still needs."""
+        """Return the disk space that `write` still needs."""
         return self.size_bytes - sum(file.stat().st_size for file in (partial / self._key).glob("*.safetensors"))
 
     def pieces(self, names: Collection[str]) -> Iterator[tuple[str, bytes]]:
-        """The bytes of the GGUF's tensors ``names``, each from its beginning to its end."""
+        """Yield the quantised bytes of the named tensors as ``(name, chunk)``, each tensor in order."""
         parts = [part for part in self._parts if part.tensor.name in names]
         return ((rows.part.tensor.name, rows.data) for rows in self._quantised(parts))
 
     def complete(self, shard: IncomingShard, layers: LayerRange, tell: Progress) -> None:
-        """Make the tensors of ``layers`` that ``shard`` lacks. It checks them against the room's hashes."""
+        """Quantise the tensors of ``layers`` that ``shard`` lacks. The shard verifies them against the manifest."""
         shard.require_space(layers)
         wanted = {tensor.name: tensor for tensor in shard.wanted(layers)}
         sizes = {tensor.name: tensor.size_bytes for tensor in self.model.tensors}
@@ -133,8 +134,11 @@ class Quantizer:
             shard.pause()
 
     def write(self, files: Mapping[str, Sequence[GgufTensor]], partial: Path, tell: Progress) -> Path:
-        """Complete ``files``, the tensors of each file of the store, in a folder inside ``partial``, and return that."""
-        folder = partial / self._key  # the work on another checkpoint or mixture is never continued
+        """Write or resume the quantised files in a subfolder of ``partial``, and return that folder.
+
+        ``files`` lists the tensors of each file.
+        """
+        folder = partial / self._key  # The key prevents resuming from another checkpoint or quantisation.
         folder.mkdir(exist_ok=True)
         note, places = folder / "done", _begin(folder, files)
         parts = sorted(self._parts, key=lambda part: (part.source.file, part.source.start))
@@ -179,12 +183,13 @@ class Quantizer:
     def _recall_excerpts(self, note: Path, left: Sequence[SourcePart]) -> None:
         if isinstance(origin := self._origin, HubRepository) and left:
             file = left[0].source.file
-            with contextlib.suppress(OSError, ValueError, KeyError):  # an earlier version has begun this pull
+            # The file may be missing if an earlier meshd version began this pull.
+            with contextlib.suppress(OSError, ValueError, KeyError):
                 noted = msgspec.json.decode(note.read_bytes(), type=dict[str, list[Excerpt]])
                 origin.excerpts.setdefault(origin.require(file), []).extend(noted[file])
 
     def _quantised(self, parts: Sequence[SourcePart], *, checked: bool = False) -> Iterator[_Rows]:
-        """The rows of ``parts`` in order. Threads quantise while this one reads."""
+        """Yield the quantised rows of ``parts`` in order. Worker threads quantise while the calling thread reads."""
         threads = max(1, min(device.cores(), _MOST_THREADS))
         waiting: deque[Future[_Rows]] = deque()
         with ThreadPoolExecutor(threads) as pool:
@@ -195,7 +200,7 @@ class Quantizer:
             yield from (future.result() for future in waiting)
 
     def _read(self, tensors: Sequence[TensorInfo], *, checked: bool) -> Iterator[bytes]:
-        """The bytes of ``tensors``. No piece belongs to two of them. ``checked``: see `read_checked`."""
+        """Yield the bytes of ``tensors`` in chunks that never span two tensors. ``checked`` selects `read_checked`."""
         origin = self._origin
         if isinstance(origin, Path):
             for each in local_tensors(origin, tensors, trusts_zeros=self._trusts_zeros):
@@ -220,7 +225,7 @@ def _begin(folder: Path, files: Mapping[str, Sequence[GgufTensor]]) -> dict[str,
 
 
 def _noted(note: Path, parts: Sequence[SourcePart], places: Mapping[str, tuple[Path, int]]) -> int:
-    """How many of ``parts`` an earlier pull has written, if its files are still there."""
+    """Return how many of ``parts`` an earlier pull wrote, or 0 if its files are gone."""
 
     def is_there(part: SourcePart) -> bool:
         path, start = places[part.tensor.name]
@@ -234,7 +239,7 @@ def _noted(note: Path, parts: Sequence[SourcePart], places: Mapping[str, tuple[P
 
 
 def _chunks(parts: Sequence[SourcePart], pieces: Iterator[bytes]) -> Iterator[tuple[SourcePart, int, bytearray]]:
-    """Each part in chunks of whole rows and heads, with the number of weights before each chunk."""
+    """Yield each part in chunks of whole rows and heads, with the number of weights before each chunk."""
     held = bytearray()
     for part in parts:
         shape, width = part.source.shape, DTYPE_BYTES[part.source.dtype]
@@ -250,7 +255,7 @@ def _chunks(parts: Sequence[SourcePart], pieces: Iterator[bytes]) -> Iterator[tu
 
 def _quantise(part: SourcePart, before: int, data: bytearray) -> _Rows:
     source, kind = part.source, part.tensor.kind
-    if source.dtype == "BF16":  # numpy lacks it: it is the upper half of a float32
+    if source.dtype == "BF16":  # numpy has no bfloat16, which is the upper half of a float32.
         values = (np.frombuffer(data, "<u2").astype(np.uint32) << 16).view(np.float32)
     else:
         values = np.frombuffer(data, f"<f{DTYPE_BYTES[source.dtype]}").astype(np.float32)

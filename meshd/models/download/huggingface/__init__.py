@@ -1,1 +1,1 @@
-"""The client of the Hugging Face hub and its mirrors."""
+"""The client for the Hugging Face Hub and its mirrors. Start with `hub.py`."""

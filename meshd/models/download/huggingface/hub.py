@@ -60,16 +60,16 @@ from meshd.models.tokenizer.tokenizer_json import SENTENCEPIECE_FILE, TOKENIZER_
 
 SMALL_FILES: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 
-ATTEMPTS = 25  # consecutive, without progress: they outlast ten minutes without a network
-FEW_ATTEMPTS: Final = 5  # for errors that are unlikely to go away
-PAUSE_S = 1.0  # it doubles with each attempt
+ATTEMPTS = 25  # This many consecutive attempts without progress outlast a ten-minute network outage.
+FEW_ATTEMPTS: Final = 5  # This lower limit applies to errors that are unlikely to go away.
+PAUSE_S = 1.0  # The delay doubles with each attempt.
 LONGEST_PAUSE_S: Final = 30.0
-TIMEOUT_S = 20.0  # without a byte
-WAITS: Final = 20  # consecutive rate-limit waits
-LONGEST_WAIT_S: Final = 900.0  # the hub counts requests in windows of five minutes
+TIMEOUT_S = 20.0  # A request times out after this long without receiving a byte.
+WAITS: Final = 20  # A download gives up after this many consecutive rate-limit responses.
+LONGEST_WAIT_S: Final = 900.0  # The Hub's rate limit counts requests in five-minute windows.
 RANGE_BYTES = (
     2 << 30
-)  # at most so much is asked for at once: the hub's storage may refuse to send a very large file whole
+)  # Requests are limited to this size, because the Hub's storage may refuse to send a very large file in one response.
 _UNBLOCK: Final = "allow that host in your firewall, proxy or DNS filter, or name a mirror in HF_ENDPOINT"
 _READ_BYTES: Final = 4 << 20
 
@@ -77,12 +77,12 @@ T = TypeVar("T")
 
 
 def default_endpoint() -> str:
-    """The hub that ``HF_ENDPOINT`` names, else the public one."""
+    """Return the Hub URL from ``HF_ENDPOINT``, or the public Hub by default."""
     return os.environ.get("HF_ENDPOINT", "").rstrip("/") or "https://huggingface.co"
 
 
 class DamagedDownload(LocalError):
-    """The downloaded bytes are not those of the file that the hub announced: they were corrupted, or the file changed."""
+    """The downloaded bytes do not match the Hub's metadata, because they were corrupted or the file changed."""
 
 
 class RangesUnsupported(LocalError):
@@ -91,20 +91,21 @@ class RangesUnsupported(LocalError):
 
 @dataclass(frozen=True, slots=True)
 class RemoteFile:
-    """One file of the repository, as the hub describes it before it is fetched."""
+    """The Hub's metadata for one file in a repository."""
 
     name: str
     url: str
     etag: str
     size_bytes: int
-    validator: FileValidator | None  # None if the server gives no way to tell versions apart
+    validator: FileValidator | None  # This is None if the server gives no way to tell file versions apart.
 
 
 class HubRepository:
-    """One repository at one commit, fetched into ``partial``. ``revision``: a branch, tag or commit. ``warn`` reports delays.
+    """A Hugging Face repository pinned to one commit, whose files are downloaded into ``partial``.
 
-    Unless ``patient``, a request for metadata is not retried. ``optional`` means that the caller can do without the hub, so
-    one that is down from the start is retried only briefly.
+    ``revision`` is a branch, tag or commit, and ``warn`` is called to report delays. Metadata requests are retried only
+    if ``patient`` is true. ``optional`` means that the caller can do without the Hub, so a Hub that is down from the
+    start is retried only briefly.
     """
 
     def __init__(
@@ -121,7 +122,7 @@ class HubRepository:
         self.repository = repository
         self.partial = partial
         self.endpoint = endpoint or default_endpoint()
-        self.commit = revision or "main"  # the commit's own id after the first answer
+        self.commit = revision or "main"  # The first response replaces this with the commit id.
         self._warn = warn
         self._patient = patient
         self._optional = optional
@@ -130,29 +131,31 @@ class HubRepository:
         self._described: dict[str, RemoteFile | None] = {}
         self._names: list[str] | None = None
         self._reached = False
-        self._working_hosts: set[str] = set()  # as `storage_host` names them, so "" is the hub
+        self._working_hosts: set[str] = set()  # These are values of `storage_host`, so "" means the Hub itself.
         self._told_of_one_connection = False
         self._cached: dict[RemoteFile, Path | None] = {}
-        self.excerpts: dict[RemoteFile, list[Excerpt]] = {}  # what was read of each file since its last check
-        self.unproven: set[RemoteFile] = set()  # files of which weights were read in parts: see `prove`
+        # These are the byte ranges read from each file since it was last verified.
+        self.excerpts: dict[RemoteFile, list[Excerpt]] = {}
+        # Weights were read from these files by range, and `prove` has yet to verify them.
+        self.unproven: set[RemoteFile] = set()
 
     @property
     def etags(self) -> dict[str, str]:
-        """The version of each file that was asked for so far; "" for one that does not exist."""
+        """The ETag of each file requested so far, or "" for a file that does not exist."""
         return {name: remote.etag if remote else "" for name, remote in self._described.items()}
 
     def find_commit(self) -> str:
-        """The commit that the revision stands for now."""
+        """Return the commit that the revision currently points to."""
         if self.describe("config.json") is None:
             self.names()
         return self.commit
 
     def gguf_models(self) -> dict[str, tuple[str, ...]]:
-        """The files of each of its GGUF models, by tag."""
+        """Return the files of each GGUF model in the repository, by tag."""
         return gguf_models(self.names())
 
     def choose_gguf(self, wanted: str) -> str:
-        """The tag of the GGUF that ``wanted`` means."""
+        """Return the tag of the GGUF that best matches ``wanted``."""
 
         def head_of(name: str) -> bytes:
             remote = self.require(name)
@@ -165,7 +168,7 @@ class HubRepository:
             raise
 
     def _refuse_chunks(self, wanted: str) -> None:
-        """Raise ModelRefused if ``wanted`` means a GGUF that the repository has in raw chunks."""
+        """Raise ModelRefused if the requested GGUF exists only as raw chunks that must be concatenated."""
         chunks = chunked_files(self.names())
         models = gguf_models(chunks)
         with contextlib.suppress(ModelNotFound):
@@ -200,7 +203,7 @@ class HubRepository:
         return self._whole(remote).replace(self._part(remote))
 
     def weights(self) -> list[RemoteFile]:
-        """The files of its checkpoint: ``model.safetensors``, else what the index names, else `unindexed_files`."""
+        """Return the checkpoint's weight files: ``model.safetensors``, the files in the index, or `unindexed_files`."""
         single = self.describe(SINGLE_FILE)
         if single is not None:
             return [single]
@@ -208,7 +211,7 @@ class HubRepository:
         if index is None:
             return [self.require(name) for name in unindexed_files(self.names(), self.repository)]
         names = sorted(set(parse_index_untrusted(_read(self._fetch(index, None)), INDEX_FILE).values()))
-        if not any(map(self.describe, names)):  # the index was left over from other files
+        if not any(map(self.describe, names)):  # The index is stale, since none of its files exist.
             with contextlib.suppress(ModelRefused):
                 names = unindexed_files(self.names(), self.repository)
         for name in names:
@@ -217,7 +220,7 @@ class HubRepository:
         return [self.require(name) for name in names]
 
     def lacking_bytes(self, files: Iterable[RemoteFile]) -> int:
-        """Bytes of ``files`` still to download."""
+        """Return how many bytes of ``files`` remain to be downloaded."""
         return sum(remote.size_bytes - self._held_bytes(remote) for remote in files)
 
     def fetch(self, weights: Sequence[RemoteFile], progress: Progress | None) -> list[Path]:
@@ -253,7 +256,7 @@ class HubRepository:
         self.require_unchanged({remote.name for remote, _, _ in ranges.values()})
 
     def names(self) -> list[str]:
-        """All files of the repository; none where a mirror does not list them."""
+        """Return the names of all files in the repository, or an empty list if a mirror does not list them."""
         import huggingface_hub  # noqa: PLC0415  heavy, and not for the daemon
 
         def request(headers: dict[str, str]) -> Any:
@@ -276,7 +279,7 @@ class HubRepository:
         return remote
 
     def describe(self, name: str) -> RemoteFile | None:
-        """A file's metadata from the hub; None if it does not exist."""
+        """Return a file's metadata from the Hub, or None if the file does not exist."""
         if name not in self._described:
             self._described[name] = self._describe(name)
         return self._described[name]
@@ -316,7 +319,10 @@ class HubRepository:
         return RemoteFile(name, self._url(name), etag, about.size, validator)
 
     def _validator(self, name: str, about: Any) -> FileValidator | None:
-        """Return the best validator that the server has for a file. The library's metadata ``about`` it lacks the date."""
+        """Return the best version identifier that the server offers for a file.
+
+        ``about`` is the metadata from ``huggingface_hub``. It omits Last-Modified, which takes a separate request.
+        """
         from huggingface_hub import utils  # noqa: PLC0415  see _describe
 
         def last_modified(headers: dict[str, str]) -> str:
@@ -332,7 +338,7 @@ class HubRepository:
         return FileValidator(date, ("Last-Modified",)) if date else None
 
     def _ask(self, what: str, request: Callable[[dict[str, str]], T]) -> T | None:
-        """Send a request, and convert the library's errors to meshd's. Returns None if ``what`` does not exist."""
+        """Send a request, and convert ``huggingface_hub`` errors to meshd errors. Returns None if ``what`` does not exist."""
         from huggingface_hub import errors  # noqa: PLC0415  see _describe
 
         settle_proxies(self.endpoint)
@@ -353,13 +359,13 @@ class HubRepository:
             return None
         except errors.HfHubHTTPError as error:
             status = error.response.status_code if error.response is not None else 0
-            if status == 404:  # a mirror that gives no reason
+            if status == 404:  # Some mirrors send a plain 404 without a reason.
                 return None
             kind = ModelRefused if 400 <= status < 500 and status not in TRANSIENT_STATUSES else LocalError
             raise kind(f"{self.endpoint} refuses {what}: {self._cause(error)}{self._client.token_hint}") from error
         except LocalError:
             raise
-        except Exception as error:  # the library lets its HTTP client's own errors through, whichever that is
+        except Exception as error:  # `huggingface_hub` propagates the errors of whichever HTTP client it uses.
             raise LocalError(
                 f"{self.endpoint} cannot be reached for {self.repository}: {self._cause(error)}; {suspects(self.endpoint, error)}"
             ) from error
@@ -370,7 +376,7 @@ class HubRepository:
         while True:
             try:
                 answer = self._client.send(request)
-            except Exception as error:  # as in _ask
+            except Exception as error:  # The error types depend on the HTTP client that `huggingface_hub` uses.
                 self._reached |= not is_connect_error(error)
                 failures += 1
                 if not (self._reached and is_transient(error) and self._pause(failures, error)):
@@ -432,7 +438,7 @@ class HubRepository:
         """Download and verify a file, resuming a partial one."""
         whole, part = self._whole(remote), self._part(remote)
         note_fetched(self.partial / _key(remote), remote.name)
-        if whole.is_file():  # an earlier pull may have left it, so it is checked again
+        if whole.is_file():  # A file left by an earlier pull is verified again.
             whole.replace(part)
         make_download_folder(whole.parent)
         self._append(part, remote, 0, remote.size_bytes, report)
@@ -447,7 +453,7 @@ class HubRepository:
         return whole
 
     def _append(self, part: Path, remote: RemoteFile, start: int, end: int, report: _Total | None) -> None:
-        """Complete the file ``part``, which holds the beginning of bytes ``[start, end)`` of a remote file."""
+        """Resume downloading bytes ``[start, end)`` of a remote file into the partial file ``part``."""
         if part.is_file() and part.stat().st_size > end - start:
             part.unlink()
         with part.open("ab") as file:
@@ -476,7 +482,7 @@ class HubRepository:
             )
 
     def _hash_again(self, remote: RemoteFile) -> str:
-        """Download a file once more, and return its hash. Without a validator, only that shows whether it changed."""
+        """Download a file again and return its hash. Without an ETag or date, this is the only way to detect a change."""
         warn_once(
             self._warn,
             f"{self.endpoint} sends neither ETag nor Last-Modified, so each file is downloaded twice and compared",
@@ -487,13 +493,13 @@ class HubRepository:
         return check.digest
 
     def prove(self) -> None:
-        """Read the `unproven` files whole, since only that shows whether their parts were intact."""
+        """Verify the byte ranges read so far by hashing each file in `unproven` in full."""
         for remote in list(self.unproven):
             for _ in self.stream_checked(remote):
                 pass
 
     def stream_checked(self, remote: RemoteFile) -> Iterator[bytes]:
-        """Stream a whole file. Raises DamagedDownload at its end."""
+        """Stream a whole file, and raise DamagedDownload at the end if verification fails."""
         check = self.check_of(remote)
         for piece in self.stream(remote, 0, remote.size_bytes):
             check.update(piece)
@@ -509,7 +515,7 @@ class HubRepository:
             yield piece
 
     def _pieces(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Stream bytes ``[start, end)`` of a file, from the hub's cache if that has it intact."""
+        """Stream bytes ``[start, end)`` of a file, from the local Hugging Face cache if that has an intact copy."""
         cached = self._in_cache(remote) if start < end else None
         return _read_range(cached, start, end) if cached else self._download(remote, start, end)
 
@@ -523,9 +529,9 @@ class HubRepository:
         return self._cached[remote]
 
     def _download(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Download a range of a file, asking for the rest after each break.
+        """Download a byte range of a file, resuming after each interruption.
 
-        The attempts are counted from the last byte that came.
+        The failure count resets whenever data arrives.
         """
         at = start
         single_until = start
@@ -548,7 +554,7 @@ class HubRepository:
                 continue
             except LocalError:
                 raise
-            except Exception as error:  # as in _ask
+            except Exception as error:  # The error types depend on the HTTP client that `huggingface_hub` uses.
                 failures += 1
                 if not self._pause(failures, error):
                     raise LocalError(
@@ -557,9 +563,10 @@ class HubRepository:
                     ) from error
 
     def _receive_in_parallel(self, remote: RemoteFile, start: int, end: int) -> Generator[bytes, None, int]:
-        """Stream a byte range on several connections until one fails, and return the offset reached.
+        """Stream a byte range over several connections until one fails, and return the offset reached.
 
-        A mirror may allow only one, or give no ranges. So this is no attempt, and a single request finds out what is wrong.
+        A mirror may allow only one connection or not support ranges. A failure here therefore does not count against
+        the retry limit. The caller continues with a single request, which reveals the actual error.
         """
         at = start
         try:
@@ -600,7 +607,7 @@ class HubRepository:
             headers["Range"] = f"bytes={start}-{asked - 1 if asked < remote.size_bytes else ''}"
         with contextlib.ExitStack() as stack:
             answer = self._open(remote, headers, stack)
-            skipped = 0 if answer.status_code == 206 else start  # a server without range support starts at 0
+            skipped = 0 if answer.status_code == 206 else start  # A server without range support starts at byte 0.
             if skipped and end < remote.size_bytes:
                 raise RangesUnsupported(f"{self.endpoint} does not support range requests: pull the whole model")
             at = start - skipped
@@ -618,8 +625,11 @@ class HubRepository:
                     return
 
     def _open(self, remote: RemoteFile, headers: Mapping[str, str], stack: contextlib.ExitStack) -> Any:
-        """Open a request, always at the hub's URL: the signed redirect to the storage host expires. The client does not send the
-        token to that host."""
+        """Open a streaming GET request for a file.
+
+        The request always goes to the Hub's URL, because the signed redirect to the storage host expires. The HTTP
+        client does not forward the access token to that host.
+        """
         from huggingface_hub import utils  # noqa: PLC0415  see _describe
 
         def request(common: dict[str, str]) -> Any:
@@ -659,9 +669,10 @@ class _Total:
 
 
 def without_config(names: Iterable[str], where: str, gguf: str) -> str:
-    """Return the error message for a model without ``config.json``, chosen by the files that it has.
+    """Return the error message for a model without ``config.json``, based on the files that it does have.
 
-    ``gguf``: the commands that take a GGUF, with ``{file}`` and ``{name}`` (what the names of all its parts begin with).
+    ``gguf`` is a template for the suggested commands. It may contain ``{file}`` and ``{name}``, the common prefix of a
+    split GGUF's files.
     """
     files = sorted(names)
     models = [name for name in files if is_gguf_model(name)]
@@ -684,7 +695,7 @@ def _read_range(path: Path, start: int, end: int) -> Iterator[bytes]:
 
 
 def _key(remote: RemoteFile) -> str:
-    """Return the folder's name for one version of a file, so that bytes of another commit are never continued."""
+    """Return a folder name unique to one version of a file, so that a download never resumes another commit's data."""
     return hashlib.sha256(f"{remote.etag} {remote.size_bytes}".encode()).hexdigest()[:16]
 
 

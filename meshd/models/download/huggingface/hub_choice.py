@@ -1,7 +1,7 @@
 """Chooses a model among the GGUF files of a repository.
 
-Beside its models, a repository may have vision encoders, importance matrices and small draft models. Most of them are known by
-their names. Where several files still fit, their first bytes decide. Errors: ModelNotFound.
+Besides models, a repository may contain vision encoders, importance matrices and small draft models. Most of these are
+recognised by name. If several files still match, their headers decide. Raises ModelNotFound if none matches.
 """
 
 from __future__ import annotations
@@ -18,36 +18,41 @@ from meshd.models.names import USUAL_QUANTISATION, plain_quantisation, quantisat
 from meshd.models.side_files import is_side_file
 
 HEAD_BYTES: Final = 16 << 10
-"""So much of a file has the keys that say what it is."""
+"""The number of leading bytes of a GGUF that are read to find its type and architecture."""
 
 _BESIDE: Final = re.compile(r"mmproj|^(mtp|eagle3|dflash|dspark)[-_.]", re.IGNORECASE)
 _HELPERS: Final = re.compile(
     r"clip|eagle\d*|dflash|dspark|.*[-_](assistant|mtp)"
-)  # architectures that need another model
+)  # These architectures only work alongside another model.
 _NEXT_BEST: Final = (
     *("Q4_K_XL", "Q4_K_L", "Q4_K_S", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "MXFP4", "MXFP4_MOE"),
     *("Q5_K_M", "Q5_K_S", "Q6_K", "Q8_0", "Q3_K_M"),
 )
-_SYNONYMS: Final = {"Q3_K": "Q3_K_M", "Q4_K": "Q4_K_M", "Q5_K": "Q5_K_M"}  # for llama-quantize
-_BITS: Final = "456832"  # the order of all other quantisations
+# llama-quantize treats these names as aliases.
+_SYNONYMS: Final = {"Q3_K": "Q3_K_M", "Q4_K": "Q4_K_M", "Q5_K": "Q5_K_M"}
+_BITS: Final = "456832"  # All other quantisations are ranked by bit width, in this order.
 
 
 def is_gguf_model(name: str) -> bool:
     """True for the name of a GGUF file that holds a model, or a part of one."""
     file = PurePosixPath(name).name.lower()
-    is_matrix = "imatrix" in file and quantisation_in(file) is None  # else it is a model that was made with one
+    # If the name includes a quantisation, the file is a model quantised with an importance matrix.
+    is_matrix = "imatrix" in file and quantisation_in(file) is None
     return file.endswith(".gguf") and not _BESIDE.search(file) and not is_matrix and not is_side_file(name)
 
 
 def is_projector(name: str) -> bool:
-    """True for the name of a GGUF file that holds a projector for pictures."""
+    """Return whether a file name is that of a vision projector GGUF."""
     file = PurePosixPath(name).name.lower()
     return "mmproj" in file and file.endswith(".gguf") and not file.startswith(".") and not is_side_file(name)
 
 
 def gguf_models(names: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """The GGUF models among a repository's files: ``tag -> files``. The tag is the quantisation that file or folder names; where
-    several have the same, the file's name. A model that is there both whole and in parts is taken in the fewest files."""
+    """Group a repository's GGUF files into models, and return ``tag -> files``.
+
+    The tag is the quantisation in the file or folder name, or the file name if several models share a quantisation. If
+    a model exists both as one file and split, the version with the fewest files is used.
+    """
     sets: dict[str, dict[int, list[str]]] = {}
     for name in sorted(filter(is_gguf_model, names)):
         sets.setdefault(_stem(name), {}).setdefault(part_count(Path(name)), []).append(name)
@@ -63,8 +68,11 @@ def gguf_models(names: Iterable[str]) -> dict[str, tuple[str, ...]]:
 def choose_gguf(
     models: Mapping[str, Sequence[str]], wanted: str, repository: str, head_of: Callable[[str], bytes] = lambda _: b""
 ) -> str:
-    """The tag of the model that ``wanted`` means: a tag or quantisation in any case, a file's name, or "" for the usual one.
-    ``head_of`` gives the first `HEAD_BYTES` of a file."""
+    """Return the tag of the model that matches ``wanted``.
+
+    ``wanted`` is a case-insensitive tag or quantisation, a file name, or "" for the default. ``head_of`` returns the
+    first `HEAD_BYTES` of a file.
+    """
     fitting = _fitting(models, wanted)
     if not fitting:
         there = (
@@ -77,7 +85,7 @@ def choose_gguf(
 
 
 def _fitting(models: Mapping[str, Sequence[str]], wanted: str) -> list[str]:
-    """The tags that ``wanted`` may mean, the best first."""
+    """Return the tags that match ``wanted``, best first."""
     stems = {tag: _stem(models[tag][0]) for tag in sorted(models, key=lambda tag: (len(tag), tag))}
     kinds = {tag: plain_quantisation(stem) or "" for tag, stem in stems.items()}
     if not wanted:
@@ -107,10 +115,11 @@ def _rank(kind: str) -> tuple[int, int]:
 
 
 def _is_model(head: bytes) -> bool:
-    """False if these first bytes of a GGUF say that it is no model, or only a helper of one, such as a draft."""
+    """Return False if a GGUF's header shows that it is not a model, or is an auxiliary one such as a draft head."""
 
     def text(key: bytes) -> str | None:
-        found = re.search(re.escape(key) + rb"\x08\0\0\0(.)\0{7}", head, re.DOTALL)  # a short string
+        # The pattern matches the type and length of a GGUF string shorter than 256 bytes.
+        found = re.search(re.escape(key) + rb"\x08\0\0\0(.)\0{7}", head, re.DOTALL)
         return head[found.end() : found.end() + found[1][0]].decode(errors="replace") if found else None
 
     return text(b"general.type") in (None, "model") and not _HELPERS.fullmatch(text(b"general.architecture") or "")

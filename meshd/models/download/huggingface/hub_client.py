@@ -1,4 +1,4 @@
-"""Decides what a request to the hub sends: the user's token while the hub accepts it, and no telemetry."""
+"""Builds the headers for Hub requests. They include the user's token unless it was rejected, and no telemetry."""
 
 from __future__ import annotations
 
@@ -61,5 +61,5 @@ def _had_token(error: Exception) -> bool:
 
 @lru_cache(maxsize=16)
 def warn_once(warn: Callable[[str], None], text: str) -> None:
-    """Call ``warn`` unless it has had this text already. One pull opens several repositories."""
+    """Call ``warn`` only once per text, since one pull may open several repositories."""
     warn(text)

@@ -1,6 +1,7 @@
-"""Fetches several ranges of a file at once, and hands their bytes on in order. Blocking.
+"""Downloads several byte ranges of a file in parallel, and yields their bytes in order.
 
-One connection seldom fills a fast line. But a file is hashed from its beginning to its end, so later ranges wait in memory.
+One connection rarely saturates a fast link. The file must be hashed sequentially, so later ranges are buffered in
+memory. All calls block.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Final
 
 CONNECTIONS: Final = 4
-PART_BYTES = 16 << 20  # of each connection; the hub limits the number of requests
+PART_BYTES = 16 << 20  # Each connection requests this much at a time, because the Hub limits the number of requests.
 PIECE_BYTES: Final = 2 << 20
-_GATHER_S: Final = 0.5  # so that a slow line shows its progress
+_GATHER_S: Final = 0.5  # Buffered data is passed on after this long, so that progress is visible on a slow link.
 
 Receive = Callable[[int, int], Generator[bytes, None, None]]
-"""Streams bytes ``[start, end)`` and no more. Each of its waits has a deadline."""
+"""A function that streams exactly bytes ``[start, end)``, with a timeout on every wait."""
 
 
 def is_large(size_bytes: int) -> bool:
@@ -28,7 +29,10 @@ def is_large(size_bytes: int) -> bool:
 
 
 def in_parallel(receive: Receive, start: int, end: int) -> Iterator[bytes]:
-    """Stream bytes ``[start, end)``. A range's error is raised after all bytes before it; EOFError if it ended early."""
+    """Stream bytes ``[start, end)`` over parallel connections.
+
+    If a range fails, its error is raised after all preceding bytes were yielded. A truncated range raises EOFError.
+    """
     unwanted = threading.Event()
     parts = deque[_Part]()
     try:
@@ -44,7 +48,7 @@ def in_parallel(receive: Receive, start: int, end: int) -> Iterator[bytes]:
 
 
 def gathered(pieces: Iterable[bytes], now: Callable[[], float] = time.monotonic) -> Iterator[bytes]:
-    """Join the network's small pieces into ones of about `PIECE_BYTES`. What came before an error is handed on first."""
+    """Coalesce small network reads into chunks of about `PIECE_BYTES`. Buffered data is yielded before any error."""
     held: list[bytes] = []
     size_bytes = 0
     due = now() + _GATHER_S
@@ -66,11 +70,12 @@ def gathered(pieces: Iterable[bytes], now: Callable[[], float] = time.monotonic)
 
 
 class _Part:
-    """A range that a thread fetches. It never waits for the reader, and Ctrl-C does not wait for it."""
+    """A byte range that a background thread downloads. The thread never blocks on the reader or delays Ctrl-C."""
 
     def __init__(self, receive: Receive, start: int, end: int, unwanted: threading.Event) -> None:
         self._lacking_bytes = end - start
-        self._arrived = queue.SimpleQueue[bytes | Exception | None]()  # at most the range, and then None
+        # The queue holds at most one range's data, followed by None.
+        self._arrived = queue.SimpleQueue[bytes | Exception | None]()
         threading.Thread(target=self._fetch, args=(receive(start, end), unwanted), name="range", daemon=True).start()
 
     def pieces(self) -> Iterator[bytes]:

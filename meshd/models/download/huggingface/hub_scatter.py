@@ -1,10 +1,12 @@
-"""Downloads a GGUF straight into the files of the store, so that every byte is fetched once and written once.
+"""Downloads a GGUF directly into the store's layer files, so each byte is fetched and written once.
 
-Each remote file is hashed from its beginning to its end. The bytes of a tensor go to its place in a layer's file, on this disk or
-on other devices (`models/spread`). Headers and padding go to a file of their own, because the hub's SHA-256 covers them too. What
-is on this disk lies in the repository's partial folder, with a note of how far each remote file has come. A download that was
-interrupted reads back what it has, and fetches the rest. But a remote file that has passed is not read back from other devices:
-they check their own layers against its tensors' hashes. Errors: LocalError, ModelRefused, OSError.
+Each remote file is hashed sequentially. Tensor data goes to its offset in a layer file, on this disk or on other nodes
+(`models/spread`). Headers and padding go to a separate file, because the Hub's SHA-256 covers them too. Local data is
+stored in the repository's partial folder, along with the offset reached in each remote file.
+
+A resumed download reads back the existing data and fetches the rest. A remote file that was already verified is not
+read back from other nodes, which check their own layers against its tensor hashes. Raises LocalError, ModelRefused or
+OSError.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ from meshd.models.storage.checksums import Sha256WithChecksum
 from meshd.models.storage.own_files import make_download_folder
 from meshd.system.open_files import OpenFiles
 
-_NOTE_EVERY_BYTES: Final = 32 << 20  # what a killed process or a power cut loses at most
+# Progress is saved at this interval, which limits what a crash or power cut can lose.
+_NOTE_EVERY_BYTES: Final = 32 << 20
 _PIECE_BYTES: Final = 1 << 20
 _OF_NO_BYTES: Final = hashlib.sha256().hexdigest()
 
@@ -85,14 +88,14 @@ class _OwnFiles:
 
 @dataclass(frozen=True, slots=True)
 class _Extent:
-    """Bytes ``[start, end)`` of a remote file, which lie in ``file`` from ``at`` on. ``tensor`` is "" between tensors."""
+    """Maps bytes ``[start, end)`` of a remote file to offset ``at`` in ``file``. ``tensor`` is "" for headers and padding."""
 
     start: int
     end: int
     file: str
     at: int
     tensor: str = ""
-    is_held: bool = False  # an earlier download has brought them
+    is_held: bool = False  # This is true if an earlier download already stored these bytes.
 
     @property
     def size_bytes(self) -> int:
@@ -100,11 +103,10 @@ class _Extent:
 
 
 class ScatteredDownload:
-    """A resumable download of a GGUF into the store's files, one for each layer.
+    """A resumable download of a GGUF into the store's files, one per layer.
 
-    ``remotes``: the remote file that begins as each local header does. ``files``: the tensors of each file of the store.
-
-    ``tensors`` says where each will lie.
+    ``remotes`` maps each local header file to its remote file, and ``files`` lists the tensors of each store file. The
+    attribute ``tensors`` gives each tensor's final location.
     """
 
     def __init__(
@@ -112,11 +114,12 @@ class ScatteredDownload:
     ) -> None:
         self._repository = repository
         key = hashlib.sha256(repr([(remote.etag, remote.size_bytes) for remote in remotes.values()]).encode())
-        self.version = key.hexdigest()[:16]  # bytes of another commit are never continued
+        # Keying the folder by version prevents resuming from another commit's data.
+        self.version = key.hexdigest()[:16]
         self.folder = repository.partial / self.version
         self.tensors: dict[str, TensorInfo] = {}
         self._own = _OwnFiles(self.folder)
-        self.checksums: list[Sha256WithChecksum] = []  # of the tensors, after `run`
+        self.checksums: list[Sha256WithChecksum] = []  # `run` fills this with one checksum per tensor.
         self._beginnings = {remote: header for header, remote in remotes.items()}
         self._headers = {name: encode_header(map(stored_form, tensors)) for name, tensors in files.items()}
         placed: dict[Path, list[_Extent]] = {header: [] for header in remotes}
@@ -177,11 +180,12 @@ class ScatteredDownload:
     def _prove(
         self, remote: RemoteFile, extents: Sequence[_Extent], layers: LayerFiles, advance: Callable[[str, int], None]
     ) -> ProvenFile:
-        """Complete a remote file, and compare it with the hub's hash."""
+        """Finish downloading a remote file, and verify it against the Hub's hash."""
         excerpts = list(self._repository.excerpts.get(remote, ()))
         whole = self._repository.check_of(remote)
         hashes = {extent.tensor: Sha256WithChecksum() for extent in extents if extent.tensor}
-        # Without instructions for SHA-256, one core cannot hash a fast line twice.
+        # Each byte is hashed twice. Without SHA-256 instructions one core cannot keep up with a fast link, so a second
+        # thread computes the whole-file hash.
         with ThreadPoolExecutor(1) as beside, contextlib.closing(self._pieces(remote, extents, layers)) as pieces:
             hashing = beside.submit(whole.update, b"")
             for extent, piece in pieces:
@@ -200,7 +204,7 @@ class ScatteredDownload:
         return ProvenFile({name: own.hexdigest() for name, own in hashes.items()}, excerpts)
 
     def _proven_before(self, remote: RemoteFile, extents: Sequence[_Extent]) -> ProvenFile | None:
-        """Return the note of a remote file's earlier check, if all of the file is still held."""
+        """Return the record of a remote file's earlier verification, if all of its data is still stored."""
         proven = ProvenFile.read(self._proof(remote))
         if proven is None or not all(extent.is_held for extent in extents):
             return None
@@ -216,7 +220,7 @@ class ScatteredDownload:
     def _parts(self, remote: RemoteFile, layers: LayerFiles) -> Iterator[_Extent]:
         """Yield a remote file's extents, each split into its downloaded part and its missing part.
 
-        A file of this disk may be longer than what was flushed.
+        Local files are trusted only up to the saved offset, because later bytes may not have been flushed.
         """
         noted = self._noted(remote)
         for extent in self._extents[remote]:
@@ -242,7 +246,8 @@ class ScatteredDownload:
 
         def note() -> None:
             self._own.flush()
-            self._own.write(self._note(remote).name, 0, b"%-20d" % max(at, noted))  # as wide as any note before it
+            # The fixed width ensures that the previous offset is fully overwritten.
+            self._own.write(self._note(remote).name, 0, b"%-20d" % max(at, noted))
 
         try:
             for is_held, group in groupby(extents, lambda extent: extent.is_held):
@@ -267,7 +272,8 @@ class ScatteredDownload:
     def _download(self, remote: RemoteFile, run: Sequence[_Extent]) -> Iterator[tuple[_Extent, bytes]]:
         """Download extents, and yield their bytes.
 
-        Adjacent extents share a request. The file's beginning has come already, with its header.
+        Adjacent extents share a request. The start of the file is read locally, since it was downloaded with the
+        header.
         """
         start = run[0].start
         end = run[-1].end
@@ -287,7 +293,7 @@ class ScatteredDownload:
 
 
 def _with_gaps(tensors: Sequence[_Extent], size: int, rest: str) -> list[_Extent]:
-    """Extents that cover a whole file, in order."""
+    """Return the tensor extents plus extents for the gaps between them, covering the whole file in order."""
     extents: list[_Extent] = []
     at = kept = 0
     for tensor in [*sorted(tensors, key=lambda extent: extent.start), _Extent(size, size, rest, 0)]:

@@ -27,7 +27,7 @@ from meshd.vocabulary import is_model_name
 LIMIT_S = 5.0
 RESULTS: Final = 15
 _CAP_BYTES: Final = 16 << 20
-_BYTES_PER_WEIGHT: Final = 0.61  # of Q4_K_M
+_BYTES_PER_WEIGHT: Final = 0.61  # This is the average for Q4_K_M.
 _TASKS: Final = {"feature-extraction": "embedding", "sentence-similarity": "embedding", "text-ranking": "rerank"}
 _CHATS: Final = (None, "text-generation", "image-text-to-text", "any-to-any")
 
@@ -42,7 +42,7 @@ class _File(Struct, frozen=True):
 
 
 class _Header(Struct, frozen=True):
-    total: int | None = None  # weights
+    total: int | None = None  # This is the model's parameter count.
     context_length: int | None = None
     chat_template: str | None = None
 
@@ -77,8 +77,10 @@ class HubModel(Struct, frozen=True):
         return ["completion", *(name for name, able in more.items() if able)]
 
     def weights(self, wanted: str = "") -> tuple[str, int | None]:
-        """The tag of the GGUF that a pull would take ("" for a checkpoint), and its bytes. Lists of models have no sizes of
-        files, so there the bytes are estimated. Raises ModelNotFound."""
+        """Return the tag ("" for a checkpoint) and size in bytes of the weights that a pull would download.
+
+        Search results omit file sizes, so their size is estimated. Raises ModelNotFound.
+        """
         models, sizes = gguf_models(self.files), {file.rfilename: file.size or 0 for file in self.siblings}
         tag = choose_gguf(models, wanted, self.id) if models else ""
         files = models[tag] if tag else [name for name in sizes if name.endswith(".safetensors")]
@@ -87,7 +89,7 @@ class HubModel(Struct, frozen=True):
 
 
 def search_hub(words: Sequence[str]) -> list[HubModel]:
-    """The GGUF repositories with these words in their names that meshd has a use for, the most downloaded first."""
+    """Return the supported GGUF repositories whose names contain these words, most downloaded first."""
     query = {"search": " ".join(words), "filter": "gguf", "sort": "downloads", "limit": RESULTS}
     found = _ask(
         "models", query | {"expand": ["downloads", "gguf", "pipeline_tag", "siblings", "tags"]}, list[HubModel]
@@ -126,14 +128,15 @@ def _ask(path: str, query: dict[str, Any], kind: type[T], endpoint: str | None =
         except Exception as error:  # noqa: BLE001  the library lets its HTTP client's own errors through
             answer.set_exception(error)
 
-    threading.Thread(target=get, daemon=True).start()  # the client's timeout covers neither DNS nor a dripping answer
+    # The request runs in a thread, because the client's timeout covers neither DNS nor a response that trickles in.
+    threading.Thread(target=get, daemon=True).start()
     try:
         return msgspec.json.decode(answer.result(LIMIT_S), type=kind)
     except TimeoutError:
         raise LocalError(f"{hub} has not answered within {LIMIT_S:g} s") from None
     except msgspec.DecodeError as error:
         raise LocalError(f"{hub} does not answer as the model hub does: {error}") from None
-    except Exception as error:  # as in get
+    except Exception as error:  # The error types depend on the HTTP client that `huggingface_hub` uses.
         status = status_of(error)
         if missing and status in (401, 404):
             raise ModelNotFound(

@@ -23,9 +23,11 @@ from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.storage.shard import IncomingShard
 from meshd.vocabulary import LayerRange
 
-_HEADER_BYTES: Final = (8 << 20, 16 << 20, 64 << 20)  # first try, and retries for a large vocabulary
-_LATER_HEADER_BYTES: Final = 1 << 20  # the other parts of a split file list only their tensors, and there may be fifty
-_GAP_BYTES: Final = 1 << 20  # reading a gap this long is faster than another request
+# These sizes are tried in turn, because a large vocabulary makes the GGUF header longer.
+_HEADER_BYTES: Final = (8 << 20, 16 << 20, 64 << 20)
+# The later parts of a split GGUF have short headers that only list tensors, and there may be fifty parts.
+_LATER_HEADER_BYTES: Final = 1 << 20
+_GAP_BYTES: Final = 1 << 20  # Reading through a gap of this size is faster than sending another request.
 
 
 # --- locating tensors -------------------------------------------------------------------------------------------------
@@ -33,7 +35,7 @@ _GAP_BYTES: Final = 1 << 20  # reading a gap this long is faster than another re
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The location of a tensor, or of its missing end: bytes ``[start, end)`` of a remote file."""
+    """The byte range ``[start, end)`` of a remote file that holds a tensor, or the part of it still to download."""
 
     name: str
     file: RemoteFile
@@ -42,7 +44,7 @@ class Place:
 
 
 def find_places(repository: HubRepository, tag: str, scratch: Path) -> dict[str, Place]:
-    """Each tensor's location, by its name in the store. ``tag`` selects a GGUF, "" the checkpoint."""
+    """Return each tensor's location by its stored name. ``tag`` selects a GGUF, or the checkpoint if it is empty."""
     if tag:
         found = open_hub_gguf(repository, tag, scratch)
         tensors = stored_tensors(found.model)
@@ -51,17 +53,17 @@ def find_places(repository: HubRepository, tag: str, scratch: Path) -> dict[str,
 
 
 def place_of(repository: HubRepository, tensor: TensorInfo) -> Place:
-    """The location of a checkpoint's tensor."""
+    """Return the remote location of a checkpoint tensor."""
     return Place(tensor.name, repository.require(tensor.file), tensor.start, tensor.end)
 
 
 def read_headers(repository: HubRepository) -> list[TensorInfo]:
-    """The tensors of the repository's checkpoint."""
+    """Read the headers of the repository's checkpoint, and return its tensors."""
     return [tensor for remote in repository.weights() for tensor in read_file_header(repository, remote)]
 
 
 def read_file_header(repository: HubRepository, remote: RemoteFile) -> tuple[TensorInfo, ...]:
-    """The tensors of a safetensors file."""
+    """Read the header of a remote safetensors file, and return its tensors."""
     size = min(8, remote.size_bytes)
     end = size + int.from_bytes(b"".join(repository.stream(remote, 0, size)), "little")
     if end > min(remote.size_bytes, HEADER_CAP_BYTES):
@@ -71,19 +73,21 @@ def read_file_header(repository: HubRepository, remote: RemoteFile) -> tuple[Ten
 
 @dataclass(frozen=True, slots=True)
 class HubGguf:
-    """A GGUF on the hub: its headers in local files, and the remote file that each stands for."""
+    """A GGUF on the Hub whose headers were downloaded. ``files`` maps each local header file to its remote file."""
 
     model: Gguf
     files: Mapping[Path, RemoteFile]
 
     def place(self, name: str, tensor: GgufTensor) -> Place:
-        """The location of ``tensor``, under its name in the store."""
+        """Return the remote location of ``tensor``, labelled with its stored name."""
         return Place(name, self.files[tensor.file], tensor.start, tensor.end)
 
 
 def open_hub_gguf(repository: HubRepository, tag: str, folder: Path) -> HubGguf:
-    """The GGUF that ``tag`` means. ``folder`` gets the beginning of each of its parts, and a file for each of the small tensors
-    that every stage needs."""
+    """Open the remote GGUF that matches ``tag``.
+
+    The header of each part, and the small tensors that every stage needs, are downloaded into ``folder``.
+    """
     found = open_hub_files(repository, repository.gguf_models()[repository.choose_gguf(tag)], folder)
     model, files = found.model, found.files
     tensors = list(model.tensors)
@@ -96,7 +100,7 @@ def open_hub_gguf(repository: HubRepository, tag: str, folder: Path) -> HubGguf:
 
 
 def open_hub_files(repository: HubRepository, names: Sequence[str], folder: Path) -> HubGguf:
-    """The GGUF whose parts are ``names``. ``folder`` gets the beginning of each."""
+    """Open the remote GGUF whose parts are ``names``, downloading each part's header into ``folder``."""
     files = {folder / PurePosixPath(name).name: repository.require(name) for name in names}
     first, sizes = next(iter(files)), {path: remote.size_bytes for path, remote in files.items()}
     tries = [(size, min(size, _LATER_HEADER_BYTES)) for size in _HEADER_BYTES]
@@ -107,7 +111,7 @@ def open_hub_files(repository: HubRepository, names: Sequence[str], folder: Path
                 file.writelines(repository.stream(remote, file.tell(), min(size, remote.size_bytes)))
         with contextlib.suppress(ModelRefused):
             return HubGguf(open_gguf(first, sizes), files)
-    return HubGguf(open_gguf(first, sizes), files)  # raises the parse error
+    return HubGguf(open_gguf(first, sizes), files)  # All attempts failed, so this call raises the parse error.
 
 
 # --- downloading tensors ----------------------------------------------------------------------------------------------
@@ -151,8 +155,10 @@ def fetch_tensors(repository: HubRepository, found: HubGguf, tensors: Sequence[G
 
 
 def read_places(repository: HubRepository, places: Sequence[Place]) -> Iterator[tuple[Place, bytes]]:
-    """The bytes of ``places``, one place after the other in their order. Nothing vouches for them yet: the caller compares them
-    with a manifest, or has the repository `prove` them."""
+    """Yield the bytes of each range in ``places``, in order.
+
+    The data is unverified. The caller must check it against a manifest, or call the repository's `prove`.
+    """
     at = 0
     while at < len(places):
         until = at + 1
@@ -165,9 +171,9 @@ def read_places(repository: HubRepository, places: Sequence[Place]) -> Iterator[
 
 
 def read_checked(repository: HubRepository, places: Sequence[Place]) -> Iterator[tuple[Place, bytes]]:
-    """Yield the bytes of ascending places, reading each file whole to check its hash.
+    """Yield the bytes of the sorted ranges in ``places``, reading each file in full to verify its hash.
 
-    Its last wanted piece comes only if it was intact.
+    The last chunk from each file is withheld until the file has been verified.
     """
     for file, run in groupby(places, lambda place: place.file):
         held: list[tuple[Place, bytes]] = []

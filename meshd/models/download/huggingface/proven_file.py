@@ -1,6 +1,6 @@
-"""A note that a file of the hub has passed its check, so that a download which goes on need not read it back. Blocking.
+"""Records that a downloaded file was verified, so that a resumed download need not read it back.
 
-It is a line with the SHA-256 of the rest, and JSON. A damaged note counts as none.
+The record is JSON, preceded by a line with its SHA-256. A corrupt record is ignored. All calls block.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from meshd.models.download.source_hashes import Excerpt
 
 
 class ProvenFile(msgspec.Struct, frozen=True):
-    """The record of a checked file: its tensors' ``hashes``, and the ``excerpts`` proven with it, such as its header."""
+    """The record of a verified file: its tensor ``hashes``, and the byte ranges verified with it, such as its header."""
 
     hashes: dict[str, str]
     excerpts: list[Excerpt]
@@ -29,7 +29,7 @@ class ProvenFile(msgspec.Struct, frozen=True):
             return None
 
     def write(self, path: Path) -> None:
-        """Save the note. Raises OSError."""
+        """Save the record. Raises OSError."""
         rest = msgspec.json.encode(self)
         path.write_bytes(_seal(rest) + b"\n" + rest)
 

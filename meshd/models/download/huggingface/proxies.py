@@ -1,7 +1,7 @@
-"""The proxy and certificate variables of the environment, as the hub's HTTP client reads them.
+"""Adapts the proxy and certificate environment variables for the Hub's HTTP client.
 
-That client prepares every proxy as it is built, so one that it does not understand would end even a download that bypasses it.
-Messages name variables and never their values, which may hold a password. Errors: LocalError.
+The client sets up every proxy when it is created, so an unsupported proxy would break even a download that bypasses it.
+Errors are raised as LocalError. They name variables but never their values, which may contain a password.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ _UNREADABLE: Final = (FileNotFoundError, IsADirectoryError, PermissionError, ssl
 
 
 def settle_proxies(endpoint: str) -> None:
-    """Rewrite or remove the proxy variables that the client would stumble over. Raises if ``endpoint`` needs such a proxy.
+    """Rewrite or remove proxy variables that the HTTP client does not support.
 
-    The client also gets the certificates that pip is told to trust, whose variables it does not read.
+    Raises LocalError if ``endpoint`` needs such a proxy. The client is also given the certificates configured for pip,
+    whose variables it does not read itself.
     """
     used = _proxy_for(endpoint)
     for name in _variables("http", "https", "all"):
         scheme, found, rest = os.environ[name].partition("://")
-        if scheme.lower() == "socks":  # as GNOME writes it
+        if scheme.lower() == "socks":  # GNOME uses this scheme for SOCKS proxies.
             os.environ[name] = f"socks5h://{rest}"
         elif found and scheme.lower() not in _UNDERSTOOD:
             if name == used:
@@ -40,7 +41,7 @@ def settle_proxies(endpoint: str) -> None:
                 )
             del os.environ[name]
     if any(map(os.environ.get, _OF_PIP)):
-        with suppress(OSError, ValueError, ImportError):  # the request fails in the same way, and names the cause
+        with suppress(OSError, ValueError, ImportError):  # The request will fail in the same way and report the cause.
             _use_named_certificates()
 
 
@@ -85,7 +86,7 @@ def suspects(endpoint: str, error: BaseException) -> str:
 
 
 def _proxy_for(endpoint: str) -> str | None:
-    """The variable whose proxy is used for ``endpoint``."""
+    """Return the name of the proxy variable that applies to ``endpoint``, if any."""
     address = urlsplit(endpoint)
     names = _variables(address.scheme, "all")
     return names[0] if names and not proxy_bypass(address.netloc) else None
