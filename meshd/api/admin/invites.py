@@ -10,12 +10,11 @@ import re
 import secrets
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 import trio
 
-from meshd.api.admin.invite_port import InvitePort
 from meshd.api.app import Route
 from meshd.api.fields import read_json
 from meshd.api.http.guards import ApiKey, Right, given_keys, key_refused
@@ -42,6 +41,9 @@ from meshd.models.dtypes import file_format
 from meshd.signals import Signal
 from meshd.system.jobs import run_job
 from meshd.vocabulary import Endpoint
+
+if TYPE_CHECKING:
+    from meshd.api.admin.invite_port import InvitePort
 
 DEFAULT_TTL_S: Final = 3600
 _REDEEM_MARGIN_S: Final = 20.0  # This is enough to stop the compiler, and for the device to redeem its invite.
@@ -149,6 +151,8 @@ class InviteApi:
         return port.renew(keys, now) and await port.take(stream, nursery)
 
     def _invite_port(self) -> InvitePort:
+        from meshd.api.admin.invite_port import InvitePort  # noqa: PLC0415 - It loads the large X.509 library.
+
         self._port = self._port or InvitePort(self._for_newcomers(), self._is_withdrawn)
         return self._port
 

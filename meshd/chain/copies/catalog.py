@@ -19,7 +19,7 @@ MAX_ENDED_SESSIONS: Final = 64
 
 
 @dataclass(slots=True)
-class CatalogEntry:
+class CopyRecord:
     """A record of one session's KV state on this node: the number of positions in each layer range.
 
     ``sources`` maps each node that computed the state to its ``arith`` (numerics fingerprint).
@@ -49,8 +49,8 @@ class CatalogEntry:
         return 0 if self.foreign(arith) and not wanted.answered else self.transcript.shared(wanted)
 
 
-class Catalog(dict[SessionId, CatalogEntry]):
-    """The index of the KV state that this node keeps: a `CatalogEntry` for each session, oldest first."""
+class Catalog(dict[SessionId, CopyRecord]):
+    """The index of the KV state that this node keeps: a `CopyRecord` for each session, oldest first."""
 
     def expire(self, now: float, directory: Directory) -> list[SessionId]:
         """Remove and return the sessions that have expired, exceed the limit, or came from a rejected node."""
@@ -66,8 +66,8 @@ class Catalog(dict[SessionId, CatalogEntry]):
 
 
 def matches(
-    holdings: Iterable[CatalogEntry], wanted: Transcript, layers: LayerRange, arith: str
-) -> list[tuple[int, CatalogEntry]]:
+    holdings: Iterable[CopyRecord], wanted: Transcript, layers: LayerRange, arith: str
+) -> list[tuple[int, CopyRecord]]:
     """Return the holdings that match ``wanted``, each with its reusable positions in ``layers``, longest first."""
     found = [(min(usable, one.have(layers)), one) for one in holdings if (usable := one.usable(wanted, arith))]
     return sorted(found, key=lambda pair: -pair[0])

@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.copies.catalog import Catalog, CatalogEntry, matches
+from meshd.chain.copies.catalog import Catalog, CopyRecord, matches
 from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.transcript import BLOCK_TOKENS
@@ -57,7 +57,7 @@ class Standby:
             del self._buffers[stream]
 
     async def _take_fragment(
-        self, engine: Engine, offer: CopyOffer, holding: CatalogEntry, stream: Stream, ack: Ack
+        self, engine: Engine, offer: CopyOffer, holding: CopyRecord, stream: Stream, ack: Ack
     ) -> Ack | None:
         """Send ``ack`` and take the next fragment. Return its acknowledgement, or None at the end.
 
@@ -96,14 +96,12 @@ class Standby:
         return end
 
     @asynccontextmanager
-    async def writing(
-        self, engine: Engine, source: NodeId, arith: str, offer: CopyOffer
-    ) -> AsyncIterator[CatalogEntry]:
+    async def writing(self, engine: Engine, source: NodeId, arith: str, offer: CopyOffer) -> AsyncIterator[CopyRecord]:
         """Open a session's replicated KV cache for writing.
 
         It reuses the matching prefix of an earlier session, so each turn of a chat is sent only once.
         """
-        holding = self.catalog.setdefault(offer.session, CatalogEntry(offer.session))
+        holding = self.catalog.setdefault(offer.session, CopyRecord(offer.session))
         holding.transcript.extend(offer.transcript)
         self._reclaim(holding.transcript.end)
         holding.sources[source] = arith
@@ -123,7 +121,7 @@ class Standby:
             if copy not in self._writers:
                 engine.end_copy(offer.session, keep=offer.session in self.catalog)
 
-    async def _begin(self, engine: Engine, holding: CatalogEntry, arith: str, offer: CopyOffer) -> int:
+    async def _begin(self, engine: Engine, holding: CopyRecord, arith: str, offer: CopyOffer) -> int:
         """Initialise the replicated cache from the best match still in the engine, and return its length in positions."""
         earlier = [one for one in reversed(self.catalog.values()) if one is not holding and not one.foreign(arith)]
         for shared, base in matches(earlier, offer.transcript, offer.layers, arith):

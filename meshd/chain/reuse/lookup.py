@@ -21,7 +21,7 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from meshd.chain.copies.catalog import Catalog, CatalogEntry, matches
+from meshd.chain.copies.catalog import Catalog, CopyRecord, matches
 from meshd.chain.copies.pacing import RateLimit
 from meshd.chain.copies.placement import KvLocation, compatible, cover
 from meshd.chain.copies.settings import CopySettings
@@ -147,8 +147,8 @@ class StateLookup:
     def _reuses(self, wanted: Transcript) -> bool:
         return wanted.answered or self._settings.keep_s > 0
 
-    def _running(self) -> list[CatalogEntry]:
-        return [CatalogEntry(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in self._hops]
+    def _running(self) -> list[CopyRecord]:
+        return [CopyRecord(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in self._hops]
 
     async def _open_here(self, engine: Engine, opening: Opening, wanted: Transcript, *, adopt: bool) -> CachedPrefix:
         ran = set(self._hops)
@@ -410,7 +410,7 @@ class StateLookup:
             )
 
 
-def _most_positions(holdings: Iterable[CatalogEntry], engine: Engine, wanted: Transcript) -> Counter[LayerRange]:
+def _most_positions(holdings: Iterable[CopyRecord], engine: Engine, wanted: Transcript) -> Counter[LayerRange]:
     """Return the longest cached prefix of ``wanted`` among ``holdings``, for each layer range that the engine covers."""
     most: Counter[LayerRange] = Counter()
     for one in holdings:

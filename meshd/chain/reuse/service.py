@@ -8,7 +8,7 @@ from functools import partial
 import trio
 from msgspec import structs
 
-from meshd.chain.copies.catalog import CatalogEntry
+from meshd.chain.copies.catalog import CopyRecord
 from meshd.chain.copies.service import CopyService
 from meshd.chain.recovery import merged
 from meshd.chain.relay.hop import HopSession
@@ -166,9 +166,7 @@ class ReuseService:
     def _note_prompt(self, hop: HopSession) -> None:
         if hop.transcript.chat or hop.reusable >= BLOCK_TOKENS:
             until = trio.current_time() + self._copies.settings.keep_s
-            holding = self._lookup.prompts.setdefault(
-                hop.session, CatalogEntry(hop.session, hop.transcript, until=until)
-            )
+            holding = self._lookup.prompts.setdefault(hop.session, CopyRecord(hop.session, hop.transcript, until=until))
             holding.parts[hop.layers] = hop.reusable
 
     def _save(self, hop: HopSession) -> None:

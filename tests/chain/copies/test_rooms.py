@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.chain.copies.catalog import CatalogEntry
+from meshd.chain.copies.catalog import CopyRecord
 from meshd.chain.copies.messages import Fragment
 from meshd.chain.steps import pack_ids, tenant_key
 from meshd.chain.transcript import Transcript
@@ -390,7 +390,7 @@ async def test_a_session_whose_state_a_resume_took_is_over():
 async def test_a_resume_takes_the_next_best_state_if_the_best_was_evicted():
     async with room_of(FRONT, BACK) as room:
         got, rows = await orphaned(room, over(1, 2)), computed(room)
-        evicted = CatalogEntry(
+        evicted = CopyRecord(
             "e" * 32, Transcript(tenant_key(over().tenant), len(PROMPT), pack_ids(PROMPT + got)), {BACK: 9999}
         )
         room.nodes[2].copies.standby.catalog[evicted.session] = evicted
