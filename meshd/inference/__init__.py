@@ -1,6 +1,7 @@
-"""Inference on one device: runs a model's layers (`engine`), and turns text into token ids and back (`text`).
+"""Inference on one device: runs a model's layers, and converts between text and token ids (`text`).
 
-A real model runs in a process of its own (`worker`), computed by `torch_engine` or `llama_engine`; `engines` is their table.
-`supervisor` replaces a process that dies. The rehearsal model (`hash_engine`) computes in the daemon and knows every right
-answer. Nothing here knows other nodes.
+Start with `engine`, which defines the interface. A real model runs in a worker process (`worker`) on `torch_engine` or
+`llama_engine`, which `engines` lists. `supervisor` restarts a worker that crashes. The synthetic test model
+(`hash_engine`) runs inside the daemon, and its correct output is always known. This package has no knowledge of other
+nodes.
 """

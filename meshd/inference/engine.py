@@ -27,12 +27,12 @@ from meshd.models.sizes.offload import DeviceShare
 from meshd.planning.node_memory import NO_RESERVE, CopyReserve
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
-MAX_TOP: Final = 20  # alternatives of a token
+MAX_TOP: Final = 20  # This is the most alternatives (top logprobs) that are returned for one token.
 MAX_GRAMMAR_BYTES: Final = 512 << 10
 MAX_BIASES: Final = 1024
-MAX_DRAFTS: Final = 8  # guesses of a draft head for one step
+MAX_DRAFTS: Final = 8  # A draft head proposes at most this many tokens per step.
 UNREPEATABLE: Final = "gpu-"
-"""Begins an ``arith`` whose last bits depend on the batch and on where the weights lie, so that no takeover is exact."""
+"""The prefix of an ``arith`` whose rounding depends on the batch and on weight placement, so failover is not bit-exact."""
 
 SessionName = Annotated[SessionId, Meta(min_length=1, max_length=64)]
 DraftCount = Annotated[int, Meta(ge=0, le=MAX_DRAFTS)]
@@ -42,11 +42,13 @@ _Penalty = Annotated[float, Meta(ge=-100, le=100)]
 
 
 class Sampling(Struct, frozen=True, array_like=True):
-    """The exit's sampling parameters. Keyed by (seed, absolute position), so a replay or another replica draws the same.
+    """The sampling parameters of the exit stage.
 
-    ``temperature`` 0 is greedy: the lowest id among the largest logits. ``top_k`` 0 and ``top_p`` 1 are off. ``logprobs`` is how
-    many alternatives to return (None: no logprobs at all). Penalties count the last ``penalty_window`` ids of prompt and
-    answer, as in llama.cpp; with 0 they count the whole answer, as OpenAI's do.
+    Randomness is keyed by (seed, absolute position), so a replay or another replica samples the same token.
+    ``temperature`` 0 is greedy, and the lowest id wins a tie. ``top_k`` 0 and ``top_p`` 1 disable those filters.
+    ``logprobs`` is the number of alternatives to return, or None for no logprobs. Penalties count the last
+    ``penalty_window`` ids of the prompt and the response, as in llama.cpp. With a window of 0 they count the whole
+    response, as OpenAI's do.
     """
 
     temperature: Annotated[float, Meta(ge=0, le=100)] = 0.0
@@ -62,11 +64,11 @@ class Sampling(Struct, frozen=True, array_like=True):
 
     @property
     def needs_history(self) -> bool:
-        """True when the ids so far change the draw and must travel with the step."""
+        """Whether sampling depends on the earlier token ids, which must then be sent with each step."""
         return self.presence_penalty != 0.0 or self.frequency_penalty != 0.0 or self.repetition_penalty != 1.0
 
     def history_start(self, prompt_len: int, position: int) -> int:
-        """Return the first position whose id the penalties count when the token for ``position`` is drawn."""
+        """Return the first position that the penalties count when the token for ``position`` is sampled."""
         return max(0, position - self.penalty_window) if self.penalty_window else prompt_len
 
     def counted(self, history: Sequence[int]) -> Sequence[int]:
@@ -75,8 +77,11 @@ class Sampling(Struct, frozen=True, array_like=True):
 
 
 class Constraint(Struct, frozen=True, array_like=True):
-    """Limits on the tokens that the exit draws. ``grammar`` is from `masks.compile_grammar`, or empty. ``bias`` is added to the
-    logits. ``eos_ids`` are allowed only after ``min_tokens``, and where the grammar is complete."""
+    """Restrictions on the tokens that the exit stage may sample.
+
+    ``grammar`` comes from `masks.compile_grammar`, or is empty. ``bias`` is added to the logits. ``eos_ids`` are
+    allowed only after ``min_tokens``, and only where the grammar is complete.
+    """
 
     grammar: Annotated[bytes, Meta(max_length=MAX_GRAMMAR_BYTES)] = b""
     bias: Annotated[tuple[tuple[TokenId, _Penalty], ...], Meta(max_length=MAX_BIASES)] = ()
@@ -85,7 +90,7 @@ class Constraint(Struct, frozen=True, array_like=True):
 
 
 class Choice(Struct, frozen=True, array_like=True):
-    """One drawn token: the id for absolute position ``position``, with the greedy id and its logit beside it."""
+    """The token that was sampled for the absolute ``position``, together with the greedy token and its logit."""
 
     position: Position
     token: TokenId
@@ -96,17 +101,19 @@ class Choice(Struct, frozen=True, array_like=True):
 
 
 class Run(Packed, frozen=True):
-    """One step of one session through ``layers``.
+    """A request to compute one step of one session through ``layers``.
 
-    ``rows`` holds positions ``[start, start + n)``. ``emit`` trailing rows come back (0: only fill the state). The session is
-    truncated at ``start`` first, so re-sending a step, a corrected token or a rejected draft is always safe.
-    ``prompt_len`` and ``answers`` fix the arithmetic (`schedule.py`).
-    ``reserve_tokens`` is how far the session may grow; it is granted with its first run or refused as Busy.
-    ``sampling`` is given when the range ends the model: then choices come back instead of rows. The token drawn from row p is
-    the one for position p + 1. ``history`` (the ids before the first emitted row's token) only if `Sampling.needs_history`
-    or, as the whole answer, with a ``constraint``.
-    ``targets`` are the prompt's own ids for the first emitted rows, which are scored instead of drawn.
-    ``spans`` belong to the prompt's pictures (`pictures.py`).
+    - ``rows`` is the input for positions ``[start, start + n)``. The session is first truncated to ``start``, so it is
+      always safe to resend a step, correct a token or reject a draft.
+    - The last ``emit`` output rows are returned. With 0, the run only fills the KV cache.
+    - ``prompt_len`` and ``answers`` determine which kernels compute each position (`schedule.py`).
+    - ``reserve_tokens`` is the length to which the session may grow. The first run reserves it, or fails with Busy.
+    - ``sampling`` is set when the range includes the last layer. Sampled tokens are then returned instead of rows, and
+      row p yields the token for position p + 1.
+    - ``history`` holds the ids before the first emitted row's token. It is sent only if `Sampling.needs_history`, or
+      with a ``constraint``, in which case it is the whole response.
+    - ``targets`` are the prompt's own ids for the first emitted rows, which are scored instead of sampled.
+    - ``spans`` locate the prompt's images (`pictures.py`).
     """
 
     KIND = "run"
@@ -125,11 +132,15 @@ class Run(Packed, frozen=True):
     targets: tuple[TokenId, ...] = ()
     answers: Answers = ()
     spans: Spans = ()
-    guessed: Position = 0  # so many of the positions before its end hold guesses, those of earlier runs included
-    left_out: Position = 0  # so many ids of the text are not in the session, as in a draft model's; draws count them
-    window: tuple[TokenId, ...] = ()  # at the model's end: the guesses in the emitted rows behind the first
-    drafts: DraftCount = 0  # and how many at least the model's draft head is to give, if it is loaded
-    prompt_tail: tuple[TokenId, ...] = ()  # with a constraint: the ids before ``history`` that penalties count
+    guessed: Position = 0  # This many trailing positions hold draft tokens, including those from earlier runs.
+    # This many tokens of the text are omitted from the session, as happens with a draft model. Sampling still counts
+    # their positions.
+    left_out: Position = 0
+    # In the exit stage, these are the draft tokens in the emitted rows after the first.
+    window: tuple[TokenId, ...] = ()
+    drafts: DraftCount = 0  # The model's draft head, if it is loaded, should propose at least this many tokens.
+    # With a constraint, these are the ids before ``history`` that the penalties count.
+    prompt_tail: tuple[TokenId, ...] = ()
     marks: Marks = ()
 
     def __post_init__(self) -> None:
@@ -138,7 +149,7 @@ class Run(Packed, frozen=True):
 
     @property
     def only_guesses(self) -> bool:
-        """Whether it has no rows, and asks the draft head to extend the guesses of the session's last run to ``drafts``."""
+        """Whether this run has no rows and only asks the draft head to extend its last draft to ``drafts`` tokens."""
         return self.n == 0 < self.drafts
 
     @property
@@ -147,11 +158,12 @@ class Run(Packed, frozen=True):
 
 
 class Opening(Packed, frozen=True):
-    """A prefix cache lookup: a session's prompt, sent before its rows.
+    """A prefix cache lookup, which carries a session's prompt and is sent before its rows.
 
-    Every range gets ``ids`` (int32 little-endian): a middle range sees no ids in its rows and must not trust a peer's cache keys.
-    The cache is isolated per ``tenant``. ``reserve_tokens`` and ``answers`` are as in the first run.
-    ``cuts_anywhere``: the other hops can begin within a block, if this one can.
+    Every stage gets ``ids`` (int32 little-endian), because a middle stage sees no ids in its rows and must not trust a
+    peer's cache keys. The cache is isolated per ``tenant``. ``reserve_tokens`` and ``answers`` are the same as in the
+    first run. ``cuts_anywhere`` means that the other stages can resume in the middle of a prefill block if this one
+    can.
     """
 
     KIND = "open"
@@ -174,10 +186,10 @@ class Opening(Packed, frozen=True):
 
 
 class Computed(Struct, frozen=True):
-    """The tokens that an ended session has computed, under which its KV goes into the prefix cache.
+    """The tokens that a finished session has computed, which are the key of its KV in the prefix cache.
 
-    ``final`` has the number of positions in each range that hold ``ids`` (int32): later ones may hold drafts. Nothing is
-    cached of a range that it leaves out.
+    For each layer range, ``final`` gives the number of positions that hold ``ids`` (int32). Later positions may hold
+    draft tokens. A range that is not listed is not cached.
     """
 
     tenant: str = ""
@@ -196,9 +208,10 @@ class Computed(Struct, frozen=True):
 
 
 class Ran(Packed, frozen=True):
-    """A run's result: the emitted residual rows, or the choices at the model's end. ``compute_ms`` excludes waiting.
+    """The result of a run: the output hidden states, or the sampled tokens in the exit stage.
 
-    ``drafts`` follow the last choice that counts. ``draft_ms`` is what one takes, and 0 without a draft head.
+    ``compute_ms`` excludes time in the queue. ``drafts`` are draft tokens that follow the last accepted token.
+    ``draft_ms`` is the time per draft token, or 0 without a draft head.
     """
 
     KIND = "ran"
@@ -229,10 +242,11 @@ class Export(Packed, frozen=True):
 
 
 class ExportSnapshot(Packed, frozen=True):
-    """Asks for a piece of the recurrent state of ``part``, from ``layer`` on, in about ``most_bytes``.
+    """Asks for about ``most_bytes`` of the recurrent state of the layers ``part``, starting at ``layer``.
 
-    The first piece is of the latest state up to ``position`` that the session has and that holds no guess. Later pieces name the
-    position that it came back with, since the session goes on. With ``layer`` beyond ``part``, only the position comes back.
+    The first piece comes from the session's latest state up to ``position`` that includes no draft token. The session
+    keeps running, so later requests must name the position that the first reply returned. If ``layer`` is beyond
+    ``part``, only the position is returned.
     """
 
     KIND = "export_snapshot"
@@ -246,10 +260,10 @@ class ExportSnapshot(Packed, frozen=True):
 
 
 class Exported(Packed, frozen=True):
-    """An exported piece of a copy, which ends before position ``end``.
+    """An exported piece of a session's KV cache, which ends before position ``end``.
 
-    A piece of a snapshot ends before ``next_layer``. ``windowless``: its positions have left the sliding window, so it
-    lacks the layers that have one.
+    A piece of a snapshot ends before ``next_layer``. ``windowless`` means that the positions have left the sliding
+    window, so the piece omits the sliding-window layers.
     """
 
     KIND = "exported"
@@ -261,10 +275,11 @@ class Exported(Packed, frozen=True):
 
 
 class BeginCopy(Packed, frozen=True):
-    """Asks a standby to open a copy of a session's KV.
+    """Asks a standby to start replicating a session's KV cache.
 
-    It starts at position ``first``, or with the first ``shared`` positions of the copy ``base``. A copy that is its own
-    base is cut there. A ``passing`` one is on its way into a session, and loses what a `Restore` has taken.
+    The copy starts at position ``first``, or with the first ``shared`` positions of the existing copy ``base``. A copy
+    that is its own base is truncated there. A ``passing`` copy is only a buffer for a migrating session, and frees the
+    data that a `Restore` has consumed.
     """
 
     KIND = "begin_copy"
@@ -278,7 +293,7 @@ class BeginCopy(Packed, frozen=True):
 
 
 class MarkCopy(Packed, frozen=True):
-    """Asks a standby to keep the windows and snapshots at ``marks`` in an open copy."""
+    """Asks a standby to retain a replicated KV cache's sliding windows and snapshots at the breakpoints ``marks``."""
 
     KIND = "mark_copy"
 
@@ -302,11 +317,10 @@ class StorePiece(Packed, frozen=True):
 
 
 class Restore(Packed, frozen=True):
-    """Asks to restore a session's KV from the copy of the session ``source``.
+    """Asks an engine to restore a session from the replicated KV cache of the session ``source``.
 
-    The session has ``start`` final positions, and is extended towards ``end``.
-
-    With ``running``, the source is a session of this engine instead; with ``move`` too, it gives up its state.
+    The session has ``start`` final positions, and is extended towards ``end``. If ``running`` is set, the source is a
+    live session of this engine instead. If ``move`` is set too, its state is moved instead of copied.
     """
 
     KIND = "restore"
@@ -320,7 +334,7 @@ class Restore(Packed, frozen=True):
     reserve_tokens: Position
     running: bool = False
     move: bool = False
-    foreign: bool = False  # computed in another arithmetic: it must not enter the prefix cache
+    foreign: bool = False  # If set, the KV was computed with different arithmetic and must not enter the prefix cache.
     answers: Answers = ()
 
     @property
@@ -333,7 +347,7 @@ _Port = Annotated[int, Meta(ge=1, le=65535)]
 
 
 class BePartner(Packed, frozen=True):
-    """Makes an engine the partner of the leader that connects to ``host`` with ``key``."""
+    """Asks an engine to be the tensor-parallel partner of the leader that connects to ``host`` with ``key``."""
 
     KIND = "lend"
 
@@ -350,7 +364,7 @@ class PartnerPort(Packed, frozen=True):
 
 
 class Borrow(Packed, frozen=True):
-    """Asks an engine to split the matrix products of ``layers`` with this partner, which replaces any earlier one."""
+    """Asks an engine to share the matrix multiplications of ``layers`` with this partner instead of any earlier one."""
 
     KIND = "borrow"
 
@@ -361,7 +375,7 @@ class Borrow(Packed, frozen=True):
 
 
 class Borrowed(Packed, frozen=True):
-    """The state of a pairing. ``fault`` says why it has ended."""
+    """The status of a tensor-parallel pair. If the pairing has ended, ``fault`` gives the reason."""
 
     KIND = "borrowed"
 
@@ -372,9 +386,9 @@ class Borrowed(Packed, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class EngineInfo:
-    """The facts about a loaded engine: its layers, arithmetic, speed and abilities.
+    """A description of a loaded engine: its layers, arithmetic, speed and capabilities.
 
-    ``arith`` names the arithmetic: equal ``arith`` means bit-equal answers.
+    ``arith`` identifies the arithmetic. Engines with the same ``arith`` compute bit-identical results.
     """
 
     spec: ModelSpec
@@ -386,20 +400,22 @@ class EngineInfo:
     layer_ms_1: float = 0.0
     layer_ms_64: float = 0.0
     warnings: tuple[str, ...] = ()
-    row_exact: bool = False  # see `worker.calls.messages.Loaded`
-    layout: str = ""  # names the format of its copies; "": it makes none
-    snapshot_bytes: int = 0  # the state of its recurrent layers, which a copy needs beside its positions
-    pairs: bool = False  # it implements `Pairing`
-    pools: bool = False  # it holds an embedder, and implements `pooling.Pooling`
-    version: str = ""  # of the library that computes
-    build: str = ""  # what that library uses of this device
-    kernels: str = ""  # see `worker.calls.messages.Loaded`
-    kv_type: str = "f16"  # see `worker.calls.messages.WorkerConfig`
-    threads: int = 1  # the most that it computes with
-    kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
-    from_disk: bool = False  # its weights stay on the disk, and its times include reading them
-    needed: bool = False  # it runs from the disk, and was told not to stand by
-    placement: tuple[DeviceShare, ...] = ()  # as it was loaded; none without a worker
+    row_exact: bool = False  # `worker.calls.messages.Loaded` explains this field.
+    layout: str = ""  # This identifies the KV replication format. It is empty if the engine cannot replicate.
+    # This is the size of the recurrent state, which must be replicated in addition to the per-token KV.
+    snapshot_bytes: int = 0
+    pairs: bool = False  # If set, the engine implements `Pairing` (tensor parallelism).
+    pools: bool = False  # If set, the engine holds an embedding model and implements `pooling.Pooling`.
+    version: str = ""  # This is the version of the inference library.
+    build: str = ""  # This lists the features of this device that the inference library uses.
+    kernels: str = ""  # `worker.calls.messages.Loaded` explains this field.
+    kv_type: str = "f16"  # `worker.calls.messages.WorkerConfig` explains this field.
+    threads: int = 1  # The engine uses at most this many compute threads.
+    kv_tokens: int = 0  # The KV budget holds this many tokens across all sessions. 0 means unknown.
+    from_disk: bool = False  # If set, the weights stay on disk, and the timings include reading them.
+    needed: bool = False  # If set, the engine runs from disk and must stay awake (see `Engine.stand_by`).
+    # This is the device placement at load time. It is empty for an engine without a worker process.
+    placement: tuple[DeviceShare, ...] = ()
 
     def prompt_row_s(self, layers: LayerRange) -> float:
         """Return the seconds that the prefill of one token takes in ``layers``."""
@@ -408,7 +424,7 @@ class EngineInfo:
 
 @dataclass(frozen=True, slots=True)
 class PoolResize:
-    """A KV pool's change of size, which ended ``at`` a monotonic time of its worker."""
+    """A record of one KV pool resize. ``at`` is when it finished, on the worker's monotonic clock."""
 
     at: Amount
     seconds: Amount
@@ -419,9 +435,10 @@ class PoolResize:
 
 @dataclass(frozen=True, slots=True)
 class EngineHealth:
-    """An engine's load, memory and signs of life.
+    """An engine's load, memory use and liveness.
 
-    ``tick`` advances while the worker lives. ``busy_ms`` is the current computation's age (0: idle).
+    ``tick`` advances while the worker is alive. ``busy_ms`` is how long the current computation has run, or 0 when
+    idle.
     """
 
     tick: Size = 0
@@ -430,17 +447,18 @@ class EngineHealth:
     sessions: Size = 0
     kv_used_bytes: Size = 0
     kv_total_bytes: Size = 0
-    kv_held_bytes: Size = 0  # what sessions, cached prompts and copies occupy
-    kv_kept_bytes: Size = 0  # of sessions, and of the cached chats that are likely to go on
+    kv_held_bytes: Size = 0  # Sessions, cached prompts and replicated KV caches occupy this much.
+    kv_kept_bytes: Size = 0  # Sessions and the cached chats that are likely to continue occupy this much.
     kv_claimed_bytes: Size = 0  # The spares of this node must leave this much to the engine.
     tokens_per_s: Amount = 0.0
     alive: bool = True
     reason: str = ""
     counters: dict[str, Size] = field(default_factory=dict)
-    draft_warning: str = ""  # `Drafter.warning`
-    placement: tuple[DeviceShare, ...] = ()  # these two are those of `Offloading`
+    draft_warning: str = ""  # This is the value of `Drafter.warning`.
+    # The device placement and the GPU warning come from the stage's `Offloading` interface.
+    placement: tuple[DeviceShare, ...] = ()
     gpu_warning: str = ""
-    resizes: tuple[PoolResize, ...] = ()  # the latest
+    resizes: tuple[PoolResize, ...] = ()  # Only the most recent resizes are listed.
 
 
 Settle = Callable[[Ran | MeshdError], None]
@@ -448,13 +466,16 @@ Withdraw = Callable[[], None]
 
 
 class Engine(Protocol):
-    """Layers that can be run. Every call may raise `EngineFailed` (the worker died) or be cancelled safely."""
+    """The interface for running a range of model layers.
+
+    Every call can be cancelled safely, and raises `EngineFailed` if the worker has crashed.
+    """
 
     @property
     def info(self) -> EngineInfo: ...
 
     def health(self) -> EngineHealth:
-        """The last known state; never waits."""
+        """Return the last known health without blocking."""
         ...
 
     def submit(self, run: Run, settle: Settle) -> Withdraw:
@@ -467,7 +488,7 @@ class Engine(Protocol):
         ...
 
     async def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:
-        """The rows ``[start, end)`` that this session's run of ``layers`` sent downstream. Raises NeedRows(have)."""
+        """Return the rows ``[start, end)`` that this session's ``layers`` sent downstream. Raises NeedRows(have)."""
         ...
 
     async def open(self, opening: Opening) -> Reuse:
@@ -478,13 +499,19 @@ class Engine(Protocol):
         ...
 
     def drop(self, session: SessionId, computed: Computed | None = None, *, moved: bool = False) -> None:
-        """Free all ranges of an ended session. Cache what it has ``computed``, or else the prompt given to `open`. Never blocks
-        or fails. ``moved``: the state was read out for another session, so the chat that it continues is no longer live."""
+        """Free all layer ranges of a finished session. This never blocks or fails.
+
+        The ``computed`` tokens are cached, or else the prompt that was given to `open`. ``moved`` means that the state
+        was exported to another session, so the cached chat that this session continued is no longer active.
+        """
         ...
 
     def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
-        """Change the KV budget. Caches give way at once, and running sessions when they grow. `EngineInfo.kv_tokens` follows
-        shortly, and ``then`` is called if it has changed. Never waits, never fails."""
+        """Change the KV budget. This never blocks or fails.
+
+        Caches are evicted at once, while running sessions are affected only when they grow. `EngineInfo.kv_tokens` is
+        updated shortly afterwards, and ``then`` is called if it changed.
+        """
         ...
 
     async def resized(self) -> None:
@@ -492,23 +519,27 @@ class Engine(Protocol):
         ...
 
     def limit_caches(self, space_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
-        """Limit cached prompts, KV copies and weights from the disk, so that they fit ``space_bytes`` beside the sessions.
+        """Limit the caches so that they fit in ``space_bytes`` together with the sessions.
 
-        None, as at the start, means the KV budget. Another engine still has ``occupied_bytes`` of that space, so weights
-        and pools leave those out. All of them leave out the ``reserve`` of the budget. Never waits, never fails.
+        The caches are cached prompts, replicated KV and weights read from disk. None, the initial value, means the
+        whole KV budget. Another engine still uses ``occupied_bytes`` of that space, so weights and pools must not use
+        those bytes. All caches leave ``reserve`` of the budget free. This never blocks or fails.
         """
         ...
 
     def stand_by(self, standing: bool) -> None:
-        """Tell an engine that runs from the disk whether to stand by.
+        """Turn standby mode on or off for an engine that runs from disk. This never blocks or fails.
 
-        While it stands by, as at its start, it sleeps whenever it has no work, and then keeps only its copies. Otherwise it
-        stays ready. Never waits, never fails.
+        In standby mode, which is the initial state, the engine sleeps whenever it is idle and keeps only its replicated
+        KV caches. Otherwise it stays ready.
         """
         ...
 
     async def export(self, ask: Export | ExportSnapshot) -> Exported:
-        """Read out a piece of a session's state. Raises NeedRows. This and the next five are called only with a ``layout``."""
+        """Export a piece of a session's state. Raises NeedRows.
+
+        This method and the next five are called only if `EngineInfo.layout` is set.
+        """
         ...
 
     async def begin_copy(self, ask: BeginCopy) -> int:
@@ -516,19 +547,19 @@ class Engine(Protocol):
         ...
 
     async def mark_copy(self, ask: MarkCopy) -> Marks:
-        """Add marks to a copy, and return those whose snapshots it lacks."""
+        """Add cache breakpoints to a replicated KV cache, and return those that have no snapshot yet."""
         ...
 
     async def store(self, ask: StorePiece) -> int:
-        """Check a piece and append it to its copy; return its end. Raises BadTensor, Busy."""
+        """Validate a piece, append it to its replicated KV cache, and return its end position. Raises BadTensor, Busy."""
         ...
 
     async def restore(self, ask: Restore) -> int:
-        """Return how many positions the session has now, or 0 if the source has nothing more. Raises Busy."""
+        """Restore KV into a session. Return its new length, or 0 if the source has no more data. Raises Busy."""
         ...
 
     def end_copy(self, session: SessionId, *, keep: bool) -> None:
-        """Discard a copy, or keep it only while its memory is not needed. Never waits, never fails."""
+        """Discard a replicated KV cache, or ``keep`` it until its memory is needed. This never blocks or fails."""
         ...
 
     async def forward(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
@@ -540,7 +571,7 @@ class Engine(Protocol):
         ...
 
     async def aclose(self) -> None:
-        """Stop, with a deadline; idempotent."""
+        """Stop the engine within a deadline. This is idempotent."""
         ...
 
 
@@ -553,13 +584,13 @@ class Embedding(Protocol):
         ...
 
     async def forward_embedded(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
-        """`Engine.forward` for a range that starts at 0, given that residual instead of ids."""
+        """Run `Engine.forward` from layer 0, with embeddings as the input instead of token ids."""
         ...
 
 
 @runtime_checkable
 class Pairing(Protocol):
-    """Tensor parallelism: an engine (the leader) has a replica's engine (the partner) compute a part of its products."""
+    """Tensor parallelism: a leader engine offloads part of each matrix multiplication to a partner replica."""
 
     async def be_partner(self, ask: BePartner) -> PartnerPort:
         """Become a partner. Raises Busy."""
@@ -574,7 +605,7 @@ class Pairing(Protocol):
         ...
 
     def end_borrow(self) -> None:
-        """End the pairing, and go on alone. Never waits, never fails."""
+        """End the pairing and continue without the partner. This never blocks or fails."""
         ...
 
 

@@ -1,7 +1,7 @@
-"""The table of engines. Each computes layers in a worker process, and the model's dtype selects one.
+"""The registry of engines. Each engine runs layers in a worker process, and a model's dtype selects the engine.
 
-A new engine is a row here, rows in `meshd/models/dtypes.py` for what it computes, and a module that hands a stage
-(`worker.stage.Stage`) to `worker.process.serve`. (The rehearsal model computes in the daemon itself and has no row.)
+To add an engine, add an entry here, list its dtypes in `meshd/models/dtypes.py`, and write a module that passes a
+`worker.stage.Stage` to `worker.process.serve`. The synthetic test model runs inside the daemon and has no entry.
 """
 
 from __future__ import annotations
@@ -21,25 +21,31 @@ from meshd.inference.llama_engine.location import library_folder, unfinished_mar
 from meshd.models.dtypes import DTYPES
 from meshd.vocabulary import MB, ModelSpec
 
-_USUAL_IDS: Final = 49_152  # the vocabulary with which ``runtime_mb`` was measured
-_BYTES_PER_ID: Final = 1100  # the tokenizer twice, the table of grammar masks, and a few rows of logits (measured)
+_USUAL_IDS: Final = 49_152  # ``runtime_mb`` was measured with a vocabulary of this size.
+# This measured cost covers two copies of the tokenizer, the grammar mask table and a few rows of logits.
+_BYTES_PER_ID: Final = 1100
 
-# A backend, as torch's version.py names it -> the device files of its drivers on Linux. ``dxg`` is WSL's, ``nvmap`` a Jetson's.
+# This maps each backend in torch's version.py to its drivers' device files on Linux. WSL uses ``dxg``, and a Jetson
+# uses ``nvmap``.
 _DRIVER_FILES: Final = {"cuda": ("nvidia*", "nvmap", "dxg"), "hip": ("kfd", "dxg"), "xpu": ("dri/renderD*", "dxg")}
 
 
 @functools.cache
 def _is_there(package: str) -> bool:
     found = importlib.util.find_spec(package)
-    if found is None or found.origin is None:  # the latter is a folder that pip left behind
+    if found is None or found.origin is None:  # A package without an origin is a folder that pip left behind.
         return False
     if os.path.exists(unfinished_mark(package)):  # noqa: PTH110 - never raises
         return False
-    return package != "llama_cpp" or library_folder() is not None  # the bindings may come without the library
+    # The Python bindings may be installed without the shared library.
+    return package != "llama_cpp" or library_folder() is not None
 
 
 def torch_may_have_gpus(dev: Path = Path("/dev")) -> bool:
-    """False if torch was built for no GPU that has a driver here. Reads one file, whereas importing torch takes seconds."""
+    """Return False if torch was not built for any GPU whose driver is installed.
+
+    This reads one file, because importing torch takes seconds.
+    """
     if platform.system() == "Darwin":
         return platform.machine() == "arm64"
     package = importlib.util.find_spec("torch")
@@ -54,20 +60,22 @@ def torch_may_have_gpus(dev: Path = Path("/dev")) -> bool:
 
 
 def forget_installed() -> None:
-    """Look for the engines' packages again: `meshd install` adds them while a node runs."""
+    """Clear the cache of installed engine packages, because `meshd install` can add them while a node runs."""
     importlib.invalidate_caches()
     _is_there.cache_clear()
 
 
 @dataclass(frozen=True, slots=True)
 class EngineKind:
-    """One row of the engine table.
+    """A description of one inference engine.
 
-    ``worker`` is the module of its process. ``stages`` is the module whose `float32_stages` computes a model for its qspec.
-    ``runtime_mb`` is what the process takes before any weight (measured). ``packages`` must be importable; pip's extra ``extra``
-    brings them. ``gpus`` is the module that prints the GPUs that it can use; None for an engine that uses none.
-    ``may_have_gpus`` is a quick test whether ``--device auto`` needs to run it. ``gpu_trial`` is the module that computes on
-    one device and times it; None where ``gpus`` has computed on each already.
+    - ``worker`` is the main module of its worker process.
+    - ``stages`` is the module whose `float32_stages` runs a model to record its qspec.
+    - ``runtime_mb`` is the measured memory use of the process before it loads weights.
+    - ``packages`` must be importable, and the pip extra named ``extra`` installs them.
+    - ``gpus`` is the module that lists the usable GPUs, or None for a CPU-only engine.
+    - ``may_have_gpus`` quickly checks whether ``--device auto`` needs to run that module.
+    - ``gpu_trial`` is the module that tests and times one device, or None if ``gpus`` already tests each device.
     """
 
     worker: str
@@ -78,14 +86,16 @@ class EngineKind:
     gpus: str | None = None
     may_have_gpus: Callable[[], bool] = lambda: True
     gpu_trial: str | None = None
-    offloads: bool = False  # it divides a stage among several GPUs and RAM (`sizes.offload`)
-    checks_weights: bool = False  # as it loads them; else the node does before the load
-    spins: int = 0  # OpenMP spin count before a waiting thread sleeps
-    disk_working_mb: int = 0  # what a worker that runs from the disk takes once it is awake; 0: it cannot do that
+    offloads: bool = False  # If set, the engine can spread a stage over several GPUs and RAM (`sizes.offload`).
+    # If set, the engine verifies the weights while loading. Otherwise the node verifies them first.
+    checks_weights: bool = False
+    spins: int = 0  # A waiting OpenMP thread spins this many times before it sleeps.
+    # A worker that runs from disk uses this much memory while awake. 0 means that the engine cannot run from disk.
+    disk_working_mb: int = 0
 
     @property
     def installed(self) -> bool:
-        """True when this device can run it. Nothing is imported."""
+        """Whether the engine's packages are installed. The check does not import them."""
         return all(map(_is_there, self.packages))
 
     @property
@@ -117,7 +127,8 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         runtime_mb=100,
         packages=("llama_cpp",),
         extra="gguf",
-        # Threads sync after every operator. 5000 is no faster, and takes three times as long beside a busy program.
+        # Threads synchronise after every operator. 5000 spins are no faster, and are three times slower when another
+        # program competes for the CPU.
         spins=1000,
         disk_working_mb=80,
         gpus="meshd.inference.llama_engine.devices",
@@ -130,12 +141,12 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
 
 
 def engine_of(dtype: str) -> EngineKind:
-    """The engine for a model of that dtype."""
+    """Return the engine that runs models of this dtype."""
     return ENGINES[DTYPES[dtype].engine]
 
 
 def why_not_from_disk(spec: ModelSpec) -> str:
-    """Why a model's layers cannot run from the disk; empty if they can."""
+    """Return the reason why a model's layers cannot run from disk, or an empty string if they can."""
     kind = ENGINES.get(DTYPES[spec.dtype].engine)
     if kind is None or kind.disk_working_mb:
         return ""
@@ -149,5 +160,5 @@ def disk_working_bytes(spec: ModelSpec) -> int:
 
 
 def runtime_mb_of(spec: ModelSpec) -> int:
-    """Return the MB that a model's processes take beside weights and KV: the runtime, plus more for a large vocabulary."""
+    """Return a model's memory overhead in MB, excluding weights and KV. It grows with the vocabulary."""
     return engine_of(spec.dtype).runtime_mb + max(0, spec.vocab_size - _USUAL_IDS) * _BYTES_PER_ID // MB

@@ -9,13 +9,13 @@ from typing import Final
 
 from meshd.system.device import Gpu
 
-TRIAL_S: Final = 120.0  # at its first use, a driver compiles the kernels
-BUSY: Final = "busy"  # a line of a trial's output: other programs took the cores
+TRIAL_S: Final = 120.0  # The timeout is long because a driver compiles the kernels on first use.
+BUSY: Final = "busy"  # A GPU test prints this line if other programs were using the CPU.
 _LONGEST: Final = 200
 _OUT_OF_MEMORY: Final = re.compile(
     r"out.?of.?(device|host)?.?memory(?!\?)"
-    r"|insufficient memory"  # Metal
-    r"|resource allocation failed|BLAS_STATUS_ALLOC_FAILED",  # cuBLAS and hipBLAS
+    r"|insufficient memory"  # Metal uses this wording.
+    r"|resource allocation failed|BLAS_STATUS_ALLOC_FAILED",  # cuBLAS and hipBLAS use this wording.
     re.IGNORECASE,
 )
 
@@ -35,11 +35,11 @@ def is_out_of_memory(reason: str) -> bool:
 
 
 def cause_in(output: str, status: int) -> str:
-    """Return the words that best explain why a process with this ``output`` ended with ``status``."""
+    """Return the message that best explains why a process with this ``output`` exited with ``status``."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     # CUDA names the error first, and then the place where it happened.
     errors = [line for line in lines if re.search(r"error: \S", line, re.IGNORECASE)]
-    killed = status < 0 and -status != signal.SIGABRT  # only an abort has last words
+    killed = status < 0 and -status != signal.SIGABRT  # Of all signals, only SIGABRT is preceded by an error message.
     if errors:
         cause = errors[0]
     elif killed:

@@ -12,8 +12,9 @@ _SPANS: Final = {"fetching": (0.0, 0.4), "checking": (0.4, 0.45), "loading": (0.
 
 
 def overall(loading: Loading) -> float:
-    """Return the share of the whole load that is done."""
-    if loading.stage == "loading" and not loading.progress:  # so it is called before it knows what it lacks
+    """Return the completed fraction of the whole load."""
+    # A load reports this phase before it knows which files it must fetch.
+    if loading.stage == "loading" and not loading.progress:
         return 0.0
     start, end = _SPANS.get(loading.stage, (0.0, 0.0))
     return start + (end - start) * loading.progress

@@ -1,7 +1,8 @@
-"""Marks: the positions of a prompt at which other conversations are expected to part from it. Pure.
+"""Cache breakpoints (marks): the prompt positions at which other conversations are likely to diverge. Pure.
 
-Sliding windows and recurrent layers cannot go back to every token, so they keep a lasting checkpoint at each mark. So
-do their copies and the disk. A mark lies where a block begins, so it changes no bit, and a node may ignore it.
+Sliding-window and recurrent layers cannot roll back to an arbitrary token, so they keep a long-lived checkpoint at each
+breakpoint, as do replicated KV caches and the disk cache. A breakpoint is always at the start of a prefill block, so it
+does not affect the results, and a node may ignore it.
 """
 
 from __future__ import annotations
@@ -12,18 +13,22 @@ from msgspec import Meta
 
 from meshd.links.codec import Position
 
-MARK_GRID: Final = 64  # a multiple of the prompt blocks of every engine
+MARK_GRID: Final = 64  # This alignment is a multiple of every engine's prefill block size.
 MAX_MARKS: Final = 8
-FIRST_MARK: Final = 256  # fewer tokens are soon read again
+FIRST_MARK: Final = 256  # A shorter prefix is cheap to prefill again, so it gets no breakpoint.
 _RUNGS: Final = 3
-_RUNG_SHARE: Final = 0.028  # of the instructions: the most that a prompt reads again if it parts between two rungs
+# A prompt that diverges between two extra breakpoints recomputes at most this fraction of the system prompt.
+_RUNG_SHARE: Final = 0.028
 
 Marks = Annotated[tuple[Position, ...], Meta(max_length=MAX_MARKS)]
-"""Positions in ascending order."""
+"""The positions of cache breakpoints, in ascending order."""
 
 
 def with_marks(marks: Marks, *positions: int) -> Marks:
-    """Return ``marks`` and those of ``positions``. If they are too many, the last old one goes, as it serves fewest."""
+    """Return ``marks`` with cache breakpoints added for ``positions``.
+
+    If there are too many, the last existing breakpoint is dropped, because the fewest prompts can reuse it.
+    """
     for position in positions:
         mark = position - position % MARK_GRID
         if mark >= FIRST_MARK and mark not in marks:
@@ -32,14 +37,15 @@ def with_marks(marks: Marks, *positions: int) -> Marks:
 
 
 def marks_up_to(marks: Marks, end: int) -> Marks:
-    """Return the marks that the first ``end`` positions have."""
+    """Return the cache breakpoints at or before position ``end``."""
     return tuple(mark for mark in marks if mark <= end)
 
 
 def ladder(end: int) -> Marks:
-    """Return marks for instructions of ``end`` tokens: one at their end, and a few rungs before it.
+    """Return the cache breakpoints for a system prompt of ``end`` tokens: one at its end and a few before it.
 
-    Apps write last what changes, such as the date or git's status. Instructions of similar length get the same rungs.
+    Apps put variable text last, such as the date or the git status. System prompts of similar length get the same extra
+    breakpoints.
     """
     step = MARK_GRID * int(_RUNG_SHARE * end / MARK_GRID)
     if not step:

@@ -1,4 +1,4 @@
-"""How much of a prompt a stage has cached, and why it has less than it once had. Pure."""
+"""The result of a prefix cache lookup, and the reasons for a cache miss. Pure."""
 
 from __future__ import annotations
 
@@ -7,20 +7,24 @@ from typing import Final, NamedTuple
 
 
 class EvictionCause(StrEnum):
-    """What a state gave way to."""
+    """The reason why a cached KV state was evicted."""
 
     SESSION = "session"
     COPY = "copy"
-    LIMIT = "limit"  # of the cache, or a budget that has shrunk
+    LIMIT = "limit"  # The cache reached its size limit, or the budget shrank.
     AGE = "age"
 
 
 NO_CHECKPOINT: Final = "no_checkpoint"
-"""In place of an `EvictionCause`: the state is there, but cannot go back to where the prompt parts from it."""
+"""The miss reason for a state that is still cached but cannot roll back to where the prompt diverges."""
 
 
 class Reuse(NamedTuple):
-    """The positions that a session has from the prefix cache. ``lost`` is an `EvictionCause`, `NO_CHECKPOINT`, or ""."""
+    """The result of a prefix cache lookup.
+
+    ``have`` is the number of reused positions. ``lost`` explains a miss, and is an `EvictionCause`, `NO_CHECKPOINT` or
+    empty.
+    """
 
     have: int
     lost: str = ""

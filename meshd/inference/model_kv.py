@@ -16,9 +16,9 @@ from meshd.planning.node_memory import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS
 from meshd.vocabulary import LayerRange, ModelSpec
 
 LOOK_S: Final = 0.5
-_FIRST_POOL_PART: Final = 4  # of the memory stays vacant for an engine that is being loaded
-_TURN_TOKENS: Final = 256  # a conversation grows by so much before memory can follow
-_TYPICAL_TOKENS: Final = 4096  # also what the pools grow to for a conversation of 2,000
+_FIRST_POOL_PART: Final = 4  # A quarter of the KV budget stays free for an engine that is still loading.
+_TURN_TOKENS: Final = 256  # A conversation can grow by this many tokens before its memory is adjusted.
+_TYPICAL_TOKENS: Final = 4096  # The KV pools also grow to this size for a conversation of 2,000 tokens.
 
 
 class ModelKv:
@@ -32,7 +32,7 @@ class ModelKv:
         self._granted: dict[Engine, KvGrant] = {}
 
     def resize(self, kv_bytes: int) -> None:
-        """Change the total KV budget of the model's engines, and divide it anew."""
+        """Change the total KV budget, and redistribute it among the model's engines."""
         self._kv_bytes = kv_bytes
         self._divide()
 
@@ -42,14 +42,15 @@ class ModelKv:
             await engine.resized()
 
     def kv_bytes_from_disk(self, layers: LayerRange) -> int:
-        """The budget of an engine that is about to start from the disk."""
+        """Return the KV budget for an engine that is about to run ``layers`` from disk."""
         _, (grant,) = self._grants([KvUse(self._cost(layers))])
         return grant.kv_bytes
 
     def takeover_bytes(self, tokens: int) -> int:
-        """Return the bytes that this node needs to keep a KV copy of ``tokens`` and to take the conversation over.
+        """Return the bytes that this node needs to replicate ``tokens`` of KV cache and resume them on failover.
 
-        Spares need it in their layers and in the node's own. A replica needs it twice, as a copy and as a session.
+        With spares, the KV is needed for both the spare layers and the node's own. A replica needs it twice, once for
+        the replicated cache and once for the session.
         """
         tokens = min(self._spec.context, tokens + -tokens % _TURN_TOKENS + _TURN_TOKENS)
         once_bytes = sum(kv_bytes_for(self._spec, engine.info.layers, tokens) for engine in self._served.engines)
@@ -85,7 +86,8 @@ class ModelKv:
 
     def _give(self, engine: Engine, grant: KvGrant, before: KvGrant | None) -> None:
         if before is None or before.kv_bytes != grant.kv_bytes:
-            engine.resize_kv(grant.kv_bytes, then=self._served.changed.emit)  # the advert says how many tokens it holds
+            # The node's advertisement includes its KV capacity, so it must be updated.
+            engine.resize_kv(grant.kv_bytes, then=self._served.changed.emit)
         if grant != replace(before or KvGrant(0), kv_bytes=grant.kv_bytes):
             engine.limit_caches(grant.space_bytes, grant.occupied_bytes, grant.reserve)
 

@@ -1,9 +1,9 @@
-"""Remembers the start-up checks that an engine has passed on this device, so that the next start can leave them out.
+"""Caches the start-up checks that an engine has passed on this device, so that the next start can skip them.
 
-A check is named by all that its result depends on: the model's digest, the layers, the arithmetic, this device and meshd's own
-code. Passing it leaves an empty file in the store, named by that hash and by any number that was found.
-It has no content that a failing disk could change, and a file that is lost only costs the time of the check.
-After a week it runs again, because hardware ages too. Blocking.
+A check is identified by a hash of everything that affects its result: the model's digest, the layers, the arithmetic,
+this device and meshd's own code. A passed check leaves an empty file in the store, whose name holds that hash and any
+numeric result. A failing disk therefore has no content to corrupt, and losing a file only repeats the check. Results
+expire after a week, because hardware can degrade. All calls block.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ _NAME: Final = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
 
 
 class PassedChecks:
-    """The checks that were passed with the models of the store at ``root``. A check is any values with a stable ``repr``."""
+    """The cache of passed checks in the model store at ``root``. Any values with a stable ``repr`` can identify a check."""
 
     def __init__(self, root: Path) -> None:
         self._folder = root / "checked"
 
     def has(self, *check: object) -> bool:
-        """Whether ``check`` was passed lately."""
+        """Whether ``check`` has passed recently."""
         return _is_valid(self._path(check))
 
     def result_of(self, *check: object) -> int | None:
-        """Return the number that ``check`` has found lately, or None."""
+        """Return the numeric result of a recent run of ``check``, or None."""
         with contextlib.suppress(OSError):
             for path in self._folder.glob(f"{self._path(check).name}-*"):
                 if _NAME.fullmatch(path.name) and _is_valid(path):
@@ -71,7 +71,7 @@ def _is_valid(path: Path) -> bool:
 
 @functools.cache
 def _code() -> str:
-    """Return a mark of the engines' code, which changes with every change to it, also within one version."""
+    """Return a hash of the engines' source code, which detects changes even within one version."""
     package = Path(__file__).parent
     files = sorted([*package.rglob("*.py"), *(package.parent / "models").rglob("*.py")])
     return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()

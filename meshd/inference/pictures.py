@@ -1,8 +1,9 @@
-"""Pictures within a prompt: their ids, their rows, and the positions that attention treats otherwise than text. Pure.
+"""Images in a prompt: their token ids, their embeddings, and the spans that need special attention handling. Pure.
 
-A picture is one or more *tiles* of rows, which enter the first layer in place of embeddings. Each row has an id beyond any
-vocabulary, made of the picture's hash. So whatever compares ids, such as the prefix cache, tells pictures apart without knowing
-of them. The entry keeps the rows as it keeps the ids, and sends them behind the ids of each step that has some.
+An image consists of one or more *tiles* of embedding rows, which enter the first layer instead of token embeddings.
+Each row gets an id outside any vocabulary, derived from the image's hash. Code that compares ids, such as the prefix
+cache, therefore distinguishes images with no special handling. The entry node stores the rows with the ids, and appends
+them to the ids of each step that includes part of an image.
 """
 
 from __future__ import annotations
@@ -21,16 +22,16 @@ from meshd.links.codec import Position, TokenId
 
 FIRST_PICTURE_ID: Final = 1 << 30
 MAX_FILE_BYTES: Final = 32 << 20
-MAX_PICTURE_BYTES: Final = 60 << 20  # of its rows, which fit one message
-MAX_TILE_ROWS: Final = 2048  # with the text before it, a tile fits one step
-MAX_SPANS: Final = 256  # they travel with every step
+MAX_PICTURE_BYTES: Final = 60 << 20  # An image's embeddings must fit in one message.
+MAX_TILE_ROWS: Final = 2048  # A tile and the text before it must fit in one step.
+MAX_SPANS: Final = 256  # The number of spans is limited because they are sent with every step.
 
 
 class PictureSpan(Struct, frozen=True, array_like=True):
-    """The positions of a picture tile in a prompt, for which every stage must adapt its attention.
+    """The positions of an image tile in a prompt, for which every stage must adapt its attention.
 
-    With ``columns``, its rows lie on a grid of that width, and are rotated by their place on it (M-RoPE, as in Qwen). If
-    ``joined``, its rows all attend to each other (as in Gemma), so they take one pass.
+    If ``columns`` is set, the rows form a grid of that width and are rotated by their grid coordinates (M-RoPE, as in
+    Qwen). If ``joined`` is set, all rows attend to each other (as in Gemma), so they must be computed in one pass.
     """
 
     start: Position
@@ -48,7 +49,7 @@ Spans = Annotated[tuple[PictureSpan, ...], Meta(max_length=MAX_SPANS)]
 
 
 class PictureLayout(Struct, frozen=True):
-    """The token layout of one picture: ``ids`` has the model's marker tokens, and zeros where the ``tiles`` are."""
+    """The token layout of one image. ``ids`` holds the model's marker tokens, with zeros in place of the ``tiles``."""
 
     ids: Annotated[tuple[TokenId, ...], Meta(min_length=1, max_length=1 << 16)]
     tiles: Annotated[tuple[PictureSpan, ...], Meta(min_length=1, max_length=MAX_SPANS)]
@@ -65,7 +66,7 @@ class PictureLayout(Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Picture:
-    """A caller's picture file ``data``, with its token layout for the projector whose hash is ``projector``."""
+    """A client's image file (``data``), with its token layout for the projector whose hash is ``projector``."""
 
     projector: str
     tenant: str
@@ -75,7 +76,7 @@ class Picture:
 
     @cached_property
     def ids(self) -> tuple[int, ...]:
-        """Return the ids that stand for the picture in a prompt."""
+        """Return the token ids that represent the image in a prompt."""
         ids = list(self.layout.ids)
         for tile in self.layout.tiles:
             hashed = hashlib.shake_128(f"{self.projector} {self.sha256} {tile.start}".encode()).digest(4 * tile.rows)
@@ -85,9 +86,9 @@ class Picture:
 
 
 class Vision(Protocol):
-    """Turns pictures into rows with a model's projector, wherever in the room that runs.
+    """Encodes images with a model's vision projector, which may run on any node.
 
-    Calls raise CallerError for the picture's faults, and the room's errors.
+    Calls raise CallerError for an invalid image, and pass on errors from other nodes.
     """
 
     @property
@@ -96,17 +97,17 @@ class Vision(Protocol):
         ...
 
     async def describe(self, tenant: str, data: bytes) -> Picture:
-        """Read a picture file and find its token layout, which is quick."""
+        """Decode an image file and determine its token layout. This is fast."""
         ...
 
     async def rows(self, picture: Picture) -> bytes:
-        """Encode a picture into float32 embeddings, tile after tile."""
+        """Encode an image into float32 embeddings, in tile order."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """The float32 rows of the ``n`` positions from ``start`` on."""
+    """The float32 embeddings of one image tile, which covers ``n`` positions from ``start``."""
 
     start: int
     n: int
@@ -115,7 +116,7 @@ class Tile:
 
 @dataclass(frozen=True, slots=True)
 class PromptPictures:
-    """All tiles of a prompt, in order, and the spans among them."""
+    """All image tiles of a prompt in order, and the spans of those that need special attention handling."""
 
     tiles: tuple[Tile, ...] = ()
     spans: Spans = ()
@@ -124,7 +125,7 @@ class PromptPictures:
         return bool(self.tiles)
 
     def rows(self, start: int, end: int) -> bytes:
-        """The rows of those positions in ``[start, end)`` that belong to pictures."""
+        """Return the embeddings of the image positions in ``[start, end)``."""
         return b"".join(
             tile.rows[max(start - tile.start, 0) * size : (end - tile.start) * size]
             for tile in self.tiles
@@ -159,32 +160,38 @@ def _start(part: Tile | PictureSpan) -> int:
 
 
 def joined_at(spans: Spans, position: int) -> PictureSpan | None:
-    """Return the picture span with bidirectional attention (``joined``) that contains ``position``, or None."""
+    """Return the image span with bidirectional attention (``joined``) that contains ``position``, or None."""
     return next((span for span in spans if span.joined and span.start <= position < span.end), None)
 
 
 def cut_before(spans: Spans, position: int) -> int:
-    """Round ``position`` down, so that it splits no picture span that must be computed in one pass."""
+    """Round ``position`` down so that it does not split an image span that must be computed in one pass."""
     span = joined_at(spans, position)
     return span.start if span else position
 
 
 def cut_after(spans: Spans, position: int) -> int:
-    """Round ``position`` up, so that it splits no picture span that must be computed in one pass."""
+    """Round ``position`` up so that it does not split an image span that must be computed in one pass."""
     span = joined_at(spans, position - 1)
     return span.end if span else position
 
 
 def pass_end(spans: Spans, start: int, block: int) -> int:
-    """Return the end of the prefill pass from ``start``: its block's end, but a joined picture span gets its own pass."""
+    """Return the end of the prefill pass that begins at ``start``.
+
+    This is normally the end of the block, but an image span with bidirectional attention gets its own pass.
+    """
     if span := joined_at(spans, start):
         return span.end
     return min([start - start % block + block, *(span.start for span in spans if span.joined and span.start > start)])
 
 
 def rotary_positions(spans: Spans, start: int, n: int) -> Iterator[tuple[int, int, int]]:
-    """The time, row and column by which M-RoPE rotates each position. Text has the same number thrice. A grid takes as much time
-    as its longer side, so the text behind it has smaller numbers than its positions."""
+    """Yield the M-RoPE coordinates (time, row, column) of each position.
+
+    For text, all three are equal. An image grid advances time only by the length of its longer side, so the text after
+    it has coordinates below its positions.
+    """
     grids = [span for span in spans if span.columns]
     saved = passed = 0
     for position in range(start, start + n):

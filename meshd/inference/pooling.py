@@ -17,7 +17,10 @@ VALUE_BYTES: Final = 4
 
 
 class TokenInput(Struct, frozen=True, array_like=True):
-    """A text or a pair as int32 little-endian ``ids``. A pair's second text begins at position ``second``; else that is 0."""
+    """A tokenized text or text pair, as int32 little-endian ``ids``.
+
+    ``second`` is the position at which a pair's second text begins, or 0 for a single text.
+    """
 
     ids: Annotated[bytes, Meta(min_length=4, max_length=4 * MAX_POSITION)]
     second: Position = 0
@@ -32,10 +35,10 @@ class TokenInput(Struct, frozen=True, array_like=True):
 
 
 class PoolInputs(Packed, frozen=True):
-    """Asks an embedder for the embedding or score of each input.
+    """Asks an embedding model for the embedding or score of each input.
 
-    Tenants take turns. ``probing``: instead, the pooled row before the model's head, cut or filled up to the width of its
-    layers.
+    Tenants are served in turn. If ``probing`` is set, the result is instead the pooled hidden state before the model's
+    head, truncated or padded to the hidden size.
     """
 
     KIND = "embed.pool"
@@ -50,7 +53,7 @@ class Pooling(Protocol):
     """The interface of an `Engine` that holds an embedder (`EngineInfo.pools`). It offers nothing else."""
 
     async def pool(self, ask: PoolInputs) -> bytes:
-        """The results as float32 little-endian, one after the other. Raises BadTensor, ContextLengthExceeded, Busy."""
+        """Return the concatenated results as float32 little-endian. Raises BadTensor, ContextLengthExceeded, Busy."""
         ...
 
 
@@ -61,14 +64,17 @@ class InputText(Protocol):
     async def inputs(
         self, texts: Sequence[str], *, query: str | None, limit: int, truncate: bool, param: str, first: int
     ) -> Sequence[TokenInput]:
-        """The ids of each text, or of its pair with ``query``. An input above ``limit`` is cut, or else raises
-        ContextLengthExceeded. Errors call the texts ``param[first]`` and so on."""
+        """Tokenize each text, paired with ``query`` if one is given.
+
+        An input longer than ``limit`` is truncated if ``truncate`` is set, and otherwise raises ContextLengthExceeded.
+        Error messages number the texts from ``param[first]``.
+        """
         ...
 
 
 def probe_inputs(ids: bytes, count: int) -> tuple[TokenInput, ...]:
-    """Return the ``count`` longest prefixes of a golden prompt, as inputs for probing an embedder.
+    """Return the ``count`` longest prefixes of a reference prompt, as inputs for verifying an embedding model.
 
-    Their pooled rows stand for the last rows of a model that generates.
+    Their pooled outputs take the place of the last hidden states that are compared for a generative model.
     """
     return tuple(TokenInput(ids[: len(ids) - 4 * left]) for left in reversed(range(count)))

@@ -1,14 +1,14 @@
-"""The identity of a cached state: the tokens that it was computed from, and how. Pure.
+"""The key of a prefix cache entry: the tokens that its KV was computed from, and how it was computed. Pure.
 
-A `Prefix` also serves any other up to where the two part. Its facts name the model digest, the range, the arithmetic and the
-tenant, so states are never shared across these.
+One `Prefix` can be reused for another up to the point where they diverge. Its ``facts`` hold the model digest, the
+layer range, the arithmetic and the tenant, so KV is never shared if any of these differs.
 
-A cached state equals a recomputed one bit for bit:
+A cached state is bit-identical to a recomputed one:
 
-* A position serves only a conversation that computes it with the same kernels (`schedule.py`).
-* A block is reused only as a whole, and an answer up to any token.
-* Neither rule binds a prefix that is ``row_exact``, as with meshd's own kernels: it reuses every token that is the same.
-* This assumes that upstream stages share one arithmetic. In a mixed room their residuals may differ in the last bits.
+* A position is reused only by a conversation that would compute it with the same kernels (`schedule.py`).
+* A prefill block is reused only as a whole, while a response can be reused up to any token.
+* Neither rule applies to a ``row_exact`` prefix, as with meshd's own kernels, which reuses every matching token.
+* This assumes that upstream stages share one arithmetic. In a mixed room their outputs may differ in the last bits.
 """
 
 from __future__ import annotations
@@ -18,14 +18,18 @@ from typing import Final
 
 from meshd.inference.schedule import ID_BYTES, Answers, Schedule, same_ids
 
-BLOCK_TOKENS: Final = 32  # the grid of block arithmetic
-_REWRITTEN_TOKENS: Final = 4  # a prompt's last may open a thought, which a template leaves out of the history
-_FEWEST_SHARED: Final = 16  # less of a block is not worth a copy of the state
+BLOCK_TOKENS: Final = 32  # Prefill blocks are aligned to multiples of this size.
+# The last few tokens of a prompt may open a reasoning block, which the chat template omits from the history.
+_REWRITTEN_TOKENS: Final = 4
+_FEWEST_SHARED: Final = 16  # A shorter match within a block is not worth copying the KV state.
 
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """The first ``ids`` (int32) of a conversation. ``facts`` are the tenant and all else that their state depends on."""
+    """The first token ``ids`` (int32) of a conversation.
+
+    ``facts`` holds the tenant and everything else that their KV depends on.
+    """
 
     facts: tuple[str, ...] = ()
     ids: bytes = b""
@@ -51,19 +55,20 @@ class Prefix:
         return same and self.schedule.shared(other.schedule, same, self.block)
 
     def replaces(self, old: Prefix) -> bool:
-        """Whether ``old`` is no longer worth keeping beside this one."""
+        """Whether this prefix makes the cache entry ``old`` redundant."""
         asked = old.schedule.prompt_len
         if old.tokens <= asked:
             reusable = old.tokens if old.tokens < self.block else old.tokens - old.tokens % self.block
             return self.shared(old) >= reusable
-        if self.schedule.prompt_len > asked and self.facts == old.facts:  # a next turn
+        # This prefix may be the next turn of the same chat.
+        if self.schedule.prompt_len > asked and self.facts == old.facts:
             has_same_opening = any(start == asked for start, _ in self.schedule.answers)
             return same_ids(self.ids, old.ids) >= asked - (0 if has_same_opening else _REWRITTEN_TOKENS)
         return self.shared(old) >= old.tokens
 
 
 def prompt_prefix(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS, answers: Answers = ()) -> Prefix:
-    """The prefix that is the whole prompt ``ids``."""
+    """Return the prefix that covers the whole prompt ``ids``."""
     return Prefix(facts, ids, Schedule(len(ids) // ID_BYTES, answers), block)
 
 

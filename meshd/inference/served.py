@@ -33,28 +33,29 @@ class ServedModel:
     """
 
     local: LocalModel | None = None
-    text: Text | None = None  # the tokenizer
-    engine: Engine | None = None  # only while it can run
+    text: Text | None = None  # This is the model's tokenizer.
+    engine: Engine | None = None  # The engine is set only while it is able to run.
     stage: StageState = OBSERVER
-    claim: Loading | None = None  # layers that the election claimed
+    claim: Loading | None = None  # This node has claimed these layers in the election.
     changed: Signal[[]] = field(default_factory=Signal)
-    copies: bool = False  # ``--copies``
-    splits: bool = False  # it may serve a part of an answer that it could serve whole
-    projector: str = ""  # the hash of the projector in the model's folder, once that was checked
-    no_projector: str = ""  # why this node lacks the one that it should have
-    spares: dict[int, Engine] = field(default_factory=dict)  # those that are proven, by generation
+    copies: bool = False  # This enables KV replication (``--copies``).
+    splits: bool = False  # If set, the node may run just some of a request's layers although it holds all of them.
+    projector: str = ""  # This is the hash of the vision projector in the model's folder, once it has been verified.
+    no_projector: str = ""  # This explains why the model's vision projector is missing on this node.
+    spares: dict[int, Engine] = field(default_factory=dict)  # The verified spares are keyed by generation.
     spares_coming: tuple[LayerRange, ...] = ()
     spare_disk: SpareDisk | None = None
-    no_spare: str = ""  # these two: see `Offer`
+    no_spare: str = ""  # `Offer` explains ``no_spare`` and ``stored``.
     stored: tuple[LayerRange, ...] = ()
-    may_overflow: bool = False  # somebody has agreed that the layers which no memory holds run as spares
-    has_lost_memory: bool = False  # the room has held the model, and now only its disks do
-    trial: float | None = None  # see `Offer`
+    # If set, a user has allowed layers that do not fit in memory to run from disk as spares.
+    may_overflow: bool = False
+    has_lost_memory: bool = False  # If set, the room once held the model in memory, but now depends on its disks.
+    trial: float | None = None  # `Offer` explains ``trial`` and ``no_trial``.
     no_trial: str = ""
 
     @property
     def overflows(self) -> bool:
-        """Whether layers that no memory holds may run from disks; see `Offer`."""
+        """Whether layers that no node holds in memory may run from disk (see `Offer`)."""
         return self.may_overflow or self.has_lost_memory
 
     @property
@@ -67,7 +68,7 @@ class ServedModel:
 
     @property
     def layout(self) -> str:
-        """The format of this node's KV copies; "" while it makes none."""
+        """This node's KV replication format, or an empty string if it does not replicate."""
         return self.layout_of(self.engine) if self.engine else ""
 
     def layout_of(self, engine: Engine) -> str:
@@ -79,9 +80,9 @@ class ServedModel:
         return [*([self.engine] if self.engine else []), *self.spares.values()]
 
     def engine_for(self, generation: int) -> Engine | None:
-        """Return the engine that serves a hop with this ``generation``: a spare, or the one in memory.
+        """Return the engine for a hop with this ``generation``, which is a spare or the in-memory engine.
 
-        One in memory may be the successor of the engine that the hop names.
+        The in-memory engine may be newer than the generation that the hop names.
         """
         return self.spares.get(generation) if generation >= FIRST_SPARE else self.engine
 
@@ -91,7 +92,7 @@ class ServedModel:
 
     @property
     def offered_projector(self) -> str:
-        """The projector that this node's advert offers (`Offer.projector`). Its memory counts with the first layer."""
+        """The vision projector that this node advertises (`Offer.projector`). Its memory is budgeted with layer 0."""
         return self.projector[:16] if self.engine and self.engine.info.layers.start == 0 else ""
 
     def take_model(self, local: LocalModel) -> None:
@@ -148,7 +149,7 @@ class ServedModel:
         )
 
     def offers(self) -> tuple[Offer, ...]:
-        """Return this model's entry for the node's advert; empty while the node lacks the model."""
+        """Return this model's entry for the node's advertisement, or nothing if the node does not have the model."""
         if self.local is None:
             return ()
         spec, loading = self.local.spec, self.stage.loading or (self.claim and replace(self.claim, progress=0.0))
@@ -173,7 +174,8 @@ class ServedModel:
         if self.engine is None:
             return (offer,)
         info = self.engine.info
-        splits = self.splits and info.deterministic and info.layout  # on a GPU, a part costs as much as the whole
+        # On a GPU, running some of the loaded layers costs as much as running all of them.
+        splits = self.splits and info.deterministic and info.layout
         return (
             replace(
                 offer,

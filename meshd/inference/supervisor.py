@@ -46,7 +46,7 @@ async def compute(engine: Engine, run: Run) -> Ran:
 
 
 class Loader(Protocol):
-    """Starts an engine that holds ``layers`` and proves it; reports (stage, 0..1) meanwhile. Raises MeshdError."""
+    """Starts and verifies an engine for ``layers``, reporting the phase and its progress (0 to 1). Raises MeshdError."""
 
     def __call__(
         self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]
@@ -88,9 +88,9 @@ class NoObserver:
 
 @dataclass(frozen=True, slots=True)
 class StageState:
-    """The supervisor's status: the ``layers`` that serve, and any load in progress.
+    """The supervisor's status: the ``layers`` being served, and any load in progress.
 
-    A ``reason`` means that it has failed, and holds nothing.
+    A non-empty ``reason`` means that the engine has failed and no layers are loaded.
     """
 
     reason: str = ""
@@ -125,8 +125,10 @@ class _Watched:
 
 
 class EngineSupervisor:
-    """Supervises this node's engines. Run it in a nursery, then call `load` and `drop`. ``on_change`` is called after every
-    change of what is held."""
+    """Supervises this node's engines.
+
+    Run it in a nursery, then call `load` and `drop`. ``on_change`` is called whenever the status in ``held`` changes.
+    """
 
     def __init__(self, start: Loader, on_change: Callable[[], None], hand_over: HandOver | None = None) -> None:
         self._hand_over = hand_over
@@ -134,8 +136,8 @@ class EngineSupervisor:
         self._on_change = on_change
         self._reports: StageObserver = NoObserver()
         self._beside: Engine | None = None
-        self._wanted: LayerRange | None = None  # being loaded
-        self._layers: LayerRange | None = None  # serving
+        self._wanted: LayerRange | None = None  # These layers are being loaded.
+        self._layers: LayerRange | None = None  # These layers are being served.
         self._loading: Loading | None = None
         self._reason = ""
         self._pause_s = 0.0
@@ -152,11 +154,11 @@ class EngineSupervisor:
         self._reports = reports
 
     def load(self, layers: LayerRange) -> None:
-        """LOAD: start an engine for these layers, beside the one that serves if there is one."""
+        """Start an engine for these layers, alongside the serving engine if there is one."""
         self._work_put.send_nowait(("load", layers))
 
     def drop(self, layers: LayerRange) -> None:
-        """DROP: stop serving these layers; if others were loaded beside them, those serve from now on."""
+        """Stop serving these layers. If a second engine was loaded alongside them, it takes over."""
         if self._wanted == layers and self._loading_scope is not None:
             self._loading_scope.cancel()
         self._work_put.send_nowait(("drop", layers))
@@ -183,7 +185,8 @@ class EngineSupervisor:
             self._reports.loaded(layers)
             return
         self._wanted, self._reason = layers, ""
-        refused = ""  # of this load alone: another engine may die meanwhile
+        # This load's error is kept separately, because another engine may crash meanwhile and overwrite the reason.
+        refused = ""
         try:
             with trio.CancelScope() as self._loading_scope:
                 engine = await self._started(layers)
@@ -195,7 +198,7 @@ class EngineSupervisor:
         self._wanted, self._loading, self._loading_scope = None, None, None
         self._show()
         if given_up:
-            return  # the drop that cancelled it reports
+            return  # The drop that cancelled this load notifies the observer.
         if refused:
             self._reports.failed(layers, refused)
         else:
@@ -234,15 +237,15 @@ class EngineSupervisor:
             self._layers = self.engine.info.layers if self.engine is not None else None
         elif self._beside is not None and self._beside.info.layers == layers:
             gone, self._beside = self._beside, None
-        self._show()  # stop advertising the layers first
+        self._show()  # Stop advertising the layers before closing the engine.
         if gone is not None:
             await gone.aclose()
         self._reports.dropped(layers)
 
-    # --- what happens -------------------------------------------------------------------------------------------------
+    # --- monitoring and status ----------------------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        """Notice an engine that died or hangs."""
+        """Detect and close an engine that has crashed or hung."""
         watched: _Watched | None = None
         while True:
             await trio.sleep(WATCH_S)
@@ -267,14 +270,14 @@ class EngineSupervisor:
             self._beside = None
             self._show()
             await engine.aclose()
-            self._hand_over_scope.cancel()  # its sessions are gone, and the next load waits behind it
+            self._hand_over_scope.cancel()  # The sessions are already lost, and the handover would block the next load.
             self._reports.lost(lost, reason)
 
     def _progress(self, stage: str, share: float) -> None:
         if self._wanted is not None:
             self._loading = Loading(self._wanted, stage, round(min(max(share, 0.0), 1.0), 2))
             self._show()
-            # The room gives up on a claim whose progress stops rising.
+            # Other nodes disregard a claim on layers if its load progress stalls.
             self._reports.progressed(max(overall(self._loading), 0.001))
 
     def _show(self) -> None:

@@ -1,6 +1,7 @@
-"""How far an honest node's results may be from a qspec. The recorder measures that, and probes apply it. Pure.
+"""Tolerances for comparing a node's results with a qspec (the reference outputs). Pure.
 
-Errors are relative, one for each row. `election/admission/qspec.py` says why medians are compared.
+The recorder measures the noise, and verification probes apply the resulting threshold, called the gate. Each row has
+one relative error. `election/admission/qspec.py` explains why medians are compared.
 """
 
 from __future__ import annotations
@@ -14,17 +15,22 @@ from typing import Final
 
 from meshd.vocabulary import Q8, LayerRange
 
-PROMPTS: Final = 4  # of one probe
-COMPARED: Final = 4  # trailing positions: the end of the prefill and the three cached steps
+PROMPTS: Final = 4  # Each probe runs this many prompts.
+COMPARED: Final = 4  # A probe compares the last prefill position and the three decode steps.
 STEPS: Final = 3
-WORST: Final = 4.0  # how far beyond the gate one prompt or position may be
-_NOISE_FACTOR: Final = 2.5  # SmolLM2: honest ranges are within 1.4 times their noise, Q4_K_M as Q8_0 beyond 3.1 times
-_MEASURED_FACTOR: Final = 2.0  # Gemma 3: honest ranges are within 1.2 times their drift, a doubled row is at 2.5
-_HEADROOM: Final = 1.5  # over the recorder's own worst probe, for devices that round otherwise
-_LEAST_NOISE: Final = 0.002  # of a layer: where a processor is exact, a GPU may still add in 16 bits
-_Q8_ERROR: Final = 0.025  # SmolLM2 in F16 is off by up to 1 % with q8, random models by 1.9 %; faults begin at 6 %
+WORST: Final = 4.0  # A single prompt or position may exceed the error threshold by this factor.
+# On SmolLM2, correct layers stay within 1.4 times their noise, while Q4_K_M weights checked as Q8_0 exceed 3.1 times.
+_NOISE_FACTOR: Final = 2.5
+# On Gemma 3, correct layers stay within 1.2 times their drift, while a doubled row reaches 2.5 times.
+_MEASURED_FACTOR: Final = 2.0
+_HEADROOM: Final = 1.5  # This margin over the recorder's own worst probe allows for devices that round differently.
+# Each layer is allowed some noise, because a GPU may accumulate in 16 bits where a CPU is exact.
+_LEAST_NOISE: Final = 0.002
+# A q8 KV cache adds up to 1 % error on SmolLM2 in F16, and 1.9 % on random models. Real faults start at 6 %.
+_Q8_ERROR: Final = 0.025
 _WIDEST_DATED_GATE: Final = 0.25
-_PARTS: Final = 4  # drift is measured from the start of each; each costs a pass over the layers that follow
+# Drift is measured from the start of each of this many model segments. Each one costs a pass over the remaining layers.
+_PARTS: Final = 4
 
 ErrorTable = Sequence[Sequence[float]]
 """The errors of the `COMPARED` rows of each prompt."""
@@ -32,13 +38,14 @@ ErrorTable = Sequence[Sequence[float]]
 
 @dataclass(frozen=True, slots=True)
 class Noise:
-    """Quantisation noise: the relative error of correct rows against float32, per layer.
+    """Quantisation noise: the relative error of correct outputs against float32, per layer.
 
-    ``own``: the layer runs alone. ``drift``: all layers from 0 run. It is measured on a CPU, which rounds activations to 8 bits.
-    GPUs round as much or less. That of a ``dated`` qspec was measured on fewer prompts.
+    ``own`` is the error when a layer runs alone, and ``drift`` is the error accumulated from layer 0. They are measured
+    on a CPU, which rounds activations to 8 bits. GPUs are at least as precise. ``dated`` marks an older qspec, whose
+    noise was measured on fewer prompts.
 
-    ``later``: the drift from some other first layers on, if the qspec has it. The early layers of a model may be many times as
-    noisy as the rest, so their drift says little about a range that begins after them.
+    ``later`` holds the drift accumulated from other starting layers, if the qspec has it. A model's early layers may be
+    many times noisier than the rest, so their drift says little about a range that begins after them.
     """
 
     own: tuple[float, ...]
@@ -49,9 +56,9 @@ class Noise:
     def gate(self, layers: LayerRange) -> float:
         """Return the largest relative error that a probe of ``layers`` may show.
 
-        Errors of layers are independent, so their squares add up. Some models also amplify them; a range gets its share of
-        that. Others dilute them, and a range is not noisier than the shortest measured one that contains it and has the
-        same end.
+        The layers' errors are independent, so their squares add up. Some models also amplify errors, and a range is
+        allowed a proportional part of that growth. Other models dampen errors, so a range is assumed to be no noisier
+        than the shortest measured range that contains it and ends at the same layer.
         """
         first = max((start for start in self.later if start <= layers.start), default=0)
         own = [max(noise, _LEAST_NOISE) for noise in self.own[first : layers.end]]
@@ -66,14 +73,14 @@ class Noise:
 
 
 def gate_with(gate: float, kv_type: str) -> float:
-    """Return the gate for a stage with ``kv_type``. Noise is recorded with f16, and q8's rounding comes on top."""
+    """Return the error threshold adjusted for ``kv_type``. Noise is recorded with f16, and q8 adds rounding error."""
     return math.hypot(gate, _Q8_ERROR) if kv_type == Q8 else gate
 
 
 def later_starts(boundaries: Sequence[int]) -> list[int]:
-    """Choose evenly spaced layers from which the noise is measured afresh (`Noise.later`).
+    """Choose evenly spaced starting layers for additional drift measurements (`Noise.later`).
 
-    They are among the ``boundaries`` at which the model can be cut, which include both its ends.
+    They are taken from the valid shard ``boundaries``, which include both ends of the model.
     """
     pieces = len(boundaries) - 1
     return sorted({boundaries[pieces * part // _PARTS] for part in range(_PARTS)} - {0})

@@ -1,10 +1,11 @@
-"""One child process that answers the requests of `messages.py`, one at a time, and its restarts.
+"""Manages a child process that handles the requests in `messages.py` one at a time.
 
-Calls are shielded, so cancellation never leaves half a message. A child that takes too long is killed, and the next call starts a
-new one. A request that hangs or crashes a child therefore fails alone. Time that a child waits for the processor does not count.
+Calls are shielded, so cancellation never leaves a partial message. A child that times out is killed, and the next call
+starts a new one, so a request that hangs or crashes the child affects no other request. Time spent waiting for a CPU
+does not count towards the timeout.
 
-Errors: `Overtaxed` for such a request, EngineFailed when no child can be started, Busy when too many calls wait, and the error
-that the child answers with.
+Calls raise `Overtaxed` for such a request, EngineFailed if no child can be started, Busy if too many calls are queued,
+or the error that the child reports.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from meshd.system.process import Child
 
 _START_S: Final = 60.0
 _MAX_WAITING: Final = 256
-_ENVIRONMENT: Final = {"TOKENIZERS_PARALLELISM": "false"}  # each thread would count against the memory limit
+_ENVIRONMENT: Final = {"TOKENIZERS_PARALLELISM": "false"}  # Each extra thread would count against the memory limit.
 
 _T = TypeVar("_T")
 
@@ -39,7 +40,7 @@ class _Lost(Exception):
 
 
 class TextChild:
-    """Runs ``python -m module`` when a call needs it. The child may end by itself while it is idle."""
+    """Starts ``python -m module`` on demand. The child may exit on its own when idle."""
 
     def __init__(
         self, nursery: trio.Nursery, module: str, arguments: Sequence[str], log: Callable[[str], None]
@@ -55,11 +56,11 @@ class TextChild:
 
     @property
     def pid(self) -> int | None:
-        """The child's process, while there is one."""
+        """The child's process id, or None if it is not running."""
         return None if self._child is None or self._child.gone.is_set() else self._child.pid
 
     async def call(self, request: bytes, shape: type[_T], limit_s: float) -> _T:
-        """Send a packed request, and return its answer. The time limit does not count the wait for other calls."""
+        """Send an encoded request and return its response. Time spent queued does not count towards the limit."""
         if self._lock.statistics().tasks_waiting >= _MAX_WAITING:
             raise Busy("too many texts wait for the tokenizer")
         async with self._lock:
@@ -73,7 +74,7 @@ class TextChild:
             await self._running()
 
     async def stop(self) -> None:
-        """End the child after the calls that wait. The next call starts a new one."""
+        """Stop the child once the queued calls have finished. The next call starts a new one."""
         async with self._lock:
             if self._child is not None:
                 await self._child.aclose()
@@ -85,10 +86,10 @@ class TextChild:
             await self._child.aclose()
 
     async def _answer(self, request: bytes, limit_s: float) -> wire.TextAnswer:
-        """Send a request to the child, and return its answer.
+        """Send a request to the child and return its response.
 
-        Calls are idempotent, so a second child gets the request if the first one may have failed for another reason: it was
-        frozen before it began, or somebody killed it.
+        Calls are idempotent, so the request is retried on a new child if the first failure may have had an unrelated
+        cause: the child hung before it began the request, or was killed externally.
         """
         for last in (False, True):
             child, began = await self._running(), False
@@ -115,7 +116,8 @@ class TextChild:
                     self._nursery, self._module, self._arguments, environment=_ENVIRONMENT, log=self._log
                 )
                 hello = await self._exchange(self._child, b"", _START_S)
-            except (OSError, _Lost) as error:  # out of descriptors or memory; the next call retries
+            except (OSError, _Lost) as error:
+                # The system may be out of file descriptors or memory. The next call retries.
                 raise EngineFailed(f"the text worker did not start: {error}") from error
             if isinstance(hello, wire.TextError):
                 await self._child.aclose()
@@ -123,7 +125,7 @@ class TextChild:
         return self._child
 
     async def _exchange(self, child: Child, data: bytes, limit_s: float) -> wire.TextAnswer:
-        """Send ``data``, if any, and receive one message. Raises _Lost, and the child is gone then."""
+        """Send ``data``, if any, and receive one message. On failure, stop the child and raise `_Lost`."""
         try:
             with child.fail_after(limit_s):
                 if data:

@@ -1,10 +1,11 @@
-"""The daemon's side of the text worker: `Text` for a model's folder.
+"""The daemon's client for the text worker, which implements `Text` for a model's folder.
 
-A running answer needs no other process: its ids are decoded here, from a `PieceTable`. Prompts go to the text worker. Grammars
-and texts of megabytes could keep prompts waiting, so each goes to a process of its own, which ends when it is idle.
+Generated ids are decoded in the daemon with a `PieceTable`, so a running response needs no other process. Prompts go to
+the text worker. Grammars and multi-megabyte texts could delay prompts, so each kind has its own process, which exits
+when idle.
 
-Errors: CallerError from the template or for input that overtaxes a process, EngineFailed when none starts, Busy when too many
-calls wait, ModelRefused from `start`.
+Calls raise CallerError for template errors and for input that exceeds a process's limits, EngineFailed if no process
+starts, and Busy if too many calls are queued. `start` raises ModelRefused.
 """
 
 from __future__ import annotations
@@ -28,10 +29,11 @@ from meshd.inference.text.text import TemplateFacts
 TEMPLATE_S: Final = 5.0
 GRAMMAR_S: Final = 5.0
 _TABLE_S: Final = 60.0
-_BYTES_PER_S: Final = 200_000  # a slow device's pace: longer texts get more time
-_LONG_BYTES: Final = 1 << 20  # about a second of work
+# Timeouts grow with the text's length, assuming a slow device that tokenizes at this rate.
+_BYTES_PER_S: Final = 200_000
+_LONG_BYTES: Final = 1 << 20  # Tokenizing this much text takes about a second.
 _LONG_TOKENS: Final = _LONG_BYTES // 8
-_INLINE_IDS: Final = 8192  # a few milliseconds
+_INLINE_IDS: Final = 8192  # Decoding this many ids blocks the event loop for only a few milliseconds.
 _WORKER: Final = "meshd.inference.text.worker"
 _COMPILER: Final = "meshd.inference.text.worker.compiler"
 
@@ -66,7 +68,7 @@ class TextEngine:
         self._compiler = GrammarCompiler(nursery, log)
         self._table = PieceTable(PackedTokens())
         self._facts = wire.TokenizerFacts(frozenset(), TemplateFacts(), {})
-        self._no_text = ""  # why the model has no tokenizer
+        self._no_text = ""  # If the model has no tokenizer, this holds the reason.
 
     @classmethod
     async def start(
@@ -95,7 +97,7 @@ class TextEngine:
 
     @property
     def pid(self) -> int | None:
-        """The worker's process, while there is one."""
+        """The worker's process id, or None if it is not running."""
         return self._prompts.pid
 
     async def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
@@ -151,7 +153,7 @@ class TextEngine:
             await self._prompts.start()
 
     async def rest(self) -> None:
-        """End the worker until the next prompt. Running answers do not need it."""
+        """Stop the worker until the next prompt. Responses in progress do not need it."""
         await self._prompts.stop()
 
     async def aclose(self) -> None:
@@ -168,7 +170,7 @@ class TextEngine:
         self._table, self._facts, self._no_text = PieceTable(read.tokens), read.facts, read.fault
         try:
             self._facts = await self._prompts.call(wire.pack(wire.Inspect()), wire.TokenizerFacts, 4 * TEMPLATE_S)
-        except Overtaxed as cost:  # the tokenizer still works for raw text
+        except Overtaxed as cost:  # The tokenizer still works for raw text.
             fault = f"the model's chat template takes {cost} for one message"
             self._facts.template = replace(self.template, fault=fault)
         self._table.add_markup(token for token, _ in self.template.markup)

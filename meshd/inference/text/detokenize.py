@@ -18,28 +18,31 @@ from collections.abc import Sequence
 from meshd.inference.text.thoughts import ThoughtMarks, ThoughtSplitter
 
 HELD = 3
-"""Trailing U+FFFD held back. Byte-level decoders show an incomplete character as one of them; decoders with byte fallback
-show one per byte, and a UTF-8 character lacks at most its fourth byte after three. (The latter also turn a complete character
-to U+FFFD while the next one is incomplete: such a text does not extend what was shown, and waits.)"""
+"""The most trailing U+FFFD characters that are held back.
 
-_CONTEXT = 6  # context before new ids: enough to resolve a multi-byte character or a leading space
-_SHIFT = 16  # a window longer than this is shortened when its text is complete
-_FORCE = 64  # release incomplete text after this many feeds: the bytes are not valid text
+Byte-level decoders emit one for an incomplete character. Byte-fallback decoders emit one per byte, and an incomplete
+UTF-8 character has at most three bytes. They also turn a complete character into U+FFFD while the next one is
+incomplete. Such text does not extend what was already emitted, so it is held back too.
+"""
+
+_CONTEXT = 6  # This many preceding ids are enough to resolve a multi-byte character or a leading space.
+_SHIFT = 16  # A window with more ids than this is shortened once its text is complete.
+_FORCE = 64  # After this many feeds, incomplete text is assumed to be invalid UTF-8 and is released.
 
 REPLACEMENT = "\ufffd"
 
 
 class StopStrings:
-    """Cuts text before the first stop string, across any division into pieces.
+    """Truncates streamed text before the first stop string, however the text is chunked.
 
-    The stop string that *ends* first wins, and the longer one on a tie. This matches a character-by-character scan, so token
-    boundaries cannot matter.
+    The stop string that *ends* first wins, and the longer one on a tie. This matches a character-by-character scan, so
+    token boundaries do not matter.
     """
 
     def __init__(self, stops: Sequence[str] = ()) -> None:
         self._stops = sorted(set(filter(None, stops)))
         self._held = ""
-        self._hidden = set[int]()  # the places in the held text that spell control tokens
+        self._hidden = set[int]()  # These indices of the buffered text belong to control tokens.
         self.hit: str | None = None
 
     def push(self, text: str) -> str:
@@ -57,9 +60,10 @@ class StopStrings:
         return self._release(next((at for at in range(len(held)) if self._begins_stop(held[at:])), len(held)))
 
     def push_control(self, spelling: str) -> str:
-        """Take a control token, which is never shown, and return the earlier text that is safe to show now.
+        """Process a control token, which is never shown, and return any earlier text that is now safe to show.
 
-        It counts only if a stop string spells it or its beginning: ``user`` does not stop at ``<|user|>``.
+        The token counts only if a stop string contains it or is a prefix of it. For example, ``user`` does not match
+        ``<|user|>``.
         """
         if not any(spelling in stop or (len(stop) > 1 and spelling.startswith(stop)) for stop in self._stops):
             return ""
@@ -67,7 +71,7 @@ class StopStrings:
         return self.push(spelling)
 
     def finish(self) -> str:
-        """Flush the held text at the end of the answer."""
+        """Flush the buffered text at the end of the response."""
         return self._release(len(self._held)) if self.hit is None else ""
 
     def _begins_stop(self, text: str) -> bool:
@@ -94,11 +98,12 @@ class Detokenizer:
     def __init__(self, stops: Sequence[str] = (), thoughts: ThoughtMarks | None = None) -> None:
         self._stops = StopStrings(stops)
         self._splitter = ThoughtSplitter(thoughts) if stops and thoughts else None
-        self._ids: list[int] = []  # the window: ids whose text may still matter
-        self._shown: str | None = ""  # the text of the window that was released; None: to be asked for
-        self._known = 0  # how many ids of the window `_shown` stands for, when it is None
-        self._text = ""  # the text of the whole window
-        self._waiting = 0  # feeds since the text was last complete
+        self._ids: list[int] = []  # This window holds the recent ids that can still affect the text.
+        # This part of the window's text has been emitted. None means that it must be decoded again.
+        self._shown: str | None = ""
+        self._known = 0  # While `_shown` is None, this counts the ids in the window that were already emitted.
+        self._text = ""  # This is the decoded text of the whole window.
+        self._waiting = 0  # This counts the feeds since the text was last complete.
 
     @property
     def stopped(self) -> bool:
@@ -106,7 +111,7 @@ class Detokenizer:
 
     @property
     def stop(self) -> str | None:
-        """The stop string that was met."""
+        """The stop string that matched, if any."""
         return self._stops.hit
 
     @property
@@ -115,7 +120,7 @@ class Detokenizer:
         return not self._waiting
 
     def add(self, ids: Sequence[int]) -> list[list[int]]:
-        """Take new ids; returns the id lists whose texts `feed` wants, in order."""
+        """Append new ids, and return the id lists that the caller must decode and pass to `feed`, in order."""
         self._ids.extend(ids)
         wanted = [list(self._ids)]
         if self._shown is None:
@@ -123,7 +128,7 @@ class Detokenizer:
         return wanted
 
     def feed(self, texts: Sequence[str]) -> str:
-        """Take the texts asked for; returns new text, possibly empty."""
+        """Take the decoded texts that `add` requested, and return the new output text, which may be empty."""
         *before, self._text = texts
         if self._shown is None:
             (self._shown,) = before
@@ -142,7 +147,7 @@ class Detokenizer:
         return self._before_stop(delta)
 
     def feed_control(self, spelling: str) -> str:
-        """Take the spelling of a control token that the last text left out; returns new text. It may end a thought too."""
+        """Match a hidden control token's text against the stop strings, even during reasoning, and return any new output."""
         return self._stops.push_control(spelling)
 
     def finish(self) -> str:

@@ -1,6 +1,7 @@
-"""The grammar of a constrained answer: free reasoning, then forced tool calls or structured content. Pure.
+"""Builds the grammar of a constrained response: free reasoning, then forced tool calls or structured content. Pure.
 
-Grammars are over text and name no token, so they are the same for every tokenizer. `worker/decoding/masks.py` compiles them.
+Grammars describe text rather than tokens, so they are the same for every tokenizer. `worker/decoding/masks.py` compiles
+them.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ class Subgrammar(Struct, frozen=True):
 class AnswerGrammar(Struct, frozen=True):
     """A Lark grammar that refers to its ``parts`` as ``@part0``, ``@part1`` and so on.
 
-    ``markup`` has the ids and texts of the control tokens that may spell it, beside those of `MARKUP`.
+    ``markup`` holds the ids and texts of the control tokens that may match grammar text, in addition to those in
+    `MARKUP`.
     """
 
     lark: str
@@ -57,9 +59,10 @@ def answer_grammar(
     think: tuple[str, str] | None = None,
     markup: tuple[tuple[int, str], ...] = (),
 ) -> AnswerGrammar:
-    """Return the grammar of answers that are ``content`` or call the tools in ``calls``.
+    """Return the grammar for a response that either matches ``content`` or calls the tools in ``calls``.
 
-    ``think`` are the tags of a reasoning block that may come first. The first is empty if the prompt has opened the block.
+    ``think`` holds the tags of an optional leading reasoning block. The opening tag is empty if the prompt has already
+    opened the block.
     """
     rules, bodies, lead = [], [], ""
     final = f'(" "? {literal(form.text_starts[0])})?' if form.text_starts else ""

@@ -1,7 +1,8 @@
-"""Rewrites what pydantic and zod put into JSON schemas and llguidance refuses. Pure.
+"""Rewrites the JSON schema constructs that pydantic and zod emit but llguidance rejects. Pure.
 
-An object that lists its properties gets only those, as in llama.cpp: JSON Schema allows any other by default, and small models
-invent them until the context ends. A rewritten schema is never wider than the original, so every answer stays valid.
+An object that lists its properties is restricted to them, as in llama.cpp. JSON Schema allows additional properties by
+default, and small models invent them until the context is full. A rewritten schema is never more permissive than the
+original, so every response stays valid.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _PLAIN_ENUM: Final = frozenset({"enum", "type", "title", "description"})
 
 
 def enforceable(schema: Any) -> Any:
-    """Return ``schema`` with every subschema rewritten. Malformed parts are left for the library to name."""
+    """Return ``schema`` with every subschema rewritten. Malformed parts are left for llguidance to report."""
     return _rewritten(schema, schema, close=True, close_shared=not _combines_anywhere(schema))
 
 
@@ -44,7 +45,7 @@ def _rewritten(schema: Any, root: Any, *, close: bool, close_shared: bool) -> An
     """
     if not isinstance(schema, dict):
         return schema
-    if schema.get("not") == {} and schema is not root:  # Zod's never()
+    if schema.get("not") == {} and schema is not root:  # Zod emits this for never().
         return False
     close = close and not _combines(schema)
     kept = with_subschemas(
@@ -59,7 +60,7 @@ def _rewritten(schema: Any, root: Any, *, close: bool, close_shared: bool) -> An
         kept.setdefault("pattern", _UUID4)
     match kept:
         case {"oneOf": _, "discriminator": {"propertyName": str(tag)}}:
-            kept.setdefault("required", [tag])  # without their tags the alternatives overlap
+            kept.setdefault("required", [tag])  # Without a required discriminator, the alternatives would overlap.
         case {"propertyNames": {"enum": list(names)} as rule} if rule.keys() <= _PLAIN_ENUM and not any(
             key in kept for key in ("properties", "patternProperties")
         ):
@@ -90,7 +91,7 @@ def _combines_anywhere(schema: Any) -> bool:
 
 
 def _is_annotation(key: str, value: Any) -> bool:
-    """True for a keyword that rules out no value."""
+    """Whether a schema keyword places no restriction on values."""
     no_rules = (("propertyNames", {"type": "string"}), ("uniqueItems", False))
     return (key == "format" and value not in _FORMATS) or (key, value) in no_rules
 
@@ -106,7 +107,7 @@ def _value(key: str, value: Any, root: Any) -> Any:
 
 
 def _definition(schema: Any, root: Any) -> Any:
-    """Return the shared definition to which ``schema`` only refers, or else ``schema``."""
+    """Resolve ``schema`` if it is just a ``$ref`` to a shared definition. Otherwise return it unchanged."""
     match schema:
         case {"$ref": str(pointer), **rest} if not rest:
             shared, _, name = pointer.removeprefix("#/").partition("/")

@@ -1,6 +1,7 @@
-"""The messages between a daemon and its text worker: each is a length and a tagged msgpack map.
+"""The messages between a daemon and its text worker. Each is a length-prefixed, tagged msgpack map.
 
-A request gets `Began` and then its answer. Calls are strictly sequential, so there are no streams and no credit.
+The worker replies to a request with `Began` and then the result. Calls are strictly sequential, so there is no
+multiplexing or flow control.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from meshd.links import codec
 LENGTH: Final = struct.Struct(">I")
 MAX_BYTES: Final = 64 << 20
 TEMPORARY: Final = "temporary"
-"""The argument of a worker that ends when it is idle."""
+"""The command-line argument that makes a worker exit when it is idle."""
 
 
 class _Tagged(Struct, tag=True):
@@ -91,14 +92,14 @@ class RawBytes(_Tagged):
 
 
 class DecodePicture(_Tagged):
-    """A picture's file, for `chain/vision/decoder.py`, and the memory that it may take. The answer is `Pixels`."""
+    """Asks `chain/vision/decoder.py` to decode an image file within a memory limit. The reply is `Pixels`."""
 
     data: bytes
     memory_bytes: int
 
 
 class Pixels(_Tagged):
-    """A decoded picture: three bytes a pixel, row by row."""
+    """A decoded image in row-major order, with three bytes per pixel."""
 
     width: int
     height: int
@@ -106,14 +107,14 @@ class Pixels(_Tagged):
 
 
 class ProjectPicture(_Tagged):
-    """Asks `chain/vision/encoder.py` for a picture's layout and rows. The answer is `Projected`."""
+    """Asks `chain/vision/encoder.py` for an image's token layout and embeddings. The reply is `Projected`."""
 
     pixels: Pixels
     rows: bool
 
 
 class Projected(_Tagged):
-    """A picture's layout, and its float32 rows if they were asked for."""
+    """An image's token layout, and its float32 embeddings if they were requested."""
 
     layout: PictureLayout
     rows: bytes
@@ -124,7 +125,7 @@ class Inspect(_Tagged):
 
 
 class TextError(_Tagged):
-    """The answer to a request that failed."""
+    """The reply to a request that failed."""
 
     code: str
     message: str
@@ -138,7 +139,7 @@ class Encoded(_Tagged):
 
 
 class Began(_Tagged):
-    """Reports that the worker has started, or has read a request. Whatever fails before this is not the request's fault."""
+    """Reports that the worker has started or has read a request. Earlier failures are not attributed to the request."""
 
 
 class TokenizerFacts(_Tagged):
@@ -150,7 +151,7 @@ class TokenizerFacts(_Tagged):
 
 
 class VocabularyFacts(_Tagged):
-    """The tokens' bytes. ``fault`` says why the model has no tokenizer, if so."""
+    """The bytes of each token in the vocabulary. If the model has no tokenizer, ``fault`` gives the reason."""
 
     tokens: PackedTokens
     facts: TokenizerFacts
@@ -174,7 +175,7 @@ def pack(message: TextRequest | TextAnswer) -> bytes:
 
 
 def length(prefix: bytes) -> int:
-    """The length of the message behind ``prefix``. Raises ValueError if it is too long."""
+    """Decode a message's length prefix. Raises ValueError if the message is too long."""
     (size,) = LENGTH.unpack(prefix)
     if size > MAX_BYTES:
         raise ValueError(f"a message of {size} bytes is above {MAX_BYTES}")

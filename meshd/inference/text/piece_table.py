@@ -1,6 +1,6 @@
-"""The bytes of every token, so that the daemon turns an answer's ids into text by itself. Pure.
+"""A table of every token's bytes, which lets the daemon detokenize without the text worker. Pure.
 
-The text worker makes the table once (`worker/encoder.py`). It takes about 12 bytes a token.
+The text worker builds the table once (`worker/encoder.py`). It takes about 12 bytes per token.
 """
 
 from __future__ import annotations
@@ -21,8 +21,11 @@ FALLBACK: Final = 4
 
 
 class PackedTokens(Struct, frozen=True):
-    """All tokens' bytes, joined. For each token: where it ends in them (native 32 bits), its flag (one byte), and how many
-    leading spaces it loses at the start of a text (one byte)."""
+    """The concatenated bytes of all tokens, with three per-token arrays.
+
+    ``ends`` holds each token's end offset (native 32-bit integers), and ``flags`` its flag byte. ``stripped`` holds one
+    byte with the number of leading spaces to remove when the token starts a text.
+    """
 
     data: bytes = b""
     ends: bytes = b""

@@ -1,7 +1,7 @@
-"""Leaves out those rules of a JSON schema that cannot be enforced, and keeps all others. Pure.
+"""Removes the rules of a JSON schema that cannot be enforced, and keeps all others. Pure.
 
-What the library accepts depends on a rule's value and on its neighbours. So it is asked: first for the schema without
-any doubtful rule, then with ever smaller groups of them put back.
+Whether llguidance accepts a rule depends on its value and on the rules around it. The schema is therefore first tested
+without any doubtful rule, and the rules are then restored by bisection.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from meshd.inference.text.json_schema import with_subschemas
 
-_NEVER: Final = frozenset(  # llguidance has none of these
+_NEVER: Final = frozenset(  # llguidance supports none of these keywords.
     {
         *("uniqueItems", "contains", "minContains", "maxContains", "unevaluatedItems", "not", "if", "then", "else"),
         *("propertyNames", "dependencies", "dependentRequired", "dependentSchemas", "unevaluatedProperties"),
@@ -23,11 +23,11 @@ _NUMBERS: Final = (
     *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf"),
     *("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties"),
 )
-_DOUBTFUL: Final[dict[str, Any]] = {  # with the type of a well-formed value
+_DOUBTFUL: Final[dict[str, Any]] = {  # Each keyword maps to the type of a well-formed value.
     **dict.fromkeys(_NUMBERS, int | float),
     "pattern": str,
     "patternProperties": dict,
-    "oneOf": list,  # last, since the others may be what keeps its alternatives apart
+    "oneOf": list,  # This is restored last, because other rules may be needed to keep its alternatives disjoint.
 }
 
 _Rule = tuple[str, str]
@@ -35,9 +35,9 @@ _Rule = tuple[str, str]
 
 
 def relaxed(schema: Any, accepts: Callable[[Any], bool]) -> tuple[Any, list[str]]:
-    """Return ``schema`` without the rules that the library does not accept, and their keywords.
+    """Return ``schema`` without the rules that llguidance rejects, and the keywords of those rules.
 
-    A schema whose fault lies elsewhere is returned with that fault.
+    A schema that is invalid for another reason stays invalid.
     """
     rules = sorted(_rules(schema), key=lambda rule: (rule[0] == "oneOf", rule))
     dropped = set(rules)

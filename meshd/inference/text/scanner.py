@@ -1,7 +1,7 @@
-"""A scanner over text that is still arriving. Pure.
+"""A scanner for streamed text. Pure.
 
-Its methods are generators, which yield while they lack text. So the division into pieces cannot change what they find. It looks
-at most `WINDOW` characters ahead, which keeps the time linear in the text.
+Its methods are generators that yield when they need more input, so chunk boundaries cannot affect the result. Lookahead
+is limited to `WINDOW` characters, which keeps the running time linear.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Generator
 from typing import Final, TypeVar
 
-WINDOW: Final = 320  # holds the longest tool name with its markup
+WINDOW: Final = 320  # The lookahead is long enough for the longest tool name with its markup.
 _SPACE: Final = re.compile(r"\s*")
 _JSON_SIGN: Final = re.compile(r'["\\<{}\[\],]')
 
@@ -21,9 +21,9 @@ Sink = Callable[[str], object]
 
 
 class Scanner:
-    """A cursor over text that arrives in pieces.
+    """A cursor over text that arrives in chunks.
 
-    What has arrived and is not consumed is ``text[at:]``. ``taken`` collects what is consumed.
+    ``text[at:]`` is the unconsumed input, and ``taken`` collects the consumed text.
     """
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class Scanner:
         self.at = 0
         self.ended = False
         self.taken: list[str] = []
-        self._space: list[str] = []  # whitespace that was looked past, but is not consumed
+        self._space: list[str] = []  # `peek` has skipped this whitespace, but it is not yet consumed.
 
     def feed(self, text: str, *, last: bool) -> None:
         """Append a piece of text."""
@@ -54,7 +54,7 @@ class Scanner:
             yield
 
     def sees(self, *literals: str) -> Parse[str]:
-        """The first of the ``literals`` that comes next, after whitespace; else ""."""
+        """Return the first of ``literals`` that follows after any whitespace, or an empty string. Nothing is consumed."""
         for literal in filter(None, literals):
             yield from self.peek()
             while (ahead := self.text[self.at : self.at + len(literal)]) != literal:
@@ -96,7 +96,7 @@ class Scanner:
             yield
 
     def before(self, *marks: str) -> Parse[tuple[str, str]]:
-        """Return the text before the first mark, and that mark, which is not consumed."""
+        """Return the text before the first delimiter in ``marks``, and that delimiter, which is not consumed."""
         parts: list[str] = []
         mark = yield from self.until(parts.append, *marks)
         return "".join(parts), mark
@@ -112,7 +112,7 @@ class Scanner:
             self.text, self.at = "".join(parts) + self.text[self.at :], 0
 
     def json(self, sink: Sink) -> Parse[None]:
-        """Pass on one JSON value, found by its quotes and brackets. A tag outside of strings ends an unclosed one."""
+        """Stream one JSON value to ``sink`` by tracking quotes and brackets. A tag outside a string ends an unclosed value."""
         yield from self.peek()
         self.take(self.at)
         depth, quoted, at = 0, False, self.at
@@ -140,7 +140,7 @@ class Scanner:
 
 @functools.lru_cache(maxsize=256)
 def _patterns(marks: tuple[str, ...]) -> tuple[re.Pattern[str], re.Pattern[str], int]:
-    """A pattern for the marks, one for the beginning of a mark at the end of a text, and the length of the longest."""
+    """Return a pattern for the delimiters, a pattern for a partial delimiter at the end, and the maximum length."""
     whole = sorted(filter(None, marks), key=len, reverse=True)
     begun = {mark[:size] for mark in whole for size in range(1, len(mark))}
     either, beginning = ("|".join(map(re.escape, texts)) or "(?!)" for texts in (whole, begun))

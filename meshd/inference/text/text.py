@@ -18,11 +18,17 @@ _EFFORT_VARIABLE: Final = re.compile(r"(reasoning|thinking)_(effort|strength|lev
 
 @dataclass(frozen=True, slots=True)
 class TemplateFacts:
-    """A chat template's capabilities: ``variables`` that it reads beside the messages, and the reasoning ``efforts``
-    that it accepts. ``thinks``: answers may hold reasoning between ``think_tags``. ``tools``: the format of its tool calls,
-    if it has one. ``call_end_ids`` also end an answer that may call tools. ``fault`` says why the model cannot chat at all,
-    and ``warning`` what its owner should know if it can. ``effort_tags`` replace ``think_tags`` where the prompt opens
-    them. ``markup`` has the ids and texts of its notation's control tokens, beside those of `MARKUP`."""
+    """The capabilities of a chat template.
+
+    - ``variables`` are the variables that it reads besides the messages, and ``efforts`` the reasoning efforts that it
+      accepts.
+    - ``thinks`` means that responses may contain reasoning between ``think_tags``. ``effort_tags`` replace those tags
+      if the prompt opens them.
+    - ``tools`` is its tool-call format, if any. ``call_end_ids`` are additional end tokens for a response that may call
+      tools.
+    - ``fault`` explains why the model cannot chat at all. ``warning`` reports a lesser problem to the owner.
+    - ``markup`` holds the ids and texts of the format's control tokens, in addition to those in `MARKUP`.
+    """
 
     variables: frozenset[str] = frozenset()
     efforts: frozenset[str] = frozenset()
@@ -33,10 +39,10 @@ class TemplateFacts:
     fault: str = ""
     warning: str = ""
     turns: TurnMarks = field(default_factory=TurnMarks)
-    infills: bool = False  # the vocabulary has markers for `Text.infill`
+    infills: bool = False  # If set, the vocabulary has fill-in-the-middle tokens for `Text.infill`.
     effort_tags: tuple[tuple[str, str], ...] = ()
     markup: tuple[tuple[int, str], ...] = ()
-    is_missing: bool = False  # a base model came without one
+    is_missing: bool = False  # If set, this is a base model without a chat template.
 
     def effort_variables(self, effort: str) -> dict[str, str]:
         """Return the variables that pass a reasoning effort to this template. Templates differ in what they call it."""
@@ -62,7 +68,7 @@ class Text(Compiler, Protocol):
 
     @property
     def eos_ids(self) -> frozenset[int]:
-        """Ids that end an answer: the config's, the generation config's and the tokenizer's own."""
+        """The ids that end a response, collected from the config, the generation config and the tokenizer."""
         ...
 
     @property
@@ -74,13 +80,15 @@ class Text(Compiler, Protocol):
         ...
 
     async def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
-        """Ids of raw text, with the begin token where the tokenizer adds one. ``special`` False: text never becomes
-        a control token."""
+        """Tokenize raw text, with a BOS token if the tokenizer adds one. Control tokens are parsed only if ``special`` is set."""
         ...
 
     async def infill(self, prefix: str, suffix: str, *, limit: int | None = None) -> list[int]:
-        """Ids that ask for the text between ``prefix`` and ``suffix`` (fill-in-the-middle). The tokens that end such an answer
-        are among `eos_ids`. Raises CallerError for a model without markers for it."""
+        """Return the ids of a fill-in-the-middle prompt for the text between ``prefix`` and ``suffix``.
+
+        `eos_ids` includes the tokens that end such a response. Raises CallerError if the model has no
+        fill-in-the-middle tokens.
+        """
         ...
 
     async def chat(
@@ -92,14 +100,19 @@ class Text(Compiler, Protocol):
         limit: int | None = None,
         verbatim: Mapping[str, Sequence[int]] | None = None,
     ) -> list[int]:
-        """Ids of messages through the template, which sees ``variables`` too. Their text never becomes control tokens, and none
-        of it is lost. With ``continue_final``, a last message by the assistant stays open unless it calls tools.
-        ``verbatim`` has words that stand for the given ids, as those of pictures do."""
+        """Render ``messages`` and ``variables`` with the chat template, and return the token ids.
+
+        Message text is never parsed as control tokens, and none of it is lost. With ``continue_final``, a final
+        assistant message stays open unless it calls tools. ``verbatim`` maps placeholder words to the ids that replace
+        them, such as those of an image.
+        """
         ...
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
-        """Text of ids; an incomplete character at the end is U+FFFD. Control tokens are left out; with ``markup``, those of tool
-        calls and reasoning are kept."""
+        """Return the text of token ids. An incomplete character at the end becomes U+FFFD.
+
+        Control tokens are omitted, except that ``markup`` keeps those of tool calls and reasoning.
+        """
         ...
 
     def hidden_text(self, token: int, *, markup: bool = False) -> str:
@@ -130,13 +143,14 @@ def no_infill() -> CallerError:
     return CallerError("this model has no markers for fill-in-the-middle, so it cannot take a suffix", param="suffix")
 
 
-# --- the rehearsal model ----------------------------------------------------------------------------------------------
-# One id per UTF-8 byte, and a template that only lists roles and contents. The head emits 32..126, so output is ASCII. There are
-# no begin or end tokens, so a message cannot inject one. A message without a text role and content raises CallerError.
+# --- the synthetic test model -----------------------------------------------------------------------------------------
+# Each UTF-8 byte is one token, and the template only lists roles and contents. The head emits 32..126, so output is
+# ASCII. There are no BOS or EOS tokens, so a message cannot inject one. A message without a text role and content
+# raises CallerError.
 
 
 class HashText:
-    """The rehearsal model's tokenizer, whose token ids are bytes."""
+    """The tokenizer of the synthetic test model, whose token ids are bytes."""
 
     def __init__(self, compiler: Compiler) -> None:
         self._compiler = compiler
@@ -154,7 +168,7 @@ class HashText:
         return {}
 
     async def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
-        del special  # there are no control tokens
+        del special  # This tokenizer has no control tokens.
         return _byte_ids(text, limit, "prompt")
 
     async def infill(self, prefix: str, suffix: str, *, limit: int | None = None) -> list[int]:
@@ -170,7 +184,7 @@ class HashText:
         limit: int | None = None,
         verbatim: Mapping[str, Sequence[int]] | None = None,
     ) -> list[int]:
-        del variables, verbatim  # none are read, and it sees no pictures
+        del variables, verbatim  # This template reads no variables, and the model does not support images.
         lines = []
         for index, message in enumerate(messages):
             role, content = message.get("role"), message.get("content")
@@ -182,11 +196,11 @@ class HashText:
         return _byte_ids(text[:-1] if continued else f"{text}assistant: ", limit, "messages")
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
-        del markup  # there are no control tokens
+        del markup  # This tokenizer has no control tokens.
         return bytes(i for i in ids if 0 <= i < 256).decode(errors="replace")
 
     def hidden_text(self, token: int, *, markup: bool = False) -> str:
-        del token, markup  # there are no control tokens
+        del token, markup  # This tokenizer has no control tokens.
         return ""
 
     async def piece(self, token: int) -> bytes:

@@ -1,7 +1,7 @@
-"""Tells a model's reasoning from its answer in the text as it is written, for stop strings and thinking budgets. Pure.
+"""Separates reasoning from content in streamed text, for stop strings and thinking budgets. Pure.
 
-`MessageParser` takes the markup out of a message, and may wait for its end to do so. This keeps all text, and is never more than
-a tag behind. The division into pieces cannot change what it finds.
+`MessageParser` removes markup, and may wait for the end of the message to do so. This splitter keeps all text, and
+never lags by more than one tag. Chunk boundaries cannot affect the result.
 """
 
 from __future__ import annotations
@@ -14,22 +14,25 @@ from meshd.inference.text.scanner import Parse, Scanner
 
 THINK: Final = "<think>"
 THINK_END: Final = "</think>"
-CHANNEL_TAGS: Final = ("<|channel|>analysis<|message|>", "<|end|>")  # Harmony's
+CHANNEL_TAGS: Final = ("<|channel|>analysis<|message|>", "<|end|>")  # The Harmony format uses these reasoning tags.
 _HEADER_END: Final = "<|message|>"
 _PROSE: Final = re.compile(r"<\w+>|[^<\[]*")
 
 
 def only_leads(begin: str) -> bool:
-    """Whether this tag opens a thought only at an answer's beginning.
+    """Whether this tag opens a reasoning block only at the start of a response.
 
-    Models also write about tags like ``<think>``. Stranger ones are markup wherever they stand.
+    Models may mention plain tags such as ``<think>`` in ordinary text. More unusual tags count as markup anywhere.
     """
     return bool(_PROSE.fullmatch(begin))
 
 
 @dataclass(frozen=True, slots=True)
 class ThoughtMarks:
-    """The ``tags`` around reasoning, and ``other_ends`` of it. If the prompt has ``opened`` it, the text begins inside."""
+    """The ``tags`` that enclose reasoning, and ``other_ends`` that also close it.
+
+    ``opened`` means that the prompt has already opened the reasoning block.
+    """
 
     tags: tuple[str, str]
     other_ends: tuple[str, ...] = ()
@@ -37,24 +40,21 @@ class ThoughtMarks:
 
     @property
     def closing(self) -> str:
-        """The text that ends a thought, as the models were trained to write it."""
+        """The text that closes a reasoning block, in the form that the models were trained on."""
         end = self.tags[1]
         return f"\n{end}" if end == THINK_END else end
 
 
 @dataclass(frozen=True, slots=True)
 class TextSpan:
-    """A piece of generated text, marked by whether it belongs to the answer.
-
-    Reasoning, its markup and the whitespace around it are no ``answer``.
-    """
+    """A piece of generated text. ``answer`` is false for reasoning, its markup and the surrounding whitespace."""
 
     text: str
     answer: bool
 
 
 class ThoughtSplitter:
-    """Splits one streamed text into reasoning and answer. ``thinking`` is true while a thought is open."""
+    """Splits streamed text into reasoning and content. ``thinking`` is true inside a reasoning block."""
 
     def __init__(self, marks: ThoughtMarks) -> None:
         self.thinking = marks.opened
@@ -87,7 +87,7 @@ class ThoughtSplitter:
         self._spans.append(TextSpan(text, answer=False))
 
     def _markup(self, *tags: str) -> Parse[str]:
-        """Pass over one of the tags, if it comes next."""
+        """Consume one of the tags if it comes next."""
         found = yield from self._in.sees(*tags)
         if found:
             self._aside(self._in.take(self._in.at + len(found)))
@@ -116,9 +116,9 @@ class ThoughtSplitter:
         self._aside(self._in.take(self._in.at))
 
     def _channels(self) -> Parse[None]:
-        """Split a text in the Harmony format, where each message has a header that names its channel.
+        """Split text in the Harmony format, where each message has a header that names its channel.
 
-        An answer that is continued begins without one.
+        A continued response starts without a header.
         """
         scan = self._in
         end = CHANNEL_TAGS[1]

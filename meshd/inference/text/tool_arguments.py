@@ -1,8 +1,8 @@
-"""Readers for the arguments of a tool call in notations other than JSON. Pure.
+"""Parsers for tool-call arguments in syntaxes other than JSON. Pure.
 
-Each gets the whole rest of the answer, because only what follows a closing tag tells whether it closes anything. It returns the
-arguments and the index after the call. For a call that is damaged or cut off it returns None, never a part of the arguments, and
-the index up to which it has read. So no text is read again and again.
+Each parser gets the whole rest of the response, because only the text after a closing tag shows whether the tag is
+markup or part of a value. It returns the arguments and the index after the call. For a malformed or truncated call it
+returns None, never partial arguments, and the index that it reached, so that no text is parsed repeatedly.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from meshd.inference.text.tool_formats import KEY_SLOT, ToolFormat
 Schemas = Mapping[str, Mapping[str, Any]]
 Arguments = tuple[dict[str, Any] | None, int]
 
-_MAX_DEPTH: Final = 64  # of nested values
-_MAX_OPTIONS: Final = 256  # of a schema's alternatives, which may refer to each other
+_MAX_DEPTH: Final = 64  # Values may be nested this deeply.
+# The search through a schema's alternatives is bounded, because their references may form a cycle.
+_MAX_OPTIONS: Final = 256
 _PYTHON_WORDS: Final = {"True": "true", "False": "false", "None": "null"}
 _ENTITIES: Final = {"lt": "<", "gt": ">", "amp": "&", "quot": '"', "#34": '"', "apos": "'", "#39": "'"}
 _ENTITY: Final = re.compile(f"&({'|'.join(_ENTITIES)});")
@@ -36,7 +37,7 @@ _TYPES: Final = {
 
 
 def loads(text: str, default: object) -> Any:
-    """The value of JSON text, if it can be written as JSON in UTF-8 again."""
+    """Parse JSON text. Return ``default`` if it is invalid or cannot be serialised back to UTF-8 JSON."""
     try:
         value = json.loads(text, strict=False)
         dumps([value]).encode()
@@ -92,12 +93,12 @@ class _Schema:
         return _Schema({"anyOf": [each.get("items") for each in self._options()]}, self.root)
 
     def value(self, raw: str) -> object:
-        """The value of a parameter that was written without quotes."""
+        """Convert an unquoted parameter value to the type that the schema expects."""
         types = self.types()
         value = loads(_PYTHON_WORDS.get(raw.strip(), raw), raw)
         if "string" in types:
             return value if _TYPES[type(value)] in types - {"string"} else raw
-        if value is raw and types & {"array", "object"}:  # as Python prints them
+        if value is raw and types & {"array", "object"}:  # The list or dict may be a Python literal.
             reader = _Literals(raw, 0)
             try:
                 value = reader.value(0)
@@ -149,11 +150,11 @@ class _Tags:
         return (self._values, following.end("ending")) if following else (None, at)
 
     def _parameter(self, first: re.Match[str]) -> tuple[re.Match[str] | None, int]:
-        """Read a value. Return what follows it, or None and where the damage ends."""
+        """Parse one value, and return the match that follows it and an index. For malformed input, the match is None."""
         text, unclosed, keys = self._text, [first], {first["key"]}
         on_lines = self._form.padded and text.startswith("\n", first.end())
-        depth = 0  # parameters that are open inside the value
-        quoted: list[re.Match[str]] = []  # and calls
+        depth = 0  # This counts the parameter tags that are open inside the value.
+        quoted: list[re.Match[str]] = []  # These call tags are open inside the value.
         for tag in self._tags.finditer(text, first.end()):
             begins_line = text[tag.start() - 1] == "\n"
             if tag["call"]:
@@ -167,10 +168,11 @@ class _Tags:
             else:
                 following = self._following(tag)
                 if following and following["last"] is not None and quoted and quoted[-1]["name"] in self._tools:
-                    return None, quoted[-1].start()  # the model gave up this call and began again
+                    return None, quoted[-1].start()  # The model abandoned this call and started a new one.
                 plain = not depth and (begins_line or not on_lines)
                 if following and self._ends(following, keys, plain=plain, quoted=bool(quoted)):
-                    if following["open"] and following["key"] in keys:  # so the earlier one was text
+                    # The key repeats, so its earlier tag was part of the value.
+                    if following["open"] and following["key"] in keys:
                         del unclosed[1:]
                     self._values |= dict(map(self._value, unclosed, [*unclosed[1:], tag]))
                     return following, tag.end()
@@ -197,7 +199,10 @@ class _Tags:
         return key not in self._values and (key in self._declared or not self._declared)
 
     def _ends(self, following: re.Match[str], keys: set[str], *, plain: bool, quoted: bool) -> bool:
-        """Whether a closing tag ends the value. It is ``plain`` if it stands where the template puts it, and pairs with none."""
+        """Whether a closing tag ends the value.
+
+        ``plain`` means that the tag is where the template would put it, and matches no opening tag inside the value.
+        """
         if following["last"] is not None or quoted:
             return following["last"] is not None
         if following["open"]:
@@ -205,7 +210,7 @@ class _Tags:
             return plain or (key in self._declared and key not in self._values and key not in keys)
         if following["more"]:
             return True
-        # Prose after the call. If that closes the value once more, it is the rest of the value.
+        # Ordinary text follows the call. If its next tag is another closing tag, the text is still part of the value.
         return plain and not self._closes_again(following.end())
 
     def _closes_again(self, at: int) -> bool:
@@ -243,7 +248,7 @@ def _tagged(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> 
 
 
 def _pairs(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> Arguments:
-    """Read values that end where the call does, or where a parameter follows that the call still lacks."""
+    """Parse key-value pairs. A value ends at the end of the call, or at the next parameter that is still missing."""
     schema = _Schema(tools.get(name), tools.get(name, {}))
     declared = schema.properties()
     ends = (re.escape(mark) for mark in (form.closer, form.bare, form.opener) if mark)
@@ -376,7 +381,7 @@ class _Literals:
         return found[0].strip()
 
     def _unescaped_argument(self, quote: str) -> str | None:
-        """Read a string that cannot be Python's, because it holds a bare quote or line break. None for any other."""
+        """Parse a string that is invalid in Python because of an unescaped quote or newline. Otherwise return None."""
         opening = _QUOTE.match(self._text, self.at)
         closing = _closing_quote(opening) if opening else None
         ending = re.compile(re.escape(quote) + _AFTER_ARGUMENT.format(keys=r"[\w-]++"))
@@ -388,7 +393,7 @@ class _Literals:
             ending = re.compile(re.escape(quote) + _AFTER_ARGUMENT.format(keys=self._keys))
         end = ending.search(self._text, self.at + 1)
         if end is None:
-            self._quotes = ("", "")  # so the rest is not searched again
+            self._quotes = ("", "")  # This avoids searching the rest of the text again.
             return None
         string = self._text[self.at + 1 : end.start()]
         self.at = end.end()
@@ -447,4 +452,4 @@ READERS: Final[Mapping[str, Callable[[str, int, ToolFormat, str, Schemas], Argum
     "elements": _elements,
     "literal": _literal,
 }
-"""The reader of each `ToolFormat.notation`."""
+"""The argument parser for each `ToolFormat.notation`."""

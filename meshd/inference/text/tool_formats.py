@@ -1,7 +1,7 @@
-"""Tool call formats, and the conversation that each one's template expects. Pure.
+"""Tool-call formats, and adapters that give a conversation the shape that each template expects. Pure.
 
-A format is learned from the template (`notation/`). The table here has only the families whose template renders no call, or
-whose models write more than it shows.
+Formats are normally inferred from the template (`notation/`). The built-in formats here cover only the model families
+whose template renders no calls, or whose models generate variants that the template does not show.
 """
 
 from __future__ import annotations
@@ -22,50 +22,50 @@ TOOL_NAME: Final = re.compile(r"[\w.:/-]{1,128}")
 NAME_SLOT: Final = "\x00"
 KEY_SLOT: Final = "\x01"
 ID_SLOT: Final = "\x02"
-"""These stand for a tool's name, an argument's key and a call's id in markup."""
+"""These placeholders represent a tool's name, an argument's key and a call's id in markup."""
 
 
 @dataclass(frozen=True, slots=True)
 class ToolFormat:
-    """One family's calls. In every format, calls may also be JSON objects with a name and arguments."""
+    """The tool-call format of one model family. Every format also accepts JSON objects with a name and arguments."""
 
     sign: str
     """A pattern that finds this format in a template's rendering of a call to the tool NAME. Empty if it was learned."""
     opener: str
     closer: str
-    """These two enclose one call or several."""
+    """``opener`` and ``closer`` enclose one or more calls."""
     head: str
     tail: str = ""
     """A forced call is ``head``, the arguments as JSON, and ``tail``."""
     joint: str | None = ""
-    """What joins forced calls. None: one call a turn."""
+    """The separator between forced calls. None allows only one call per turn."""
     around: tuple[str, str] = ("", "")
-    """What encloses all forced calls."""
+    """The markup before and after the whole list of forced calls."""
     header: str = ""
     """A pattern for a call up to its arguments, with the group ``name``, and ``empty`` if that is the whole call.
 
     Without a name, a JSON object with the name follows."""
     notation: Literal["json", "tags", "pairs", "elements", "literal"] = "json"
     end: str = ""
-    """What follows a call's arguments."""
+    """The markup that follows a call's arguments."""
     bare: str = ""
-    """How the header begins, if that is a sure sign of a call whose opener is missing."""
+    """The start of the header, if it reliably identifies a call even when the opener is missing."""
     parameter: str = ""
-    """For tags: a pattern for a value's opening tag, with the group ``key``, and ``string`` or ``json`` if it tells the type."""
+    """A pattern for a parameter's opening tag. It captures ``key``, and ``string`` or ``json`` if the tag gives the type."""
     parameter_end: str = ""
     padded: bool = False
-    """For tags: they stand on lines of their own."""
+    """Whether parameter tags are on their own lines."""
     quotes: tuple[str, str] = ("", "")
     escapes: Literal["none", "backslash", "xml"] = "none"
-    """These two tell how strings are written outside of JSON."""
+    """``quotes`` and ``escapes`` describe how strings are written outside JSON."""
     name_key: str = "name"
     arguments_key: str = "arguments"
     wrapper_key: str = ""
-    """The keys of a call that is a JSON object. The first two may be in an inner object, under the third."""
+    """The keys of a JSON call. If ``wrapper_key`` is set, the name and the arguments are nested under it."""
     leading: str | None = None
-    """What precedes the name of a call that begins the answer, if the prompt has written its opener."""
+    """The markup before the tool name at the start of a response, if the prompt already contains the opener."""
     result: str = "<tool_response>"
-    """How a tool's result begins. A model that writes this after a call is inventing one."""
+    """The markup that opens a tool result. A model that generates it after a call is hallucinating the result."""
     text_starts: tuple[str, ...] = ()
     """Markup before the content, which is dropped at the beginning."""
     noise: tuple[str, ...] = ()
@@ -73,7 +73,7 @@ class ToolFormat:
     shows: Literal["all", "tools", "nothing"] = "all"
     """What the template renders: tools and calls, only the tools, or too little to be of use."""
     ids: Literal["any", "short", "numbered"] = "any"
-    """The ids of calls that the template or the model expects."""
+    """The style of call id that the template or the model expects."""
 
 
 NAME_PATTERN: Final = rf"(?P<name>{TOOL_NAME.pattern}?)"
@@ -81,14 +81,15 @@ KEY_PATTERN: Final = r'(?P<key>[^<>"\n]{1,128})'
 NAMED: Final = f'{{"name": "{NAME_SLOT}", "arguments": '
 _MISTRAL: Final = "[TOOL_CALLS]"
 _COMMENTARY: Final = f"<|channel|>commentary to=functions.{NAME_SLOT} <|constrain|>json<|message|>"
-_DSML: Final = "\uff5cDSML\uff5c"  # DeepSeek spells its tokens with wide bars
+_DSML: Final = "\uff5cDSML\uff5c"  # DeepSeek's tokens use full-width vertical bars.
 _CALLS, _CALLS_END, _CALL, _CALL_END, _SEPARATOR, _OUTPUT = (
     "<\uff5ctool\u2581" + name.replace(" ", "\u2581") + "\uff5c>"
     for name in ("calls begin", "calls end", "call begin", "call end", "sep", "output begin")
 )
 
 
-HERMES: Final = ToolFormat(  # Qwen 2.5 and 3 too. Fine-tunes mix it with Qwen's XML, so it reads both.
+# Qwen 2.5 and 3 also use this format. Fine-tunes mix it with Qwen's XML format, so both are accepted.
+HERMES: Final = ToolFormat(
     r'<tool_call>\n(?:\{"name": "NAME"|<function=NAME>)',
     "<tool_call>",
     "</tool_call>",
@@ -104,9 +105,9 @@ HERMES: Final = ToolFormat(  # Qwen 2.5 and 3 too. Fine-tunes mix it with Qwen's
     padded=True,
 )
 DESCRIBED: Final = replace(HERMES, shows="nothing")
-"""The format of a model to which meshd describes the tools."""
+"""The format for templates without tool support, for which meshd describes the tools in the prompt."""
 SMOLLM3: Final = replace(HERMES, sign=r'<tool_call>\n\{"name": <function-name>', shows="tools")
-GRANITE: Final = ToolFormat(  # 3.1 to 3.3
+GRANITE: Final = ToolFormat(  # Granite 3.1 to 3.3 use this format.
     r"<\|tool_call\|> followed by a JSON list",
     "<|tool_call|>",
     "",
@@ -116,7 +117,7 @@ GRANITE: Final = ToolFormat(  # 3.1 to 3.3
     ("<|tool_call|>[", "]"),
     shows="tools",
 )
-MISTRAL: Final = ToolFormat(  # the models leave out the id, or all before the arguments
+MISTRAL: Final = ToolFormat(  # Mistral models may omit the call id, or all markup between the name and the arguments.
     r"\[TOOL_CALLS\]NAME\[",
     _MISTRAL,
     "",
@@ -124,7 +125,7 @@ MISTRAL: Final = ToolFormat(  # the models leave out the id, or all before the a
     header=rf"{NAME_PATTERN}\s*(?:(?:\[CALL_ID\][^\[]*)?\[ARGS\]|(?=\{{))",
     ids="short",
 )
-GEMMA: Final = ToolFormat(  # the models leave out "call", and open channels without a name
+GEMMA: Final = ToolFormat(  # Gemma models may omit "call", and may open a channel without a name.
     r"<\|tool_call>call:NAME",
     "<|tool_call>",
     "<tool_call|>",
@@ -135,11 +136,12 @@ GEMMA: Final = ToolFormat(  # the models leave out "call", and open channels wit
     quotes=('<|"|>', '<|"|>'),
     noise=("<|channel>",),
 )
-HARMONY: Final = ToolFormat(r"to=functions\.NAME<\|channel\|>", "", "", _COMMENTARY, joint=None)  # GPT-OSS
-LLAMA: Final = ToolFormat(  # the template does not show the opener
+# GPT-OSS uses this format.
+HARMONY: Final = ToolFormat(r"to=functions\.NAME<\|channel\|>", "", "", _COMMENTARY, joint=None)
+LLAMA: Final = ToolFormat(  # Llama's template does not render the opener.
     r'\{"name": "NAME", "parameters"', "<|python_tag|>", "", f'{{"name": "{NAME_SLOT}", "parameters": ', "}", None
 )
-DEEPSEEK: Final = ToolFormat(  # V3, V3.1 and R1
+DEEPSEEK: Final = ToolFormat(  # DeepSeek V3, V3.1 and R1 use this format.
     _OUTPUT,
     _CALLS,
     _CALLS_END,
@@ -151,7 +153,7 @@ DEEPSEEK: Final = ToolFormat(  # V3, V3.1 and R1
     bare=_CALL,
     shows="nothing",
 )
-LFM: Final = ToolFormat(  # the first templates of LFM2
+LFM: Final = ToolFormat(  # The early LFM2 templates use this format.
     r"List of tools: (?:<\|tool_list_start\|>)?\[",
     "<|tool_call_start|>",
     "<|tool_call_end|>",
@@ -164,7 +166,7 @@ LFM: Final = ToolFormat(  # the first templates of LFM2
     escapes="backslash",
     shows="tools",
 )
-KIMI_K2: Final = ToolFormat(  # the name is a part of the call's id
+KIMI_K2: Final = ToolFormat(  # The tool name is part of the call id.
     r"<\|tool_call_argument_begin\|>",
     "<|tool_calls_section_begin|>",
     "<|tool_calls_section_end|>",
@@ -177,7 +179,7 @@ KIMI_K2: Final = ToolFormat(  # the name is a part of the call's id
     ids="numbered",
 )
 FORMATS: Final = (HERMES, MISTRAL, GEMMA, HARMONY, LLAMA, DEEPSEEK, LFM, KIMI_K2, SMOLLM3, GRANITE)
-"""The first row whose sign a template shows is tried before the learned formats."""
+"""The built-in formats. The first one whose ``sign`` matches a template is tried before any inferred format."""
 
 THINK_TAGS: Final = (
     (THINK, THINK_END),
@@ -186,7 +188,7 @@ THINK_TAGS: Final = (
     ("<|START_THINKING|>", "<|END_THINKING|>"),
     ("<|inner_prefix|>", "<|inner_suffix|>"),
 )
-"""The tags that are looked for in a template that renders no thought."""
+"""The known reasoning tags, which are searched for in a template that does not render reasoning."""
 CALL_ENDS: Final = ("<|call|>", "<|eom_id|>", "<|tool_response>", "<|observation|>")
 """Tokens after which a model waits for a tool's result. Not every config lists them as end tokens."""
 
@@ -207,17 +209,17 @@ MARKUP: Final = frozenset(
     | {"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>"}
     | {"<|tool_call_argument_begin|>", "<|open|>", "<|close|>", "<|sep|>"}
 )
-"""Control tokens that parsers and grammars read as text in every model. Released nodes know only these, so add none.
+"""The control tokens that parsers and grammars treat as text for every model.
 
-A template's notation adds its own."""
+Do not add any, because released nodes know only these. An inferred tool-call format supplies its own additional tokens.
+"""
 
 
 def format_of(rendered: str, name: str) -> ToolFormat | None:
-    """Find the row of the table for a rendered test conversation that calls the tool ``name``.
+    """Return the built-in format that matches a rendered test conversation, which calls the tool ``name``.
 
-    The tool's description there is ``name`` + 1, and its result ``name`` + 2.
-
-    None for an unknown format, or if the template drops what it has to show.
+    In that conversation, the tool's description is ``name + "1"`` and its result is ``name + "2"``. Returns None if the
+    format is unknown, or if the template omits a required part.
     """
     for form in FORMATS:
         if re.search(form.sign.replace("NAME", name), rendered):
@@ -228,7 +230,7 @@ def format_of(rendered: str, name: str) -> ToolFormat | None:
 
 
 def native_turns(messages: Sequence[ChatMessage], form: ToolFormat) -> list[ChatMessage]:
-    """Adapt calls and results to the limits of a template that knows tools."""
+    """Adapt tool calls and results to the restrictions of a template with native tool support."""
     if form.ids == "short":
         messages = [_with_short_ids(message) for message in messages]
     if form.ids == "numbered":
@@ -308,7 +310,7 @@ def _single_calls(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]:
 
 
 def described_turns(messages: Sequence[ChatMessage], tools: Sequence[Mapping[str, Any]]) -> list[ChatMessage]:
-    """Write tools, calls and results into plain messages in Hermes' format, for a template that knows no tools."""
+    """Convert tools, calls and results to plain messages in the Hermes format, for a template without tool support."""
     turns: list[dict[str, Any]] = []
     after_result = False
     for message in messages:
@@ -318,7 +320,7 @@ def described_turns(messages: Sequence[ChatMessage], tools: Sequence[Mapping[str
         elif calls := turn.pop("tool_calls", None):
             written = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in calls]
             turn["content"] = "\n".join(filter(None, [turn["content"], *written]))
-        if after_result and turn["role"] == "user":  # some templates want the roles to alternate
+        if after_result and turn["role"] == "user":  # Some templates require alternating roles.
             turns[-1]["content"] += "\n" + turn["content"]
         else:
             turns.append(turn)
@@ -332,7 +334,8 @@ def described_turns(messages: Sequence[ChatMessage], tools: Sequence[Mapping[str
 
 def _instructions(tools: Sequence[Mapping[str, Any]]) -> str:
     listed = "\n".join(map(_json, tools))
-    first = tools[0]["function"]  # small models copy a placeholder, or invent names like it
+    # The example uses a real tool, because small models copy a placeholder name or invent similar ones.
+    first = tools[0]["function"]
     example = {"name": first["name"], "arguments": dict.fromkeys(first["parameters"].get("required", ()), "...")}
     return (
         f"You have access to the following tools:\n<tools>\n{listed}\n</tools>\n\n"

@@ -1,4 +1,4 @@
-"""Learns from a chat template how its model writes thoughts and tool calls.
+"""Infers a model's reasoning tags and tool-call format from its chat template. Start with `learning`.
 
-The idea to render made-up messages and compare them comes from llama.cpp's auto-parser.
+The idea of rendering synthetic messages and comparing the results comes from llama.cpp's auto-parser.
 """

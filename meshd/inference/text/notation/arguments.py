@@ -1,4 +1,4 @@
-"""Guesses from a rendered call how its arguments are written. Pure."""
+"""Infers the argument syntax from a rendered tool call. Pure."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ KEYS: Final = ("heronbeak", "heronwing")
 FIRST: Final = "73101"
 LAST: Final = "73102"
 NUMBERS: Final = {KEYS[0]: int(FIRST), KEYS[1]: int(LAST)}
-"""Arguments that no notation quotes or escapes."""
+"""Numeric test arguments, which no tool-call format quotes or escapes."""
 STRINGS: Final = {KEYS[0]: f"{FIRST}<&\n{FIRST}", KEYS[1]: LAST}
-"""Arguments that a notation quotes if it ever does."""
+"""String test arguments, which reveal whether a format uses quotes or escapes."""
 
 _BLANK: Final = ToolFormat("", "", "", "")
 _BRACKETS: Final = re.compile(rf"[({{][^({{]*?{KEYS[0]}.*?{LAST}['\"]?\s*[)}}]", re.DOTALL)
@@ -27,9 +27,10 @@ _ATTRIBUTE: Final = re.compile(r' \w+="\Z')
 
 @dataclass(frozen=True, slots=True)
 class ArgumentsGuess:
-    """A ``form`` that knows only how to read the arguments. They stand at ``span`` and begin with the pattern ``start``.
+    """A candidate argument syntax, as a ``form`` in which only the argument fields are set.
 
-    If the call is one JSON object, that is ``enclosing``.
+    The arguments are located at ``span`` and begin with the pattern ``start``. If the whole call is one JSON object,
+    ``enclosing`` holds that object.
     """
 
     form: ToolFormat
@@ -39,7 +40,7 @@ class ArgumentsGuess:
 
 
 def argument_guesses(call: str, with_strings: str) -> Iterator[ArgumentsGuess]:
-    """Yield the notations that may have written `NUMBERS` as in ``call``, and `STRINGS` as in ``with_strings``."""
+    """Yield the candidate syntaxes that could render `NUMBERS` as ``call`` and `STRINGS` as ``with_strings``."""
     yield from _in_object(call)
     before = between(with_strings, KEYS[0], FIRST)
     after = between(with_strings.partition(FIRST)[2], FIRST, KEYS[1])
@@ -57,7 +58,7 @@ def argument_guesses(call: str, with_strings: str) -> Iterator[ArgumentsGuess]:
 
 
 def _in_object(call: str) -> Iterator[ArgumentsGuess]:
-    """Yield the guess that a JSON object holds the name and the arguments, if there is such an object."""
+    """Yield a candidate if the call contains a JSON object with both the tool name and the arguments."""
     for brace in re.finditer(r"\{", call.partition(NAME_SLOT)[0]):
         try:
             whole, end = json.JSONDecoder(strict=False).raw_decode(call, brace.start())
@@ -74,7 +75,7 @@ def _in_object(call: str) -> Iterator[ArgumentsGuess]:
 
 
 def _one_by_one(call: str, form: ToolFormat, before_string: str) -> Iterator[ArgumentsGuess]:
-    """Yield the guesses that each argument has markup of its own: before its key, before its value, and after that."""
+    """Yield the candidates in which each argument has its own markup before the key, and before and after the value."""
     lead = call.partition(KEYS[0])[0]
     middle = between(call, KEYS[0], FIRST)
     gap = between(call, FIRST, KEYS[1]).replace(KEYS[0], KEY_SLOT)
@@ -82,7 +83,8 @@ def _one_by_one(call: str, form: ToolFormat, before_string: str) -> Iterator[Arg
     if not (middle and gap):
         return
     opening = split_end(lead.rpartition(NAME_SLOT)[2], gap)[1]
-    if middle.endswith('"'):  # an attribute, whose closing quote is like the name's
+    # The argument is an XML attribute, so a leading quote here just closes the previous value or the tool name.
+    if middle.endswith('"'):
         opening = opening.removeprefix('"').lstrip()
     gap = split_end(gap, opening)[0]
     closing = split_start(rest, gap)[0]
@@ -112,7 +114,7 @@ def _before_value(of_number: str, of_string: str) -> str:
             before = of_number[: word.start()]
             after = of_number[word.end() :]
             kind = rf"\s*+(?:(?P<string>{string})|(?P<json>\w++))"
-            if attribute := _ATTRIBUTE.search(before):  # models leave it out
+            if attribute := _ATTRIBUTE.search(before):  # Models often omit the type attribute.
                 kind = f'(?:{attribute[0]}{kind}")?'
                 before = before[: attribute.start()]
             return rf"{pattern_of(before)}{kind}\s*+{pattern_of(after)}"

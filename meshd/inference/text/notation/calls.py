@@ -1,7 +1,7 @@
-"""Guesses a tool format from the markup around rendered calls. Pure.
+"""Infers a tool-call format from the markup around rendered calls. Pure.
 
-What stands before the first call and also before the second opens a call. The rest opens the section of all calls. The same holds
-for what follows them.
+Markup that precedes both the first and the second call opens a single call. The remaining markup opens the section that
+contains all calls. Closing markup is classified in the same way.
 """
 
 from __future__ import annotations
@@ -16,20 +16,23 @@ from meshd.inference.text.notation.arguments import LAST, ArgumentsGuess, argume
 from meshd.inference.text.notation.markup import TAG, fixed_start, pattern_of, split_end, split_start
 from meshd.inference.text.tool_formats import ID_SLOT, NAME_PATTERN, NAME_SLOT, NAMED, ToolFormat
 
-_FORCED_ID: Final = "call00001"  # clients get ids of meshd's own
+_FORCED_ID: Final = "call00001"  # A fixed id is enough, because meshd generates the ids that clients see.
 _LIST_START: Final = re.compile(r"\s*(```json)?\s*(\[)?\Z")
 
 
 @dataclass(frozen=True, slots=True)
 class RenderedCalls:
-    """Calls as a template writes them, with slots for names and ids. Each is "" if the template refuses it."""
+    """Sample tool calls as a template renders them, with placeholders for names and ids.
+
+    A sample is empty if the template rejects it.
+    """
 
     one: str
     two: str
     with_strings: str
     without_arguments: str
     separator: str
-    """What ends the assistant's text if a call follows."""
+    """The markup between the assistant's text and a tool call that follows it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +55,7 @@ def format_guesses(calls: RenderedCalls) -> Iterator[ToolFormat]:
 
 
 def _layout(calls: RenderedCalls, begin: int, end: int) -> _Layout:
-    """Divide the markup before ``begin`` and after ``end`` of the single call."""
+    """Split the markup before ``begin`` and after ``end`` of a single call into per-call and per-section parts."""
     before = calls.one[:begin]
     after = calls.one[end:]
     if calls.two.count(LAST) < 2:
@@ -69,7 +72,7 @@ def _layout(calls: RenderedCalls, begin: int, end: int) -> _Layout:
 
 
 def _section(opening: str, closing: str) -> tuple[str, str]:
-    """Return an opener and a closer without a list's brackets and its fence, which the parser takes in any format."""
+    """Return the opener and closer without list brackets or a code fence, which the parser accepts in every format."""
     opener = opening.strip()
     closer = closing.strip()
     listed = _LIST_START.search(opener, 1)
@@ -119,7 +122,7 @@ def _with_headers(calls: RenderedCalls, guess: ArgumentsGuess, name_at: int) -> 
     after_name = calls.one[name_at + 1 : guess.span[0]]
     form = _forced(guess.form, layout, NAME_SLOT + after_name)
     form, before_name = _with_opener(form, layout, calls.separator)
-    # A grammar can force arguments only as JSON, and models know those best inside an object.
+    # A grammar can enforce arguments only as JSON, which models generate best inside a JSON call object.
     if form.parameter and form.opener and form.bare and form.closer:
         form = replace(form, head=NAMED, tail="}", around=(f"{form.opener}\n", f"\n{form.closer}"))
         form = replace(form, joint=None if form.joint is None else "\n")
@@ -137,7 +140,7 @@ def _with_headers(calls: RenderedCalls, guess: ArgumentsGuess, name_at: int) -> 
 
 
 def _with_opener(form: ToolFormat, layout: _Layout, separator: str) -> tuple[ToolFormat, str]:
-    """Return ``form`` with the marks by which its calls are found, and the markup between the opener and the name."""
+    """Return ``form`` with its call delimiters set, and the markup between the opener and the tool name."""
     opener, closer = _section(*layout.around)
     start = layout.start.strip()
     end = layout.end.strip()
@@ -145,7 +148,8 @@ def _with_opener(form: ToolFormat, layout: _Layout, separator: str) -> tuple[Too
     if not opener:
         first_tag = TAG.match(fixed_start(start))
         last_tags = TAG.findall(end)
-        if not start or (separator and not start.startswith(("<", "["))):  # the prompt has opened the first call
+        # The prompt already contains the first call's opener.
+        if not start or (separator and not start.startswith(("<", "["))):
             return replace(form, opener=separator, closer=closer, end=end, leading=fixed_start(start)), start
         opener = first_tag[0] if first_tag else fixed_start(start)
         start = start.removeprefix(opener).lstrip()

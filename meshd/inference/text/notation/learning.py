@@ -1,6 +1,7 @@
-"""Learns a template's notation: guesses formats, and takes the one that parses the most of its calls back. Pure.
+"""Infers a template's tool-call format by choosing the candidate that parses the most sample calls. Pure.
 
-A row of the table comes first, because it also knows what the family's models write and their template does not.
+A matching built-in format is tried first, because it also covers output that the models generate but their template
+never renders.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, ID_SLOT, NAME_
 from meshd.inference.text.tool_parser import MessageParser
 
 _NESTED: Final = {KEYS[0]: '\n é "a"\n', KEYS[1]: {"a": [1, {"b": True}]}}
-_LABEL: Final = re.compile(r"^(.{4,40}:)\s*\Z", re.MULTILINE)  # such as "Observation:"
+_LABEL: Final = re.compile(r"^(.{4,40}:)\s*\Z", re.MULTILINE)  # This matches labels such as "Observation:".
 _LONG_ID: Final = "call_of_more_than_nine_letters"
-# The daemon looks for the marks in every answer, and a template is untrusted.
+# These limits are needed because templates are untrusted and the daemon searches every response for their delimiters.
 _MAX_MARK_CHARS: Final = 120
 _MAX_CALL_CHARS: Final = 1000
 _MAX_NOISE: Final = 12
@@ -42,9 +43,10 @@ _MAX_NOISE: Final = 12
 
 @dataclass(frozen=True, slots=True)
 class Notation:
-    """How a model writes thoughts and calls.
+    """A model's reasoning tags and tool-call format.
 
-    ``inner`` holds the markup that a turn goes on after. ``call_end`` is a tag that ends only turns with calls.
+    ``inner`` holds the markup that can occur within a turn without ending it. ``call_end`` is an end tag that is used
+    only for turns with tool calls.
     """
 
     think: tuple[str, str] | None = None
@@ -60,7 +62,7 @@ class Notation:
 
 
 def learn_notation(render: Renderer, source: str) -> Notation:
-    """Return the notation of the template with this ``source``, which ``render`` runs."""
+    """Infer the reasoning tags and tool-call format of the template ``source``, which ``render`` executes."""
     trials = Trials(render)
     whole = trials.whole({KEYS[0]: FIRST})
     known = format_of(whole, NAMES[0])
@@ -82,7 +84,7 @@ class _Learner:
         self._text_starts = [self._frame.text_start]
 
     def notation(self, known: ToolFormat | None) -> Notation:
-        """Return the notation. ``known`` is the row of the table whose sign the template shows."""
+        """Return the inferred format. ``known`` is the built-in format that matches the template, if any."""
         thought = " ".join(self._think or ())
         calls = self._rendered() if FIRST in self._whole else None
         if calls is not None:
@@ -114,7 +116,7 @@ class _Learner:
         return RenderedCalls(one, self._sample(plain, plain), self._sample(STRINGS), self._sample({}), separator)
 
     def _find_call_end(self, values: Values) -> None:
-        """Note the tag that stands after calls where other turns have their end."""
+        """Record the tag, if any, that replaces the normal end-of-turn tag after tool calls."""
         text, has_end = self._frame.calls_in(self._trials.turn(values), LAST)
         last = "".join(TAG.findall(text)[-1:])
         if not has_end and text.endswith(last) and "/" not in last:
@@ -122,7 +124,10 @@ class _Learner:
             self._call_end = "" if ends_each_call else last
 
     def _sample(self, *calls: Values) -> str:
-        """Return the text of these calls with slots, and keep it to try guesses on. "" if they make no single turn."""
+        """Render these calls, save them as a test sample, and return the text with placeholders.
+
+        The result is empty if the template does not render them as a single turn.
+        """
         last_name = NAMES[len(calls) - 1]
         text = self._frame.calls_in(self._trials.turn(*calls), last_name)[0].removesuffix(self._call_end)
         if NAMES[0] not in text or last_name not in text or self._begins_another_turn(text):
@@ -135,10 +140,10 @@ class _Learner:
         follows_thoughts = self._think is not None and header in self._think[1]
         return bool(header) and header in text and self._frame.ending.strip() in text and not follows_thoughts
 
-    # --- guessing -----------------------------------------------------------------------------------------------------
+    # --- candidate formats --------------------------------------------------------------------------------------------
 
     def _with_limits(self, form: ToolFormat) -> ToolFormat:
-        """Return ``form`` with what the template shows of tools and results, and the ids that it takes."""
+        """Return ``form`` updated with how the template renders tools and results, and which call ids it accepts."""
         if DESCRIPTION not in self._whole or RESULT not in self._whole:
             return replace(form, shows="nothing")
         takes_any_id = self._trials.whole({KEYS[0]: FIRST}, ids=[_LONG_ID])
@@ -162,7 +167,7 @@ class _Learner:
         return replace(form, text_starts=_bounded(starts), noise=_bounded(noise))
 
     def _best(self, guesses: Iterator[ToolFormat]) -> ToolFormat | None:
-        """Return the first of the guesses that read the most samples. It must read the plainest one."""
+        """Return the first candidate that parses the most samples. It must at least parse the simplest sample."""
         best = None
         most = 0
         for form in guesses:
@@ -183,7 +188,7 @@ def _reads(form: ToolFormat, calls: Sequence[Values], text: str) -> bool:
     try:
         parser = MessageParser(form, dict.fromkeys(NAMES, schema_of(calls[0])))
         said = parser.push(text, last=True)
-    except re.error:  # a guess that takes the name for a part of the arguments
+    except re.error:  # This candidate mistook the tool name for part of the arguments.
         return False
     found = [(call.name, loads(call.arguments, None)) for call in said.calls]
     return found == list(zip(NAMES, calls, strict=False)) and not said.content.strip() and not parser.over

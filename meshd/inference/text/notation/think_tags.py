@@ -14,18 +14,18 @@ _TELLING_TAG: Final = re.compile(r"<[\w|:]{0,16}(?:think|thought|reason)[\w|:]{0
 
 
 def think_tags(trials: Trials, source: str) -> tuple[str, str] | None:
-    """Return the tags around a thought that the template renders, or else those that its ``source`` speaks of."""
+    """Return the tags that the template renders around reasoning, or else the tags that appear in its ``source``."""
     tags = _around(trials.turn(text=TEXT, thought=THOUGHT), trials.answer, TEXT, trials.prompt)
     if tags is None and THOUGHT in (turn := trials.turn({}, thought=THOUGHT)):
         tags = _around(turn, trials.turn({}), NAMES[0], trials.prompt)
-    spelled = source + trials.prompt  # some templates put their tags together
+    spelled = source + trials.prompt  # Some templates build their tags from parts, so the output is searched too.
     known = (pair for pair in THINK_TAGS if any(tag in spelled for tag in pair))
     told = ((tag, _closing(tag)) for tag in _TELLING_TAG.findall(spelled) if _closing(tag) in spelled)
     return tags or next(known, None) or opened_tags(trials.prompt) or next(told, None)
 
 
 def opened_tags(prompt: str) -> tuple[str, str] | None:
-    """Return the tags of a thought that the end of ``prompt`` opens, if the name of the tag tells so."""
+    """Return the reasoning tags if ``prompt`` ends with an opening tag whose name suggests reasoning."""
     tag = prompt[prompt.rfind("<") :].rstrip()
     return (tag, _closing(tag)) if _TELLING_TAG.fullmatch(tag) and not tag.startswith("<|") else None
 
@@ -35,7 +35,7 @@ def _closing(tag: str) -> str:
 
 
 def _around(turn: str, plain: str, word: str, prompt: str) -> tuple[str, str] | None:
-    """Compare a ``turn`` that has a thought before ``word`` with a ``plain`` one that has none."""
+    """Find the reasoning tags by comparing a ``turn`` with reasoning before ``word`` to a ``plain`` turn without it."""
     before = turn.partition(THOUGHT)[0].rstrip()
     after = between(turn, THOUGHT, word).strip()
     plain = plain.partition(word)[0]
@@ -46,9 +46,10 @@ def _around(turn: str, plain: str, word: str, prompt: str) -> tuple[str, str] | 
     else:
         opening = split_start(prompt, before)[1].strip()
         begin = split_start(before, prompt)[1].strip() or split_start(before, plain)[1].strip()
-        if not begin and split_start(plain, before)[1].strip():  # every turn has a thought, if only an empty one
+        # This template gives every turn a reasoning block, even if it is empty.
+        if not begin and split_start(plain, before)[1].strip():
             begin = last_tag
-        # After the end, a turn goes on as one without a thought begins.
+        # After the closing tag, the turn continues with the same markup that starts a turn without reasoning.
         end = split_end(after, split_start(plain, prompt)[1])[0].strip()
         first_tag = TAG.match(after)
         tags = (begin or opening, end or (first_tag[0] if first_tag else after))

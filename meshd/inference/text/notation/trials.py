@@ -1,4 +1,4 @@
-"""Renders made-up turns of the assistant, and cuts out the part that a model would write. Pure."""
+"""Renders synthetic assistant turns, and extracts the part that a model would generate. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DESCRIPTION: Final = f"{NAMES[0]}1"
 RESULT: Final = f"{NAMES[0]}2"
 IDS: Final = ("heronidaa", "heronidbb")
 _NEXT_QUESTION: Final = "heronagain"
-_MAX_CHARS: Final = 4096  # of a turn that is looked at
+_MAX_CHARS: Final = 4096  # Only this many characters of a turn are examined.
 _TYPES: Final = {str: "string", int: "integer", dict: "object"}
 
 Values = Mapping[str, Any]
@@ -26,7 +26,7 @@ Values = Mapping[str, Any]
 
 
 class Renderer(Protocol):
-    """Renders a conversation, ``closed`` with the opening of an answer. Returns "" if the template refuses."""
+    """Renders a conversation, or returns an empty string if the template rejects it. ``closed`` adds the generation prompt."""
 
     def __call__(self, messages: Sequence[ChatMessage], variables: Values, *, closed: bool) -> str: ...
 
@@ -38,7 +38,10 @@ def schema_of(values: Values) -> dict[str, Any]:
 
 
 class Trials:
-    """Made-up turns in one template. ``prompt`` and ``answer`` are what follows a question, without and with its answer."""
+    """Renders synthetic turns with one template.
+
+    ``prompt`` is the text after a user message when no response follows, and ``answer`` is that text with a response.
+    """
 
     def __init__(self, render: Renderer) -> None:
         self._render = render
@@ -48,7 +51,10 @@ class Trials:
         self.between_turns = between(_after_question(self._chat(later, {})), TEXT, _NEXT_QUESTION)
 
     def turn(self, *calls: Values, text: str = "", thought: str = "") -> str:
-        """Return what follows the question if the assistant says this. Some templates show calls only before their results."""
+        """Render an assistant turn, and return the text after the user message.
+
+        Some templates render tool calls only if their results follow.
+        """
         last = _after_question(self.whole(*calls, text=text, thought=thought, results=False))
         if not calls or NAMES[0] in last:
             return last
@@ -57,7 +63,7 @@ class Trials:
     def whole(
         self, *calls: Values, text: str = "", thought: str = "", results: bool = True, ids: Sequence[str] = IDS
     ) -> str:
-        """Return the whole conversation: the tools, a question, the assistant's turn, and the ``results`` of its calls."""
+        """Render a whole conversation: the tools, a user message, the assistant's turn and optionally the tool ``results``."""
         message: dict[str, Any] = {"role": "assistant", "content": text}
         if thought:
             message["reasoning_content"] = thought
@@ -82,13 +88,14 @@ def _after_question(text: str) -> str:
 
 
 class TurnFrame:
-    """What a template writes around the assistant's text. ``think`` are the tags of a thought, or empty."""
+    """The markup that a template puts around the assistant's text. ``think`` holds the reasoning tags, which may be empty."""
 
     def __init__(self, trials: Trials, think: tuple[str, str]) -> None:
         self._think = think
         before, _, self.ending = trials.answer.partition(TEXT)
         self.header, rest = split_start(before, trials.prompt)
-        if not split_end(rest, trials.prompt)[0].strip():  # the prompt ends alike, after some words of its own
+        # The generation prompt has the same ending, but with extra text before it.
+        if not split_end(rest, trials.prompt)[0].strip():
             self.header = before
         self.text_start = self.after_header(before).lstrip() if TEXT in trials.answer else ""
         self.end_tags: list[str] = TAG.findall(self.ending)
@@ -96,14 +103,17 @@ class TurnFrame:
         self._end = re.compile("|".join(map(re.escape, ends)))
 
     def after_header(self, turn: str) -> str:
-        """Return a turn without what the prompt has written, and without a thought that the template has added."""
+        """Return a turn without its generation prompt, and without any reasoning block that the template added."""
         rest = split_start(turn, self.header)[1].removeprefix(self.header[len(self.header.rstrip()) :])
         if all(self._think) and rest.lstrip().startswith(self._think):
             return rest.split(self._think[1], 1)[-1].lstrip().removeprefix(self._think[0])
         return rest
 
     def calls_in(self, turn: str, last_word: str) -> tuple[str, bool]:
-        """Return the calls of a turn without text, and whether a known end followed them. They go on beyond ``last_word``."""
+        """Return the tool calls of a turn that has no text, and whether a known end tag follows them.
+
+        The search for the end tag starts at ``last_word``.
+        """
         calls = self.after_header(turn)
         if self.text_start and calls.lstrip().startswith(self.text_start):
             calls = calls.lstrip().removeprefix(self.text_start).lstrip()
