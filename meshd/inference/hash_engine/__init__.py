@@ -1,7 +1,8 @@
-"""The rehearsal model, which needs no weights and knows every right answer (`reference`).
+"""The synthetic test model (``hash:N``), which has no weights and whose correct output `reference` computes.
 
-`arithmetic` and `ranks` define its tokens. `stage` and `sampler` offer them to the loop that every engine has. `worker` runs that
-loop without a process, and `engine` paces it within the daemon. Nothing here imports numpy.
+Start with `arithmetic`, which together with `ranks` defines its tokens. `stage` and `sampler` plug them into the worker
+loop that all engines share. `worker` runs that loop without a process, and `engine` simulates its timing inside the
+daemon. This package does not import numpy.
 """
 
 from meshd.inference.hash_engine.arithmetic import reference

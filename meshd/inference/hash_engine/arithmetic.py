@@ -1,12 +1,13 @@
-"""The rehearsal model's arithmetic. Layers have no weights, and the residual is a digest. Pure.
+"""The arithmetic of the synthetic test model. Layers have no weights, and the hidden state is a hash. Pure.
 
 Layer i at position p computes
 
     kv[p], r' = split(H(seed, i, p, kv[p-1], r))
 
-so ``kv[p]`` digests all of the layer's input up to p. The head maps the last residual to an id in 32..126. A skipped, repeated or
-stale layer, a wrong position or another session's kv changes every later token. So an answer that equals the reference passed
-through the right layers in the right order. Released nodes compute the same, so no bit of this may change.
+so ``kv[p]`` hashes all of the layer's input up to p. The head maps the last hidden state to an id in 32..126. A
+skipped, repeated or stale layer, a wrong position or another session's KV changes every later token. A response that
+equals the reference has therefore passed through the right layers in the right order. Released nodes compute the same
+function, so it must never change.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ VOCABULARY: Final = 256
 
 @dataclass(slots=True)
 class Digests:
-    """A session's state in a range of rehearsal layers: each layer's ``kv`` digests, and a log of the output rows.
+    """A session's state in a range of test model layers: each layer's ``kv`` digests, and a log of the output rows.
 
     Only the last digest of a layer is read.
     """
 
-    kv: list[bytearray]  # an object for each digest would take five times the memory
+    kv: list[bytearray]  # A separate object per digest would take five times the memory.
     log: list[bytes] = field(default_factory=list)
 
     def __len__(self) -> int:
@@ -57,7 +58,7 @@ class HashArithmetic:
         return Digests([bytearray() for _ in range(len(layers))])
 
     def rows_in(self, layers: LayerRange, rows: bytes, n: int) -> list[bytes]:
-        """The residuals of ``n`` rows: embedded ids at the model's start. Raises BadTensor."""
+        """Decode ``n`` input rows into hidden states, embedding token ids if the range starts at layer 0. Raises BadTensor."""
         size = ID_BYTES if layers.start == 0 else ROW_BYTES
         if len(rows) != n * size:
             raise BadTensor(f"{len(rows)} bytes are not {n} rows of {size} bytes for layers {layers}")
@@ -83,7 +84,7 @@ class HashArithmetic:
     def choice(self, row: bytes, position: int, sampling: Sampling, history: tuple[int, ...] = ()) -> Choice:
         """Sample the token for ``position`` from the last hidden state ``row``.
 
-        Penalties make the ids so far part of the draw, as in a real model.
+        With penalties, the earlier ids affect the result, as in a real model.
         """
         counted = sampling.counted(history)
         seen = struct.pack(f"<{len(counted)}i", *counted) if sampling.needs_history else b""
@@ -105,7 +106,7 @@ class HashArithmetic:
 def reference(
     prompt: tuple[int, ...], n: int, num_layers: int, seed: int = 0, *, sampling: Sampling | None = None
 ) -> list[int]:
-    """Return the ``n`` tokens of a fault-free answer to ``prompt``: one stage, one step per token."""
+    """Return the ``n`` expected response tokens for ``prompt``, computed in a single stage, one step per token."""
     model = HashArithmetic(num_layers, seed)
     layers = LayerRange(0, num_layers)
     state = model.fresh(layers)

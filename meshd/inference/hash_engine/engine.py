@@ -1,8 +1,8 @@
-"""The rehearsal model as an `Engine` in the daemon's own process.
+"""The synthetic test model as an `Engine` inside the daemon's process.
 
-It behaves like a worker: it computes one pass at a time, and calls that arrive meanwhile wait. A pass sleeps ``step_ms`` times
-its share of the model's layers, and ends early if all of its runs are withdrawn. What takes no time is answered at once, and a
-task exists only while calls wait.
+Like a real worker, it computes one pass at a time and queues the calls that arrive meanwhile. A pass sleeps for
+``step_ms`` times its fraction of the model's layers, and ends early if all its runs are cancelled. Calls that take no
+simulated time complete at once, and a task exists only while calls are queued.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MAX_BATCH: Final = 32
 
 
 class _Pacer(WorkerCaller):
-    """Drives a `HashWorker` in trio's time."""
+    """Drives a `HashWorker` on trio's clock."""
 
     def __init__(self, worker: HashWorker) -> None:
         self._worker = worker
@@ -37,7 +37,7 @@ class _Pacer(WorkerCaller):
         self.pass_began: float | None = None
         self._pass_items = 0
         self._serving = False
-        self._pause = trio.CancelScope()  # of the batch window, or of a pass
+        self._pause = trio.CancelScope()  # Cancelling this scope interrupts the batch window or a simulated pass.
 
     def call(self, message: Message, answer: Answer) -> int:
         if self.closed:
@@ -69,7 +69,7 @@ class _Pacer(WorkerCaller):
             self._pause.cancel()
         elif worker.loop.busy:
             self._serving = True
-            # It stands in for a worker process, so it belongs to no caller.
+            # This task simulates a worker process, so it must not belong to any caller's nursery.
             trio.lowlevel.spawn_system_task(self._serve, context=contextvars.copy_context())
         worker.deliver()
 
@@ -83,7 +83,7 @@ class _Pacer(WorkerCaller):
                 worker.receive()
                 worker.deliver()
         if not self.closed:
-            worker.loop.work()  # its vitals follow the last calls
+            worker.loop.work()  # One more iteration updates the health counters.
         self._serving = False
 
     async def _pass(self) -> None:
@@ -92,7 +92,7 @@ class _Pacer(WorkerCaller):
         worker.loop.work()
         self._pass_items, owed_s, stage.owed_s = stage.items - before, stage.owed_s, 0.0
         await self._slept(owed_s)
-        worker.deliver()  # first, so that the steps which the answers cause arrive together
+        worker.deliver()  # Deliver before ending the pass, so that the steps triggered by these replies form one batch.
         self.pass_began = None
 
     async def _slept(self, seconds: float) -> bool:
@@ -103,7 +103,7 @@ class _Pacer(WorkerCaller):
 
 
 class HashEngine(WorkerClient):
-    """Layers ``layers`` of the rehearsal model described by ``spec``."""
+    """An engine for ``layers`` of the synthetic test model that ``spec`` describes."""
 
     def __init__(
         self,

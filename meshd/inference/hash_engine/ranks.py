@@ -1,8 +1,8 @@
-"""The rehearsal model's distribution: like `worker.decoding.sampling`, but on ranks instead of logits. Pure.
+"""The test model's token distribution. It mirrors `worker.decoding.sampling`, with ranks instead of logits. Pure.
 
-The greedy id has rank 0, and each further rank is less likely by a constant factor. The decay is slow, so a wrong seed or
-position rarely gives the right token by chance. Order: temperature, top_k, top_p, min_p. Reported log-probabilities precede all
-of these. Penalties go into the digest (`arithmetic.py`).
+The greedy id has rank 0, and each further rank is less likely by a constant factor. The decay is slow, so a wrong seed
+or position rarely gives the right token by chance. Temperature, top_k, top_p and min_p apply in that order, and
+logprobs are reported before any of them. Penalties are mixed into the digest (`arithmetic.py`).
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Final
 from meshd.inference.engine import Sampling
 
 FIRST_ID: Final = 32
-RANKS: Final = 95  # printable ASCII
-_STEP: Final = 0.125  # logit difference between adjacent ranks
+RANKS: Final = 95  # There is one rank for each printable ASCII character.
+_STEP: Final = 0.125  # The logits of adjacent ranks differ by this much.
 _TOTAL: Final = math.log(math.fsum(math.exp(-_STEP * rank) for rank in range(RANKS)))
 
 
@@ -27,7 +27,7 @@ def logprob(rank: int) -> float:
 
 
 def drawn_rank(sampling: Sampling, noise: bytes) -> int:
-    """The rank that ``noise`` (8 bytes, uniform) draws; ``temperature`` must not be 0."""
+    """Sample a rank using 8 uniformly random bytes of ``noise``. The temperature must not be 0."""
     sums = _cumulated(sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p)
     uniform = (int.from_bytes(noise) >> 11) * 2.0**-53
     return min(bisect_right(sums, uniform * sums[-1]), len(sums) - 1)

@@ -1,4 +1,4 @@
-"""The rehearsal model's `Sampler`. It draws from the last residual, because the model has no logits."""
+"""The `Sampler` of the synthetic test model. It samples from the last hidden state, because the model has no logits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshd.vocabulary import SessionId
 
 
 class HashSampler:
-    """Draws by digest, then applies a run's targets and constraint."""
+    """Samples tokens by hashing, and then applies a run's targets and constraint."""
 
     def __init__(self, model: HashArithmetic) -> None:
         self._model = model
@@ -39,9 +39,9 @@ class HashSampler:
 
 
 def _nearest_allowed(drawn: int, allowed: bytearray, constraint: Constraint) -> int:
-    """Return the best token id that the constraint allows, ranked by distance from the unconstrained draw.
+    """Return the best token id that the constraint allows, ranked by distance from the unconstrained sample.
 
-    Under a grammar, ids that close something rank higher, so that answers end.
+    Under a grammar, closing quotes, closing brackets and EOS rank higher, so that responses terminate.
     """
     bias, closers = dict(constraint.bias), (*b'"]}', *constraint.eos_ids) if constraint.grammar else ()
 

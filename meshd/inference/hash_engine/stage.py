@@ -1,7 +1,8 @@
-"""The rehearsal model as a `Stage`. Pure: rows are lists of digests, and the time that a pass should take is only added up.
+"""The synthetic test model as a `Stage`. Pure: rows are lists of digests, and compute time is only counted.
 
-In the recurrent form, three layers of four keep only their latest digest, as a hybrid's layers keep only their present state.
-Such a session goes back only to a checkpoint or a guess, and its copies need snapshots. The tokens are the same in both forms.
+In the recurrent variant, three out of four layers keep only their latest digest, like the recurrent layers of a hybrid
+model. Such a session can roll back only to a checkpoint or a draft token, and replicating it needs snapshots. Both
+variants generate the same tokens.
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ from meshd.inference.worker.stage import Item
 from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import LayerRange, ModelSpec
 
-MOST_CHECKPOINTS: Final = 8  # of one session
-_PERIOD: Final = 4  # the last of so many layers is not recurrent
-_AFTER_IDS: Final = LayerRange(1, 2)  # any range that takes residuals
+MOST_CHECKPOINTS: Final = 8  # This limit applies per session.
+_PERIOD: Final = 4  # Every fourth layer is not recurrent.
+_AFTER_IDS: Final = LayerRange(1, 2)  # Any range after layer 0 works here, because it takes hidden states as input.
 
 
 class HashState:
-    """One session's state in ``layers`` of the rehearsal model.
+    """One session's state in ``layers`` of the synthetic test model.
 
-    ``checkpoints`` have the snapshots of earlier positions, in order. ``undoable`` has those of its guesses, and of the token
-    before them.
+    ``checkpoints`` holds snapshots of earlier positions, in order. ``undoable`` holds the snapshots at the draft tokens
+    and at the token before them.
     """
 
     def __init__(self, stage: HashStage, layers: LayerRange) -> None:
@@ -53,7 +54,7 @@ class HashState:
         return tokens * token_bytes(self._stage.spec, self.layers)
 
     def reserve(self, tokens: int) -> None:
-        """Do nothing, as its buffers grow by themselves."""
+        """Do nothing, because the buffers grow on demand."""
 
     def reach(self, end: int) -> int:
         """Return the last position up to ``end`` that the session can roll back to."""
@@ -82,7 +83,7 @@ class HashState:
         self.truncate(tokens)
 
     def snapshots(self) -> list[bytes]:
-        """The present state of each layer; empty for one that is not recurrent."""
+        """Return the current state of each recurrent layer, and empty bytes for the other layers."""
         pairs = zip(self.digests.kv, self._recurrent, strict=True)
         return [bytes(kv[-ROW_BYTES:]) if recurrent else b"" for kv, recurrent in pairs]
 
@@ -106,10 +107,10 @@ class HashState:
 
 
 class HashStage:
-    """The rehearsal model's layers, as a `CopyingStage` and a `RecurrentStage`.
+    """The layers of the synthetic test model, as a `CopyingStage` and a `RecurrentStage`.
 
-    ``step_ms`` is for a pass through all of the model's layers, whatever its rows. With ``disk_bytes_per_s``, a pass also
-    waits for the weights that the spec gives its layers.
+    ``step_ms`` is the time of a pass through the whole model, regardless of batch size. With ``disk_bytes_per_s``, a
+    pass also simulates reading its layers' weights, whose sizes come from the spec.
     """
 
     hidden_size = log_bytes = ROW_BYTES
@@ -137,11 +138,11 @@ class HashStage:
         self.layout = "hash recurrent 1" if recurrent else "hash 1"
         self.step_ms = step_ms
         self._disk_bytes_per_s = disk_bytes_per_s
-        self.owed_s = 0.0  # what its passes should have taken, until its worker has waited for that
+        self.owed_s = 0.0  # This accumulates simulated compute time until the worker has slept for it.
         self.passes = self.items = 0
 
     def recurrent_layers(self, layers: LayerRange) -> list[bool]:
-        """Which of ``layers`` keep only their present state."""
+        """Return whether each of ``layers`` is recurrent."""
         return [self.checkpoints and (layer + 1) % _PERIOD > 0 for layer in range(layers.start, layers.end)]
 
     def state(self, layers: LayerRange) -> HashState:
@@ -191,7 +192,7 @@ class HashStage:
         if end > state.have:
             raise NeedRows(state.have)
         rows: list[bytes] = state.digests.log[start:end]
-        if not all(rows):  # restored from a copy without a log
+        if not all(rows):  # These positions were restored from a replicated KV cache without a boundary log.
             raise NeedRows(start)
         return rows
 
@@ -215,7 +216,7 @@ class HashStage:
             (bytes(4 * each.argmax) + struct.pack("<f", each.logit)).ljust(4 * VOCABULARY, b"\0") for each in choices
         ]
 
-    # --- copies -------------------------------------------------------------------------------------------------------
+    # --- KV replication -----------------------------------------------------------------------------------------------
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
         return [(0, ROW_BYTES) if recurrent else (ROW_BYTES, 0) for recurrent in self.recurrent_layers(layers)]
@@ -248,7 +249,7 @@ class HashStage:
     def reach(self, state: HashState, end: int) -> int:
         return state.reach(end)
 
-    # --- it has neither a pool nor threads ----------------------------------------------------------------------------
+    # --- no-ops: this stage has no KV pool and no threads -------------------------------------------------------------
 
     def resize_kv(self, kv_bytes: int) -> None: ...
     def use_threads(self, threads: int) -> None: ...
@@ -258,7 +259,7 @@ class HashStage:
 
 
 class HashCodec:
-    """The rehearsal model's `RowCodec`. Ids become their embeddings at once."""
+    """The `RowCodec` of the synthetic test model, which embeds token ids as it decodes them."""
 
     def __init__(self, model: HashArithmetic) -> None:
         self._model = model

@@ -1,6 +1,7 @@
-"""A worker without a process: the loop of every engine over a `HashStage`, with lists in place of the socket.
+"""An in-process worker: the shared worker loop over a `HashStage`, with lists instead of a socket.
 
-It never waits. Its driver decides when the loop works and when the answers leave: `engine.py`, or a simulator.
+It never blocks. Its driver, which is `engine.py` or a simulator, decides when the loop runs and when replies are
+delivered.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from meshd.links.interface import Message
 
 
 class HashWorker:
-    """A worker's loop over the rehearsal model, which its caller drives.
+    """A worker loop over the synthetic test model, driven by its caller.
 
-    ``clock`` is monotonic seconds. The loop's own clock is ahead of it by what the stage owes.
+    ``clock`` returns monotonic seconds. The loop's own clock is ahead of it by the stage's pending simulated compute
+    time.
     """
 
     def __init__(self, stage: HashStage, config: WorkerConfig, clock: Callable[[], float]) -> None:
@@ -59,7 +61,7 @@ class HashWorker:
         return number
 
     def withdraw(self, number: int) -> bool:
-        """Cancel a call. False if it was answered."""
+        """Cancel a call. Return False if it has already completed."""
         if wanted := self._calls.pop(number, None) is not None:
             self._arrivals.append(Withdrawn(number))
         return wanted
@@ -82,9 +84,9 @@ class HashWorker:
                 answer(outcome)
 
     def export_within_pass(self) -> None:
-        """Answer the calls for copies that need not wait for the pass to end.
+        """Serve the KV export calls that do not need to wait for the current pass.
 
-        The pass's own answers stay until it has ended.
+        The results of the pass itself are held until it ends.
         """
         of_the_pass = self._outcomes
         self._outcomes = deque()
@@ -93,7 +95,7 @@ class HashWorker:
         self._outcomes = of_the_pass
 
     def fail_all(self, error: MeshdError) -> None:
-        """Answer every open call with ``error``."""
+        """Fail every pending call with ``error``."""
         self._outcomes = deque((number, error) for number in self._calls)
         self.deliver()
 

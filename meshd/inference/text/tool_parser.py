@@ -1,8 +1,8 @@
-"""The streaming parser that splits an answer into content, reasoning and tool calls. Pure.
+"""The streaming parser that splits a response into content, reasoning and tool calls. Pure.
 
-It is a recursive descent over a `Scanner`, so the division into pieces cannot change the result, and its time is linear in the
-text. JSON arguments are passed on as they arrive; other notations are converted when the answer ends. Markup that turns out to be
-no call is returned as text. No text makes the parser raise.
+It is a recursive descent parser over a `Scanner`, so chunk boundaries cannot affect the result, and it runs in linear
+time. JSON arguments are streamed as they arrive, while other syntaxes are converted when the response ends. Markup that
+turns out not to be a call is returned as text. The parser never raises on any input.
 """
 
 from __future__ import annotations
@@ -19,14 +19,16 @@ from meshd.inference.text.tool_arguments import READERS, Schemas, dumps, loads
 from meshd.inference.text.tool_formats import HARMONY, HERMES, ID_SLOT, LLAMA, NAME_SLOT, TOOL_NAME, ToolFormat
 
 _RECIPIENT: Final = re.compile(rf"to=(?:functions\.)?({TOOL_NAME.pattern})")
-_EVERYDAY_MARK: Final = re.compile(r"[ -/:-@\[-`{-~]*(?:json|python)?")  # an opener that other text has too
+# This matches openers that also occur in ordinary text.
+_EVERYDAY_MARK: Final = re.compile(r"[ -/:-@\[-`{-~]*(?:json|python)?")
 _BUILT_IN: Final = re.compile(r"to=(?:python|container|browser)\b")
-MAX_GAP_CHARS: Final = 100  # between two calls, without whitespace: fences and a sentence
+# This many non-whitespace characters may separate two calls, which allows for code fences and a sentence.
+MAX_GAP_CHARS: Final = 100
 
 
 @dataclass(slots=True)
 class CallDelta:
-    """A piece of the call number ``index``. Only its first piece has the ``name``."""
+    """A streamed fragment of tool call number ``index``. Only the first fragment has the ``name``."""
 
     index: int
     name: str = ""
@@ -35,7 +37,7 @@ class CallDelta:
 
 @dataclass(slots=True)
 class MessageDelta:
-    """The content, reasoning and tool calls that became certain with a piece of text."""
+    """The content, reasoning and tool calls that were parsed from one chunk of text."""
 
     content: str = ""
     reasoning: str = ""
@@ -79,19 +81,18 @@ class _Trimmed:
 
 
 class MessageParser:
-    """Parses one streamed answer into content, reasoning and tool calls.
+    """Parses one streamed response into content, reasoning and tool calls.
 
-    ``tools`` maps names to the schemas of their arguments.
+    ``tools`` maps tool names to their argument schemas. ``think`` holds the model's reasoning tags, and ``opened``
+    means that the prompt has already opened the reasoning block. Without ``parallel``, calls after the first are
+    dropped. A ``structured`` response is either calls or content, so markup inside its content is plain text.
 
-    ``think`` are the tags of the model's reasoning. If the prompt has ``opened`` it, the answer begins inside. Without
-    ``parallel``, calls after the first are dropped. A ``structured`` answer is either calls or content, so markup inside its
-    content is text.
-
-    The turn is ``over``, and the rest is dropped, when the model goes on after its calls with a result of its own. If its
-    template renders no calls, all text there is dropped, and a JSON object or more than `MAX_GAP_CHARS` count as a result.
+    If the model invents a tool result after its calls, ``over`` is set and the rest is dropped. If the template renders
+    no calls, all text after a call is dropped, and a JSON object or more than `MAX_GAP_CHARS` characters count as an
+    invented result.
     """
 
-    def __init__(  # three are options
+    def __init__(
         self,
         form: ToolFormat,
         tools: Schemas,
@@ -109,15 +110,17 @@ class MessageParser:
         self._think = think or ("", "")
         self._parallel = parallel
         self._structured = structured
-        forms = (form,) if form.shows == "all" else (HERMES, form)  # the prompt teaches Hermes' format, or none
+        # If the template renders no calls, the prompt describes either the Hermes format or none.
+        forms = (form,) if form.shows == "all" else (HERMES, form)
         self._openers = {mark: each for each in forms for mark in (each.opener, each.bare) if mark and tools}
         self._in = Scanner()
         self._content: list[str] = []
-        self._said: list[str] = []  # all content around the calls
+        self._said: list[str] = []  # This accumulates all content around the calls.
         self._reasoning: list[str] = []
         self._pieces: list[CallDelta] = []
-        self._drafts_from: int | None = None  # `_pieces` from here on are held back: they may be part of a thought
-        self._thought_end = ""  # the tag that the leading thought still lacks
+        # `_pieces` from this index on are held back, because they may turn out to be part of the reasoning.
+        self._drafts_from: int | None = None
+        self._thought_end = ""  # This is the closing tag of the initial reasoning block, while that block is open.
         self._steps = self._channels() if form == HARMONY else self._answer(opened=opened)
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
@@ -168,12 +171,12 @@ class MessageParser:
         if not self.calls:
             prose.flush()
         elif self._ends_with_calls and "".join(self._said).count("```") % 2:
-            self._say("\n```")  # the model's own closing fence was dropped
+            self._say("\n```")  # The model's own closing fence was dropped.
         if not self.over:
             yield from scan.until(self._content.append)
 
     def _first_marks(self) -> list[str]:
-        """Return the ways in which an answer may begin with a call that has no opener."""
+        """Return the prefixes with which a response may start a tool call without an opener."""
         form = self._form
         if form.leading is not None:
             return [form.leading + name for name in self._tools]
@@ -215,15 +218,16 @@ class MessageParser:
         return ""
 
     def _thought(self) -> Parse[None]:
-        """Parse a block of reasoning. Models forget to close it before they call a tool, and they also draft calls in it.
+        """Parse a reasoning block.
 
-        Calls are drafts if the block is closed after more reasoning, or if it is closed and calls follow at once.
+        Models sometimes forget to close the block before calling a tool, but they also rehearse calls inside it. Calls
+        count as reasoning if the block closes after more reasoning, or if it closes and other calls follow at once.
         """
         scan, thought, before = self._in, _Trimmed(self._reasoning.append, strip=True), self.calls
         ends = (self._think[1], *(() if self._structured else self._form.noise))
         marks = (*ends, *(() if self._structured else self._openers))
-        written: list[str] = []  # everything from the first call on
-        between: list[str] = []  # the same without the calls
+        written: list[str] = []  # This collects all text from the first call on.
+        between: list[str] = []  # This collects the text between and after the calls.
         self._drafts_from, after = len(self._pieces), ""
         mark = yield from scan.until(thought, *marks)
         while mark in self._openers and mark not in ends:
@@ -244,9 +248,9 @@ class MessageParser:
     # --- calls --------------------------------------------------------------------------------------------------------
 
     def _block(self, form: ToolFormat, mark: str, sink: Sink) -> Parse[None]:
-        """Parse the calls that begin at ``mark``.
+        """Parse the tool calls that begin at the delimiter ``mark``.
 
-        What is no call goes to ``sink``. Without the opener, only known names count.
+        Text that is not a call goes to ``sink``. If the opener is missing, only known tool names are accepted.
         """
         scan = self._in
         before = self.calls
@@ -261,7 +265,7 @@ class MessageParser:
             if not form.header.startswith(re.escape("[")):
                 listed = yield from scan.accept("[")
         begins_any_message = marked and form.leading is not None
-        settled = int(begins_any_message)  # how much of ``taken`` is markup, or belongs to calls
+        settled = int(begins_any_message)  # This many items of ``taken`` are markup or belong to calls.
         is_sure = marked
         while (yield from self._call(form, marked=is_sure)):
             is_sure = marked and (bool(listed) or not self._ends_with_calls)
@@ -278,11 +282,12 @@ class MessageParser:
                 yield from self._cut_tag(form.closer)
         elif self.calls and self._ends_with_calls and self._drafts_from is None:
             self.over = True
-        elif not (self._structured and marked):  # under a grammar, it is a call that was cut off
+        elif not (self._structured and marked):
+            # Under a grammar, the leftover text would be a truncated call, and is dropped.
             sink("".join(scan.taken[settled:]))
 
     def _cut_tag(self, tag: str) -> Parse[None]:
-        """Consume the beginning of ``tag``, if the answer ends inside it."""
+        """Consume a partial ``tag`` at the end of the response."""
         if tag.startswith(ahead := (yield from self._in.peek(len(tag) + 1))):
             self._in.take(self._in.at + len(ahead))
 
@@ -315,7 +320,7 @@ class MessageParser:
         yield from scan.rest()
         arguments, end = READERS[form.notation](scan.text, scan.at, form, name, self._tools)
         if arguments is None and self._thought_end and (at := scan.text.find(self._thought_end, scan.at, end)) >= 0:
-            end, self._thought_end = at, ""  # the thought only spoke of a call
+            end, self._thought_end = at, ""  # The reasoning only mentioned a call.
         scan.take(end)
         if arguments is not None:
             self._begin(name, dumps(arguments))
@@ -355,7 +360,8 @@ class MessageParser:
                 self._begin(name)
                 yield from scan.json(self._arguments)
                 if (yield from scan.peek()) not in ("", ",", "}", "]", "<"):
-                    # A bare quote ended them early. With the rest they are invalid, where they would have been cut.
+                    # An unescaped quote ended the arguments early. Appending the rest makes them invalid JSON instead
+                    # of silently truncated.
                     yield from scan.until(self._arguments, form.closer, form.opener)
             else:
                 arguments = yield from self._value(damaged=...)
@@ -381,7 +387,7 @@ class MessageParser:
             if self._tools and (recipient := _RECIPIENT.search(header)):
                 self._begin(recipient[1])
                 yield from scan.json(self._arguments)
-            elif _BUILT_IN.search(header):  # code for a tool that nobody has offered is no answer
+            elif _BUILT_IN.search(header):  # Code for a built-in tool that the client did not offer is dropped.
                 yield from scan.before("<|end|>")
             elif "analysis" in header:
                 yield from scan.until(self._reasoning.append, "<|end|>")

@@ -1,6 +1,7 @@
-"""Tries one question with a model's template and tokenizer, so that a pull can warn before it fetches the weights.
+"""Tests a model's chat template and tokenizer, so that a pull can warn before it downloads the weights.
 
-The question goes to a real text worker, because a model's files may hang or crash the process that reads them. Blocking.
+The test runs in a real text worker, because a model's files may hang or crash the process that reads them. The call
+blocks.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from meshd.inference.text.text import TemplateFacts
 
 
 def try_chat(folder: Path) -> TemplateFacts:
-    """Try one question with the chat template in ``folder``, and return the template's capabilities.
+    """Render one user message with the chat template in ``folder``, and return the template's capabilities.
 
-    ``fault`` says why a question gives no prompt.
+    If rendering fails, the result's ``fault`` gives the reason.
     """
     return trio.run(_try_chat, folder)
 
@@ -32,5 +33,5 @@ async def _try_chat(folder: Path) -> TemplateFacts:
             await text.chat([{"role": "user", "content": "What is the capital of France?"}])
         except MeshdError as error:
             facts = replace(facts, fault=error.message)
-        nursery.cancel_scope.cancel()  # ends the worker
+        nursery.cancel_scope.cancel()  # Cancelling stops the worker.
     return facts

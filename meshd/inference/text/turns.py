@@ -1,6 +1,6 @@
-"""Finds the earlier answers in a chat's prompt, for its schedule (`inference/schedule.py`). Pure.
+"""Finds the earlier responses in a chat prompt, for its schedule (`inference/schedule.py`). Pure.
 
-It reads only the ids, so every entry finds the same ones, whichever API the request came through and whatever is cached.
+Only the token ids are used, so every entry node finds the same spans, regardless of the API and of what is cached.
 """
 
 from __future__ import annotations
@@ -15,18 +15,21 @@ Ids = tuple[int, ...]
 
 @dataclass(frozen=True, slots=True)
 class TurnMarks:
-    """How a template frames the assistant's turns. Each begins after one of the ``headers`` and ends before one of ``end_ids``.
-    The turn that is to be written may get one of the ``preambles`` first, such as an empty block of reasoning."""
+    """The tokens that delimit assistant turns in a chat template.
+
+    A turn begins after one of the ``headers`` and ends before one of the ``end_ids``. The turn to be generated may
+    start with one of the ``preambles``, such as an empty reasoning block.
+    """
 
     headers: tuple[Ids, ...] = ()
     preambles: tuple[Ids, ...] = ()
     end_ids: frozenset[int] = frozenset()
 
     def answers(self, prompt: Sequence[int]) -> Answers | None:
-        """The earlier answers in ``prompt``, or None if it does not end in an open turn of the assistant.
+        """Return the spans of the earlier responses, or None if ``prompt`` does not end in an open assistant turn.
 
-        A turn without the preamble of the open one is not rendered as it was generated, so its state is of no use. It is read in
-        blocks, which is faster, and only its end is marked.
+        An earlier turn that lacks the open turn's preamble is rendered differently from how it was generated, so its KV
+        cannot be reused. It gets an empty span at its end and is prefilled in blocks, which is faster.
         """
         ids = tuple(prompt)
         turns = list(self._turns(ids))
@@ -39,9 +42,10 @@ class TurnMarks:
         )
 
     def _turns(self, ids: Ids) -> Iterator[tuple[int, int]]:
-        """Yield the start and end of each of the assistant's turns.
+        """Yield the start and end of each assistant turn.
 
-        A turn that meets another header before an end token is left out: it would take in what others have said.
+        A turn that reaches another header before an end token is skipped, because it would include other roles'
+        messages.
         """
         firsts, start = {header[0] for header in self.headers}, None
         for at, token in enumerate(ids):

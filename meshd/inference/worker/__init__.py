@@ -1,6 +1,6 @@
-"""What the processes of all engines share. Nothing here imports torch or llama.cpp.
+"""The engine worker code that all engines share. This package imports neither torch nor llama.cpp.
 
-`client` is the daemon's end and `link` the worker's; `messages` go between them. `process` starts a worker, and its `loop` joins
-`scheduler` (continuous batching), `sessions` with their `prefix_cache` and `copy_store`, `sampling` with its `masks`, and the
-engine's `stage`.
+Start with `loop`, which connects `scheduler` (continuous batching), `kv` (sessions, prefix cache and KV replication),
+`decoding` (sampling and grammar masks) and the engine's `stage`. `process` starts a worker, `client` is the daemon's
+side, and `calls` is the protocol between them.
 """

@@ -59,15 +59,20 @@ from meshd.system import device
 from meshd.system.process import Child
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
-_STALLED_S: Final = 300.0  # load timeout without progress; no tensor takes this long to page in
-_SILENT_STEP_S: Final = 10.0  # a load that computes for so long without a report has advanced by a percent
-_COMPUTES_S: Final = 0.05  # of processor time in such a step; its heartbeats take far less
+_STALLED_S: Final = 300.0  # A load fails after this long without progress. No tensor takes this long to page in.
+# A load that computes for this long without reporting progress is credited with one percent.
+_SILENT_STEP_S: Final = 10.0
+# A worker counts as computing if it uses this much CPU time per interval. Heartbeats alone use far less.
+_COMPUTES_S: Final = 0.05
 _ELEMENT_BYTES: Final = {"int8": 1, **WIRE_BYTES}
-_PIECE_BYTES: Final = 16 * MB  # of a boundary log in one message
-_WIDEST_BYTES: Final = 4  # of a value in such a row
-_ADAPTING_SPINS: Final = 10  # threads may spin so much longer where they give way to other programs (`threads.py`)
-_EMBEDDER_SPINS: Final = 30  # and so much longer in an embedder, whose operators each take hundreds of rows
-_WHOLE_MODEL_SPINS: Final = 10  # and with all layers: no other stage needs the core, and a thread that slept wakes late
+_PIECE_BYTES: Final = 16 * MB  # One message carries at most this much of a boundary log.
+_WIDEST_BYTES: Final = 4  # An element of a hidden state takes at most this many bytes.
+# Threads may spin this many times longer if the worker adapts its thread count to other programs (`threads.py`).
+_ADAPTING_SPINS: Final = 10
+# Threads spin this many times longer in an embedding model, whose operators each process hundreds of rows.
+_EMBEDDER_SPINS: Final = 30
+# Threads spin this many times longer for an unsharded model, because no other stage needs the core and waking is slow.
+_WHOLE_MODEL_SPINS: Final = 10
 _DYING_S: Final = 1.0
 _SILENT_MS: Final = 1000.0
 
@@ -76,33 +81,34 @@ _SILENT_MS: Final = 1000.0
 class WorkerOptions:
     """A worker's settings and limits.
 
-    ``memory_bytes`` covers runtime, weights, KV (None: not limited). ``kv_bytes`` shrinks to what the weights leave.
+    ``memory_bytes`` covers the runtime, the weights and the KV cache, and None means no limit. ``kv_bytes`` is reduced
+    to the memory that remains after the weights.
     """
 
     dtype: str = "auto"
-    threads: int = 0  # 0: those of the `cores` that are free
-    cores: int = 0  # 0: `device.cores`
+    threads: int = 0  # With 0, the worker uses as many of `cores` as are free.
+    cores: int = 0  # With 0, the count comes from `device.cores`.
     deterministic: bool = True
     prepack: str = "auto"
     kernels: str = "auto"
-    offline: bool = True  # see `WorkerConfig`
-    kv_type: str = "f16"  # see `WorkerConfig`
+    offline: bool = True  # If set, the worker does not download a compiler to build missing kernels.
+    kv_type: str = "f16"  # The llama.cpp engine stores its KV cache as "f16" or "q8".
     memory_bytes: int | None = None
     kv_bytes: int = 256 * MB
     max_batch: int = 32
     prefill_rows: int = 128
     max_queue: int = 256
-    prefix_bytes: int | None = None  # the prefix cache's limit; None: all free KV memory
+    prefix_bytes: int | None = None  # This limits the prefix cache. None allows it all free KV memory.
     prefix_ttl_s: float = 3600.0
-    cuts: tuple[int, ...] = ()  # where other nodes' ranges begin and end
-    gpus: tuple[GpuLimit, ...] = ()  # see `WorkerConfig`
-    background: bool = False  # see `WorkerConfig`
-    yields: bool = False  # as well
-    draft_head_leaves: int = 0  # the same
-    warnings: tuple[str, ...] = ()  # to be shown with its own
-    embeds: bool = False  # the model is an embedder
-    disk_bytes_per_s: float = 0.0  # the weights stay on a disk of this speed; 0: they are loaded
-    missed_share: float = 1.0  # see `WorkerConfig`
+    cuts: tuple[int, ...] = ()  # These are the shard boundaries of other nodes.
+    gpus: tuple[GpuLimit, ...] = ()  # The GPUs are filled in this order.
+    background: bool = False  # If set, the worker uses only the CPU time that other workers leave free.
+    yields: bool = False  # If set, the device owner's programs have priority over the worker.
+    draft_head_leaves: int = 0  # The draft head must leave KV space for this many tokens. 0 disables the head.
+    warnings: tuple[str, ...] = ()  # These are shown together with the worker's own warnings.
+    embeds: bool = False  # If set, the model is an embedding model.
+    disk_bytes_per_s: float = 0.0  # If non-zero, the weights stay on a disk of this speed instead of being loaded.
+    missed_share: float = 1.0  # This fraction of the weights read per token is expected not to be in memory.
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -110,12 +116,12 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
     kv_bytes, private_bytes = options.kv_bytes, None
     if options.memory_bytes is not None:
         kv_bytes = min(kv_bytes, _left_bytes(spec, layers, options, options.memory_bytes))
-        # Copies of weights make torch faster, but the model's whole context and a small batch come first.
+        # Copying weights makes torch faster, but KV space for the full context and a small batch has priority.
         private_bytes = max(0, kv_bytes - max(kv_bytes_for(spec, layers, spec.context), kv_bytes // 4))
-    if options.disk_bytes_per_s:  # for the few tensors that cannot stay there
+    if options.disk_bytes_per_s:  # A few tensors cannot stay on disk and need memory.
         private_bytes = kv_bytes // 2
     return messages.WorkerConfig(
-        folder=str(folder.absolute()),  # resolving it would ask the disk, in the event loop
+        folder=str(folder.absolute()),  # `resolve` would block the event loop on disk access.
         layers=layers,
         dtype=options.dtype,
         threads=options.threads or options.cores or device.cores(),
@@ -273,7 +279,7 @@ class WorkerClient(ABC):
             if then is not None and self._info.kv_tokens != before:
                 then()
 
-        with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
+        with contextlib.suppress(MeshdError):  # If the worker has exited, its replacement starts with the new budget.
             self._link.call(messages.ResizeKv(kv_bytes).message(), take_reply)
             self._last_resize = answered
 
@@ -292,7 +298,7 @@ class WorkerClient(ABC):
     def _notify(self, notice: Packed) -> None:
         if not self._alive:
             return
-        with contextlib.suppress(MeshdError):  # the session is then evicted later, as idle
+        with contextlib.suppress(MeshdError):  # If a drop notice is lost, the session is later evicted as idle.
             self._link.call(notice.message(), _nothing)
 
     async def _call(self, message: Message) -> Message:
@@ -311,7 +317,7 @@ class WorkerEngine(WorkerClient):
         super().__init__(link, info)
         self._child = child
         self._rpc = link
-        self._copied_bytes = 0  # copies of weights, which are paid from the KV budget
+        self._copied_bytes = 0  # Copied weights count against the KV budget.
         self._closing = False
         self._ended_by_itself = False
 
@@ -329,11 +335,11 @@ class WorkerEngine(WorkerClient):
         progress: Callable[[float], None] = lambda _part: None,
         fetch: Callable[[], Awaitable[WorkerOptions]] | None = None,
     ) -> WorkerEngine:
-        """Start a worker and load ``layers``; returns when they can be run. ``nursery`` holds its tasks, ``log`` gets its
-        stderr line by line, ``progress`` 0..1. Raises DoesNotFit, ModelRefused, EngineFailed.
+        """Start a worker, load ``layers``, and return once they can run.
 
-        ``fetch`` brings the weights that the folder lacks, and returns the options as they are then. The worker meanwhile
-        begins with those that have arrived.
+        ``nursery`` hosts the client's tasks, ``log`` receives the worker's stderr line by line, and ``progress``
+        receives values from 0 to 1. ``fetch`` downloads missing weights and returns updated options, while the worker
+        starts on the weights that are present. Raises DoesNotFit, ModelRefused or EngineFailed.
         """
         options = options or WorkerOptions()
         config, kind = config_for(folder, spec, layers, options), engine_of(spec.dtype)
@@ -374,19 +380,19 @@ class WorkerEngine(WorkerClient):
         except LinkLost:
             raise EngineFailed(f"the engine worker is gone: {self._why()}") from None
         except trio.Cancelled:
-            with contextlib.suppress(MeshdError):  # it loads all the same
+            with contextlib.suppress(MeshdError):  # The worker finishes the load despite the cancellation.
                 link.call(messages.Unload().message(), _nothing)
             raise
         return ColocatedEngine(self, link, _info(spec, config, loaded, self._info.generation, ()))
 
     @property
     def has_crashed(self) -> bool:
-        """Whether its process has ended before it was closed."""
+        """Whether the worker process exited before the engine was closed."""
         return self._ended_by_itself if self._closing else self._child.gone.is_set()
 
     @property
     def pid(self) -> int:
-        """The worker's process."""
+        """The worker's process id."""
         return self._child.pid
 
     def health(self) -> EngineHealth:
@@ -494,7 +500,10 @@ def _info(
 
 
 async def _serve(link: WorkerRpc, child: Child) -> None:
-    """Run the link. Then let the worker exit by itself, to keep its exit reason, or kill it; and fail the calls that are left."""
+    """Run the link until it closes, and then fail the pending calls.
+
+    The worker gets a moment to exit on its own, which preserves its exit reason, and is then killed.
+    """
     try:
         await link.run()
         with trio.move_on_after(_DYING_S):
@@ -512,9 +521,10 @@ async def _load(
     config: messages.WorkerConfig,
     progress: Callable[[float], None],
 ) -> messages.Loaded:
-    """Have a worker load its layers, and count its processor time as progress too.
+    """Tell a worker to load its layers, and count its CPU time as progress too.
 
-    Imports and self-checks report nothing, and take minutes on a slow device. The room must not take that for a stall.
+    Imports and self-checks report no progress, and take minutes on a slow device. Other nodes must not mistake that for
+    a stall.
     """
     done = 0.0
     reports = 0
@@ -533,7 +543,8 @@ async def _load(
 
     async def count_silent_work() -> None:
         with counting:
-            at_the_end_s = 0.0  # computed since the count has stood at 99 %: a worker that spins is given up
+            # This counts the CPU time used since progress reached 99 %, so that a spinning worker still times out.
+            at_the_end_s = 0.0
             while at_the_end_s < _STALLED_S:
                 done_before = done
                 reports_before = reports
@@ -558,10 +569,11 @@ async def _load(
 def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
     """Return the worker's environment. The math libraries read it at import, so it cannot be set later."""
     threads = str(config.threads)
-    adapting = config.adapts and device.core_wait_s() > 0.0 and not config.from_disk  # its readers need the cores
+    # A worker that runs from disk needs the cores for its reader threads.
+    adapting = config.adapts and device.core_wait_s() > 0.0 and not config.from_disk
     return {
-        # Threads that spin while they wait take the processor from the daemon and from other workers (measured: 137 ms
-        # at the 90th percentile instead of 20).
+        # Spinning threads take CPU time from the daemon and from other workers. The measured 90th-percentile latency
+        # was 137 ms instead of 20.
         "OMP_WAIT_POLICY": "PASSIVE",
         "GOMP_SPINCOUNT": os.environ.get("GOMP_SPINCOUNT", str(spins * (_ADAPTING_SPINS if adapting else 1))),
         "OMP_NUM_THREADS": threads,
@@ -570,11 +582,11 @@ def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "TRANSFORMERS_OFFLINE": "1",
         "PYTHONUNBUFFERED": "1",
-        # Weights are streamed through once a token, and with pages of 4 KB that is a page walk every 64 cache lines: copies of
-        # weights in pages of 2 MB decode 1.2 to 1.8 times as fast (measured, in a virtual machine; 1 % more memory).
+        # Every token reads all weights, which with 4 KB pages costs a page walk every 64 cache lines. With copied
+        # weights in 2 MB pages, decode was 1.2 to 1.8 times as fast in a virtual machine, for 1 % more memory.
         "GLIBC_TUNABLES": ":".join(filter(None, (os.environ.get("GLIBC_TUNABLES"), "glibc.malloc.hugetlb=1"))),
     }
 
 
 def _nothing(*_answer: object) -> None:
-    """Do nothing. A notice has no answer, and a refused run nothing to withdraw."""
+    """Do nothing. This is the reply callback of a notification, and the cancel function of a rejected run."""

@@ -1,9 +1,10 @@
-"""A second, small model in a worker's process: the node's draft model.
+"""Runs the node's draft model as a second model inside a worker's process.
 
-A process of its own would compute beside the stage and slow it, whatever its priority: on the other thread of a core, or from a
-container's quota. So the *colocated* model has a `Loop` of its own, which the worker's one computing thread turns while the
-host's loop waits for calls.
-Its calls travel over the same socket, and are told by the prefix of their kind. Its troubles fail only its own calls.
+A separate process would slow the main model at any priority, by using a core's sibling hyperthread or a container's CPU
+quota. The *colocated* model therefore has its own `Loop`, which the worker's single compute thread runs while the main
+(host) loop waits for calls.
+
+Its calls share the socket, and are recognised by a prefix on their kind. Its errors fail only its own calls.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from meshd.inference.worker.calls.messages import COLOCATED
 from meshd.inference.worker.loop import Loop
 from meshd.links.interface import Message
 
-_BUSY_TURNS: Final = 20  # a busy host computes so many times as long as the colocated model
+_BUSY_TURNS: Final = 20  # A busy main model gets this many times as much compute time as the draft model.
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +41,7 @@ class ColocatedModel:
 class HostLink(WorkerLink):
     """A worker's link to the daemon that also serves the calls to a draft model in the same process.
 
-    ``load`` makes the colocated model, and ``vitals`` are the host's.
+    ``load`` loads the draft model. ``vitals`` belongs to the main model.
     """
 
     def __init__(
@@ -54,27 +55,28 @@ class HostLink(WorkerLink):
         self._vitals = vitals
         self._load = load
         self._colocated: ColocatedModel | None = None
-        self._has_guessed = False  # since the host last asked
-        self._tick_s = 0.0  # of its last tick
-        self._due_at = 0.0  # of its next tick, however busy the host is
+        self._has_guessed = False  # This records whether the draft model has run since the last `may_run_ahead`.
+        self._tick_s = 0.0  # This is the duration of the draft model's last tick.
+        self._due_at = 0.0  # At this time, the draft model runs even if the main model is busy.
 
     def use_threads(self, threads: int) -> None:
         if self._colocated is not None:
             self._colocated.use_threads(threads)
 
     def may_run_ahead(self) -> bool:
-        """Whether the host may compute a step before it is asked for.
+        """Whether the main model may compute the next step before it is requested.
 
-        While the colocated model guesses, the next step will have its guesses, and they should not wait.
+        It may not while the draft model is active, because the next step will include draft tokens and should not be
+        delayed.
         """
         has_guessed = self._has_guessed
         self._has_guessed = False
         return not (has_guessed or self._is_guessing)
 
     def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
-        """Return the calls for the main model.
+        """Return the calls for the main model, and run the draft model while waiting for them.
 
-        The colocated model computes until one is there. A host that never waits leaves it a tick now and then.
+        If the main model is never idle, the draft model still gets an occasional tick.
         """
         deadline = time.perf_counter() + timeout_s
         while True:
@@ -90,7 +92,7 @@ class HostLink(WorkerLink):
         return self._colocated is not None and self._colocated.loop.busy
 
     def _sort(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> list[WorkerCall | Withdrawn]:
-        """Pass the colocated model's calls to it, and return the main model's. A withdrawal goes to both."""
+        """Dispatch the draft model's calls, and return the main model's. Cancellations go to both."""
         own: list[WorkerCall | Withdrawn] = []
         for arrival in arrivals:
             if isinstance(arrival, WorkerCall) and arrival.message.kind.startswith(COLOCATED):

@@ -1,11 +1,12 @@
-"""The format in which KV state travels to other nodes and to the disk. Pure.
+"""The format of the chunks (pieces) in which KV state is sent to other nodes and saved to disk. Pure.
 
-A piece is divided by layer, so replicas with different ranges can stand in for each other. Each layer has a *plane*: a fixed
-number of bytes for every position (its keys and values). A recurrent layer has a *snapshot* of its state instead. Snapshots are
-large, so they travel in pieces of their own, a few layers at a time. What the bytes mean is up to the engine;
-`EngineInfo.layout` names it.
+A piece is organised by layer, so replicas with different ranges can replace each other. Each layer has a *plane*, which
+holds a fixed number of bytes per position (its keys and values). A recurrent layer has a *snapshot* of its state
+instead. Snapshots are large, so they are sent in separate pieces, a few layers at a time. The engine defines the
+meaning of the bytes, and `EngineInfo.layout` identifies that format.
 
-Every piece is checked before it is stored, so an engine's library never reads a size, type or position that a peer chose.
+Every piece is validated before it is stored, so an inference library never reads a size, type or position that a peer
+chose.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class _Piece(Struct, array_like=True):
 
 
 class PieceFormat:
-    """Writes and reads the pieces of one engine. ``model`` names the model and the layout."""
+    """Encodes and validates one engine's KV replication chunks. ``model`` identifies the model and the layout."""
 
     def __init__(self, model: str, form: StateFormat) -> None:
         self._model = model
@@ -62,9 +63,9 @@ class PieceFormat:
         return Exported(position, self._sealed(ask.session, ask.part, rows) if size else b"", layer)
 
     def _sealed(self, session: SessionId, layers: LayerRange, rows: StateRows) -> bytes:
-        """Return an encoded piece with its hash before it.
+        """Encode a piece and prefix it with its SHA-256 hash.
 
-        Views are encoded as bytes are, so the values are copied only once.
+        Memory views are encoded directly, so the data is copied only once.
         """
         sealed = bytearray(_HASH_BYTES)
         _ENCODER.encode_into(_Piece(self._model, session, layers, rows), sealed, _HASH_BYTES)
@@ -72,7 +73,7 @@ class PieceFormat:
         return cast(bytes, sealed)
 
     def read_untrusted(self, ask: StorePiece) -> StateRows:
-        """Return the rows of a piece. Raises BadTensor, and Busy if it lacks windows that this engine needs."""
+        """Validate and decode a piece. Raises BadTensor, or Busy if it omits sliding-window KV that this engine needs."""
         body = memoryview(ask.piece)[_HASH_BYTES:]
         if hashlib.sha256(body).digest() != ask.piece[:_HASH_BYTES]:
             raise BadTensor("a KV replication chunk does not match its hash")

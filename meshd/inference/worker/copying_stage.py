@@ -1,4 +1,4 @@
-"""The contract between a worker and an engine whose sessions can be copied to other nodes (`kv/copies.py`)."""
+"""The interface between a worker and an engine that supports KV replication (`kv/copies.py`)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class StateFormat(Protocol):
         ...
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
-        """For each layer, the bytes of one position in its plane, and those of its snapshot."""
+        """Return the KV bytes per position and the snapshot size of each layer."""
         ...
 
     def windows(self, layers: LayerRange, /) -> dict[int, int]:
@@ -52,11 +52,11 @@ class StateFormat(Protocol):
 
 
 class CopyingStage(Stage, StateFormat, Protocol):
-    """A stage whose sessions can be copied. Without this, a replacement computes them again."""
+    """A stage that supports KV replication. For other stages, failover recomputes the sessions."""
 
     @property
     def layout(self) -> str:
-        """Names the format of planes and snapshots. Stages exchange copies only where it is equal."""
+        """The name of the format of KV buffers and snapshots. Only stages with the same layout can exchange KV."""
         ...
 
     def read_rows(self, state: Any, part: LayerRange, start: int, end: int) -> StateRows:
@@ -68,7 +68,10 @@ class CopyingStage(Stage, StateFormat, Protocol):
         ...
 
     def reach(self, state: Any, end: int) -> int:
-        """The last position up to ``end`` from which the session can go on. Not all can, with recurrent or windowed layers."""
+        """Return the last position up to ``end`` from which the session can resume.
+
+        Recurrent and sliding-window layers cannot resume from every position.
+        """
         ...
 
 

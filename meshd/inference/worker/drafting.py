@@ -1,4 +1,4 @@
-"""A worker's use of the model's own draft head: the memory that it may take, and its guesses after each run."""
+"""Manages a model's built-in draft head in a worker: its memory, and the draft tokens after each run."""
 
 from __future__ import annotations
 
@@ -10,16 +10,18 @@ from meshd.inference.engine import MAX_DRAFTS, Choice, Ran, Run
 from meshd.inference.worker.stage import Array, Drafter
 from meshd.vocabulary import SessionId
 
-_CONTEXT_STEP: Final = 1024  # tokens; a shorter context is no use
-MOST_HELD: Final = MAX_DRAFTS  # guesses of one chain that may come true before it is made anew
+# A suggested context is rounded down to a multiple of this many tokens. Less would be useless.
+_CONTEXT_STEP: Final = 1024
+MOST_HELD: Final = MAX_DRAFTS  # A chain of draft tokens is restarted after this many have been accepted.
 
 
 @dataclass(slots=True)
 class GuessChain:
-    """A head's guesses of the ``tokens`` from position ``start`` on. ``held`` earlier ones have come true.
+    """A draft head's pending draft ``tokens`` from position ``start``. ``held`` counts those already accepted.
 
-    They stay while they hold, since the entry has sent them. But each is made from the head's own hidden state for the one
-    before, which drifts from the model's. So a chain ends after `MOST_HELD`.
+    Pending tokens are kept as long as the model accepts the chain, because the entry node has already sent them.
+    However, each is computed from the head's own previous hidden state, which drifts from the model's, so a chain ends
+    after `MOST_HELD` tokens.
     """
 
     start: int = 0
@@ -27,7 +29,7 @@ class GuessChain:
     held: int = 0
 
     def advance(self, drawn: Sequence[Choice]) -> None:
-        """Keep the guesses behind the ``drawn`` tokens if those were guessed, and else none."""
+        """Remove the sampled tokens ``drawn`` from the front of the chain, or clear the chain if they do not match it."""
         count = len(drawn)
         holds = drawn[0].position == self.start and [choice.token for choice in drawn] == self.tokens[:count]
         self.start = drawn[-1].position + 1
@@ -38,7 +40,7 @@ class GuessChain:
 class HeadDrafting:
     """Drafts tokens with the model's own draft head.
 
-    The head is paid from the sessions' budget, and is loaded only while that leaves ``least_tokens`` of context.
+    The head's memory comes out of the KV budget, and it is loaded only while ``least_tokens`` of context remain.
     """
 
     def __init__(self, drafter: Drafter, vocab_size: int, least_tokens: int) -> None:
@@ -49,7 +51,7 @@ class HeadDrafting:
 
     @property
     def warning(self) -> str:
-        """Why the head does not speed answers up, or ""."""
+        """The reason why the draft head does not speed up generation, or an empty string."""
         return self._drafter.warning + self._cure
 
     def fit(self, kv_bytes: int, tokens_in: Callable[[int], int]) -> int:
@@ -69,12 +71,12 @@ class HeadDrafting:
     def guess(
         self, run: Run, choices: Sequence[Choice], hidden: Sequence[Array], state: object
     ) -> tuple[tuple[int, ...], float]:
-        """Return the tokens that may follow ``choices``, and the milliseconds that one guess takes."""
+        """Return the draft tokens that follow ``choices``, and the milliseconds per draft token."""
         drafts = self._drafter.guesses(run, choices, hidden, state)
         return drafts, self._drafter.guess_ms
 
     def guess_on(self, run: Run, state: object) -> Ran:
-        """Answer a run without rows, which asks for further guesses."""
+        """Handle a run without rows, which requests more draft tokens."""
         drafts = self._drafter.more_guesses(run, state)
         return Ran(drafts=drafts, draft_ms=self._drafter.guess_ms)
 

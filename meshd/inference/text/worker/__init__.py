@@ -1,1 +1,4 @@
-"""The text worker: a child process with tokenizer and chat template, and nothing else."""
+"""The text worker, a child process that runs a model's tokenizer and chat template.
+
+Start with `__main__`, which dispatches requests to `tokenizer`.
+"""

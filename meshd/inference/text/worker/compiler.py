@@ -14,7 +14,7 @@ from meshd.inference.worker.decoding.masks import byte_table, compile_grammar
 _MEMORY_BYTES: Final = 256 << 20
 _STACK_BYTES: Final = (
     4 << 20
-)  # half of an engine's, so a grammar that is nested too deeply crashes here and never there
+)  # This is half of an engine's stack, so an overly nested grammar crashes this process and never an engine.
 
 
 def _load() -> Answerer:

@@ -1,4 +1,4 @@
-"""Finds the control tokens that a text spells. Pure."""
+"""Finds the text of control tokens in a string. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ _BEGINNING_CHARS: Final = 3
 
 
 class ControlPattern:
-    """A pattern of ``tokens``. Thousands take long to compile, so that waits for a text with the beginning of one."""
+    """A regex that matches any of ``tokens``.
+
+    Thousands of tokens are slow to compile, so compilation is deferred until a text contains the start of a token.
+    """
 
     def __init__(self, tokens: Collection[str]) -> None:
         self._tokens = tokens
@@ -29,5 +32,5 @@ class ControlPattern:
 
 
 def _any_of(texts: Iterable[str]) -> re.Pattern[str]:
-    longest_first = sorted(texts, key=len, reverse=True)  # one may be a prefix of another
+    longest_first = sorted(texts, key=len, reverse=True)  # One text may be a prefix of another.
     return re.compile("|".join(map(re.escape, longest_first)) or r"(?!)")

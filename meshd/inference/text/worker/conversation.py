@@ -1,7 +1,8 @@
-"""Fits a conversation to what a chat template can show, without losing any text. Pure.
+"""Adapts a conversation to what a chat template can render, without losing any text. Pure.
 
-Every change is local: a message stays where it is, and at most joins its neighbour. So the conversation's beginning is fitted the
-same way in every turn, and the prefix cache holds. `template.py` finds out what a template can show.
+Every change is local: a message keeps its place, and is at most merged with an adjacent one. The start of a
+conversation is therefore adapted in the same way in every turn, and the prefix cache stays valid. `template.py` detects
+what a template can render.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ ROLES: Final = ("system", "developer", "user", "assistant", "tool")
 REASONING: Final = "reasoning_content"
 _INSTRUCTIONS: Final = ("system", "developer")
 _JOINT: Final = "\n\n"
-_SILENCE: Final = {"role": "user", "content": ""}  # stands where a template needs a user's turn and there is none
+# This is inserted where a template requires a user turn and the conversation has none.
+_SILENCE: Final = {"role": "user", "content": ""}
 
 Message = Mapping[str, Any]
 Messages = Sequence[Message]
@@ -30,32 +32,33 @@ Messages = Sequence[Message]
 class Abilities:
     """The kinds and orders of messages that a chat template can render.
 
-    The defaults are those of the strictest one: a user and an assistant who take turns.
+    The defaults describe the strictest template, which allows only alternating user and assistant messages.
     """
 
-    system: bool = False  # a system message at the beginning
-    developer: bool = False  # that role, where it is a system message to others
-    several_systems: bool = False  # more than one at the beginning
-    late_system: bool = False  # one after the first turn, in its place
-    system_after_result: bool = False  # the same after a tool's result, at no cost to the reasoning before it
-    empty: bool = False  # messages without text
+    system: bool = False  # The template renders a leading system message.
+    developer: bool = False  # The template renders the developer role, which otherwise becomes a system message.
+    several_systems: bool = False  # The template renders several leading system messages.
+    late_system: bool = False  # The template renders a system message in place after the first turn.
+    # The template renders a system message after a tool result without dropping earlier reasoning.
+    system_after_result: bool = False
+    empty: bool = False  # The template accepts messages without text.
     repeated_user: bool = False
     repeated_assistant: bool = False
     assistant_first: bool = False
-    tools: bool = False  # a call and its result
-    lone_call: bool = False  # a call that got no result
-    lone_result: bool = False  # a result that follows no call
+    tools: bool = False  # The template renders a tool call and its result.
+    lone_call: bool = False  # The template renders a tool call that has no result.
+    lone_result: bool = False  # The template renders a tool result that has no preceding call.
     user_after_result: bool = False
-    text_with_call: bool = False  # the assistant's text in the turn of a call
-    text_before_call: bool = False  # the same in a turn of its own
-    call_reasoning: bool = False  # the reasoning before a call, until the assistant has answered
-    past_call_reasoning: bool = False  # and after that
+    text_with_call: bool = False  # The template renders assistant text in the same turn as a tool call.
+    text_before_call: bool = False  # The template renders assistant text in a separate turn before a tool call.
+    call_reasoning: bool = False  # The template renders a tool call's reasoning until the assistant's final response.
+    past_call_reasoning: bool = False  # The template also renders a tool call's reasoning after the final response.
 
 
 def fit(messages: Messages, can: Abilities, system_joint: str = _JOINT) -> list[Message]:
-    """Rewrite a conversation so that a template with the abilities ``can`` renders all of it.
+    """Rewrite a conversation so that a template with the capabilities ``can`` renders all of it.
 
-    ``system_joint`` joins instructions to the first question.
+    ``system_joint`` is the separator that is used if the system prompt is merged into the first user message.
     """
     if not can.empty:
         messages = [each for each in messages if each["content"] or _calls(each) or each["role"] == "tool"]
@@ -65,15 +68,15 @@ def fit(messages: Messages, can: Abilities, system_joint: str = _JOINT) -> list[
 
 
 def transcript(messages: Messages) -> list[Message]:
-    """The conversation as one message of the user, for a template that shows nothing else."""
+    """Flatten the conversation into one user message, for a template that can render nothing else."""
     lines = (f"{each['role']}: {each['content']}" for each in described_turns(messages, ()))
     return [{"role": "user", "content": _JOINT.join(lines)}]
 
 
 def _instructions_in_results(messages: Messages, can: Abilities) -> list[Message]:
-    """Join instructions to the tool's result beside them, where a turn of their own would do harm.
+    """Merge system messages into the adjacent tool result where a separate turn would cause problems.
 
-    At a user's turn many templates drop all earlier thoughts, and any turn would part a call from its results.
+    Many templates drop all earlier reasoning at a user turn, and any extra turn would separate a call from its results.
     """
     turns: list[Message] = []
     held: list[Message] = []
@@ -91,7 +94,7 @@ def _instructions_in_results(messages: Messages, can: Abilities) -> list[Message
 
 
 def _with_instructions(messages: Messages, can: Abilities, system_joint: str) -> list[Message]:
-    """Fold the instructions whose role the template lacks into the user's turn beside them."""
+    """Merge system and developer messages into the adjacent user turn if the template lacks their role."""
     leading = list(itertools.takewhile(lambda each: each["role"] in _INSTRUCTIONS, messages))
     rest = list(messages[len(leading) :])
     roles = {each["role"] for each in leading}
@@ -170,14 +173,16 @@ def _text(messages: Messages, joint: str = _JOINT, key: str = "content") -> str:
 
 
 def _joined(first: Message, second: Message) -> Message:
-    """Two messages as one, with the role of the first."""
+    """Merge two messages into one with the role of the first."""
     joined = {**second, **first, "content": _text([first, second])}
     return {**joined, REASONING: _text([first, second], key=REASONING)} if REASONING in joined else joined
 
 
 def plain_tool(tool: Mapping[str, Any]) -> dict[str, Any]:
-    """A tool whose parameters have only a type and a description, for templates that fail on other parts of JSON Schema. The
-    descriptions hold those parts."""
+    """Return a tool whose parameters have only a type and a description.
+
+    Some templates fail on other parts of JSON Schema, so those parts are moved into the descriptions.
+    """
     function = tool["function"]
     schema = function.get("parameters") or {}
     properties = {name: _plain_schema(value) for name, value in (schema.get("properties") or {}).items()}

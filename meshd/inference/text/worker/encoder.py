@@ -1,14 +1,16 @@
-"""A model's tokenizer: text to ids and back, with begin and end tokens from its configs. It knows no chat template, so an engine
-may load it for its masks.
+"""A model's tokenizer, with the BOS and EOS tokens from its configs.
 
-**Message text never becomes a control token.** Where a message spells one, such as ``<|im_end|>``, a token of our own, random for
-each process, is put inside it before the template sees it. The tokenizer finds added tokens before anything else, so it splits at
-ours, reads the two halves as ordinary text, and ours is taken out of the ids. For text without control tokens the ids are exactly
-those of ``apply_chat_template(tokenize=True)``.
+It does not use the chat template, so an engine can load it to build grammar masks.
 
-The library needs about 250 bytes for each character, so a long text is encoded piece by piece, cut where a token ends anyway.
+**Message text never becomes a control token.** If a message contains the text of one, such as ``<|im_end|>``, a
+splitter token that is random per process is inserted into that text before the template sees it. The tokenizer matches
+added tokens first, so it splits there and encodes both halves as ordinary text. The splitter is then removed from the
+ids. For text without control tokens, the ids are exactly those of ``apply_chat_template(tokenize=True)``.
 
-Errors: CallerError (text), ModelRefused (files that cannot be used).
+The tokenizers library needs about 250 bytes per character, so a long text is encoded in chunks that end at token
+boundaries.
+
+Raises CallerError for invalid text, and ModelRefused for unusable files.
 """
 
 from __future__ import annotations
@@ -37,13 +39,14 @@ from meshd.models.tokenizer.tokenizer_json import TOKENIZER_FILE, tokenizer_json
 
 MAX_UNBROKEN_CHARS: Final = 512 << 10
 _PIECE_CHARS: Final = 64 << 10
-_AROUND_CHARS: Final = 128  # on each side of a cut, to see that a token ends there
+_AROUND_CHARS: Final = 128  # This much context on each side of a split is tokenized to confirm a token boundary.
 _WORD_END: Final = re.compile(r"\w\b")
 _CUTS_TRIED: Final = 64
 _NAMED: Final = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
-_CONTROL_SHAPE: Final = re.compile(r"<\|.*\|>", re.DOTALL)  # what chat markup looks like, even if not declared special
+# Tokens of this shape count as control tokens even if they are not declared special.
+_CONTROL_SHAPE: Final = re.compile(r"<\|.*\|>", re.DOTALL)
 _MAX_JSON_BYTES: Final = 256 << 20
-_SPACE: Final = "\u2581"  # as SentencePiece spells it
+_SPACE: Final = "\u2581"  # SentencePiece uses this character for a space.
 _BYTE_TOKEN: Final = re.compile(r"<0x([0-9A-F]{2})>")
 # Byte-level BPE spells printable bytes as themselves, and the others as the characters from U+0100 on.
 _UNPRINTABLE: Final = (*range(33), *range(127, 161), 173)
@@ -55,7 +58,7 @@ class Encoder:
 
     def __init__(self, folder: Path) -> None:
         config = self._config = read_config(folder / "tokenizer_config.json")
-        # older folders name the special tokens in a file of their own
+        # Older checkpoints list the special tokens in a separate file.
         self._special = _named(read_config(folder / "special_tokens_map.json")) | _named(config)
         self._splitter = f"\ue000{secrets.randbelow(10**18):018d}\ue001"
         self._of_library, self._of_gguf = LIBRARY_KEY in config, is_of_gguf(config)
@@ -94,7 +97,7 @@ class Encoder:
         return self._ids(text)
 
     def marks(self) -> dict[str, int]:
-        """The added tokens, by their text."""
+        """Return the ids of the added tokens, keyed by their text."""
         return {text: token for text, token in self._added_ids.items() if token != self._splitter_id}
 
     def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
@@ -106,7 +109,7 @@ class Encoder:
         return self._tokens.piece(token)
 
     def table(self, vocab_size: int) -> MaskVocabulary:
-        """The vocabulary for masks over ``vocab_size`` logits."""
+        """Return the vocabulary for grammar masks over ``vocab_size`` logits."""
         return MaskVocabulary([self.piece(token) for token in range(vocab_size)], self._ids)
 
     # --- ids to text --------------------------------------------------------------------------------------------------
@@ -117,7 +120,8 @@ class Encoder:
         flags = bytearray(count)
         stripped = bytearray(count)
         spellings = (self._fast.id_to_token(token) or "" for token in range(count))
-        to_decode: Iterable[int] = ()  # asking the decoder is always right, and takes five times as long
+        # These tokens go through the decoder, which is always correct but five times slower.
+        to_decode: Iterable[int] = ()
         if self._of_library:
             pieces = list(map(self._fast.piece, range(count)))
         elif isinstance(self._fast.decoder, decoders.ByteLevel):
@@ -163,7 +167,8 @@ class Encoder:
         """Tokenize a text, recognising its control tokens and adding no begin token."""
         ids: list[int] = []
         for start, end in self._pieces(text, param):
-            before = text[max(0, start - _AROUND_CHARS) : start]  # a tokenizer may treat a text's start differently
+            # Preceding text is included because a tokenizer may treat the start of a text differently.
+            before = text[max(0, start - _AROUND_CHARS) : start]
             found = self._plain(before + text[start:end])[len(self._plain(before)) :]
             ids += [i for i in found if i != self._splitter_id]
             if limit is not None and len(ids) > 2 * limit and end < len(text):
@@ -210,7 +215,7 @@ class Encoder:
         return [self._bos] * self._add_bos
 
     def _begun(self, ids: list[int]) -> list[int]:
-        """The ids with the begin token, unless the text has written it."""
+        """Prepend the BOS token, unless the ids already start with it."""
         return ids if ids[: len(self._begin_ids)] == self._begin_ids else self._begin_ids + ids
 
     def _masked(self, text: str) -> str:
@@ -231,9 +236,9 @@ class Encoder:
         return self._id(token) is not None
 
     def _correct_as_llama_cpp(self) -> None:
-        """Make control tokens of those that llama.cpp knows by their text, whatever type the file gives them."""
+        """Register the control tokens that llama.cpp recognises by their text, regardless of their type in the file."""
         added = {token.content: token for token in self._fast.get_added_tokens_decoder().values()}
-        strips = any(token.rstrip for token in added.values())  # Phi-3
+        strips = any(token.rstrip for token in added.values())  # Phi-3's added tokens strip the whitespace after them.
         self._fast.add_special_tokens(
             [
                 AddedToken(text, special=True, normalized=False, rstrip=strips and text != "<|endoftext|>")
@@ -241,12 +246,16 @@ class Encoder:
                 if text not in added or not added[text].special
             ]
         )
-        for name, text, default_id in (("bos_token", "<s>", 1), ("eos_token", "</s>", 2)):  # SentencePiece's defaults
+        # These are SentencePiece's default BOS and EOS tokens.
+        for name, text, default_id in (("bos_token", "<s>", 1), ("eos_token", "</s>", 2)):
             if self._id(text) == default_id:
                 self._special.setdefault(name, text)
 
     def _declared_end_ids(self, folder: Path) -> frozenset[int]:
-        """Return the EOS ids of the configs and the tokenizer. Any one may be wrong or missing, and generation would not stop."""
+        """Return the union of the EOS ids in the configs and the tokenizer.
+
+        Any single source may be wrong or missing, and generation would then never stop.
+        """
         texts = [*(end_texts(self._has) if self._of_gguf else ()), *(INFILL_ENDS if self._infill else ())]
         known = [self._id(self._special.get("eos_token")), *map(self._added_ids.get, texts)]
         return frozenset(token for token in (*config_end_ids(folder), *known) if token is not None)
@@ -274,7 +283,7 @@ def _sentencepiece_strip(decoder: Any) -> int | None:
 def _byte_level(spelled: str) -> bytes:
     try:
         return spelled.translate(_BYTE_LEVEL).encode("latin-1")
-    except UnicodeEncodeError:  # an added token, which is spelled as it is
+    except UnicodeEncodeError:  # An added token is stored as plain text.
         return spelled.encode()
 
 
@@ -283,7 +292,7 @@ def _load(folder: Path) -> Any:
         fast = load_tokenizer(tokenizer_json(folder).encode())
     except ModelRefused:
         raise
-    except Exception as error:  # the library raises bare Exception for anything it cannot read
+    except Exception as error:  # The tokenizers library raises a bare Exception for any unreadable file.
         raise ModelRefused(f"{TOKENIZER_FILE} cannot be used: {error}") from error
     # Settings saved from training would truncate or pad prompts.
     fast.no_truncation()

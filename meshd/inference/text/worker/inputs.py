@@ -1,8 +1,8 @@
-"""An embedder's tokenizer: texts and pairs to the ids that its model reads.
+"""The tokenizer of an embedding or reranking model, which encodes texts and text pairs.
 
-The ids are those of the model's own tokenizer, so a text that spells ``[SEP]`` gets that token, as it does in
-sentence-transformers. Only inside a reranker's template does text never become a control token. A long text is read no further
-than its ids are needed. Errors: ContextLengthExceeded, CallerError.
+The ids are exactly those of the model's own tokenizer, so a text that contains ``[SEP]`` gets that token, as in
+sentence-transformers. Control tokens are escaped only inside a reranker's template. A long text is tokenized only as
+far as needed. Raises ContextLengthExceeded or CallerError.
 """
 
 from __future__ import annotations
@@ -69,7 +69,8 @@ class EmbedderText(TextModel):
         document = self._beginning(self._prepared(text), ask.limit, param)
         if free_tokens < 2 or (len(query) + len(document) > free_tokens and not ask.truncate):
             raise _too_long(f"the query with {param}", ask.limit, param)
-        if self._spec.template and len(query) + len(document) <= free_tokens:  # a token may span the edge of a text
+        # The filled template is tokenized as a whole, because a token may span the edge of a text.
+        if self._spec.template and len(query) + len(document) <= free_tokens:
             texts = iter((self._prepared(ask.query or ""), self._prepared(text)))
             whole = self._ids(_SLOT.sub(lambda _slot: next(texts), self._spec.template))
             if len(whole) <= ask.limit:

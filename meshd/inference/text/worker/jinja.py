@@ -34,7 +34,8 @@ class _Generation(Extension):
 
 
 class _Sandbox(SandboxedEnvironment):
-    # jinja2 computes other operators while it compiles, even in a branch that is never taken: ``'a' * 10**10``.
+    # Unless they are intercepted, jinja2 evaluates expressions such as ``'a' * 10**10`` at compile time, even in dead
+    # branches.
     intercepted_binops = frozenset({"*", "**"})
 
 
@@ -63,7 +64,7 @@ class Jinja:
                     raise CallerError(f"the chat template makes more than {MAX_CHARS} characters", param="messages")
         except CallerError:
             raise
-        except Exception as error:  # an untrusted template can raise anything
+        except Exception as error:  # An untrusted template can raise anything.
             reason = str(error) or type(error).__name__
             raise CallerError(f"the chat template refuses these messages: {reason}", param="messages") from error
         return "".join(parts)
@@ -83,7 +84,7 @@ def _to_json(
     sort_keys: bool = False,
 ) -> str:
     """The Hub's ``tojson`` filter, with its argument order. jinja2's would escape HTML."""
-    value = list(value) if isinstance(value, Iterator) else value  # what ``map`` returns
+    value = list(value) if isinstance(value, Iterator) else value  # jinja2's ``map`` filter returns an iterator.
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
 
 
@@ -92,5 +93,5 @@ def _raise(message: object) -> NoReturn:
 
 
 def strftime_now(layout: str) -> str:
-    """The local time in that layout."""
+    """Return the local time in the strftime format ``layout``."""
     return datetime.now().astimezone().strftime(layout)

@@ -1,6 +1,7 @@
-"""The loop of a text process: it reads requests from its socket, answers each, and ends when the socket does.
+"""The main loop of a text process, which serves requests from its socket and exits when the socket closes.
 
-It limits its own memory, because templates, grammars and texts are untrusted. The daemon enforces the time limit by killing it.
+The process limits its own memory, because templates, grammars and texts are untrusted. The daemon enforces the time
+limit by killing it.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from meshd.links.codec import unpack_untrusted
 IDLE_S: Final = 60.0
 _LOADING_BYTES: Final = 4 << 30
 _LARGE_BYTES: Final = 1 << 20
-_NICE: Final = 5  # seconds of one caller's work must not take a core from running answers
+_NICE: Final = 5  # One client's slow request must not take a CPU core away from running generations.
 
 Answerer = Callable[[messages.TextRequest], messages.TextAnswer]
 
 
 def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, temporary: bool) -> int:
-    """Answer requests with the handler that ``load`` returns, using at most ``memory_bytes`` more after loading.
+    """Serve requests with the handler that ``load`` returns, using at most ``memory_bytes`` more after loading.
 
-    A ``temporary`` process ends when it is idle.
+    A ``temporary`` process exits when it is idle.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     system.limit_memory(_LOADING_BYTES)
@@ -63,7 +64,7 @@ def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, t
             except Exception as error:  # noqa: BLE001  # one call that fails must not end the others
                 answer = messages.pack(_refusal(error))
             sock.sendall(answer)
-            if len(answer) > _LARGE_BYTES:  # such as the vocabulary
+            if len(answer) > _LARGE_BYTES:  # Release the memory of a large reply, such as the vocabulary.
                 del answer
                 system.trim_heap()
     return 0
@@ -81,13 +82,13 @@ def _end_with(sock: socket.socket, reading: threading.Lock) -> None:
     """Exit when the daemon is gone, even while a template hangs."""
     if sys.platform == "linux":
         poll = select.poll()
-        poll.register(sock, 0)  # empty mask: only a hang-up is reported
+        poll.register(sock, 0)  # With an empty event mask, only a hang-up is reported.
         poll.poll()
     else:
         with contextlib.suppress(OSError):
             while True:
                 time.sleep(1)
-                with reading:  # Winsock leaves concurrent receives undefined
+                with reading:  # Concurrent receives are undefined in Winsock.
                     if select.select([sock], [], [], 0)[0] and not sock.recv(1, socket.MSG_PEEK):
                         break
     os._exit(0)

@@ -1,12 +1,12 @@
 """Renders conversations with a model's chat template, and adapts them so that no message is dropped.
 
-Templates refuse many conversations, and skip messages of others without a word. So a template is asked what it can show: small
-conversations whose texts are marks are rendered once, and the marks are looked for. Every conversation is fitted to that
-(`conversation.py`). Its fitted form is first rendered with marks too, and if one is missing, a plainer form is taken. The
-plainest is a single message of the user.
+Templates reject many conversations, and silently skip messages in others. Each template is therefore probed once, by
+rendering small conversations of marker strings and searching the output for the markers. Every conversation is adapted
+to the capabilities found (`conversation.py`). The adapted form is first rendered with markers too, and a simpler form
+is tried if a marker is missing. The simplest form is a single user message.
 
-Templates see ``messages``, ``add_generation_prompt``, ``tools``, the special tokens by name, and the request's own variables.
-Errors: CallerError with the template's message.
+Templates receive ``messages``, ``add_generation_prompt``, ``tools``, the special tokens by name, and the request's own
+variables. Failures raise CallerError with the template's message.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from meshd.inference.text.worker.conversation import (
 from meshd.inference.text.worker.jinja import Jinja, strftime_now
 
 _THINKING_SWITCHES: Final = ("enable_thinking", "thinking")
-_WORD: Final = "lighthouse"  # occurs in no template
+_WORD: Final = "lighthouse"  # No template contains this word, so it can serve as a marker.
 _MARK: Final = re.compile(rf"{_WORD}[0-9]+x")
 _OPEN_END: Final = f"{_WORD}end"
 _SCHEMA: Final = {"type": "object", "properties": {"a": {"type": "string", "description": "a"}}, "required": ["a"]}
 _TOOL: Final = {"type": "function", "function": {"name": _WORD, "description": f"{_WORD}1", "parameters": _SCHEMA}}
 _CALL: Final = {"id": "123456789", "type": "function", "function": {"name": _WORD, "arguments": {"a": "b"}}}
-_XML_TOOLS: Final = "xml_tools"  # the only name under which the first templates of SmolLM3 read them
+_XML_TOOLS: Final = "xml_tools"  # Early SmolLM3 templates read the tools only from this variable.
 _AS_PART: Final = "content"
 _PRINTED_PART: Final = re.compile(r"""type['"]: ['"]thinking""")
 _REASONING_KEYS: Final = (REASONING, "thinking", "reasoning", "thought", "tool_plan", _AS_PART)
@@ -61,14 +61,17 @@ _LETTERS: Final[Mapping[str, Message]] = {
     "-": {"role": "user", "content": ""},
     "_": {"role": "assistant", "content": ""},
 }
-"""The messages of trial conversations. ``?`` becomes a mark."""
+"""The messages of probe conversations, each abbreviated by one character. ``?`` is replaced by a unique marker."""
 
 Variables = Mapping[str, Any]
 
 
 class ChatTemplate:
-    """One template; ``special`` are the special tokens by name (``bos_token`` ...). ``of_gguf``: it gets what ``llama-server``
-    gives it. Raises CallerError for one that cannot show a single question."""
+    """A compiled chat template and its detected capabilities.
+
+    ``special`` maps names such as ``bos_token`` to special tokens. With ``of_gguf``, the template gets the same
+    variables as in ``llama-server``. Raises CallerError if the template cannot render a single user message.
+    """
 
     def __init__(self, source: str, special: Mapping[str, str], *, of_gguf: bool = False) -> None:
         self._jinja = Jinja(source)
@@ -89,7 +92,7 @@ class ChatTemplate:
         self.facts = TemplateFacts(variables, thinks=tags is not None, think_tags=tags or THINK_TAGS[0])
 
     def render(self, messages: Messages, variables: Variables | None = None, *, continue_final: bool = False) -> str:
-        """The text of the conversation, up to where the assistant goes on. Raises CallerError."""
+        """Render the conversation up to the point where the assistant continues. Raises CallerError."""
         variables, last = variables or {}, messages[-1]
         if not continue_final or last["role"] != "assistant" or last.get("tool_calls"):
             return self._with_any_tools(messages, variables, closed=True)
@@ -107,21 +110,20 @@ class ChatTemplate:
         return [effort for effort, variables in trials.items() if variables and self._tried(_talk("u"), variables)]
 
     def effort_tags(self, efforts: Sequence[str]) -> tuple[tuple[str, str], ...]:
-        """The other tags of thoughts that the prompt opens for some of these ``efforts``."""
+        """Return the alternative reasoning tags that the prompt opens for some of these ``efforts``."""
         opened = (opened_tags(self._tried(_talk("u"), self.facts.effort_variables(effort))) for effort in efforts)
         return tuple(tags for tags in dict.fromkeys(opened) if tags and tags != self.notation.think)
 
     def turn_end(self) -> str:
-        """What the template writes after the assistant's text."""
+        """Return the markup that the template puts after the assistant's text."""
         talk = _talk("ua")
         _, found, rest = self._tried(talk, {}, closed=False).rpartition(talk[-1]["content"])
         return rest.lstrip() if found else ""
 
     def turn_openings(self) -> list[tuple[str, list[str]]]:
-        """Return the texts with which the template opens the assistant's turn, after a question and after a tool's result.
+        """Return the markup that opens an assistant turn, both after a user message and after a tool result.
 
-        Each pair has the opening of an earlier answer, and those of an answer yet to be written, with and without
-        reasoning.
+        Each pair holds the opening of a past response, and the generation prompts with and without reasoning.
         """
         found = []
         for letters in ("u", "uct"):
@@ -148,7 +150,7 @@ class ChatTemplate:
         return self._whole(messages, {**variables, "tools": plain}, closed=closed)
 
     def _whole(self, messages: Messages, variables: Variables, *, closed: bool) -> str:
-        """Render ever plainer forms of the conversation, and return the first in which the template drops no text."""
+        """Try increasingly simple forms of the conversation, and return the first rendering that drops no text."""
         outline = _marked(messages)
         marks = set(_MARK.findall(str(outline)))
         tried: list[Messages] = []
@@ -161,23 +163,24 @@ class ChatTemplate:
                 if marks.issubset(_MARK.findall(self._render(fitted, variables, closed=closed))):
                     return self._render(form(messages), variables, closed=closed)
             except CallerError as error:
-                refusal = refusal or error  # of the form that is closest to what was sent
+                refusal = refusal or error  # Keep the first error, whose form is closest to the client's request.
         raise refusal or CallerError("the chat template leaves out some of these messages", param="messages")
 
     def _forms(self) -> Iterator[Callable[[Messages], Messages]]:
         """Yield functions that adapt a conversation to the template, from the most faithful to the plainest."""
         can = self._abilities
-        joint = "\n" if self._of_gguf and not can.system else "\n\n"  # as llama-server joins them
+        # A GGUF model uses the same separator as llama-server.
+        joint = "\n" if self._of_gguf and not can.system else "\n\n"
         strict = Abilities(system=can.system, tools=can.tools, text_with_call=can.text_with_call)
         for each in (can, strict, replace(strict, tools=False)):
             yield functools.partial(fit, can=each, system_joint=joint)
             yield functools.partial(fit, can=replace(each, system=False), system_joint=joint)
         yield transcript
 
-    # --- what the template can show -----------------------------------------------------------------------------------
+    # --- capability detection -----------------------------------------------------------------------------------------
 
     def _find_question(self) -> None:
-        """Find the default variables, including the value for "no tools", with which the template renders a question."""
+        """Find default variables, including the value for "no tools", with which the template renders a user message."""
         no_tools: list[Variables] = [{}, {"tools": None}] if self._of_gguf else [{"tools": None}, {}]
         blank = dict.fromkeys(self._jinja.variables - {"tools"}, "")
         choices = itertools.product(("u", "su"), (*no_tools, {"tools": []}, blank), ((), ("user",)))
@@ -187,7 +190,7 @@ class ChatTemplate:
                 break
         else:
             self._defaults, self._in_parts = no_tools[0], frozenset()
-            self._render(_talk("u"), {})  # raises the template's own words, if it has any
+            self._render(_talk("u"), {})  # This raises the template's own error, if it has one.
             raise CallerError("the model's chat template does not show the user's message", param="messages")
         for name in list(blank) if self._defaults is blank else ():
             del blank[name]
@@ -195,7 +198,7 @@ class ChatTemplate:
                 blank[name] = ""
 
     def _find_spelling(self) -> None:
-        """Find the roles whose content the template reads as a list of parts, and its name for reasoning."""
+        """Detect which roles need their content as a list of parts, and which message key holds reasoning."""
         answer = {**_LETTERS["R"], "content": _OPEN_END}
         self._needs_reasoning = not self._shows("uau") and _OPEN_END in self._tried([*_talk("u"), answer], {})
         for role, talk in (("assistant", "uau"), ("system", "su"), ("developer", "du"), ("tool", "uct")):
@@ -243,10 +246,7 @@ class ChatTemplate:
         )
 
     def _shows(self, *talks: str, in_order: bool = False) -> bool:
-        """Whether the template renders every marker text of these test conversations.
-
-        ``in_order``: each after the one before it.
-        """
+        """Whether the template renders every marker in these test conversations, in sequence if ``in_order`` is set."""
         for letters in talks:
             talk = _talk(letters)
             marks = _MARK.findall(str(talk))
@@ -276,12 +276,12 @@ class ChatTemplate:
                 "add_generation_prompt": closed,
             }
         )
-        if tools and "<tools>" not in text:  # as after "/system_override"
+        if tools and "<tools>" not in text:  # The template omits the tools after "/system_override", for example.
             raise CallerError("the chat template leaves out the tools", param="messages")
         return text
 
     def _spelled(self, message: Message) -> Message:
-        """The message with its content, its reasoning and its calls as the template reads them."""
+        """Convert a message's content, reasoning and tool calls to the shape that the template expects."""
         if (calls := message.get("tool_calls")) and self._arguments_as_text:
             message = {**message, "tool_calls": [_with_json_text(call) for call in calls]}
         if calls and self._calls_without_content:
@@ -316,7 +316,7 @@ def _tools_of(letters: str) -> Variables:
 def _marked(messages: Messages, *, reasoning: bool = False) -> list[Message]:
     """Return the conversation with a unique marker in place of each text and of each call's arguments.
 
-    Templates drop old reasoning on purpose, so it gets no mark, and is kept as it is only with ``reasoning``.
+    Templates drop old reasoning on purpose, so it gets no marker. It is left unchanged only if ``reasoning`` is set.
     """
     marks = (f"{_WORD}{number}x" for number in itertools.count())
     outline: list[Message] = []

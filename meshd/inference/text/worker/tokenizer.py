@@ -1,7 +1,7 @@
 """A model's tokenizer together with its chat templates. `IdsOnly` serves models without a tokenizer.
 
-Templates are compiled at their first use, because even that may never end. A GGUF's chat follows ``llama-server``, and a
-checkpoint's follows transformers. Errors: CallerError (messages), ModelRefused (files that cannot be used).
+Templates are compiled on first use, because even compilation can hang. Rendering follows ``llama-server`` for a GGUF
+model, and transformers for a checkpoint. Raises CallerError for invalid messages, and ModelRefused for unusable files.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class TextModel(Encoder):
 
     @property
     def template_facts(self) -> TemplateFacts:
-        """The template's capabilities, as far as its source tells them."""
+        """The template's basic capabilities, which `find_facts` completes."""
         try:
             return self._template.facts
         except CallerError as error:
@@ -75,17 +75,17 @@ class TextModel(Encoder):
         ids: list[int] = []
         for at, part in enumerate(re.split(f"({'|'.join(map(re.escape, verbatim))})", text) if verbatim else [text]):
             ids += verbatim[part] if verbatim and at % 2 else self._ids(part, limit, "messages")
-        # A checkpoint's template writes the begin token. Many a GGUF's leaves that to llama.cpp.
+        # A checkpoint's template emits the BOS token, but many GGUF templates rely on llama.cpp to add it.
         return self._begun(ids) if self._of_gguf else ids
 
     def find_turn_end(self) -> frozenset[int]:
-        """All end tokens, now with the one that the template writes after an assistant's turn. Runs the template."""
+        """Run the template, and return all EOS ids, including the token that it puts after an assistant turn."""
         with contextlib.suppress(CallerError):
             _ = self._template
         return self.eos_ids
 
     def find_facts(self) -> TemplateFacts:
-        """The template's capabilities, now with its reasoning efforts and tool format. Runs the template."""
+        """Run the template, and return its full capabilities, including reasoning efforts and the tool-call format."""
         facts = replace(self.template_facts, infills=self._infill is not None, is_missing=self._is_base)
         if facts.fault:
             return facts
@@ -105,15 +105,15 @@ class TextModel(Encoder):
         )
 
     def _control_tokens(self, markup: str) -> tuple[tuple[int, str], ...]:
-        """Return the ids and texts of the control tokens in ``markup`` that would be left out of an answer's text."""
+        """Return the ids and texts of the control tokens in ``markup`` that detokenization would otherwise omit."""
         ids = set(self._plain(markup)) & self._added.keys() - self.eos_ids
         tokens = ((i, self._added[i]) for i in sorted(ids))
         return tuple((i, token.content) for i, token in tokens if token.special and token.content not in MARKUP)
 
     def _turn_marks(self, end_ids: frozenset[int]) -> TurnMarks:
-        """Find the ids with which the templates frame the assistant's turns.
+        """Find the token ids that delimit assistant turns in the templates.
 
-        A header is what earlier and new answers both come after.
+        A header is the token sequence that precedes both past and new responses.
         """
         headers, preambles = set[Ids](), set[Ids]()
         for template in {self._template, self._tool_template}:
@@ -143,10 +143,12 @@ class TextModel(Encoder):
             template = ChatTemplate(self._sources["default"], self._special, of_gguf=self._of_gguf)
         except CallerError as error:
             raise CallerError(f"{error.message}; {_CURE} that works", param="messages") from None
-        # Every worker must keep messages from spelling the end of a turn, not only the one that was asked for it.
+        # The end-of-turn token is registered here so that every worker escapes it in messages, even one that never runs
+        # `find_turn_end`.
         ids = self._plain(template.turn_end())
         inner = set(self._plain(template.notation.inner)) & self._added.keys() - self.eos_ids
-        if ids and ids[0] in inner:  # it also ends a thought, or the text before a call
+        # This token also ends reasoning or the text before a call, so it must not stop generation.
+        if ids and ids[0] in inner:
             ids = [i for i in ids if i in self._added and i not in inner]
         shared = self._special.get("bos_token") == self._special.get("eos_token")
         if ids and ids[0] in self._added and (ids[0] != self._bos or shared):
@@ -176,7 +178,7 @@ class TextModel(Encoder):
 
 
 def _template_sources(folder: Path, config: Mapping[str, Any]) -> dict[str, str]:
-    """The model's templates by name. A file of its own replaces all others."""
+    """Return the model's templates by name. A separate template file overrides all others."""
     if (folder / TEMPLATE_FILE).is_file():
         return {"default": (folder / TEMPLATE_FILE).read_text("utf-8", "replace")}
     source = config.get("chat_template")

@@ -1,1 +1,4 @@
-"""The calls between a daemon and its engine worker: their messages, their frames, and both ends of the socket."""
+"""The RPC protocol between a daemon and its engine worker.
+
+Start with `messages`. `framing` encodes them, `rpc` is the daemon's end of the socket, and `link` is the worker's end.
+"""

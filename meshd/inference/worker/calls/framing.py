@@ -1,7 +1,8 @@
 """The framing of calls between a daemon and its engine worker. Sans-I/O.
 
-A frame is a header, the message's kind and its body. Both ends are our own processes, and a worker takes calls in the order of
-their arrival, so there are no streams, credit or priorities as between peers: those cost a token more than its framing does.
+A frame consists of a header, the message's kind and its body. Both ends are meshd's own processes, and a worker handles
+calls in arrival order. The streams, flow control and priorities of peer links are therefore omitted, because they would
+cost more time per token than the framing itself.
 """
 
 from __future__ import annotations
@@ -16,15 +17,16 @@ from meshd.links.frame import MAX_BODY_BYTES
 from meshd.links.interface import Message
 
 WITHDRAW: Final = Message("withdraw")
-"""From the daemon: the call needs no answer any more."""
+"""The message with which the daemon cancels a call."""
 DONE: Final = Message("done")
-"""The answer to a call without a result."""
+"""The reply to a call that has no result."""
 FAILED: Final = "failed"
-"""The kind of an answer whose body is a `links.frame.Err`."""
+"""The kind of an error reply, whose body is a `links.frame.Err`."""
 HEALTH: Final = "health"
 """The kind of a heartbeat, whose body is an `EngineHealth`. It belongs to no call."""
 
-_HEADER: Final = struct.Struct("<QdBI")  # call, time, bytes of the kind, bytes of the body
+# The header holds the call number, the send time, and the lengths of the kind and the body.
+_HEADER: Final = struct.Struct("<QdBI")
 
 
 class CallFrame(Struct, frozen=True):
@@ -39,7 +41,7 @@ class CallFrame(Struct, frozen=True):
 
 
 def encode(call: int, sent: float, message: Message) -> bytes:
-    """Return the bytes of one frame. A message's head does not travel. Raises ValueError for a body above the cap."""
+    """Encode one frame. The message's ``head`` is not sent. Raises ValueError if the body is too large."""
     if len(message.body) > MAX_BODY_BYTES:
         raise ValueError(f"a body of {len(message.body)} bytes is above {MAX_BODY_BYTES}")
     kind = message.kind.encode("ascii")
@@ -54,7 +56,7 @@ class CallDecoder:
 
     @property
     def partial(self) -> bool:
-        """True while a frame has begun and is not whole."""
+        """Whether an incomplete frame is buffered."""
         return bool(self._buffer)
 
     def feed_untrusted(self, data: bytes | bytearray) -> list[CallFrame]:

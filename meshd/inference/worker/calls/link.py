@@ -1,9 +1,11 @@
 """The worker's end of the socketpair, and the health counters.
 
-The computing thread reads and writes the socket itself, because waking a second thread would cost every token. A heartbeat thread
-sends the counters, so a worker deep in a matrix product is *busy*, not silent. The daemon always reads, so writes may block.
+The compute thread reads and writes the socket itself, because waking a second thread would add latency to every token.
+A heartbeat thread sends the counters, so a worker in a long matrix multiplication appears busy rather than
+unresponsive. The daemon always reads, so blocking writes are safe.
 
-Invariants: the daemon bounds the calls in flight. EOF or a malformed frame closes the link: `take` then raises EOFError.
+Invariants: the daemon bounds the calls in flight. EOF or a malformed frame closes the link, and `take` then raises
+EOFError.
 """
 
 from __future__ import annotations
@@ -30,14 +32,14 @@ from meshd.links.frame import clip
 from meshd.links.interface import Message
 from meshd.models.sizes.offload import DeviceShare
 
-_READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
+_READ_BYTES: Final = 64 << 10  # For a larger buffer, malloc would map and unmap memory on every read.
 _HEARTBEAT_S: Final = 0.25
-_POLL_S: Final = 0.002  # a computation checks this often whether it is still wanted
-_REST_S: Final = 0.05  # how long the rest of a frame is awaited: later calls wait behind it
+_POLL_S: Final = 0.002  # A running computation checks for cancellation at this interval.
+_REST_S: Final = 0.05  # A read waits this long for the rest of a partial frame, which blocks all later calls.
 
 
 class WorkerCall(Struct, frozen=True):
-    """A request; answer it by its ``number``. ``arrived`` is on `time.perf_counter`."""
+    """A request from the daemon. The reply must carry its ``number``. ``arrived`` is a `time.perf_counter` value."""
 
     number: int
     message: Message
@@ -71,7 +73,7 @@ class WorkerLink:
         self._socket, self._health, self._on_end = sock, health, on_end
         self._decoder = framing.CallDecoder()
         self._arrivals: list[WorkerCall | Withdrawn] = []
-        self._held: list[bytes] | None = None  # answers, while the link is corked
+        self._held: list[bytes] | None = None  # Replies are buffered here while the link is corked.
         self._poll_at = 0.0
         self._writing = threading.Lock()
 
@@ -107,11 +109,11 @@ class WorkerLink:
     def _poll_socket(self) -> None:
         if (now := time.perf_counter()) >= self._poll_at:
             self._poll_at = now + _POLL_S
-            with contextlib.suppress(EOFError):  # the next `take` finds it too
+            with contextlib.suppress(EOFError):  # The next `take` detects the EOF again.
                 self._read(0.0)
 
     def reply(self, number: int, message: Message | None = None) -> None:
-        """Send the answer to a call, or a `LoadProgress` before it."""
+        """Send the reply to a call, or an intermediate `LoadProgress`."""
         frame = framing.encode(number, 0.0, message or framing.DONE)
         if self._held is None:
             self._write(frame)
@@ -119,13 +121,13 @@ class WorkerLink:
             self._held.append(frame)
 
     def fail(self, number: int, error: Exception) -> None:
-        """Answer with an error."""
+        """Reply to a call with an error."""
         err = to_err(number, error)
         self.reply(number, Message(framing.FAILED, body=pack(structs.replace(err, message=clip(err.message)))))
 
     @contextlib.contextmanager
     def corked(self) -> Iterator[None]:
-        """Send the answers of this block in one write, which wakes the daemon once."""
+        """Buffer the replies made in this block and send them in one write, so that the daemon wakes only once."""
         held = self._held = []
         try:
             yield
@@ -136,12 +138,12 @@ class WorkerLink:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether all that was read from the socket has been taken."""
+        """Whether all data that was read from the socket has been consumed."""
         return not (self._arrivals or self._decoder.partial)
 
     @contextlib.contextmanager
     def silenced(self) -> Iterator[None]:
-        """Send no heartbeat meanwhile, so that another program can take the socket over between two frames."""
+        """Suspend heartbeats, so that another program can inherit the socket at a frame boundary."""
         self._socket.set_inheritable(True)
         with self._writing:
             yield
@@ -163,7 +165,7 @@ class WorkerLink:
             raise EOFError from error
 
     def _write(self, data: bytes) -> bool:
-        """Write to the daemon's socket. False: the daemon is gone, which the next read finds too."""
+        """Write to the socket. Return False if the daemon has disconnected, which the next read also detects."""
         try:
             with self._writing:
                 self._socket.sendall(data)
@@ -178,7 +180,7 @@ class WorkerLink:
 
 
 def for_daemon(error: Exception) -> MeshdError:
-    """The error that answers a failed call. One that is not ours also leaves its traceback in the daemon's log."""
+    """Convert an exception to the error reply for a call. An unexpected exception also logs its traceback."""
     if isinstance(error, MeshdError):
         return error
     traceback.print_exception(error, file=sys.stderr)
@@ -197,7 +199,7 @@ class Vitals:
         self._clock = clock
         self._busy_since: float | None = None
         self._rate = Rate()
-        self.computed_s = 0.0  # what the last computation took
+        self.computed_s = 0.0  # This is the duration of the last computation.
         self.tick = 0
         self.queue = 0
         self.sessions = 0

@@ -20,14 +20,17 @@ from meshd.vocabulary import LayerRange
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
 
 COLOCATED: Final = "colocated."
-"""Before the kind of a call for the second model in a worker's process (`colocated.py`)."""
+"""The prefix of the message kind for calls to the second model in a worker's process (`colocated.py`)."""
 LIBRARY_KERNELS: Final = "library"
-"""As a setting and in a status: llama.cpp's kernels, and not meshd's own."""
+"""The setting and status value that means llama.cpp's kernels instead of meshd's own."""
 
 
 class WorkerConfig(Packed, frozen=True):
-    """What a worker loads and its limits. ``kv_budget_bytes`` covers KV and boundary log of all its sessions,
-    ``private_budget_bytes`` copies of weights (None: no limit)."""
+    """The layers that a worker should load, and its limits.
+
+    ``kv_budget_bytes`` covers the KV cache and the boundary log of all sessions. ``private_budget_bytes`` limits the
+    weights that are copied instead of mapped, and None means no limit.
+    """
 
     KIND = "load"
 
@@ -35,40 +38,41 @@ class WorkerConfig(Packed, frozen=True):
     layers: LayerRange
     dtype: str = "auto"
     threads: int = 1
-    adapts: bool = False  # it takes fewer threads while the cores are busy (`threads.py`)
+    adapts: bool = False  # If set, the worker uses fewer threads while the CPU is busy (`threads.py`).
     deterministic: bool = True
     prepack: str = "auto"
     kernels: str = "auto"
-    offline: bool = True  # it fetches no compiler for kernels that are missing
-    kv_type: str = "f16"  # or "q8": how the llama.cpp engine stores keys and values
+    offline: bool = True  # If set, the worker does not download a compiler to build missing kernels.
+    kv_type: str = "f16"  # The llama.cpp engine stores its KV cache as "f16" or "q8".
     private_budget_bytes: int | None = None
     kv_budget_bytes: int = 256 << 20
-    context: int = 0  # 0: not known, no limit
+    context: int = 0  # 0 means that the context length is unknown and not enforced.
     max_batch: int = 32
     prefill_rows: int = 128
     max_queue: int = 256
     digest: str = ""
-    prefix_bytes: int | None = 0  # the prefix cache's limit; None: all free KV memory
+    prefix_bytes: int | None = 0  # This limits the prefix cache. None allows it all free KV memory.
     prefix_ttl_s: float = 3600.0
-    cuts: tuple[int, ...] = ()  # where sessions will begin and end within ``layers``
-    gpus: tuple[GpuLimit, ...] = ()  # in the order in which they are filled
-    background: bool = False  # it computes only on cores that other workers leave free
-    yields: bool = False  # the owner's programs come first
-    from_disk: bool = False  # the weights stay there
-    missed_share: float = 1.0  # of those that a token reads, so many are expected to be not in memory
-    notes: bytes = b""  # of such a worker for itself, when it wakes (`sleep.py`)
+    cuts: tuple[int, ...] = ()  # These are the expected shard boundaries within ``layers``.
+    gpus: tuple[GpuLimit, ...] = ()  # The GPUs are filled in this order.
+    background: bool = False  # If set, the worker uses only the CPU time that other workers leave free.
+    yields: bool = False  # If set, the device owner's programs have priority over the worker.
+    from_disk: bool = False  # If set, the weights stay on disk and are read on demand.
+    missed_share: float = 1.0  # This fraction of the weights read per token is expected not to be in memory.
+    notes: bytes = b""  # A worker that runs from disk saves state here for when it wakes (`sleep.py`).
     draft_head_leaves: int = (
-        0  # the model's draft head is used while the KV budget holds so many tokens beside it; 0: never
+        # The model's draft head is loaded only if the remaining KV budget holds this many tokens. 0 disables the head.
+        0
     )
 
     @property
     def gpu(self) -> str:
-        """The first GPU, for an engine that takes only one; "": the CPU."""
+        """The first GPU's name, for engines that use only one. An empty string means the CPU."""
         return self.gpus[0].name if self.gpus else ""
 
 
 class LoadAhead(Packed, frozen=True):
-    """Says that a load like ``config`` follows once its weights are fetched. The worker may begin with those that are there."""
+    """Announces a load with ``config`` while weights are still downloading, so the worker can start on those present."""
 
     KIND = "load_ahead"
 
@@ -81,26 +85,27 @@ class Loaded(Packed, frozen=True):
     KIND = "loaded"
 
     dtype: str
-    arith: str  # names the arithmetic: stages with the same name give the same bits
-    deterministic: bool  # a row's bits do not depend on its batch
+    arith: str  # This identifies the arithmetic. Stages with the same value compute bit-identical results.
+    deterministic: bool  # If set, a row's result does not depend on its batch.
     hidden_size: int
     vocab_size: int
-    layer_ms_1: float  # measured for one layer and one row
-    layer_ms_64: float  # and for 64 rows of a prompt
-    private_bytes: int  # weights that were copied instead of mapped
+    layer_ms_1: float  # This is the measured time of one layer for one token.
+    layer_ms_64: float  # This is the measured time of one layer for 64 prompt tokens.
+    private_bytes: int  # This counts the weights that were copied instead of memory-mapped.
     warnings: tuple[str, ...]
-    layout: str = ""  # `CopyingStage.layout`, for a stage that is one
-    snapshot_bytes: int = 0  # of its recurrent layers
-    pairs: bool = False  # it is a `PairingStage`
-    pools: bool = False  # it is an `Embedder`
-    version: str = ""  # of the library that computes
-    build: str = ""  # what the library uses of this device
-    kernels: str = ""  # of the llama.cpp engine: meshd's own by their name, or `LIBRARY_KERNELS`
-    kv_type: str = "f16"  # see `WorkerConfig`
-    bulk_rows: int = 0  # so many rows of a prompt at once are much quicker than fewer; 0: there is no such gain
-    row_exact: bool = False  # a state can be cut at any row, and no row's bits depend on how it was computed
-    kv_tokens: int = 0  # what its budget holds; filled in by the worker's process
-    placement: tuple[DeviceShare, ...] = ()  # of a stage that divides its weights among devices
+    layout: str = ""  # This is `CopyingStage.layout` if the stage supports KV replication.
+    snapshot_bytes: int = 0  # This is the size of the recurrent layers' state.
+    pairs: bool = False  # If set, the stage is a `PairingStage` and supports tensor parallelism.
+    pools: bool = False  # If set, the stage is an `Embedder`.
+    version: str = ""  # This is the version of the inference library.
+    build: str = ""  # This lists the features of this device that the inference library uses.
+    kernels: str = ""  # The llama.cpp engine reports the name of meshd's kernel set here, or `LIBRARY_KERNELS`.
+    kv_type: str = "f16"  # The KV cache is stored as "f16" or "q8".
+    bulk_rows: int = 0  # Prefill is much faster in batches of this many tokens. 0 means that there is no such gain.
+    # If set, the KV can be truncated at any token, and prefill and decode give bit-identical rows.
+    row_exact: bool = False
+    kv_tokens: int = 0  # The worker process fills in how many tokens its KV budget holds.
+    placement: tuple[DeviceShare, ...] = ()  # This is set if the stage spreads its weights over several devices.
 
 
 def no_copies(why: str) -> str:
@@ -109,7 +114,7 @@ def no_copies(why: str) -> str:
 
 
 def no_draft_head(why: str) -> str:
-    """Return the warning that a model's draft head does not speed its answers up."""
+    """Return the warning that a model's draft head does not speed up generation."""
     return f"the model's draft head does not speed up generation: {why}"
 
 
@@ -128,7 +133,7 @@ class Unload(Packed, frozen=True):
 
 
 class LackingMarks(Packed, frozen=True):
-    """The reply to `MarkCopy`."""
+    """The reply to `MarkCopy`, which lists the cache breakpoints that still need a snapshot."""
 
     KIND = "lacking_marks"
 
@@ -136,7 +141,7 @@ class LackingMarks(Packed, frozen=True):
 
 
 class Positions(Packed, frozen=True):
-    """The reply to an `Opening`: how many positions the session has now. ``lost`` is that of `Reuse`."""
+    """The reply to an `Opening`: the session's current length, and the reason for any cache miss (`Reuse.lost`)."""
 
     KIND = "have"
 
@@ -163,7 +168,7 @@ class ResizeKv(Packed, frozen=True):
 
 
 class LimitCaches(Packed, frozen=True):
-    """Limits the memory of cached prompts, copies and weights from the disk (`Engine.limit_caches`)."""
+    """Limits the memory for cached prompts, replicated KV and weights read from disk (`Engine.limit_caches`)."""
 
     KIND = "limit_caches"
 
@@ -181,7 +186,7 @@ class StandBy(Packed, frozen=True):
 
 
 class EndCopy(Packed, frozen=True):
-    """Says that a copy gets no more pieces (`Engine.end_copy`)."""
+    """Ends the replication of a session's KV cache (`Engine.end_copy`)."""
 
     KIND = "end_copy"
 

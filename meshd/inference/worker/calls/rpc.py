@@ -1,9 +1,11 @@
 """The daemon's end of the socketpair to an engine worker: remote procedure calls with callbacks.
 
-A call spawns no task. Calls that one read causes leave in one write (`links/cork.py`), so a batch stays a batch.
+A call spawns no task. All calls triggered by one read are sent in one write (`links/cork.py`), which keeps a batch
+together.
 
-Invariants: every call that is not withdrawn gets exactly one last answer, at the latest from `fail_all`. Calls in flight and
-unsent bytes are bounded (Busy). The worker sends a heartbeat four times a second; `SILENT_S` without one ends the link.
+Invariants: every call that is not cancelled gets exactly one final reply, at the latest from `fail_all`. Calls in
+flight and unsent bytes are bounded (Busy). The worker sends four heartbeats a second, and the link closes after
+`SILENT_S` without one.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from meshd.links.interface import Message
 from meshd.links.transport import SocketTransport
 from meshd.system.work_limit import WorkLimit
 
-SILENT_S: Final = 30  # load can silence a local process briefly; after this long it is stopped
+SILENT_S: Final = 30  # Heavy load can delay heartbeats briefly. A worker that sends none for this long is stopped.
 MAX_CALLS: Final = 512
 MAX_UNSENT_BYTES: Final = 4 * MAX_BODY_BYTES
 
@@ -45,7 +47,7 @@ class WorkerCaller(ABC):
 
     @abstractmethod
     def withdraw(self, number: int) -> None:
-        """Cancel a call, unless it was answered."""
+        """Cancel a call, unless it has already completed."""
 
     async def ask(self, message: Message, progress: Callable[[Message], None] = lambda _message: None) -> Message:
         """Send a request and wait for its reply; cancelling withdraws it. Raises the worker's error too."""
@@ -66,16 +68,18 @@ class WorkerCaller(ABC):
             try:
                 raise reply
             finally:
-                del reply  # else error and frame form a cycle, which keeps the callers' pieces of copies until a full collection
+                # This breaks a reference cycle between the error and the frame, which would keep the callers' KV chunks
+                # alive until a full garbage collection.
+                del reply
         return reply
 
 
 class WorkerRpc(WorkerCaller):
-    """The daemon's calls to a worker, over their socket.
+    """The daemon's RPC client for a worker's socket.
 
-    Run it in a nursery. ``health`` is the worker's last heartbeat, ``last_heard`` the time of its last bytes.
-
-    ``used_s`` returns the worker's processor time: on a slow device, its imports keep it silent for long.
+    Run it in a nursery. ``health`` is the worker's last heartbeat, and ``last_heard`` is when data last arrived.
+    ``used_s`` returns the worker's CPU time, which is needed because imports can delay the first heartbeat for a long
+    time on a slow device.
     """
 
     def __init__(self, stream: trio.SocketStream, used_s: Callable[[], float] = float) -> None:
@@ -87,7 +91,7 @@ class WorkerRpc(WorkerCaller):
         self._calls: dict[int, Answer] = {}
         self._unsent = bytearray()
         self._lost: LinkLost | None = None
-        self._full = trio.lowlevel.ParkingLot()  # the writer, while the socket takes everything
+        self._full = trio.lowlevel.ParkingLot()  # The writer task is parked here until the socket's buffer fills up.
 
     def call(self, message: Message, answer: Answer) -> int:
         """Send a request and return its number. ``answer`` gets each `LoadProgress`, then the reply or the error, and never
@@ -115,7 +119,7 @@ class WorkerRpc(WorkerCaller):
             nursery.cancel_scope.cancel()
 
     def fail_all(self) -> None:
-        """After `run`: fail the calls that are left, and all later ones, with LinkLost."""
+        """Fail all pending and future calls with LinkLost. Call this after `run` returns."""
         self._lost = LinkLost("the link to the engine worker broke")
         while self._calls:
             self._calls.pop(next(iter(self._calls)))(self._lost)
@@ -147,7 +151,7 @@ class WorkerRpc(WorkerCaller):
         if self._unsent and not self._transport.pending:
             with contextlib.suppress(
                 trio.BrokenResourceError, trio.ClosedResourceError
-            ):  # the reader finds the end too
+            ):  # The reader also detects a closed socket.
                 self._transport.write(self._unsent)
             self._unsent = bytearray()
         if self._transport.pending:
@@ -162,9 +166,9 @@ class WorkerRpc(WorkerCaller):
                 await self._full.park()
 
     async def _watch(self, link: trio.CancelScope) -> None:
-        """Notice a worker that stays silent.
+        """Close the link if the worker stops sending heartbeats.
 
-        Silence is counted in turns of this loop, so a suspended device keeps its worker on waking.
+        The timeout counts loop iterations instead of clock time, so that suspending the device does not trigger it.
         """
         while True:
             heard = self.last_heard

@@ -1,1 +1,1 @@
-"""Draws the next token from logits, under a request's constraints."""
+"""Samples the next token from logits. Start with `sampling`, and see `masks` for constrained decoding."""

@@ -1,7 +1,7 @@
-"""Token masks for constrained decoding, with llguidance. The library is loaded by the first grammar.
+"""Token masks for constrained decoding. llguidance computes them, and is imported on first use.
 
-A mask is a function of the constraint and the answer's ids. The matchers kept here are only a cache, so any exit can continue any
-answer.
+A mask depends only on the constraint and the response's ids. The matchers here are just a cache, so any exit stage can
+continue any response.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from meshd.inference.text.relaxation import relaxed
 from meshd.vocabulary import SessionId
 
 MAX_MATCHERS: Final = 256
-_MAX_BRANCHES: Final = 20_000  # an optional property takes four
-# An engine builds a grammar's matcher between the tokens of other answers. Schemas take 1 to 7 µs for each byte.
+_MAX_BRANCHES: Final = 20_000  # Each optional property needs four parser items.
+# Build time is limited because building a matcher delays other requests' tokens. A schema takes 1 to 7 µs per byte.
 _BUILD_S: Final = 0.15
 _BUILD_S_PER_BYTE: Final = 1e-5
 _MOST_BUILD_S: Final = 1.0
@@ -32,8 +32,8 @@ _MAX_MARKUP_CHARS: Final = 60
 _KEPT_GRAMMARS: Final = 4
 # llguidance's slices save up to 3 ms a token in a JSON string, and take 250 bytes for each id. They change no mask.
 _MOST_SLICED_IDS: Final = 1 << 16
-_CONTROL: Final = b"\xff"  # llguidance's prefix for tokens that match no text
-# Small models fill free whitespace until the context ends.
+_CONTROL: Final = b"\xff"  # llguidance uses this prefix for tokens that match no text.
+# If whitespace is unrestricted, small models generate it until the context is full.
 _JSON_STYLE: Final = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 
 
@@ -47,9 +47,9 @@ def _library() -> Any:
 
 
 class MaskVocabulary:
-    """A vocabulary as llguidance reads it. ``pieces`` are the bytes of each id, empty for control tokens.
+    """A vocabulary in the form that llguidance expects. ``pieces`` holds each id's bytes, empty for control tokens.
 
-    One more id stands for the end of the answer, because the end tokens differ between requests.
+    One extra id represents the end of the response, because the EOS tokens differ between requests.
     """
 
     bos_token_id = None
@@ -70,7 +70,7 @@ class MaskVocabulary:
         return MaskVocabulary(pieces, self._encode)
 
     def __call__(self, data: bytes) -> list[int]:
-        """Tokenize text that a grammar forces. Longest matches serve where the tokenizer would add a space or normalise."""
+        """Tokenize text that a grammar forces. Use greedy longest matches if the tokenizer would alter the text."""
         ids = self._encode(data.decode())
         if b"".join(self.tokens[min(i, self.eos_token_id)] for i in ids) == data:
             return ids
@@ -85,7 +85,7 @@ class MaskVocabulary:
         return {piece: i for i, piece in enumerate(self.tokens)}
 
     def matcher(self, grammar: str) -> Any:
-        """A matcher at the start of ``grammar``. The library bounds its work and memory."""
+        """Return a new matcher for ``grammar``. llguidance bounds its work and memory."""
         limits = _library().LLParserLimits(max_items_in_row=_MAX_BRANCHES, verbose_errors=False)
         return _library().LLMatcher(self._tokenizer, grammar, log_level=0, limits=limits)
 
@@ -94,7 +94,7 @@ class MaskVocabulary:
 def byte_table() -> MaskVocabulary:
     """The vocabulary with one id for each byte."""
     vocabulary = MaskVocabulary([bytes([i]) for i in range(256)], lambda text: list(text.encode()))
-    vocabulary.matcher('start: "a"')  # loads the library, which must not count as a grammar's time
+    vocabulary.matcher('start: "a"')  # Load llguidance now, so that this does not count towards a grammar's build time.
     return vocabulary
 
 
@@ -109,16 +109,16 @@ def compile_grammar(grammar: AnswerGrammar) -> bytes:
             parts.append({"name": f"part{at}", **translated})
             dropped.update(keywords)
         return _checked([{"lark_grammar": grammar.lark}, *parts], markup=grammar.markup, dropped=sorted(dropped))
-    except Exception as error:  # the GBNF reader raises bare Exception
+    except Exception as error:  # The GBNF parser raises a bare Exception.
         raise GrammarFailed(f"{param} cannot be enforced: {str(error)[:300]}", param=param) from error
 
 
 class _Unenforceable(ValueError):
-    """The library's refusal of a grammar that some text would match."""
+    """llguidance rejected a grammar for a reason other than being unsatisfiable."""
 
 
 def _enforced(part: Subgrammar) -> tuple[dict[str, Any], list[str]]:
-    """Return a checked part as the library takes it, and the keywords of the rules that it has lost."""
+    """Validate a subgrammar, and return it in llguidance's format with the schema keywords that were dropped."""
     translated = _translated(part)
     try:
         _checked([translated])
@@ -148,7 +148,7 @@ def _translated(part: Subgrammar) -> dict[str, Any]:
 
 
 def _checked(grammars: list[dict[str, Any]], **notes: Sequence[object]) -> bytes:
-    more = {key: note for key, note in notes.items() if note}  # the library passes over these keys
+    more = {key: note for key, note in notes.items() if note}  # llguidance ignores these extra keys.
     text = json.dumps({"grammars": grammars, **more}, separators=(",", ":"))
     if len(text) > MAX_GRAMMAR_BYTES:
         raise ValueError(f"its grammar has more than {MAX_GRAMMAR_BYTES} bytes")
@@ -168,7 +168,7 @@ class _Compiled(msgspec.Struct):
 
 
 def _markup_untrusted(grammar: bytes) -> tuple[tuple[int, str], ...]:
-    """Return the `AnswerGrammar.markup` of a compiled grammar. The library reports what is wrong with a damaged one."""
+    """Return the `AnswerGrammar.markup` of a compiled grammar. A malformed grammar is left for llguidance to report."""
     try:
         markup = msgspec.json.decode(grammar, type=_Compiled).markup
     except (msgspec.DecodeError, ValueError, RecursionError):
@@ -189,15 +189,17 @@ class Masks:
         self._size = vocab_size
         self._table = functools.cache(table)
         self._marked = functools.lru_cache(1)(lambda markup: self._table().with_markup(dict(markup)))
-        self._at_start = functools.lru_cache(_KEPT_GRAMMARS)(self._matcher)  # shared by the choices of a request
-        self._sessions: dict[SessionId, _Matched] = {}  # least recently used first
+        # The choices of one request share their initial matcher.
+        self._at_start = functools.lru_cache(_KEPT_GRAMMARS)(self._matcher)
+        self._sessions: dict[SessionId, _Matched] = {}  # The least recently used session comes first.
 
     def allowed(
         self, session: SessionId, constraint: Constraint, final: tuple[int, ...], drawn: Sequence[int]
     ) -> bytearray:
-        """Return a byte for each id, zero if it must not come next. Raises GrammarFailed.
+        """Return a mask with one byte per token id, which is zero for forbidden tokens. Raises GrammarFailed.
 
-        ``final`` is the answer so far. ``drawn`` follows it in a window of drafts, and the entry may discard it.
+        ``final`` is the response so far. ``drawn`` holds the tokens sampled after it while verifying a draft, which the
+        entry node may discard.
         """
         ends = [token for token in constraint.eos_ids if token < self._size]
         if constraint.grammar and not any(token in ends for token in drawn):
@@ -213,7 +215,7 @@ class Masks:
             mask, may_end = bytearray(b"\x01") * self._size, True
         for token in ends:
             mask[token] = 0
-        # A complete grammar outranks min_tokens.
+        # If the grammar allows no further token, EOS is allowed even before min_tokens.
         if may_end and (len(final) + len(drawn) >= constraint.min_tokens or not any(mask)):
             for token in ends:
                 mask[token] = 1

@@ -1,7 +1,7 @@
-"""The Gumbel noise of a draw: SplitMix64 of (seed, position, id).
+"""Gumbel noise for sampling, computed as SplitMix64 of (seed, position, token id).
 
-It is a function of these alone, unlike a generator's stream. So it costs nothing for ids that cannot be drawn, and
-does not depend on a library's version.
+Unlike a random generator's stream, the noise depends only on these values. It therefore costs nothing for ids that
+cannot be sampled, and does not depend on a library's version.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshd.inference.worker.stage import Array
 
 _STEP: Final = 0x9E3779B97F4A7C15
 _ROUNDS: Final = ((np.uint64(30), np.uint64(0xBF58476D1CE4E5B9)), (np.uint64(27), np.uint64(0x94D049BB133111EB)))
-_BLOCK_IDS: Final = 1 << 14  # their hashes fit the processor's cache
+_BLOCK_IDS: Final = 1 << 14  # The hashes of this many ids fit in the CPU cache.
 
 
 def key_of(seed: int, position: int) -> int:
@@ -25,7 +25,7 @@ def key_of(seed: int, position: int) -> int:
 
 
 def gumbel(key: int, ids: Array) -> Array:
-    """Return the noise of each id, which grows with its hash."""
+    """Return the Gumbel noise of each id, which increases monotonically with the id's hash."""
     mixed = _mix(_spread(ids) + np.uint64(key))
     mixed ^= mixed >> np.uint64(31)
     uniform = (mixed >> np.uint64(11)).astype(np.float64) * 2.0**-53
@@ -44,7 +44,7 @@ def reaching(key: int, size: int, least: int) -> Array:
 
 
 def _spread(ids: Array) -> Array:
-    return ids.astype(np.uint64) * np.uint64(_STEP)  # wraps around, as all of SplitMix64 does
+    return ids.astype(np.uint64) * np.uint64(_STEP)  # The multiplication wraps around, like all SplitMix64 arithmetic.
 
 
 @functools.cache

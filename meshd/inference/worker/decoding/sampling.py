@@ -1,15 +1,15 @@
-"""Sampling tokens from logits: the last thing the exit of a chain does.
+"""Samples tokens from logits, which is the last step in the exit stage.
 
-Owns the arithmetic of `Sampling`. Knows nothing of sessions or batches: each row is drawn alone, so batching cannot change the
-result.
+Each row is sampled independently, so batching cannot change the result.
 
-Draws are keyed by (seed, absolute position): the noise of a token is a function of both and of its id, added to the scaled
-logits, and the largest wins (Gumbel-max: exactly a draw from the softmax). So a replay draws the same token, and a replica whose
-logits differ in the last bits almost always does too, which a draw by cumulative probability would not give. Every engine that
-computes logits draws with this module, so the engines of one room draw alike.
+Sampling uses the Gumbel-max trick, which is exactly equivalent to sampling from the softmax. Noise that depends on the
+seed, the absolute position and the token id is added to the scaled logits, and the largest sum wins. A replay therefore
+samples the same token. A replica whose logits differ in the last bits almost always does too, which sampling by
+cumulative probability would not achieve. Every engine that computes logits uses this module, so all engines in a room
+sample alike.
 
-Order: bias and mask, penalties, temperature, top_k, top_p, min_p. ``logprob`` values are of the model's own distribution,
-before all that. Ties go to the lowest id everywhere. Errors: EngineFailed for logits that are not finite.
+The steps apply in this order: bias and mask, penalties, temperature, top_k, top_p, min_p. ``logprob`` values come from
+the model's unmodified distribution. The lowest id wins every tie. Non-finite logits raise EngineFailed.
 """
 
 from __future__ import annotations
@@ -32,16 +32,18 @@ from meshd.inference.worker.decoding.suppression import suppressed_ids, without
 from meshd.inference.worker.stage import NoiseScan
 from meshd.vocabulary import SessionId
 
-Array = Any  # numpy has no types of its own here, see pyproject.toml
+Array = Any  # numpy is not type-checked here (see pyproject.toml).
 
 _WIDTHS = (1024, 16384)
 """Candidate counts tried for top_p before a full sort (12 ms for 49,152 logits)."""
-_MOST_TAIL = 0.02  # the probability that top_p does not add up; at most this share of its draws must be redone
-_ROUNDING = 1e-6  # far more than the order of its terms changes a sum of probabilities
-_COLUMNS = 2048  # their maxima tell how large the largest logits are at least
-_LUCKY = 2**-10  # the share of ids with the largest noise
+# The top_p fast path skips at most this much probability mass, so at most this fraction of samples needs the slow path.
+_MOST_TAIL = 0.02
+_ROUNDING = 1e-6  # This margin is far larger than the effect of summation order on a sum of probabilities.
+_COLUMNS = 2048  # The logits are reshaped into this many columns, whose maxima give a lower bound for the top k.
+_LUCKY = 2**-10  # This fraction of the ids, those with the largest noise, is always considered.
 _LUCKY_BITS = int((1.0 - _LUCKY) * 2**64)
-_UNLUCKY_NOISE = 0.01 - math.log(-math.log(1.0 - _LUCKY))  # no other id has more; 0.01 is for rounding
+# This bounds the noise of all remaining ids, with a margin of 0.01 for rounding.
+_UNLUCKY_NOISE = 0.01 - math.log(-math.log(1.0 - _LUCKY))
 
 
 class LogitSampler:
@@ -77,11 +79,10 @@ def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
 def draw(
     logits: Array, position: int, sampling: Sampling, history: Sequence[int] = (), *, scan: NoiseScan = noise.reaching
 ) -> list[Choice]:
-    """Choices for consecutive positions, the first row's token being the one for ``position``. ``logits`` is float32
-    ``[n, vocab]``.
+    """Sample one token per row of ``logits`` (float32 ``[n, vocab]``), starting at ``position``.
 
-    ``history`` has the ids before it. Later rows see the tokens drawn for the earlier ones: of a draft window, rows
-    count only as long as the draft equals what is drawn.
+    ``history`` holds the earlier ids. Penalties in later rows count the tokens sampled for earlier rows. This is
+    correct for draft verification, where a row is used only if the draft matches all samples before it.
     """
     greedy = logits.argmax(-1)
     # NaN counts as the largest; -inf is how some models rule tokens out.
@@ -104,7 +105,7 @@ def draw(
 def draw_guided(
     row: Array, position: int, run: Run, earlier: Sequence[Choice], masks: Masks, *, scan: NoiseScan = noise.reaching
 ) -> Choice:
-    """The choice for one row of a run with a constraint. ``earlier`` are the choices of its rows before."""
+    """Sample one row of a constrained run. ``earlier`` holds the results of the run's preceding rows."""
     sampling, constraint = run.sampling or Sampling(), run.constraint or Constraint()
     (free,) = draw(row[None], position, Sampling())
     if len(earlier) < len(run.targets):
@@ -124,7 +125,7 @@ def draw_guided(
 def _masked(row: Array, allowed: bytearray, constraint: Constraint) -> Array:
     scores = np.where(np.frombuffer(allowed, np.uint8) != 0, row, np.float32(-np.inf))
     for token, bias in constraint.bias:
-        scores[token : token + 1] += bias  # a peer may name an id beyond the vocabulary
+        scores[token : token + 1] += bias  # A slice is used because a peer may send an id outside the vocabulary.
     if scores.max() == -np.inf:
         raise GrammarFailed("the model rules out every token that continues the response")
     return scores
@@ -163,12 +164,12 @@ def _penalise(scores: Array, sampling: Sampling, seen: Counter[int]) -> None:
 
 
 def _candidates(row: Array, sampling: Sampling) -> Array | None:
-    """Ids that may be drawn; None for all of them."""
+    """Return the ids that pass top_k, top_p and min_p, or None if no filter is active."""
     size, temperature = len(row), sampling.temperature
     top_k = min(sampling.top_k or size, size)
     if top_k < size or sampling.top_p < 1.0:
         ids = _nucleus(row, temperature, top_k, sampling.top_p)
-    elif sampling.min_p > 0.0:  # roughly, so that few logits are widened
+    elif sampling.min_p > 0.0:  # Filter roughly first, so that few logits are converted to float64.
         ids = np.flatnonzero(row >= _below(row.max(), temperature * (0.01 - math.log(sampling.min_p))))
     else:
         return None
@@ -196,17 +197,18 @@ def _nucleus(row: Array, temperature: float, top_k: int, top_p: float) -> Array:
 
 
 def _nucleus_winner(row: Array, sampling: Sampling, key: int) -> int | None:
-    """Return the token that top_p and min_p draw, from the likely ids alone and without sorting them.
+    """Sample with top_p and min_p, using only the likely ids and without sorting them.
 
-    The probability of the other ids is only bounded. Returns None in the rare case that the token depends on it.
+    The probability of the other ids is only bounded. Returns None in the rare case that the result depends on its exact
+    value.
     """
-    most_tail = min((1.0 - sampling.top_p) / 2, _MOST_TAIL)  # the likeliest id weighs 1
+    most_tail = min((1.0 - sampling.top_p) / 2, _MOST_TAIL)  # Weights are scaled so that the likeliest id has weight 1.
     gap = math.log(len(row) / most_tail)
     ids = np.flatnonzero(row >= _below(row.max(), gap * sampling.temperature))
     logits = row[ids]
     scores = _scores(logits, sampling.temperature)
     largest = scores.max()
-    if not abs(largest) < 1 / _ROUNDING:  # a tiny temperature magnifies the rounding
+    if not abs(largest) < 1 / _ROUNDING:  # A tiny temperature magnifies rounding errors.
         return None
     weights = np.exp(scores - largest)
     total = weights.sum()
@@ -229,9 +231,9 @@ def _nucleus_winner(row: Array, sampling: Sampling, key: int) -> int | None:
 
 
 def _contenders(row: Array, temperature: float, key: int, scan: NoiseScan) -> Array:
-    """Return the few token ids that can win a Gumbel-max draw over the whole vocabulary.
+    """Return the few token ids that can win Gumbel-max sampling over the whole vocabulary.
 
-    They have either a lucky noise, or a logit that could beat the likeliest id without one.
+    Each has either very large noise, or a logit that is high enough to beat the likeliest id with ordinary noise.
     """
     best = row.argmax(keepdims=True)
     gap = max(_UNLUCKY_NOISE - float(noise.gumbel(key, best)[0]), 0.0)
@@ -253,10 +255,14 @@ def _log_sum(scores: Array) -> float:
 
 
 def _largest(scores: Array, count: int) -> Array:
-    """The ``count`` largest, largest first, the lowest id first among equals. `partition` alone leaves ties to chance."""
+    """Return the ids of the ``count`` largest scores in descending order.
+
+    The lowest id wins a tie, which `partition` alone does not guarantee.
+    """
     if count < len(scores):
         least = _lower_bound(scores, count)
-        ids = np.flatnonzero(scores >= least if least > -np.inf else scores > least)  # a mask leaves few to sort
+        # Masked ids are excluded, which leaves few to sort.
+        ids = np.flatnonzero(scores >= least if least > -np.inf else scores > least)
     else:
         ids = np.arange(len(scores))
     return ids[np.argsort(-scores[ids], kind="stable")][:count]
@@ -277,5 +283,5 @@ def _logprobs(row: Array, token: int, wanted: int | None) -> tuple[float | None,
     ids = _largest(logprobs, min(wanted, len(row))) if wanted else np.empty(0, dtype=np.int64)
     ids = ids[
         np.isfinite(logprobs[ids])
-    ]  # a token that the model rules out is no alternative, and JSON has no infinity
+    ]  # Tokens with a logit of -inf are omitted, because they are impossible and JSON has no infinity.
     return float(logprobs[token]), tuple(zip(ids.tolist(), logprobs[ids].tolist(), strict=True))

@@ -1,4 +1,4 @@
-"""Tokens that a model's makers forbid in answers, such as Gemma 4's placeholders for audio and pictures."""
+"""Tokens that a model's generation config forbids in output, such as Gemma 4's audio and image placeholders."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshd.models.gguf.tokenizer import SUPPRESS_KEY
 
 
 def suppressed_ids(folder: Path, vocab_size: int) -> list[int]:
-    """The ids that the model's generation config names. Raises ModelRefused if that file is damaged."""
+    """Return the ids that the model's generation config suppresses. Raises ModelRefused if that file is corrupt."""
     path = folder / "generation_config.json"
     config = parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}
     named = config.get(SUPPRESS_KEY)
@@ -20,7 +20,7 @@ def suppressed_ids(folder: Path, vocab_size: int) -> list[int]:
 
 
 def without(logits: Array, ids: list[int]) -> Array:
-    """Rows of logits in which ``ids`` cannot be drawn."""
+    """Return the logits with ``ids`` set to -inf, so that they cannot be sampled."""
     if ids:
         logits = logits.copy()
         logits[:, ids] = -np.inf

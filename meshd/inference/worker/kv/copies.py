@@ -1,4 +1,4 @@
-"""A worker's side of KV cache replication: exports its sessions, stores the copies of others, and restores sessions from them."""
+"""A worker's side of KV replication: exports its sessions, stores other nodes' KV, and restores sessions from it."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ KINDS: Final = frozenset(
 
 
 class WorkerCopies:
-    """Exports, stores and restores a worker's copies: answers the calls in `KINDS`.
+    """Handles a worker's KV replication calls, which `KINDS` lists.
 
-    A stage that runs from the disk is on a node that is short of memory. So it keeps no space for a session beside its copy: if
-    need be, the copy passes through a file.
+    A stage that runs from disk is on a node with little memory, so it reserves no space for holding both a replicated
+    KV cache and the restored session. If necessary, the restore goes through a temporary file.
     """
 
     def __init__(self, stage: CopyingStage, sessions: Sessions[State], config: WorkerConfig) -> None:
@@ -38,7 +38,7 @@ class WorkerCopies:
         self.store = CopyStore(f"{config.digest} {stage.layout}", stage, sessions.ledger)
 
     def is_safe_within_pass(self, message: Message) -> bool:
-        """Whether a call reads only what no pass changes: earlier positions, or a snapshot that was taken before."""
+        """Whether a call can be served during a forward pass, because it reads only earlier positions or a saved snapshot."""
         if message.kind != ExportSnapshot.KIND:
             return message.kind == Export.KIND
         ask = ExportSnapshot.read_untrusted(message)
@@ -46,7 +46,7 @@ class WorkerCopies:
         return found is not None and ask.position in found.snapshots
 
     def answer(self, message: Message, now: float) -> Message | None:
-        """The reply to one call."""
+        """Handle one KV replication call and return its reply."""
         self._ledger.now = now
         reply: Packed
         match message.kind:
@@ -56,7 +56,7 @@ class WorkerCopies:
                 reply = self._export_snapshot(ExportSnapshot.read_untrusted(message), now)
             case BeginCopy.KIND:
                 begin = BeginCopy.read_untrusted(message)
-                self._stage.state(begin.layers)  # refuses layers that are not held
+                self._stage.state(begin.layers)  # This raises an error if the layers are not loaded.
                 reply = Positions(self.store.begin(begin))
             case MarkCopy.KIND:
                 reply = LackingMarks(self.store.mark(MarkCopy.read_untrusted(message)))
@@ -64,7 +64,8 @@ class WorkerCopies:
                 piece = StorePiece.read_untrusted(message)
                 have = self.store.store_untrusted(piece)
                 copy = self.store.copies[piece.session]
-                if not (self._ledger.borrows or copy.is_passing):  # so that a takeover finds the pool ready
+                # Grow the KV pool in advance, so that it is ready for a failover.
+                if not (self._ledger.borrows or copy.is_passing):
                     tokens = have - copy.planes[piece.layers.start].first
                     self._ledger.expect(piece.layers, tokens, in_spare_time=True)
                 reply = Positions(have)
@@ -87,7 +88,7 @@ class WorkerCopies:
     def _export_snapshot(self, ask: ExportSnapshot, now: float) -> Exported:
         """Export the next piece of a session's recurrent state.
 
-        A snapshot is held until the part with the session's first layer has left, which goes last.
+        A snapshot is retained until the part with the session's first layer, which is sent last, has been exported.
         """
         found = self._sessions.get(ask.session, ask.layers)
         if not (self._stage.checkpoints and found and found.state.have and ask.layers.covers(ask.part)):
@@ -100,7 +101,8 @@ class WorkerCopies:
         if not position:
             raise NeedRows(0)
         if position not in found.snapshots:
-            found.snapshots = dict(list(found.snapshots.items())[-1:])  # a hand-over may run beside the sender
+            # Keep the previous snapshot, because a handover may run concurrently with replication.
+            found.snapshots = dict(list(found.snapshots.items())[-1:])
             found.snapshots[position] = stage.snapshots(found.state, position)
             self._sessions.touch(ask.session, ask.layers, now)
         made = self.store.pieces.export_snapshot(ask, position, found.snapshots[position])
@@ -120,12 +122,12 @@ class WorkerCopies:
             return self._stage.reach(source.state, end) if source else copy.reach(ask.layers, start, end) if copy else 0
 
         end = reach(ask.end)
-        # The rest of a block would round differently.
+        # Resuming in the middle of a prefill block would change the rounding.
         while not self._stage.splits_blocks and (whole := ask.schedule.floor(end, self._stage.block_rows)) < end:
             end = reach(whole)
         if end <= held:
             return 0
-        if ask.foreign or not ask.reserve_tokens:  # the latter is only read out
+        if ask.foreign or not ask.reserve_tokens:  # A session without a reservation exists only to be exported.
             self._sessions.never_cache(ask.session, ask.layers)
         if source and ask.move:
             self._sessions.rename(ask.source, ask.session, ask.layers)
@@ -159,7 +161,7 @@ class WorkerCopies:
         return end
 
     def _write(self, state: State, copy: Copy, layers: LayerRange, start: int, end: int) -> None:
-        """Append positions ``[start, end)`` of a copy to a session, with a checkpoint at each mark that it has."""
+        """Append positions ``[start, end)`` of a replicated KV cache to a session, with a checkpoint at each breakpoint."""
         for mark in copy.marks:
             is_restorable = start < mark <= end and copy.reach(layers, start, mark) == mark
             if is_restorable and isinstance(state, MarkableState):
