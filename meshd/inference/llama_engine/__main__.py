@@ -32,14 +32,17 @@ _SLOW_IMPORTS: Final = (
     "meshd.inference.worker.decoding.sampling",
     "numpy.random",
 )
-_READING: Final = 0.95  # of a load's progress; the rest is for its calibration
-_ALWAYS_HELD_BYTES: Final = 16 << 20  # of a stage from the disk, in any budget
+# Reading the weights counts for this fraction of the load progress, and calibration for the rest.
+_READING: Final = 0.95
+# A stage that streams from disk may keep this many bytes of weights in memory, however small its budget is.
+_ALWAYS_HELD_BYTES: Final = 16 << 20
 
-_packed_ahead: dict[str, dict[str, Array]] = {}  # by the name of the kernels, until the load takes them
+# Weights that `load_ahead` has packed wait here for `load`, keyed by the name of the kernel set.
+_packed_ahead: dict[str, dict[str, Array]] = {}
 
 
 def load_ahead(config: messages.WorkerConfig) -> Iterator[float]:
-    """Pack layers as they arrive, with half of the threads: the others are for the transfer."""
+    """Pack layers while they download. Half of the threads are left free for the transfer."""
     from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # brings numpy
     from meshd.inference.llama_engine.weights.ahead import pack_arriving  # noqa: PLC0415  # as above
 
@@ -52,7 +55,7 @@ def load_ahead(config: messages.WorkerConfig) -> Iterator[float]:
 def load(
     config: messages.WorkerConfig, progress: Callable[[float], None]
 ) -> tuple[LlamaStage | LlamaEmbedder, messages.Loaded]:
-    """Load an embedder, or a stage of any other model."""
+    """Load the configured model, as an embedder if it is an embedding model and otherwise as a pipeline stage."""
     if (spec := embedder_in(Path(config.folder))) is None:
         return _load_stage(config, progress)
     from meshd.inference.llama_engine.embedder import LlamaEmbedder  # noqa: PLC0415  # brings numpy
@@ -62,7 +65,7 @@ def load(
 
 
 def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
-    with lasting_imports():  # they bring numpy, which is slow
+    with lasting_imports():  # These modules import numpy, which is slow to load.
         from meshd.inference.llama_engine.calibration import Calibration, calibrate  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.kernels.on_demand import Supplier  # noqa: PLC0415  # as above
@@ -94,7 +97,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         disk=disk,
         progress=reading,
     )
-    if disk and disk.notes.answer_rows:  # it wakes, and the daemon knows the rest
+    # The stage was calibrated on an earlier load, and the daemon still has the results.
+    if disk and disk.notes.answer_rows:
         stage.answer_rows = disk.notes.answer_rows
         calibration = Calibration(0.0, 0.0, [])
     else:
@@ -146,5 +150,6 @@ def _disk_weights(
 
 
 if __name__ == "__main__":
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # numpy's threads would spin at its import, and get no work
+    # numpy's BLAS threads would busy-wait on import and are never used.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     serve(sys.argv[1:], load, _SLOW_IMPORTS, load_ahead)

@@ -1,4 +1,4 @@
-"""A stage's self-check at its start: its speed, how many rows of answers may share a pass, and what to warn of."""
+"""Calibrates a stage at start-up: measures its speed, chooses its decode batch size and collects warnings."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ from meshd.inference.worker.stage import Item
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
 
-_TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
-_TIMED_BLOCKS: Final = 3  # unless `_TIMING_MS` are over
+_TIMED_LAYERS: Final = 2  # Timing all layers would take half of the start-up time.
+_TIMED_BLOCKS: Final = 3  # Prefill is timed on this many blocks, or on fewer if `_TIMING_MS` runs out first.
 _TIMING_MS: Final = 300.0
 _TIMED_ROWS: Final = 5
-_DISK_TIMINGS: Final = 2  # another reader may disturb one
+_DISK_TIMINGS: Final = 2  # The disk is timed more than once, because another process's I/O may distort a measurement.
 _DISK_TIMING_S: Final = 1.0
 _BULK_ROWS: Final = 512
-_SLOW_BLOCK_MS: Final = 3000.0  # so many rows could then delay the start by half a minute
+# If one prefill block takes longer than this, timing `_BULK_ROWS` is skipped: it could take half a minute.
+_SLOW_BLOCK_MS: Final = 3000.0
 _OTHER_BUILD: Final = "this build of llama.cpp has internals that meshd does not support"
 _CURE: Final = "`meshd install` installs the right one"
 
@@ -46,12 +47,14 @@ class Calibration:
 def calibrate(
     stage: LlamaStage, passed: PassedChecks | None = None, digest: str = "", missed_share: float = 1.0
 ) -> Calibration:
-    """Measure the speed and set `LlamaStage.answer_rows`. ``passed`` remembers that for the model with ``digest``.
-    For ``missed_share``, see `WorkerConfig`."""
+    """Measure the stage's speed and set its decode batch size, `LlamaStage.answer_rows`.
+
+    ``passed`` caches the batch size under the model's ``digest``. `WorkerConfig` explains ``missed_share``.
+    """
     rows = _trial_rows(stage)
     speed = _measure_speed(stage, rows)
     if stage.gpu_model:
-        row_ms, block_ms = _measure_speed(stage, rows)  # the first run compiled the kernels
+        row_ms, block_ms = _measure_speed(stage, rows)  # The first run included kernel compilation.
         speed = row_ms, _in_bulk(stage, rows, block_ms)
         inexact = f"on a GPU ({stage.gpu_model}) rounding depends on the batch: a failover may change tokens"
         return Calibration(*speed, [inexact, *_fallbacks(stage)])
@@ -66,7 +69,7 @@ def calibrate(
 
 
 def _trial_rows(stage: LlamaStage) -> Array:
-    """Random input, the same at every start. A model that runs only whole takes token ids."""
+    """Return reproducible random input: hidden states, or token ids for a model that cannot be sharded."""
     rng = np.random.default_rng(1)
     count = PASS_ROWS + _TIMED_ROWS
     if stage.plan.uncut:
@@ -75,10 +78,10 @@ def _trial_rows(stage: LlamaStage) -> Array:
 
 
 def processor_clock(quota_cores: float) -> Callable[[], float]:
-    """Return the clock, in seconds, that times a short computation on the processor.
+    """Return the clock, in seconds, for timing a short computation on the CPU.
 
-    Under a quota of less than a core, a pass may fit between two throttles, or share its quota with the starting daemon. By the
-    wall clock, equal devices would then claim speeds that differ by a factor of two.
+    Under a CPU quota of less than one core, a pass may fit between two throttling periods or compete with the starting
+    daemon. Wall-clock timings of identical devices could then differ by a factor of two, so CPU time is used.
     """
     return time.perf_counter if quota_cores >= 1 else lambda: time.process_time() / quota_cores
 
@@ -86,9 +89,10 @@ def processor_clock(quota_cores: float) -> Callable[[], float]:
 def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
     """Measure the milliseconds per layer for one decode row and for one prefill block."""
     layers = stage.memory.segments.first.layers
-    if stage.gpus:  # they may lie on different devices
+    if stage.gpus:  # The layers may be on different devices, so all are timed.
         layers = stage.layers
-    elif stage.packs or stage.plan.skips_layers:  # else a part of a segment takes as long as all of it
+    elif stage.packs or stage.plan.skips_layers:
+        # In other cases, part of a segment takes as long as the whole segment.
         layers = LayerRange(layers.start, min(stage.plan.pieces[:_TIMED_LAYERS][-1].end, layers.end))
     clock = time.perf_counter if stage.gpu_model or stage.disk else processor_clock(device.quota_cores())
 
@@ -98,7 +102,7 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
         stage.step(layers, [Item(state, at, n, n, PASS_ROWS, rows[at : at + n])], logits=False)
         return (clock() - began) * 1e3 / len(layers)
 
-    # The least time counts: a starting node is busy with much else.
+    # The minimum time is used, because other start-up work disturbs the measurement.
     blocks_ms: list[float] = []
     while len(blocks_ms) < _TIMED_BLOCKS and sum(blocks_ms) * len(layers) < _TIMING_MS:
         state = stage.state(layers)
@@ -108,10 +112,10 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
 
 
 def _row_from_disk(stage: LlamaStage, rows: Array, missed_share: float) -> float:
-    """Measure the milliseconds per layer for one decode row whose weights come from the disk.
+    """Measure the milliseconds per layer for one decode row whose weights are streamed from disk.
 
-    It is the mean of whole passes: a short one has much of its weights read ahead. No weights stay in memory yet. Those
-    that will stay cost only this thread's own time.
+    The result is the mean over full passes, because read-ahead would hide much of the I/O of a short one. No weights
+    are cached yet, so the fraction that will be cached is charged only this thread's CPU time.
     """
     state = stage.state(stage.layers)
     began = time.perf_counter()
@@ -127,7 +131,7 @@ def _row_from_disk(stage: LlamaStage, rows: Array, missed_share: float) -> float
 def _in_bulk(stage: LlamaStage, rows: Array, block_ms: float) -> float:
     """Return the milliseconds per layer for one prefill block of a long prompt.
 
-    Copying weights from RAM to a GPU costs one block nearly as much as many.
+    Long prompts are cheaper per block, because the blocks of a pass share the cost of uploading weights to the GPU.
     """
     layers = stage.layers
     prompt_len = _BULK_ROWS + 2 * PASS_ROWS
@@ -141,14 +145,15 @@ def _in_bulk(stage: LlamaStage, rows: Array, block_ms: float) -> float:
 
 
 def _choose_batch(stage: LlamaStage, rows: Array, passed: PassedChecks | None, digest: str) -> None:
-    """Take the batch size that an earlier start has found, or else find it."""
+    """Set the decode batch size, from the result of an earlier start if possible and otherwise by testing."""
     trial = "batch", digest, str(stage.layers), stage.arith, stage.build
     known = passed.result_of(*trial) if passed else None
     if known and known in ANSWER_ROWS:
         stage.answer_rows = known
     elif stage.limits_batches:
         _limit_batch(stage, rows, logits=False)
-        # Separately: the head rounds its input, hiding differences in the layers. In groups it needs no trial.
+        # Logits are tested separately, because the output head rounds its input and so hides differences in the layers.
+        # The test is not needed if the head multiplies its rows in groups.
         if stage.layers.end == stage.num_layers and not stage.pairs:
             _limit_batch(stage, rows, logits=True)
         if passed is not None:
@@ -156,7 +161,10 @@ def _choose_batch(stage: LlamaStage, rows: Array, passed: PassedChecks | None, d
 
 
 def _limit_batch(stage: LlamaStage, rows: Array, *, logits: bool) -> None:
-    """Shrink the batch until rows equal those computed alone. Tests all layers, because their types differ."""
+    """Shrink the decode batch until batched and unbatched results are bit-identical.
+
+    All layers are tested, because their quantisation types differ.
+    """
 
     def answer(state: LlamaState, n: int) -> Array:
         return stage.step(stage.layers, [Item(state, state.have, n, n, 0, rows[state.have :][:n])], logits=logits)[0]
@@ -171,7 +179,7 @@ def _limit_batch(stage: LlamaStage, rows: Array, *, logits: bool) -> None:
 
 
 def _fallbacks(stage: LlamaStage) -> list[str]:
-    """Return warnings about the slow paths and missing KV copies that an unusual build or model causes."""
+    """Return warnings if an unusual build or model forces a slow path or prevents KV replication."""
     warnings = []
     if stage.answer_rows == 1:
         warnings.append("llama.cpp rounds differently in batches: responses are decoded one row at a time")

@@ -22,15 +22,15 @@ from meshd.inference.llama_engine.location import blocked_by_windows, library_fi
 from meshd.system import nvml
 from meshd.system.device import Gpu
 
-_CPU, _DEDICATED, _INTEGRATED = 0, 1, 2  # ggml_backend_dev_type
-_MAPS_HOST_MEMORY: Final = 2  # the place of ``buffer_from_host_ptr`` in ggml_backend_dev_caps
-_TROUBLES: Final = (3, 4)  # ggml_log_level of warnings and errors
-_BACKENDS: Final = {"mtl": "mps", "metal": "mps"}  # as ``--device`` names them
+_CPU, _DEDICATED, _INTEGRATED = 0, 1, 2  # These are values of ``ggml_backend_dev_type``.
+_MAPS_HOST_MEMORY: Final = 2  # This is the index of ``buffer_from_host_ptr`` in ``ggml_backend_dev_caps``.
+_TROUBLES: Final = (3, 4)  # These are the ``ggml_log_level`` values for warnings and errors.
+_BACKENDS: Final = {"mtl": "mps", "metal": "mps"}  # This maps llama.cpp's backend names to those of ``--device``.
 _FEATURES: Final = (
-    # Linux's names, the library's name, what its absence costs
+    # Each entry has the Linux CPU flags, llama.cpp's name for the feature, and the cost of building without it.
     ({"avx2"}, "AVX2", "responses take several times as long"),
     ({"asimddp"}, "DOTPROD", "responses can take twice as long"),
-    ({"i8mm", "sve"}, "MATMUL_INT8", "prompts take longer"),  # the official builds have it only with SVE
+    ({"i8mm", "sve"}, "MATMUL_INT8", "prompts take longer"),  # Official builds enable i8mm only with SVE.
     ({"avx512f"}, "AVX512", "prompts take longer"),
 )
 
@@ -51,7 +51,7 @@ class _Properties(ctypes.Structure):
         ("total", ctypes.c_size_t),
         ("kind", ctypes.c_int),
         ("bus_id", ctypes.c_char_p),
-        ("abilities", ctypes.c_bool * 64),  # more than there are, as versions add some
+        ("abilities", ctypes.c_bool * 64),  # The array is oversized, because new versions add capabilities.
     ]
 
 
@@ -63,10 +63,10 @@ def _libraries() -> Path:
 
 @functools.cache
 def shared_library(name: str) -> ctypes.CDLL:
-    """Load one of llama.cpp's libraries.
+    """Load one of llama.cpp's shared libraries.
 
-    A wheel has copies in place of links, and each would have a state of its own. So those of ggml are opened by the names with
-    a major version, under which llama.cpp itself loads them.
+    A wheel contains copies instead of symlinks, and each copy would have its own global state. The ggml libraries are
+    therefore opened by the versioned file names that llama.cpp itself uses.
     """
     folder = _libraries()
     versioned = [*folder.glob(f"lib{name}.so.?"), *folder.glob(f"lib{name}.?.dylib")]
@@ -76,13 +76,13 @@ def shared_library(name: str) -> ctypes.CDLL:
 
 @functools.cache
 def load_backends() -> None:
-    """Start the library for the processor. An official build gets its kernels now, from the files beside it. Raises EngineFailed.
+    """Initialise llama.cpp with only its CPU backend. Raises EngineFailed.
 
-    No GPU's backend is loaded before `gpus` is called, so a broken driver cannot harm a process that computes on the processor.
+    Official builds ship that backend as separate files. GPU backends are not loaded until `gpus` is called, so a broken
+    driver cannot crash a CPU-only process.
     """
-    os.environ.setdefault(
-        "GGML_NO_BACKTRACE", "1"
-    )  # it would start a debugger, whose output buries the reason of an abort
+    # On an abort, ggml would start a debugger whose output hides the error message.
+    os.environ.setdefault("GGML_NO_BACKTRACE", "1")
     if not backend_call("dev_by_type", ctypes.c_void_p, _CPU):
         backend_call("load", ctypes.c_void_p, os.fsencode(_best_kernels()))
     if not backend_call("dev_by_type", ctypes.c_void_p, _CPU):
@@ -91,9 +91,9 @@ def load_backends() -> None:
 
 
 def _best_kernels() -> Path:
-    """Return the path of the CPU backend that scores itself highest here.
+    """Return the path of the CPU backend with the highest ``ggml_backend_score`` on this machine.
 
-    The library's own search would also load every GPU's.
+    llama.cpp's own search is not used, because it would also load every GPU backend.
     """
     scores: dict[Path, int] = {}
     trouble = ""
@@ -112,18 +112,20 @@ def _best_kernels() -> Path:
 
 @functools.cache
 def _load_gpu_backends() -> None:
-    """Load the GPUs' backends by their paths.
+    """Load the GPU backends from llama.cpp's own folder.
 
-    Left to itself, the library would look for them beside Python and in the current folder, and run what it finds there.
+    By default llama.cpp would search next to the Python executable and in the working folder, and run any code it found
+    there.
     """
     load_backends()
-    if sys.platform == "win32":  # else it misses CUDA's libraries beside the backend, and prefers the system's HIP
+    # Without this, Windows misses the CUDA libraries next to the backend and prefers the system's HIP.
+    if sys.platform == "win32":
         ctypes.windll.kernel32.SetDllDirectoryW(str(_libraries()))
     backend_call("load_all_from_path", None, os.fsencode(_libraries()))
 
 
 def processor() -> ctypes.c_void_p:
-    """The library's handle of the processor. Raises EngineFailed."""
+    """Return the ggml device handle of the CPU. Raises EngineFailed."""
     load_backends()
     return ctypes.c_void_p(backend_call("dev_by_type", ctypes.c_void_p, _CPU))
 
@@ -137,13 +139,13 @@ _LOG_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, cty
 
 
 def log_only_troubles() -> None:
-    """Keep the library's chatter from stderr, where the parent process looks for the cause of a failure."""
+    """Limit llama.cpp's log to warnings and errors, because the parent process reads stderr to diagnose failures."""
     shared_library("ggml-base").ggml_log_set(_LOG_CALLBACK, None)
 
 
 def llama_may_have_gpus() -> bool:
-    """False if llama.cpp was built with no backend beside the processor's, each of which is a library of its own."""
-    if os.environ.get("GGML_BACKEND_PATH"):  # the library's way to add one
+    """Return False if the installed backend libraries show that llama.cpp was built without GPU support."""
+    if os.environ.get("GGML_BACKEND_PATH"):  # This variable makes llama.cpp load an extra backend.
         return True
     try:
         backends = {found[1] for path in _libraries().iterdir() if (found := re.search(r"ggml-([a-z]+)", path.name))}
@@ -154,14 +156,15 @@ def llama_may_have_gpus() -> bool:
 
 def backend_call(name: str, result: Any, *arguments: Any) -> Any:
     """Call ``ggml_backend_NAME``."""
-    symbol = f"ggml_backend_{name}"  # Windows does not look for it in a library's dependencies
+    # Both libraries are searched, because Windows does not resolve symbols through a library's dependencies.
+    symbol = f"ggml_backend_{name}"
     function = getattr(shared_library("ggml"), symbol, None) or getattr(shared_library("ggml-base"), symbol)
     function.restype = result
     return function(*arguments)
 
 
 def gpus() -> Iterator[tuple[Gpu, ctypes.c_void_p]]:
-    """Each GPU, with the library's handle of it."""
+    """Yield each GPU with its ggml device handle."""
     _load_gpu_backends()
     for index in range(backend_call("dev_count", ctypes.c_size_t)):
         handle = ctypes.c_void_p(backend_call("dev_get", ctypes.c_void_p, ctypes.c_size_t(index)))
@@ -183,7 +186,7 @@ def _properties(handle: ctypes.c_void_p) -> _Properties:
 
 
 def maps_host_memory(handle: ctypes.c_void_p) -> bool:
-    """Whether a device can compute on this process's memory where it lies, as Metal does."""
+    """Whether a device can compute directly on host memory without copying it, as Metal does."""
     return bool(_properties(handle).abilities[_MAPS_HOST_MEMORY])
 
 
@@ -196,7 +199,7 @@ def _free_bytes(handle: ctypes.c_void_p) -> int:
 
 
 def gpu_named(name: str) -> tuple[Gpu, ctypes.c_void_p]:
-    """A GPU that `gpus` has listed before. Raises EngineFailed."""
+    """Return the GPU called ``name`` and its device handle. Raises EngineFailed if it has disappeared."""
     for gpu, handle in gpus():
         if gpu.name == name:
             return gpu, handle
@@ -204,7 +207,7 @@ def gpu_named(name: str) -> tuple[Gpu, ctypes.c_void_p]:
 
 
 def unused_features(system_info: str, features: Collection[str]) -> list[str]:
-    """A warning for the most valuable feature that the processor has and the build does not use, if there is one."""
+    """Return a warning about the most valuable CPU feature that the llama.cpp build does not use, if any."""
     used = re.findall(r"(\w+) = 1", system_info)
     cure = "compile it on this device (docs/install.md, Compiling llama.cpp)"
     return [
@@ -217,4 +220,4 @@ def unused_features(system_info: str, features: Collection[str]) -> list[str]:
 if __name__ == "__main__":
     log_only_troubles()
     found = [asdict(gpu) for gpu, _ in gpus()]
-    sys.stdout.write(f"\n{json.dumps(found)}\n")  # a line of its own: a driver may print too
+    sys.stdout.write(f"\n{json.dumps(found)}\n")  # The JSON gets its own line, because a driver may print too.

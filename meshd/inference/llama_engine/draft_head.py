@@ -1,10 +1,12 @@
-"""The model's own draft head (multi-token prediction, MTP) at the last stage: implements `worker.stage.Drafter`.
+"""Runs a model's built-in draft head (multi-token prediction, MTP) on the exit stage.
 
-The head is one more block. It takes a token and the hidden state from which that token was drawn. It gives the logits of the
-next token, and a hidden state for a further guess. Its KV cache holds only the end of the answer: a last stage does not know the
-prompt's ids, and this way nothing has to be copied or replayed after a failover.
+This implements `worker.stage.Drafter`. The head is one extra block. Its input is a token and the hidden state that the
+token was sampled from. Its output is the next token's logits and a hidden state for the next draft step. Its KV cache
+holds only the tail of the response, because the exit stage does not know the prompt's token ids. As a result, nothing
+has to be replicated or replayed for failover.
 
-Nothing here touches the model's own results. Whatever goes wrong unloads the head, and `warning` says why. Single-threaded.
+The head never affects the model's own output. Any error unloads it, and `warning` gives the reason. The module is
+single-threaded.
 """
 
 from __future__ import annotations
@@ -43,21 +45,24 @@ from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.gguf.architectures import GgufFacts, attention_layers, cached_values
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
-SINKS: Final = 4  # the first tokens draw much attention, so they stay (Xiao et al., 2023)
+SINKS: Final = 4  # The first tokens stay in the KV cache as attention sinks (Xiao et al., 2023).
 WINDOW: Final = CELLS - SINKS - MOST_ROWS - MOST_HELD - MAX_DRAFTS
-_SLOWER: Final = 1.1  # a guess that had to wait for a core says little about the next
-_USELESS: Final = 0.1  # a share of right guesses, once there were `_JUDGED`
+# The estimated time per draft token grows by at most this factor per step, so that one CPU stall does not distort it.
+_SLOWER: Final = 1.1
+_USELESS: Final = 0.1  # An acceptance rate below this causes a warning, once `_JUDGED` draft tokens have been verified.
 _JUDGED: Final = 50
-_GAIN: Final = "up to twice as fast"  # as llama.cpp's users report for trained heads
-_GAIN_WITH_EXPERTS: Final = "up to a quarter faster"  # each further row reads other experts
+_GAIN: Final = "up to twice as fast"  # llama.cpp's users report this speedup for trained heads.
+# MoE models gain less, because each extra token reads different experts.
+_GAIN_WITH_EXPERTS: Final = "up to a quarter faster"
 
 
 @dataclass(slots=True)
 class HeadAnswer:
-    """The draft head's state for one answer.
+    """The draft head's state for one request.
 
-    The head's cache has the positions from ``first`` up to ``cached``, and the ``waiting`` rows follow them. While
-    its ``guesses`` hold, the cache has their rows in place of those, and ``last_guess`` is the row that extends them.
+    The head's KV cache holds the positions ``[first, cached)``, and ``waiting`` has the unprocessed rows after them.
+    While the draft tokens in ``guesses`` remain valid, the cache holds their rows instead of the waiting ones, and
+    ``last_guess`` is the input for the next draft step.
     """
 
     sequence: int
@@ -66,8 +71,8 @@ class HeadAnswer:
     waiting: list[HeadRow] = field(default_factory=list)
     guesses: GuessChain = field(default_factory=GuessChain)
     last_guess: list[HeadRow] = field(default_factory=list)
-    history: tuple[int, ...] = ()  # the ids before the guesses, for penalties
-    borrowed: int = 0  # a head that reads the model's KV has it up to this position
+    history: tuple[int, ...] = ()  # Sampling penalties use these token ids, which precede the draft tokens.
+    borrowed: int = 0  # An assistant head has copied the model's KV cache up to this position.
 
     @property
     def end(self) -> int:
@@ -76,7 +81,7 @@ class HeadAnswer:
     def add(self, position: int, row: HeadRow) -> None:
         """Put a row at ``position``, and discard the rows that were there or later.
 
-        The library allows no gap between positions, so after one the answer begins anew.
+        llama.cpp requires consecutive positions, so a gap restarts the sequence.
         """
         if not self.first <= position <= self.end:
             self.first = self.cached = position
@@ -88,23 +93,23 @@ class HeadAnswer:
 
 
 class DraftHead:
-    """The draft head (MTP) of the model in ``folder``, which runs beside its last ``layers``.
+    """The draft head (MTP) of the model in ``folder``, which runs alongside the model's last ``layers``.
 
-    It is unloaded until `use`. ``copied``: those layers have copies of their weights, so the head shares no memory with
-    them. On the processor it uses their ``kernels``.
+    The head is not loaded until `use` is called. ``copied`` is true if those layers hold private copies of their
+    weights, so that the head cannot share memory with them. On the CPU it uses the same ``kernels`` as they do.
     """
 
     def __init__(
         self, folder: Path, layers: LayerRange, *, threads: int, copied: bool, kernels: Kernels | None = None
     ) -> None:
-        self.gpu = ""  # where it is loaded; "": on the processor
+        self.gpu = ""  # This names the GPU that runs the head, and is empty for the CPU.
         self.threads = threads
         self._copied = copied
         self._kernels = kernels
         self.size_bytes = 0
         self.guess_ms = 0.0
         self._context: HeadContext | None = None
-        self._answers: dict[SessionId, HeadAnswer] = {}  # the least recently used first
+        self._answers: dict[SessionId, HeadAnswer] = {}  # The least recently used session comes first.
         self._fault, self._fits = "", True
         self._tried = self._right = 0
         self._gain = _GAIN
@@ -137,7 +142,7 @@ class DraftHead:
         elif self._context is None and not self._fault:
             with self._failing():
                 self._context = context = self._open()
-                for position in range(2):  # the first pass builds the graph
+                for position in range(2):  # Only the second pass is timed, because the first builds the graph.
                     began = time.perf_counter()
                     context.run(0, position, [(0, np.ones(context.width, np.float32))], self.threads)
                 self.guess_ms = (time.perf_counter() - began) * 1e3
@@ -182,7 +187,7 @@ class DraftHead:
         """Catch any error in this context, record it, and unload the draft head."""
         try:
             yield
-        except (Exception, GpuFailed) as error:  # noqa: BLE001  # the layers serve without it
+        except (Exception, GpuFailed) as error:  # noqa: BLE001  # The model can run without its draft head.
             self._fault = error.message if isinstance(error, MeshdError) else f"{type(error).__name__}: {error}"
             self.close()
 
@@ -211,7 +216,7 @@ class DraftHead:
             rows = answer.last_guess = [(guess.token, hidden)]
         self.guess_ms = min((time.perf_counter() - began) * 1e3 / count, _SLOWER * self.guess_ms)
 
-    # --- what differs between the kinds of heads ----------------------------------------------------------------------
+    # --- Hooks that other kinds of draft head override ---
 
     def _prepare(self, folder: Path, facts: GgufFacts, spec: ModelSpec, layers: LayerRange, /) -> int:
         """Find the head's weights, and return the bytes that they and its cache take."""
@@ -227,9 +232,10 @@ class DraftHead:
         return HeadContext(Model(self._slice, split=GpuSplit.whole(self.gpu), draft_head=True))
 
     def _catch_up(self, context: HeadContext, answer: HeadAnswer, _state: Any, /) -> tuple[int, list[HeadRow]]:
-        """Bring the head's cache up to date. Returns the rows that lead to the first guess, and their position."""
+        """Update the head's KV cache, and return the start position and input rows for the first draft token."""
         position, rows = answer.cached, answer.waiting
-        context.forget(answer.sequence, position if position > answer.first else 0)  # the rows of earlier guesses
+        # Remove the KV entries of earlier draft tokens.
+        context.forget(answer.sequence, position if position > answer.first else 0)
         if position - WINDOW > answer.first + SINKS:
             context.forget(answer.sequence, answer.first + SINKS, position - WINDOW)
         answer.cached, answer.waiting = answer.end, []

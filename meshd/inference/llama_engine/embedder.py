@@ -1,10 +1,12 @@
-"""An embedder on llama.cpp: implements `worker.pooling_loop.Embedder`.
+"""Runs embedding and reranking models on llama.cpp, implementing `worker.pooling_loop.Embedder`.
 
-The library computes the layers. numpy pools their rows and computes the head, which is a few small products: the library has only
-three kinds of pooling, no dense layers for BERT, and no way to ask for the row before its own head, which a probe compares.
+llama.cpp computes the layers, and numpy does the pooling and the head's few small matrix multiplications. That is
+because llama.cpp has only three pooling modes, lacks dense layers for BERT, and cannot return the pooled vector before
+its head, which probes compare.
 
-Short inputs of one call share a pass of an encoder. Other calls never join it, so a repeated call gives the same bits.
-Single-threaded. Errors: ModelRefused, BadTensor, ContextLengthExceeded, EngineFailed.
+An encoder batches the short inputs of one call. Different calls are never batched together, so repeating a call gives
+bit-identical results. The module is single-threaded, and raises ModelRefused, BadTensor, ContextLengthExceeded or
+EngineFailed.
 """
 
 from __future__ import annotations
@@ -39,14 +41,18 @@ from meshd.models.gguf.writer import Part
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.system import device
 
-_USUAL_TOKENS: Final = 512  # a longer input gets a larger context, for a while
-_PACKED_TOKENS: Final = 256  # the library pads a pass's keys to a multiple of this
+_USUAL_TOKENS: Final = 512  # A longer input temporarily gets a larger context.
+# Inputs are batched up to this many tokens, because llama.cpp pads a pass's keys to a multiple of it.
+_PACKED_TOKENS: Final = 256
 _MOST_PACKED: Final = 32
 _TIMED_TOKENS: Final = 64
-_FLOAT_NOISE, _QUANTISED_NOISE = 0.015, 0.075  # how far two honest devices may differ; a probe allows twice that
-_MODULE_EPSILON: Final = 1e-5  # of a layer norm behind the pooling; a classifier has that of its model
+# Results of two correct devices may differ by this much. A probe tolerates twice the value.
+_FLOAT_NOISE, _QUANTISED_NOISE = 0.015, 0.075
+# A layer norm after pooling uses this epsilon, except in a classifier, which uses the model's.
+_MODULE_EPSILON: Final = 1e-5
 _RELATIVE_BIAS: Final = "attn_rel_b.weight"
-_OUTSIDE: Final = ("cls.", "dense_", _RELATIVE_BIAS)  # tensors that the library does not get
+# Tensors with these name prefixes are handled in numpy and not passed to llama.cpp.
+_OUTSIDE: Final = ("cls.", "dense_", _RELATIVE_BIAS)
 _FLOATS: Final = ctypes.POINTER(ctypes.c_float)
 _erf: Final = np.vectorize(math.erf, otypes=[np.float32])
 
@@ -69,7 +75,7 @@ _ACTIVATIONS: Final[Mapping[HeadStep, Callable[[Array], Array]]] = {
 
 
 class LlamaEmbedder:
-    """The embedder stored in ``folder``, which ``spec`` describes. ``gpu`` is a `device.Gpu`'s name."""
+    """The embedding model in ``folder``, as described by ``spec``. ``gpu`` is the name of a `device.Gpu`."""
 
     def __init__(
         self,
@@ -91,7 +97,8 @@ class LlamaEmbedder:
         self._epsilon = own.get("attention.layer_norm_epsilon", 1e-5) if spec.task == "rerank" else _MODULE_EPSILON
         types = parts.get("token_types.weight")
         metadata = {**whole.metadata, "tokenizer.ggml.token_type_count": ("UINT32", _rows_of(types))}
-        if "dense_2.weight" in parts:  # the width after it
+        # The metadata gives the width after this dense layer, which llama.cpp does not run.
+        if "dense_2.weight" in parts:
             metadata.pop(f"{name}.embedding_length_out", None)
         inside = [part for part in whole.parts if part.name not in self._outside]
         self._model = Model(
@@ -113,10 +120,10 @@ class LlamaEmbedder:
         self.on_progress: Callable[[], None] = lambda: None
 
     def loaded(self) -> messages.Loaded:
-        """Try one input, and report what is loaded."""
+        """Time a sample input, and return the description of the loaded model."""
         stored, gpu_model = self._stored, self._model.gpu_model
         tokens = min(_TIMED_TOKENS, self._spec.context)
-        for _ in range(2):  # the first pass makes the context
+        for _ in range(2):  # Only the second pass is timed, because the first creates the context.
             began = time.perf_counter()
             self.pool([TokenInput(bytes(4 * tokens))], probing=False)
         layer_ms = (time.perf_counter() - began) * 1e3 / stored.num_layers / tokens
@@ -182,9 +189,9 @@ class LlamaEmbedder:
             weight, bias = self._outside[f"{name}.weight"], self._outside.get(f"{name}.bias", 0.0)
             if step == "norm":
                 row = (row - row.mean()) / np.sqrt(row.var() + self._epsilon) * weight + bias
-            else:  # einsum starts no threads beside the library's
+            else:  # einsum starts no threads that would compete with llama.cpp's.
                 row = _ACTIVATIONS[step](np.einsum("ij,j", np.atleast_2d(weight), row) + bias)
-        row = row[: self._spec.dimensions]  # a shortened vector, or the first of several labels
+        row = row[: self._spec.dimensions]  # This truncates an embedding, or selects a classifier's first label.
         if len(row) != self._spec.dimensions:
             raise ModelRefused(f"the model gives {len(row)} values, and its description says {self._spec.dimensions}")
         return _unit(row) if self._spec.normalize else row
@@ -193,14 +200,15 @@ class LlamaEmbedder:
         if self._context is None or self._context.tokens < tokens:
             self._close_context()
             size = max(_USUAL_TOKENS, min(1 << (tokens - 1).bit_length(), self._longest))
-            size += -size % _MOST_PACKED  # the library aborts unless its sequences divide the size
+            # llama.cpp aborts unless the context size is a multiple of the sequence count.
+            size += -size % _MOST_PACKED
             at_once = _USUAL_TOKENS if self._in_pieces else size
             self._context = _Context(self._model, size, at_once, self._most_packed, bias=self._bias)
             self._context.after_each_node(self._advance)
         return self._context
 
     def _advance(self, _data: int) -> bool:
-        """An abort callback that only reports progress: a long text's one pass may take minutes."""
+        """Report progress from llama.cpp's abort callback, because one pass over a long text can take minutes."""
         self.on_progress()
         return False
 
@@ -211,7 +219,10 @@ class LlamaEmbedder:
 
 
 def record_pooled(writer: QspecWriter, prompts: Sequence[Sequence[int]], folder: Path, spec: EmbedderSpec) -> None:
-    """Record an embedder's qspec. In place of a position's last hidden state it has the pooled row of the prompt up to there."""
+    """Record an embedding model's qspec (its reference outputs).
+
+    For each position it stores the pooled vector of the prompt so far, instead of the final hidden state.
+    """
     stored, embedder = read_manifest(folder).spec, LlamaEmbedder(folder, spec, threads=device.cores())
     for number, prompt in enumerate(prompts):
         inputs = probe_inputs(np.array(prompt, "<i4").tobytes(), len(prompt))
@@ -231,25 +242,27 @@ class _Context:
         options.n_ctx, options.n_batch, options.n_ubatch = tokens, at_once, at_once
         options.n_seq_max, options.kv_unified = sequences, True
         options.embeddings, options.pooling_type = True, lib.LLAMA_POOLING_TYPE_NONE
-        if bias is not None or model.gpu_model.startswith("llvmpipe"):  # see `library.flash_attention`
+        # `library.flash_attention` explains why llvmpipe runs without flash attention.
+        if bias is not None or model.gpu_model.startswith("llvmpipe"):
             options.flash_attn_type = 0
-        if bias is not None:  # keep a reference to the callback: the library holds only its address
+        if bias is not None:  # Keep a reference to the callback, because llama.cpp stores only its address.
             options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(bias.see)
         self._handle = lib.llama_init_from_model(model.handle, options)
         if not self._handle:
             raise MemoryError(f"no memory for an input of {tokens} tokens")
-        self._memory = lib.llama_get_memory(self._handle)  # an encoder has none
+        self._memory = lib.llama_get_memory(self._handle)  # This is null for an encoder, which has no KV cache.
         self._batch = lib.llama_batch_ext_init(self._handle)
 
     def after_each_node(self, abort: Callable[[int], bool]) -> None:
-        """Set the abort callback of the processor's backend."""
-        self._abort = lib.ggml_abort_callback(abort)  # the library holds only its address
+        """Set the abort callback of the CPU backend."""
+        self._abort = lib.ggml_abort_callback(abort)  # Keep a reference, because llama.cpp stores only the address.
         lib.llama_set_abort_callback(self._handle, self._abort, None)
 
     def run(self, texts: Sequence[Sequence[int]], rows: Array | None, threads: int, width: int) -> list[Array]:
-        """The last layer's rows of each text, valid until the next call. A text that is read in pieces gets those of the last.
+        """Return the final hidden states of each text, which are valid until the next call.
 
-        ``rows`` stand in for the entries of all their ids in the token table.
+        For a text that is processed in chunks, only the last chunk's are returned. If ``rows`` is given, it supplies
+        the input embeddings instead of the token embedding table.
         """
         lib.llama_set_n_threads(self._handle, threads, threads)
         if self._memory:
@@ -286,9 +299,9 @@ class _Context:
 
 
 class _TypedTable:
-    """Looks up the input embeddings of a text pair, with their token types.
+    """Looks up the input embeddings of a text pair, including their token type embeddings.
 
-    The library adds token type 0 to all of them, so the second text gets the difference.
+    llama.cpp adds the type 0 embedding to every token, so this class adds type 1 minus type 0 to the second text.
     """
 
     def __init__(self, table: Part, types: Array) -> None:
@@ -309,7 +322,7 @@ def _unit(row: Array) -> Array:
 
 
 def _rows_of(types: Part | None) -> int:
-    """Return the number of token types. The library wants at least one token type."""
+    """Return the number of token types. llama.cpp requires at least one."""
     return math.prod(types.shape[:-1]) if types else 1
 
 

@@ -88,7 +88,7 @@ class GgmlTensor(ctypes.Structure):
 
 @functools.cache
 def function(name: str, result: Any, *arguments: Any) -> Any:
-    """Return the library's function ``ggml_NAME``, with the types of its result and its arguments."""
+    """Return llama.cpp's function ``ggml_NAME``, with the types of its result and its arguments."""
     found = shared_library("ggml-base")[f"ggml_{name}"]
     found.restype, found.argtypes = result, arguments
     return found
@@ -191,7 +191,7 @@ class ThreadPool:
 
 
 class CpuBackend:
-    """Computes graphs on the processor. One thread uses it at a time."""
+    """Computes graphs on the CPU. One thread uses it at a time."""
 
     def __init__(self, threads: int) -> None:
         self._handle = _ADDRESS(backend_call("init_by_type", _ADDRESS, _CPU, None))
@@ -228,7 +228,7 @@ class CpuBackend:
         self.compute_handle(graph.handle)
 
     def compute_handle(self, graph: int) -> None:
-        """Compute a graph that the library has built."""
+        """Compute a graph that llama.cpp has built."""
         if status := self._compute(self._handle, graph):
             raise EngineFailed(f"llama.cpp did not compute a graph ({status})")
 

@@ -139,7 +139,7 @@ class PackedHeadContext(HeadContext):
 
     def _configure(self, options: Any, /) -> None:
         options.n_threads = options.n_threads_batch = 1
-        # Keep a reference to the callback: the library holds only its address.
+        # Keep a reference to the callback: llama.cpp holds only its address.
         recorder = self._recorder
         self._callback = lib.ggml_backend_sched_eval_callback(lambda node, ask, _data: recorder.see(node, ask))
         options.cb_eval = self._callback

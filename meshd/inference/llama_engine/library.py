@@ -237,7 +237,7 @@ def _load_a_copy(piece: GgufSlice, options: Any, held: contextlib.ExitStack) -> 
 
 
 def load_model(path: Path, options: Any) -> int:
-    """Load a GGUF with the library's ``options``. Raises ModelRefused."""
+    """Load a GGUF with llama.cpp's ``options``. Raises ModelRefused."""
     handle = lib.llama_model_load_from_file(os.fsencode(path), options)
     if not handle:
         raise ModelRefused(f"llama.cpp does not load the model: {last_error()}")
@@ -245,7 +245,7 @@ def load_model(path: Path, options: Any) -> int:
 
 
 class Vocabulary:
-    """The library's tokenizer for the GGUF at ``path``."""
+    """llama.cpp's tokenizer for the GGUF at ``path``."""
 
     def __init__(self, path: Path) -> None:
         start()
@@ -268,7 +268,7 @@ class Vocabulary:
 
     @property
     def begin_ids(self) -> list[int]:
-        """The ids that the library prepends to raw text."""
+        """The ids that llama.cpp prepends to raw text."""
         adds = lib.llama_vocab_get_add_bos(self._vocabulary)
         return [int(lib.llama_vocab_bos(self._vocabulary))] if adds else []
 
@@ -320,7 +320,7 @@ class Context:
         options.kv_unified = True
         # A ring buffer shared by several sessions would not keep their cells in order.
         options.swa_full = windows is None and sessions > 1
-        # Keep a reference to the callback: the library holds only its address.
+        # Keep a reference to the callback: llama.cpp holds only its address.
         options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(self._evaluator.see)
         if runner is None:
             with contextlib.suppress(EngineFailed):  # `filter_warnings` reports this failure to the user.

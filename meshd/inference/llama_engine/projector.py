@@ -33,16 +33,14 @@ from meshd.models.gguf.picture_input import has_grid, picture_scale, why_no_pict
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
 
-_GRID_ROWS: Final = (
-    # This caps the tokens of a dynamic-resolution image. llama.cpp allows Qwen 4,096, which takes minutes on a CPU.
-    1024
-)
+# This caps the tokens of a dynamic-resolution image. llama.cpp allows Qwen 4,096, which takes minutes on a CPU.
+_GRID_ROWS: Final = 1024
 _BYTES: Final = 256  # The placeholder vocabulary starts with one token per byte value.
 _TEXT_CHUNK: Final = 0
 
 
 class Projector:
-    """The projector of the model stored in ``folder``, on the processor."""
+    """The projector of the model stored in ``folder``, on the CPU."""
 
     def __init__(self, folder: Path, threads: int) -> None:
         self._mtmd = mtmd = import_mtmd()
@@ -115,7 +113,7 @@ class Projector:
         return PictureSpan(start, rows, columns, bool(mtmd.mtmd_decode_use_non_causal(self._handle, chunk)))
 
     def _own_ids(self, tokens: Sequence[int]) -> Iterator[int]:
-        """Translate token ids of the stand-in vocabulary, which has only bytes and special tokens, into the model's ids."""
+        """Translate token ids of the placeholder vocabulary, which has only bytes and special tokens, into the model's ids."""
         if min(tokens, default=0) < 0:
             raise ModelRefused(
                 "the model's vocabulary lacks a special token that its projector needs: they do not belong together"

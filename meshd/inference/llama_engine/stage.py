@@ -169,7 +169,7 @@ class LlamaStage:
             repacked=plan.repacked,
             precise=precise,
             before_growth=self._before_growth,
-            after_resize=lambda resize: self.after_resize(resize),  # noqa: PLW0108  # it is set later
+            after_resize=lambda resize: self.after_resize(resize),  # noqa: PLW0108  # The callback is assigned later.
             window=plan.window.span if plan.window and self.mode.own_graphs else 0,
             kernels=kernels,
             packing_threads=max(packing_threads, threads),
@@ -291,12 +291,12 @@ class LlamaStage:
             self.disk.cache.resize(self._weights_space_bytes and self._left_beside(self._widest_rows))
 
     def _left_beside(self, rows: int) -> int:
-        """Return the bytes left for caching weights from the disk, beside the KV pools and a pass of ``rows`` rows."""
+        """Return the bytes left for caching weights from disk, after the KV pools and a pass of ``rows`` rows."""
         return self._weights_space_bytes - self.pool_bytes - rows * WORKING_ROWS * self.log_bytes
 
     @property
     def notes(self) -> bytes:
-        """The serialised `DiskNotes` that speed up the stage's next load from the disk (`worker.sleep.SleepingStage`)."""
+        """The serialised `DiskNotes` that speed up the stage's next load from disk (`worker.sleep.SleepingStage`)."""
         return msgpack.encode(structs.replace(self.disk.notes, answer_rows=self.answer_rows)) if self.disk else b""
 
     def rest(self) -> bool:

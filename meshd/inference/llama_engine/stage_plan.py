@@ -176,7 +176,7 @@ def _most_sessions(kv_bytes: int, session_state_bytes: int, *, precise: bool) ->
 
 
 def _repacks(facts: GgufFacts, mode: ComputeMode) -> bool:
-    """Whether the library repacks the weights."""
+    """Whether llama.cpp should repack the weights."""
     if mode.precise or mode.from_disk or mode.own_kernels or mode.gpus:
         return False
     # Repacking is not worthwhile, because each expert would process only a few rows.

@@ -1,4 +1,8 @@
-"""The torch engine: the one process that imports torch and transformers, and imports them `lean`."""
+"""The torch engine, which runs safetensors models with transformers in its own process.
+
+No other process imports torch or transformers, and `lean` keeps those imports small. Start reading at `stage`, then
+`model` for how a model is sharded and `determinism` for batch invariance.
+"""
 
 from meshd.inference.torch_engine import lean
 

@@ -1,6 +1,6 @@
 """The torch engine's process: ``python -m meshd.inference.torch_engine FD`` (see `worker/process.py`).
 
-Threads and waiting policy are in its environment before torch is imported.
+The thread count and wait policy are set in the environment before torch is imported.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from meshd.system.imports import lasting_imports
 if TYPE_CHECKING:
     from meshd.inference.torch_engine.arrays import ArrayStage
 
-_KEPT_PRODUCTS = 48  # oneDNN primitives, 0.6 MB each; the default is 1024
+_KEPT_PRODUCTS = 48  # oneDNN caches this many primitives, of 0.6 MB each, instead of its default 1024.
 
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[ArrayStage, messages.Loaded]:
     """Load a torch stage."""
     with lasting_imports():
-        import torch  # noqa: PLC0415  # seconds of import: heartbeats go on meanwhile
+        import torch  # noqa: PLC0415  # This takes seconds, so heartbeats must already be running.
 
         from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # the same
         from meshd.inference.torch_engine.gpu_stage import GpuStage  # noqa: PLC0415  # the same
@@ -72,5 +72,6 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
 
 
 if __name__ == "__main__":
-    os.environ.setdefault("ONEDNN_PRIMITIVE_CACHE_CAPACITY", str(_KEPT_PRODUCTS))  # read when torch is imported
+    # This must be set before torch is imported.
+    os.environ.setdefault("ONEDNN_PRIMITIVE_CACHE_CAPACITY", str(_KEPT_PRODUCTS))
     serve(sys.argv[1:], load)

@@ -28,7 +28,7 @@ _AT_ONCE_BYTES: Final = 256 * MB
 
 
 class ArrayStage:
-    """A torch stage as a `worker.stage.Stage`, which takes and returns numpy arrays."""
+    """Adapts a torch stage to `worker.stage.Stage`, which takes and returns numpy arrays."""
 
     block_rows = BLOCK_ROWS
     splits_blocks = True
@@ -41,7 +41,8 @@ class ArrayStage:
         self.checkpoints = False
         self.dtype, self.arith, self.packs = stage.dtype, stage.arith, stage.packs
         self._wire = wire_dtype(stage.dtype)
-        self.layout = f"torch {self._wire} 1" if stage.packs else ""  # a position is [keys or values, heads, width]
+        # In this KV replication format, each position has the shape [2 (K and V), heads, head width].
+        self.layout = f"torch {self._wire} 1" if stage.packs else ""
         self.log_bytes = stage.hidden_size * WIRE_BYTES[self._wire]
 
     def state(self, layers: LayerRange) -> SessionState:
@@ -138,14 +139,14 @@ def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterato
 
 
 def tensor_of(rows: Array) -> torch.Tensor:
-    """The same memory as a tensor; ``uint16`` becomes bfloat16."""
+    """Return a tensor that shares the array's memory, reinterpreting ``uint16`` as bfloat16."""
     if rows.dtype == np.uint16:
         return torch.from_numpy(rows.view(np.int16)).view(torch.bfloat16)
     return torch.from_numpy(rows)
 
 
 def array_of(rows: torch.Tensor) -> Array:
-    """The same memory as an array; bfloat16 becomes ``uint16``."""
+    """Return an array that shares the tensor's memory, reinterpreting bfloat16 as ``uint16``."""
     if rows.dtype == torch.bfloat16:
         return rows.view(torch.int16).numpy().view(np.uint16)
     return rows.numpy()

@@ -1,21 +1,22 @@
-"""Batch-invariant attention over packed steps: many sessions in one ``[1, sum T]`` batch, each with its own KV cache.
+"""Batch-invariant attention for many sessions packed into one ``[1, sum T]`` batch, each with its own KV cache.
 
-All layers share one `StepLayout` per step. Position alone selects the arithmetic, so neither chunk size nor batching changes a
-bit of the result:
+All layers share one `StepLayout` per step. A token's position alone determines how it is computed, so results are
+bit-identical for any chunking or batching:
 
-* positions below ``prompt_len``: blocks of 32 on the absolute grid (missing rows are zero), one masked call per block;
-* positions from ``prompt_len`` on: one batch item per row, masked.
+* Positions below ``prompt_len`` run in aligned, zero-padded blocks of 32, with one masked call per block.
+* Later positions run as one masked batch item per row.
 
-KV lengths are rounded up to 64, starts of sliding windows down to 64. With a mask and such lengths,
-`scaled_dot_product_attention` is batch-invariant (measured on CPU in bf16). It is not without a mask, with odd lengths, or with
-blocks of 8. Soft caps and sinks use plain matrix products of fixed shapes instead. Masks are additive (0 or -inf), because the
-operator would convert a boolean mask in every layer.
+KV lengths are rounded up to a multiple of 64, and sliding window starts are rounded down. With a mask and such lengths,
+`scaled_dot_product_attention` is batch-invariant (measured on CPU in bf16). That does not hold without a mask, with
+unaligned lengths, or with blocks of 8. Soft caps and attention sinks use plain fixed-shape matmuls instead. Masks are
+additive (0 or -inf), because the operator would convert a boolean mask in every layer.
 
-Grouped-query attention (GQA): heads that share a key are passed as that key's queries, so keys are read once. A block at position
-4,000 of SmolLM2 then takes 0.85 of the time. The bits are the same as long as the operator takes 32 queries at a time (measured:
-below 192).
+For grouped-query attention (GQA), the query heads of one KV head are passed as extra queries, so the keys are read
+once. A SmolLM2 block at position 4,000 then takes 0.85 of the time. Results stay bit-identical as long as the operator
+processes 32 queries at a time, which it was measured to do below 192 queries.
 
-transformers builds no masks for an attention function it has no mask function for; this module makes its own.
+transformers builds no masks for an attention function without a registered mask function, so this module builds its
+own.
 """
 
 from __future__ import annotations
@@ -65,7 +66,8 @@ class BlockCall:
     rows: slice
     inside: int
     keys: slice
-    mask: torch.Tensor  # [BLOCK, keys], repeated for each head that shares the keys where those stand together
+    # The mask has the shape [BLOCK, keys], repeated per query head if GQA heads are passed together.
+    mask: torch.Tensor
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,17 +77,17 @@ class RowCall:
     state: PackedState
     rows: slice
     keys: slice
-    mask: torch.Tensor  # [rows, 1, 1, keys]
+    mask: torch.Tensor  # The shape is [rows, 1, 1, keys].
 
 
 @dataclass(frozen=True, slots=True)
 class GroupCall:
-    """An attention call for one row each of several sessions, whose keys have the same length and are gathered."""
+    """An attention call that batches one row from each of several sessions with the same padded KV length."""
 
     states: tuple[PackedState, ...]
-    rows: torch.Tensor  # where in the batch
+    rows: torch.Tensor  # These are the rows' indices in the batch.
     keys: slice
-    mask: torch.Tensor  # [sessions, 1, 1, keys]
+    mask: torch.Tensor  # The shape is [sessions, 1, 1, keys].
 
 
 Call = BlockCall | RowCall | GroupCall
@@ -103,13 +105,16 @@ class StepLayout:
         self._calls: dict[tuple[int | None, torch.dtype, int], list[Call]] = {}
 
     def positions(self) -> torch.Tensor:
-        """``[1, sum T]`` absolute positions."""
+        """Return the absolute position of every row, shaped ``[1, sum T]``."""
         rows = [torch.arange(s.start, s.end) for s in self.segments]
         return torch.cat([*rows, torch.zeros(self.idle, dtype=torch.long)])[None]
 
     def calls(self, window: int | None, dtype: torch.dtype, each: int, device: torch.device) -> list[Call]:
-        """The attention calls of a layer that sees ``window`` positions back (None: all), computes in ``dtype`` on ``device``
-        and has ``each`` heads that share a key."""
+        """Return the attention calls for a layer that computes in ``dtype`` on ``device``.
+
+        ``window`` is its sliding window size, or None for full attention. ``each`` is the number of query heads per KV
+        head.
+        """
         found = self._calls.get((window, dtype, each))
         if found is None:
             together = each if each * BLOCK <= _MOST_QUERIES else 1
@@ -127,11 +132,11 @@ def _on(device: torch.device, call: Call) -> Call:
 
 
 def _grouped(calls: Iterable[BlockCall | RowCall]) -> Iterator[Call]:
-    """Batch single rows of several sessions. Gathering copies keys, so long sessions stay separate.
+    """Batch the single decode rows of several sessions. Long sessions stay separate, as batching copies their KV.
 
-    An arena of equal-sized slots would avoid the copy. But it reads every slot up to the longest, and small devices have no
-    memory for its free slots. Measured on SmolLM2's 30 layers, 16 sessions, one thread: 30 ms a step instead of 42 at 300
-    positions each, 31.5 instead of 30.8 at 50 to 350.
+    An arena of equal-sized slots would avoid the copy, but it reads every slot up to the longest session, and small
+    devices have no memory for its free slots. With SmolLM2's 30 layers, 16 sessions and one thread, a step measured 30
+    ms instead of 42 at 300 positions each, and 31.5 ms instead of 30.8 at 50 to 350 positions.
     """
     alike: dict[tuple[int, int], list[RowCall]] = {}
     for call in calls:
@@ -164,7 +169,7 @@ def _calls(
         yield BlockCall(segment.state, slice(low + shift, high + shift), low - block * BLOCK, keys, mask)
     low = cut
     while low < segment.end:
-        # rows share a call only while their keys start at the same place and end at the same place
+        # Rows can share a call only if they use the same range of keys.
         high = min(segment.end, _round_up(low + 1))
         first = _first_key(low, window)
         if window is not None:
@@ -229,16 +234,17 @@ class Recipe:
 
     @property
     def written_out(self) -> bool:
-        """True if the fused kernel cannot compute this."""
+        """Whether attention must be computed explicitly, because the fused kernel lacks a needed feature."""
         return self.softcap is not None or self.sinks is not None
 
 
-_current: list[StepLayout] = []  # the modules pass no layout through; a worker computes one step at a time
+# The layout is global because transformers' modules cannot pass it through. A worker runs one step at a time.
+_current: list[StepLayout] = []
 
 
 @contextmanager
 def laid_out(layout: StepLayout) -> Iterator[PackedCache]:
-    """Make the attention function serve ``layout`` within this context."""
+    """Make the attention function use ``layout`` inside this ``with`` block."""
     _current.append(layout)
     try:
         yield PackedCache(layout)
@@ -258,8 +264,8 @@ def packed_attention(  # noqa: PLR0917 - the signature of transformers' interfac
     s_aux: torch.Tensor | None = None,
     **_kwargs: Any,
 ) -> tuple[torch.Tensor, None]:
-    """The attention function of transformers' interface: ``query`` is ``[1, heads, sum T, head_dim]``."""
-    rows = query[0].transpose(0, 1)  # [T, heads, head_dim]
+    """Compute attention for transformers' ``AttentionInterface``. ``query`` is ``[1, heads, sum T, head_dim]``."""
+    rows = query[0].transpose(0, 1)  # The shape is [T, heads, head_dim].
     recipe = Recipe(query.shape[-1] ** -0.5 if scaling is None else scaling, softcap, s_aux, sliding_window)
     out = query.new_empty(rows.shape[0], query.shape[1], value.shape[-1])
     serve(_current[-1], module.layer_idx, rows, out, recipe)
@@ -267,7 +273,10 @@ def packed_attention(  # noqa: PLR0917 - the signature of transformers' interfac
 
 
 def serve(layout: StepLayout, layer: int, rows: torch.Tensor, out: torch.Tensor, recipe: Recipe) -> None:
-    """Fill ``out`` ``[T, heads, value_dim]`` for the queries ``rows`` ``[T, heads, head_dim]`` of the layout's ``layer``."""
+    """Compute one layer's attention into ``out``.
+
+    The queries ``rows`` are ``[T, heads, head_dim]``, and ``out`` is ``[T, heads, value_dim]``.
+    """
     if layout.idle:
         out[-layout.idle :] = 0
     groups = layout.segments[0].state.layer(layer).shape[1]
@@ -302,9 +311,10 @@ def attend(
     scale: float,
     beside: PackedState | None = None,
 ) -> torch.Tensor:
-    """Attention of the first layer alone: ``query`` ``[n, heads, head_dim]`` from position ``start`` on, keys in place.
+    """Return the first layer's attention output for ``query``, whose keys must already be cached.
 
-    ``beside`` is a second session that runs the same query in the same step.
+    ``query`` is ``[n, heads, head_dim]`` and begins at position ``start``. ``beside`` is an optional second session
+    that runs the same query in the same batch.
     """
     n = len(query)
     segments = [SessionRows(state, start, n, prompt_len, 0)]
@@ -317,7 +327,7 @@ def attend(
 
 
 def answer_block(call: BlockCall, layer: int, part: torch.Tensor, recipe: Recipe) -> torch.Tensor:
-    """Attention output for one block's queries ``part`` ``[rows, heads, head_dim]`` in the session's ``layer``-th layer."""
+    """Return one layer's attention output for a prefill block, whose queries ``part`` are ``[rows, heads, head_dim]``."""
     n = len(part)
     keys, values = call.state.layer(layer)[:, :, call.keys]
     if n < BLOCK:
@@ -345,7 +355,7 @@ def _rows(call: RowCall, layer: int, part: torch.Tensor, recipe: Recipe) -> torc
     n = len(part)
     keys, values = call.state.layer(layer)[:, :, call.keys]
     if recipe.written_out:
-        # one by one: a matrix product's bits may depend on how many rows it has
+        # Rows run one at a time, because a matmul's rounding may depend on its row count.
         each = [_explicit(part[i : i + 1], keys, values, call.mask[i, 0], recipe) for i in range(n)]
         return each[0] if n == 1 else torch.cat(each)
     return _row_items(part, keys.expand(n, -1, -1, -1), values.expand(n, -1, -1, -1), call.mask, recipe.scale)
@@ -354,7 +364,7 @@ def _rows(call: RowCall, layer: int, part: torch.Tensor, recipe: Recipe) -> torc
 def _row_items(
     part: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, mask: torch.Tensor, scale: float
 ) -> torch.Tensor:
-    """Attention with one batch item per row. Heads that share a key are passed as its queries."""
+    """Compute attention with one batch item per row, passing each KV head's query heads as its queries."""
     n, heads, width = part.shape
     query = part.reshape(n, keys.shape[1], heads // keys.shape[1], width)
     result = functional.scaled_dot_product_attention(query, keys, values, attn_mask=mask, scale=scale)
@@ -374,7 +384,8 @@ def _explicit(
     scores = scores.masked_fill(mask < 0, torch.finfo(scores.dtype).min)
     if recipe.sinks is not None:
         scores = torch.cat([scores, recipe.sinks.to(scores.dtype).view(-1, 1, 1).expand(-1, n, 1)], -1)
-        scores = scores - scores.amax(-1, keepdim=True)  # this rounds; GPT-OSS does it to avoid overflow
+        # GPT-OSS subtracts the maximum to avoid overflow. The same is done here, because it affects rounding.
+        scores = scores - scores.amax(-1, keepdim=True)
     weights = scores.softmax(-1, dtype=torch.float32).to(part.dtype)[..., : keys.shape[1]]
     result = torch.bmm(weights.reshape(groups, heads // groups * n, -1), values)
     return result.view(heads, n, -1).transpose(0, 1)

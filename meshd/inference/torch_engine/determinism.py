@@ -1,17 +1,19 @@
-"""Deterministic, batch-invariant arithmetic: its rules, start-up trials and fingerprint, and the check for packing sessions.
+"""Makes torch arithmetic batch-invariant, tests it at start-up, and decides whether sessions can be batched.
 
-The rules (bf16 on CPU): attention follows `attention`. A linear never gets a single row if that selects another kernel. It never
-gets more rows than its kernel sums in a fixed order. A row's bits are then the same alone, batched, re-chunked and replayed.
-The rules for GPUs are in `gpu_stage`.
+For bf16 on the CPU, attention follows the rules in `attention`. A linear layer never gets a single row if that would
+select a different kernel, and never gets more rows than its kernel sums in a fixed order. A row's result is then
+bit-identical whether it is computed alone, batched, re-chunked or replayed. The rules for GPUs are in `gpu_stage`.
 
-Measured on AMX and AVX-512: plain linears keep the order up to 32 rows, prepacked ones up to 128 (32 for long sums). int8 linears
-always keep it, as do plain ones on AVX2. Beyond the limit, about one result in a thousand differs in its last bit.
+As measured on AMX and AVX-512, plain linears keep their summation order up to 32 rows, and prepacked ones up to 128 (32
+for long sums). int8 linears always keep it, as do plain ones on AVX2. Above the limit, about one result in a thousand
+differs in its last bit.
 
-Random inputs rarely reveal that, so linears and attention are tested with sums that cancel. u*v - u*v leaves only rounding error,
-which depends on every step of the summation. `trial` then runs the real layers alone, batched and replayed.
+Random inputs rarely reveal this, so linears and attention are tested with sums that cancel: u*v - u*v leaves only
+rounding error, which depends on every step of the summation. `trial` then runs the real layers alone, batched and
+replayed.
 
-`name` hashes what decides the bits: dtype, path, torch version, instruction set, GPU, and the bits of a fixed computation. Nodes
-with equal names give equal answers.
+`name` hashes everything that determines the results: the dtype, kernel path, torch version, instruction set, GPU, and
+the output of a fixed computation. Nodes with the same hash produce the same responses.
 """
 
 from __future__ import annotations
@@ -37,15 +39,15 @@ from meshd.inference.worker.stage import Item
 from meshd.vocabulary import LayerRange
 
 MIN_ROWS: Final = 2
-PLAIN_ROWS: Final = 32  # for products outside a linear module
+PLAIN_ROWS: Final = 32  # Matmuls outside a linear module, as in MoE routers, run in blocks of this many rows.
 _LADDER: Final = ((2, (2,)), (8, (3, 5, 8)), (32, (17, 31, 32)), (64, (33, 48, 64)), (128, (65, 100, 128)))
-_SAMPLE_WEIGHTS: Final = 1 << 24  # a trial's matrix is cut to this many weights
+_SAMPLE_WEIGHTS: Final = 1 << 24  # A test matrix is truncated to this many weights.
 _SAMPLE_OUTPUTS: Final = 256
 _PROMPT: Final = 70
 _ANSWER: Final = 4
-_PIECES: Final = (1, 33, 31, 5, 1, 2, 1)  # of both together
+_PIECES: Final = (1, 33, 31, 5, 1, 2, 1)  # The test's prompt and decode rows are split into steps of these sizes.
 _BATCH_MATE_ROWS: Final = 90
-_ROUNDING: Final = 2  # bump when meshd's own operators (experts, sinks) round differently
+_ROUNDING: Final = 2  # Increment this whenever meshd's own operators (experts, attention sinks) change their rounding.
 
 
 def at_least_two(rows: int) -> int:
@@ -54,8 +56,11 @@ def at_least_two(rows: int) -> int:
 
 
 def in_few_sizes(rows: int) -> int:
-    """Like `at_least_two`, but bucketed into a few sizes. oneDNN generates code for each row count, at 7 ms and 0.6 MB per weight
-    shape (measured). The count changes whenever a session starts or ends."""
+    """Return the padded row count, rounded up to one of a few bucket sizes.
+
+    oneDNN generates code for each row count, at a measured 7 ms and 0.6 MB per weight shape, and the count changes
+    whenever a session starts or ends.
+    """
     grain = 4 if rows <= 16 else 16 if rows <= 128 else 32
     return MIN_ROWS if rows <= MIN_ROWS else -(-rows // grain) * grain
 
@@ -90,7 +95,7 @@ def _routed(run: Callable[..., Any], hidden: torch.Tensor, *args: Any, **kwargs:
 
 
 def steady_alone(model: nn.Module) -> bool:
-    """True if every linear gives a row the same bits alone as in a pair."""
+    """Whether every linear layer gives bit-identical results at batch sizes 1 and 2."""
     kinds = {(type(child), child.out_features, child.in_features): child for _, _, child in linears.linears(model)}
     for child in kinds.values():
         run, x = _cancelling(child)
@@ -100,7 +105,7 @@ def steady_alone(model: nn.Module) -> bool:
 
 
 def steady_rows(linear: nn.Module) -> int:
-    """The largest batch in which this kind and shape of linear gives each row the same bits as in a pair."""
+    """Return the largest batch size at which this type and shape of linear matches batch size 2 bit for bit."""
     run, x = _cancelling(linear)
     head = _in_pairs(run, x)
     good = MIN_ROWS
@@ -143,7 +148,7 @@ def _cancelling(linear: nn.Module) -> tuple[nn.Module, torch.Tensor]:
 def attention_steady(
     heads: int, groups: int, width: int, dtype: torch.dtype = torch.bfloat16, device: torch.device = HOST
 ) -> bool:
-    """True if attention is batch-invariant on values that cancel."""
+    """Whether attention is batch-invariant, as tested with values that cancel so that only rounding error remains."""
     source = torch.Generator().manual_seed(13)
     length, first, scale = 192, 70, width**-0.5
     state = PackedState(LayerRange(0, 1), logs=False)
@@ -176,7 +181,10 @@ def attention_steady(
 
 
 def trial(stage: Steps, skeleton: Skeleton, device: torch.device = HOST) -> str | None:
-    """Run one session alone, re-chunked in a batch, and as one replay. Returns what differs, or None if all bits match."""
+    """Test determinism by running one session alone, re-chunked in a batch, and replayed in one step.
+
+    Returns a description of the mismatch, or None if all runs are bit-identical.
+    """
     config = skeleton.config
     heads, groups = (
         config.num_attention_heads,
@@ -220,7 +228,10 @@ def _prompt_of(total: int) -> int:
 def _walk(
     stage: Steps, layers: LayerRange, rows: torch.Tensor, sizes: Sequence[int], batch_mate: torch.Tensor | None = None
 ) -> tuple[torch.Tensor, SessionState]:
-    """Run one session through ``layers`` in steps of ``sizes``, keeping all outputs. ``batch_mate``: another session's rows."""
+    """Run one session through ``layers`` in steps of ``sizes``, and return its outputs and state.
+
+    If ``batch_mate`` is given, those rows run as a second session in the same batches.
+    """
     state, other = stage.state(layers), stage.state(layers)
     parts, start, beside = [], 0, 0
     for size in sizes:
@@ -243,7 +254,7 @@ def _same_kv(one: SessionState, two: SessionState, tokens: int) -> bool:
 
 
 def name(skeleton: Skeleton, device: torch.device, *, path: str, packs: bool, deterministic: bool) -> str:
-    """The arithmetic's fingerprint. Deterministic nodes with equal ones give equal bits."""
+    """Return the arithmetic fingerprint. Deterministic nodes that share one produce bit-identical results."""
     digest = hashlib.sha256()
     machine = (torch.__version__, torch.backends.cpu.get_cpu_capability(), *devices.identity(device))
     facts = (_ROUNDING, skeleton.dtype, path, packs, deterministic, *machine)
@@ -254,7 +265,7 @@ def name(skeleton: Skeleton, device: torch.device, *, path: str, packs: bool, de
 
 
 def _sample_bits(skeleton: Skeleton, path: str, device: torch.device) -> Iterator[torch.Tensor]:
-    """A fixed computation with this model's sizes and this path's kernels, to distinguish instruction sets."""
+    """Yield the results of a fixed computation with this model's sizes and kernels, to distinguish instruction sets."""
     source = torch.Generator().manual_seed(5)
     width = skeleton.hidden_size
     dtype = skeleton.torch_dtype
@@ -278,7 +289,7 @@ def _sample_bits(skeleton: Skeleton, path: str, device: torch.device) -> Iterato
 # --- packed sessions, or one at a time --------------------------------------------------------------------------------
 # The allowlist names architectures whose packed results were compared with transformers' own. At start-up the loaded layers also
 # run both in chunks with a cache and in one pass without. Otherwise an unsupported kind of attention or cache would silently give
-# wrong answers.
+# wrong results.
 
 PACKABLE: Final = frozenset({
     "llama", "mistral", "qwen2", "qwen3", "qwen2_moe", "qwen3_moe", "mixtral", "gemma", "gemma2", "gemma3_text", "phi", "phi3",
@@ -291,22 +302,25 @@ PACKABLE: Final = frozenset({
 # Length-dependent RoPE would let one session change another's frequencies. Dynamic RoPE is safe: it changes only at the model's
 # position limit, where every session ends.
 _LENGTH_BOUND_ROPE: Final = frozenset({model.KIND})
-_TOLERANCE: Final = {torch.float32: 1e-3, torch.float16: 0.02, torch.bfloat16: 0.05}  # normal bf16 noise is below 0.01
-_INT8_TOLERANCE: Final = 0.2  # the other side of the comparison has bf16 weights
-_OUTLIERS: Final = 0.1  # in reduced precision noise may send a few rows to other experts; a wrong mask hits most rows
-# Whatever an architecture's code raises when it is cut, or is given a cache that it does not know.
+# Normal bf16 rounding error is below 0.01.
+_TOLERANCE: Final = {torch.float32: 1e-3, torch.float16: 0.02, torch.bfloat16: 0.05}
+_INT8_TOLERANCE: Final = 0.2  # int8 needs a wider tolerance, because it is compared against bf16 weights.
+# This fraction of rows may mismatch in reduced precision, where rounding can route a few to other experts. A wrong mask
+# would affect most rows.
+_OUTLIERS: Final = 0.1
+# An architecture's code may raise any of these when it is sharded or given an unsupported cache.
 _FOREIGN: Final = (RuntimeError, LookupError, TypeError, AttributeError, ValueError, AssertionError)
 _TRIAL_ROWS: Final = 40
 _FEW_ROWS: Final = 8
-_ANSWERED: Final = 5  # 1 in N trial rows uses row arithmetic
+_ANSWERED: Final = 5  # One in this many test rows runs as decode, and the rest as prefill.
 _TRIAL_WINDOW: Final = 12
-_TRIAL_SCALE: Final = (
-    1 / 8
-)  # small relative to what layers add, which does not shrink because they normalise their input
+# Test inputs are scaled down so that the layers' contribution dominates the residual. That contribution does not
+# shrink, because layers normalise their input.
+_TRIAL_SCALE: Final = 1 / 8
 
 
 def may_pack(config: Any) -> str | None:
-    """None if the text config's architecture is on the list, else why it is not packed."""
+    """Return the reason why this architecture cannot batch sessions, or None if it can."""
     if config.model_type not in PACKABLE:
         return f"{config.model_type} runs one session at a time: batching is not verified for it"
     if _rope_types(config) & _LENGTH_BOUND_ROPE:
@@ -328,7 +342,7 @@ def use_plain(skeleton: Skeleton) -> None:
 
 
 def sample_range(skeleton: Skeleton) -> LayerRange:
-    """The shortest held range, from its start, that has every kind of layer; bounded, since it is run at each start."""
+    """Return the shortest prefix of the loaded layers with every layer type, capped at 8 to keep start-up fast."""
     kinds = skeleton.per_layer.get("layer_types") or [None] * len(skeleton.held)
     wanted, count = set(kinds), 1
     while set(kinds[:count]) != wanted and count < 8:
@@ -337,7 +351,7 @@ def sample_range(skeleton: Skeleton) -> LayerRange:
 
 
 def sample_rows(skeleton: Skeleton, n: int, seed: int = 7) -> torch.Tensor:
-    """``n`` arbitrary inputs of the held range: token ids where it starts the model, else residuals."""
+    """Return ``n`` random inputs: token ids for the first stage, and hidden states for any other."""
     source = torch.Generator().manual_seed(seed)
     if skeleton.first:
         return torch.randint(0, skeleton.config.vocab_size, (n,), generator=source)
@@ -345,7 +359,7 @@ def sample_rows(skeleton: Skeleton, n: int, seed: int = 7) -> torch.Tensor:
 
 
 def prompt_of(rows: int) -> int:
-    """How many rows of a trial are its prompt."""
+    """Return how many of a test's ``rows`` run as prefill."""
     return rows - rows // _ANSWERED
 
 
@@ -396,7 +410,7 @@ def _rows_match(skeleton: Skeleton, chunked: torch.Tensor, plain: torch.Tensor, 
     tolerance = _INT8_TOLERANCE if skeleton.dtype == "int8" else _TOLERANCE[skeleton.torch_dtype]
     moved = plain.float() - entered.float()
     error = (chunked.float() - plain.float()).norm(dim=-1)
-    # If a layer adds little to the residual, as new weights do, rounding the sum alone exceeds the tolerance.
+    # If a layer adds little to the residual, as with untrained weights, rounding the sum alone exceeds the tolerance.
     rounding = torch.finfo(skeleton.torch_dtype).eps / 2 * plain.float().norm(dim=-1)
     wrong = (error > tolerance * moved.norm(dim=-1) + rounding + 1e-6) | ~error.isfinite()
     allowed = 0 if skeleton.torch_dtype == torch.float32 else _OUTLIERS * len(plain)
@@ -404,7 +418,10 @@ def _rows_match(skeleton: Skeleton, chunked: torch.Tensor, plain: torch.Tensor, 
 
 
 def sample_output(passes: Passes) -> tuple[torch.Tensor, torch.Tensor] | None:
-    """The loaded layers' output and input for a few rows, or None if they cannot run. Leaves the focus on the sampled range."""
+    """Run a few sample rows and return (output, input), or None if the layers fail.
+
+    The model stays restricted to the sampled layers afterwards (see `Passes.focus`).
+    """
     skeleton = passes.skeleton
     rows = sample_rows(skeleton, skeleton.at_most(_FEW_ROWS))
     passes.count_as(len(rows))
@@ -420,12 +437,13 @@ def near(skeleton: Skeleton, got: torch.Tensor, expected: torch.Tensor, entered:
     """True if ``got`` matches ``expected`` up to rounding, for the input ``entered``."""
     tolerance = _INT8_TOLERANCE if skeleton.dtype == "int8" else _TOLERANCE[skeleton.torch_dtype]
     rounding = torch.finfo(skeleton.torch_dtype).eps / 2 * expected.norm()
-    return bool((got - expected).norm() <= tolerance * (expected - entered).norm() + rounding)  # False for NaN
+    # The comparison is False for NaN.
+    return bool((got - expected).norm() <= tolerance * (expected - entered).norm() + rounding)
 
 
 @contextmanager
 def _small_windows(skeleton: Skeleton) -> Iterator[None]:
-    """Shrink sliding windows below the trial's length, so that they matter."""
+    """Temporarily shrink the sliding windows below the test's length, so that the test exercises them."""
     holders = {id(skeleton.config): skeleton.config, id(skeleton.decoder.config): skeleton.decoder.config}
     owners = [*holders.values(), *(module for layer in skeleton.layers for module in layer.modules())]
     saved = [

@@ -1,7 +1,7 @@
-"""The GPUs that torch can use: detection, set-up, and the meaning of their errors.
+"""Detects and configures the GPUs that torch can use, and interprets their errors.
 
-``python -m meshd.inference.torch_engine.devices`` prints the GPUs as JSON, and on stderr why one is left out. The daemon runs it
-as a subprocess (`hosting/replica/placement.py`), because a driver takes memory and may crash.
+``python -m meshd.inference.torch_engine.devices`` prints the GPUs as JSON, and explains on stderr why any was skipped.
+The daemon runs it as a subprocess (`hosting/replica/placement.py`), because a driver takes memory and may crash.
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ from meshd.errors import Busy
 from meshd.system.device import Gpu
 
 HOST: Final = torch.device("cpu")
-_FULL: Final = ("out of memory", "ALLOC_FAILED", "OUT_OF_DEVICE_MEMORY")  # torch and Metal, cuBLAS, Intel's driver
+# These out-of-memory messages come from torch and Metal, cuBLAS, and Intel's driver, respectively.
+_FULL: Final = ("out of memory", "ALLOC_FAILED", "OUT_OF_DEVICE_MEMORY")
 
 
 def gpus() -> Iterator[Gpu]:
-    """Each GPU that computes. Torch also lists cards that its build has no kernels for."""
+    """Yield each GPU that passes a test computation. Torch also lists GPUs for which its build has no kernels."""
     kind = torch.accelerator.current_accelerator(check_available=True)
     for index in range(torch.get_device_module(kind).device_count() if kind else 0):
         device = torch.device(kind.type, index)
@@ -34,7 +35,7 @@ def gpus() -> Iterator[Gpu]:
             rows = torch.ones(1, 1, 64, 64, dtype=torch.bfloat16).to(device)
             functional.scaled_dot_product_attention(rows @ rows, rows, rows).cpu()
             yield _described(device)
-        except (RuntimeError, TypeError) as error:  # the second from a macOS without bf16
+        except (RuntimeError, TypeError) as error:  # macOS versions without bf16 raise TypeError.
             sys.stderr.write(f"{device} does not compute: {first_line(error)}\n")
 
 
@@ -44,7 +45,8 @@ def _described(device: torch.device) -> Gpu:
         free_bytes = module.recommended_max_memory() - module.driver_allocated_memory()
         return Gpu(str(device), "mps", f"Metal of macOS {platform.mac_ver()[0]}", free_bytes, integrated=True)
     facts = module.get_device_properties(device.index)
-    integrated = any(getattr(facts, name, False) for name in ("is_integrated", "is_integrated_gpu"))  # CUDA, XPU
+    # CUDA and XPU use different names for this attribute.
+    integrated = any(getattr(facts, name, False) for name in ("is_integrated", "is_integrated_gpu"))
     backend = "rocm" if torch.version.hip else device.type
     return Gpu(str(device), backend, facts.name, module.mem_get_info(device.index)[0], integrated)
 
@@ -55,14 +57,14 @@ def select(name: str) -> torch.device:
     if device.type in ("cuda", "xpu"):
         torch.get_device_module(device).set_device(device)
     if device.type == "cuda":
-        products = torch.backends.cuda.matmul  # sum in 32 bits, as processors do
+        products = torch.backends.cuda.matmul  # Matmuls accumulate in float32, as they do on the CPU.
         products.allow_bf16_reduced_precision_reduction = products.allow_fp16_reduced_precision_reduction = False
-        torch.backends.cuda.enable_cudnn_sdp(False)  # it builds a plan for every new length
+        torch.backends.cuda.enable_cudnn_sdp(False)  # cuDNN attention would build a plan for every new sequence length.
     return device
 
 
 def identity(device: torch.device) -> tuple[str, ...]:
-    """Return a GPU's type and model, which select its kernels together with torch's version. Empty for the processor."""
+    """Return a GPU's type and model, which select its kernels together with torch's version. Empty for the CPU."""
     return () if device == HOST else (device.type, _described(device).model)
 
 
@@ -80,7 +82,7 @@ def is_full(error: Exception) -> bool:
 
 
 def first_line(error: Exception) -> str:
-    """The cause, without the debugging advice that torch appends."""
+    """Return an error's first line, without the debugging advice that torch appends."""
     return str(error).partition("\n")[0]
 
 

@@ -1,11 +1,13 @@
-"""Fused layers for the Llama family: one matrix product for q, k and v, one for gate and up.
+"""Fused layers for the Llama family, with one matmul for Q, K and V, and one for gate and up.
 
-Covers decoders of the form norm, attention, add, norm, gated SiLU, add: Llama, Mistral, Qwen2, Qwen3 (which also norms queries
-and keys). They compute the same as transformers' modules with about a third of the operators. Prepacked and int8 weights are
-private copies, so this runs only if they fit in memory. Attention and the KV cache come from `attention` and `kv`.
+This covers decoders of the form norm, attention, add, norm, gated SiLU, add: Llama, Mistral, Qwen2 and Qwen3 (which
+also has QK norm). The fused layers compute the same as transformers' modules with about a third of the operators.
+Prepacked and int8 weights are private copies, so they must fit in memory. Attention and the KV cache come from
+`attention` and `kv`.
 
-Norms and rotations match the modules bit for bit. With one rounding fewer, a quarter of a norm's outputs were one bit off. Only
-21 of 48 answers of small random bf16 models then matched transformers, instead of 32 (its own score without a cache).
+Norms and RoPE match transformers bit for bit. Omitting one rounding step left a quarter of a norm's outputs one bit
+off. Only 21 of 48 responses from small random bf16 models then matched transformers, instead of the 32 that
+transformers itself matches when run without a cache.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ class UniformStep:
         self._shape = shape
         segments = layout.segments
         self._sizes: Final = [s.n for s in segments] + ([layout.idle] if layout.idle else [])
-        self._mixed = like.new_zeros(sum(self._sizes), shape.heads, shape.width)  # idle rows stay zero
+        self._mixed = like.new_zeros(sum(self._sizes), shape.heads, shape.width)  # Padding rows stay zero.
         self._flat = self._mixed.view(len(self._mixed), -1)
         self._attends: dict[int | None, list[Attend]] = {}
         places = []
@@ -67,14 +69,17 @@ class UniformStep:
         self._places: Final = list(zip(*places, strict=True))
 
     def mix(self, layer: int, turned: torch.Tensor, recipe: Recipe) -> torch.Tensor:
-        """Cache the keys and values of ``turned`` ``[T, heads + 2 * groups, width]`` and return the attention output
-        ``[T, heads * width]``. The next call overwrites it."""
+        """Cache the new keys and values, and return the attention output ``[T, heads * width]``.
+
+        ``turned`` holds Q, K and V after RoPE, shaped ``[T, heads + 2 * groups, width]``. The next call overwrites the
+        result.
+        """
         shape = self._shape
         rows = turned.shape[0]
         queries = turned.narrow(1, 0, shape.heads)
         both = turned.narrow(1, shape.heads, 2 * shape.groups).view(rows, 2, shape.groups, shape.width)
         parts = both.split(self._sizes) if len(self._sizes) > 1 else (both,)
-        for place, part in zip(self._places[layer], parts, strict=False):  # idle rows have no place
+        for place, part in zip(self._places[layer], parts, strict=False):  # Padding rows are not cached.
             place.copy_(part)
         attends = self._attends.get(recipe.window)
         if attends is None:
@@ -142,7 +147,7 @@ class UniformStep:
 
 
 def _as_slice(rows: torch.Tensor) -> torch.Tensor | slice:
-    """A slice if the rows are contiguous, which avoids a gather."""
+    """Return the row indices as a slice if they are contiguous, which avoids a gather."""
     first, n = int(rows[0]), len(rows)
     return slice(first, first + n) if torch.equal(rows.cpu(), torch.arange(first, first + n)) else rows
 
@@ -151,14 +156,15 @@ def _as_slice(rows: torch.Tensor) -> torch.Tensor | slice:
 
 FAMILY: Final = frozenset({"llama", "mistral", "qwen2", "qwen3"})
 
-ARITHMETIC: Final = "fused 3"  # part of the arithmetic's name; bump when these layers round differently
+# This is part of the arithmetic fingerprint. Increment it whenever these layers change their rounding.
+ARITHMETIC: Final = "fused 3"
 _TABLE_STEP: Final = 1024
 
 Half = Callable[..., torch.Tensor]
 
 
 class FusedLayer(nn.Module):
-    """One decoder layer: two fused products plus the original o and down projections."""
+    """One decoder layer: two fused matmuls plus the original o and down projections."""
 
     def __init__(self, layer: Any, shape: Shape, make: Swap, device: torch.device) -> None:
         super().__init__()
@@ -173,12 +179,14 @@ class FusedLayer(nn.Module):
         self.head_norm = _head_norm(attention, shape, device) if hasattr(attention, "q_norm") else None
         window = getattr(attention, "sliding_window", None)
         if not hasattr(attention, "sliding_window") and attention.config.model_type == "mistral":
-            window = attention.config.sliding_window  # Mistral's layers ask their config at each step
+            window = attention.config.sliding_window  # Mistral keeps the window size only in its config.
         self.recipe = Recipe(attention.scaling, window=window)
 
     def bound(self) -> tuple[Half, Recipe, Half]:
-        """The layer as closures, before and after its attention. A module looks up its parts on every call, which costs as much
-        as the small operators."""
+        """Return closures for the layer's halves before and after attention, with the attention parameters between.
+
+        Closures avoid ``nn.Module`` attribute lookups, which cost as much as the small operators.
+        """
         shape, middle, head_norm = self.shape, self.middle, self.head_norm
         qkv, out, gate_up, down = (part.run for part in (self.qkv, self.out, self.gate_up, self.down))
         before, between = self.norms
@@ -193,22 +201,23 @@ class FusedLayer(nn.Module):
 
         def leave(x: torch.Tensor, mixed: torch.Tensor) -> torch.Tensor:
             x = out(mixed).add_(x)
-            gate, up = gate_up(between(x)).view(-1, 2, middle).unbind(1)  # `split` takes twice as long
+            gate, up = gate_up(between(x)).view(-1, 2, middle).unbind(1)  # `unbind` is twice as fast as `split` here.
             return down(functional.silu(gate).mul_(up)).add_(x)
 
         return enter, self.recipe, leave
 
 
 class FusedLayers(nn.Module):
-    """The held layers of a skeleton, with its embedding and head where it has them.
+    """The fused form of a stage's layers, with the embedding and output head if the stage has them.
 
-    ``make`` must put its linears on ``device``. The embedding is only looked up, so it stays on the host.
+    ``make`` must put its linears on ``device``. The embedding is only a lookup, so it stays on the host.
     """
 
     def __init__(self, skeleton: Skeleton, make: Swap, device: torch.device = HOST) -> None:
         super().__init__()
         self._device = device
-        self.graphs: dict[int, Callable[..., torch.Tensor]] = {}  # number of rows -> `graphs.LayerGraphs.run`
+        # This maps each batch size to its CUDA graph runner (`graphs.LayerGraphs.run`).
+        self.graphs: dict[int, Callable[..., torch.Tensor]] = {}
         config = skeleton.config
         width = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
         attention = skeleton.layers[0].self_attn
@@ -228,7 +237,7 @@ class FusedLayers(nn.Module):
                 child.weight = nn.Parameter(child.weight.detach().to("meta"), requires_grad=False)
 
     def residual(self, layers: LayerRange, rows: torch.Tensor, layout: StepLayout) -> torch.Tensor:
-        """The residual after running ``rows`` (ids or residuals) through ``layers``."""
+        """Run ``rows`` (token ids or hidden states) through ``layers``, and return the hidden states."""
         x = rows if rows.is_floating_point() or self._embedding is None else self._embedding(rows)
         x = x.to(self._device)
         cos, sin = self._angles.at(layout.positions()[0], self._device)
@@ -241,17 +250,17 @@ class FusedLayers(nn.Module):
         return x
 
     def logits(self, rows: torch.Tensor) -> torch.Tensor:
-        """Final norm and head of residual ``rows``."""
+        """Apply the final norm and output head to the hidden states ``rows``."""
         if self.head is None or self._norm is None:
             raise LookupError("the head is not held here")
         return self.head(self._norm(rows))
 
 
 class Norm:
-    """RMSNorm that rounds exactly as the modules do, before and after the weight.
+    """An RMSNorm that rounds exactly as transformers does, both before and after applying the weight.
 
-    Mean and epsilon share one operator, because ``mean`` converts its divisor to a tensor on every call. The first rounding
-    happens as the product is written; a separate operator took 2.5 % of a step.
+    The mean and epsilon share one operator, because ``mean`` converts its divisor to a tensor on every call. The first
+    rounding happens as the product is stored, because a separate cast took 2.5 % of a step.
     """
 
     def __init__(self, weight: torch.Tensor, epsilon: float) -> None:
@@ -265,7 +274,7 @@ class Norm:
         return cls(module.weight.to(device), module.variance_epsilon)
 
     def __call__(self, x: torch.Tensor) -> torch.Tensor:
-        wide = x.float()  # once: each operator would convert for itself
+        wide = x.float()  # Convert once, rather than in each operator.
         root = torch.addcdiv(self._epsilon, wide.square().sum(-1, True), self._width).rsqrt_()
         return torch.mul(wide, root, out=torch.empty_like(x)).mul_(self._weight)
 
@@ -280,8 +289,10 @@ class Angles:
         self._table = torch.empty(0, 2, shape.width, dtype=dtype)
 
     def at(self, positions: torch.Tensor, device: torch.device = HOST) -> tuple[torch.Tensor, torch.Tensor]:
-        """Cosines and sines for q, k and v, ``[T, heads + 2 * groups, width]``. Values are not rotated. The sine includes the
-        sign of the swapped half."""
+        """Return the RoPE cosines and sines for Q, K and V, shaped ``[T, heads + 2 * groups, width]``.
+
+        V gets the identity rotation. The sines include the sign flip of ``rotate_half``.
+        """
         longest = int(positions.max()) + 1
         if longest > len(self._table):
             self._grow(longest)
@@ -303,7 +314,7 @@ class Angles:
 
 
 def fits(skeleton: Skeleton) -> bool:
-    """True if the skeleton's layers have exactly the Llama form."""
+    """Whether the model's layers have exactly the Llama structure, and so can be fused."""
     config = skeleton.config
     return (
         config.model_type in FAMILY
@@ -333,7 +344,7 @@ def _made(make: Swap, *parts: Any) -> nn.Module:
 
 
 def _head_norm(attention: Any, shape: Shape, device: torch.device) -> Norm:
-    """One norm over the heads of queries and keys, each with its own weight."""
+    """Combine the query and key norms into one `Norm` with per-head weights."""
     q, k = attention.q_norm, attention.k_norm
     if q.variance_epsilon != k.variance_epsilon:
         raise NotImplementedError("queries and keys are normed with different epsilons")

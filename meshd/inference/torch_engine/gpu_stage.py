@@ -1,13 +1,14 @@
 """The torch stage on a GPU.
 
-Weights and the KV cache are on the GPU. Rows enter and leave as host tensors, and the boundary log stays on the host. The stage
-is built and checked on the processor first; the GPU must then reproduce the processor's result.
+Weights and the KV cache are on the GPU. Inputs and outputs are host tensors, and the boundary log stays on the host.
+The stage is first built and checked on the CPU, and the GPU must then reproduce the CPU's result.
 
-A GPU's libraries choose kernels, and so the order of sums, by the shape of the input. With deterministic arithmetic, shapes
-therefore never vary: prompts run in passes of `PROMPT_ROWS`, answers and the head in passes of `ANSWER_ROWS`, padded with idle
-rows. `determinism.trial` tests at each start whether that is enough on this GPU.
+GPU libraries choose kernels, and hence the summation order, by input shape. In deterministic mode, shapes are therefore
+fixed by padding: prefill runs in passes of `PROMPT_ROWS`, and decode and the output head in passes of `ANSWER_ROWS`.
+`determinism.trial` tests at each start whether that is enough on this GPU.
 
-Errors beside those of `TorchStage`: DoesNotFit at construction, and those of `devices.guarded` later.
+In addition to the errors of `TorchStage`, the constructor raises DoesNotFit, and later calls raise the errors of
+`devices.guarded`.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import LayerRange
 
 PROMPT_ROWS: Final = CHUNK_ROWS
-ANSWER_ROWS: Final = 16  # one tile of a matrix unit
-_FAST_ROWS: Final = (1, 4, 16, 32)  # without deterministic arithmetic: the sizes that get graphs
+ANSWER_ROWS: Final = 16  # The decode batch size matches one tile of a GPU's matrix unit.
+_FAST_ROWS: Final = (1, 4, 16, 32)  # In non-deterministic mode, CUDA graphs are captured for these batch sizes.
 _TIMED_STEPS: Final = 3
 
 
@@ -37,7 +38,7 @@ class GpuStage(TorchStage):
     """A `TorchStage` on the device that torch calls ``gpu``."""
 
     def __init__(self, folder: Path, layers: LayerRange, gpu: str, **options: Any) -> None:
-        self._fixed = False  # whether passes have fixed shapes
+        self._fixed = False  # If true, passes are padded to fixed shapes.
         try:
             self.device = devices.select(gpu)
             super().__init__(folder, layers, **options)
@@ -95,7 +96,8 @@ class GpuStage(TorchStage):
         try:
             if not matches():
                 raise RuntimeError("its results differ from the CPU's")
-        except (TypeError, AttributeError) as error:  # a module reads a freed weight, or the GPU lacks a dtype
+        except (TypeError, AttributeError) as error:
+            # Either a module read a freed weight, or the GPU does not support a dtype.
             if int8:
                 raise ModelRefused(f"{skeleton.config.model_type} does not run with int8 weights; use bf16") from None
             raise RuntimeError(error) from None
@@ -118,7 +120,7 @@ class GpuStage(TorchStage):
 
     @torch.inference_mode()
     def _record_graphs(self, layers: fused.FusedLayers) -> None:
-        """Keep the graphs that are faster here and give the same bits, so they do not affect ``arith``."""
+        """Capture CUDA graphs, keeping only those that are faster and bit-identical, so that ``arith`` is unaffected."""
         for size in (ANSWER_ROWS,) if self._fixed else _FAST_ROWS:
             eager_s, expected = self._timed(size)
             try:
@@ -134,7 +136,7 @@ class GpuStage(TorchStage):
                 del layers.graphs[size]
 
     def _timed(self, size: int) -> tuple[float, torch.Tensor]:
-        """The shortest time in seconds for a step of ``size`` answer rows, and its residual."""
+        """Return the best time in seconds for a decode step of ``size`` rows, and that step's output."""
         item = Item(self.state(), 0, size, size, 0, determinism.sample_rows(self._skeleton, size))
         times = []
         for _ in range(_TIMED_STEPS):

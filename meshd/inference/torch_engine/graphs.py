@@ -16,7 +16,7 @@ from meshd.inference.torch_engine.fused import FusedLayer, UniformStep
 
 
 def supported(device: torch.device) -> bool:
-    """True if this kind of device records graphs."""
+    """Whether this type of device supports CUDA graphs."""
     return hasattr(torch.get_device_module(device), "CUDAGraph")
 
 
@@ -43,7 +43,7 @@ class LayerGraphs:
         ]
 
     def _record(self, compute: Callable[[], torch.Tensor], into: torch.Tensor) -> Callable[[], None]:
-        compute()  # libraries initialise themselves in the first call, which cannot be recorded
+        compute()  # Warm up first, because library initialisation cannot be captured.
         graph = self._module.CUDAGraph()
         with self._module.graph(graph, pool=self._pool):
             into.copy_(compute())
@@ -52,7 +52,7 @@ class LayerGraphs:
     def run(
         self, part: slice, x: torch.Tensor, step: UniformStep, cos: torch.Tensor, sin: torch.Tensor
     ) -> torch.Tensor:
-        """The residual after ``part`` of the layers. The next call overwrites it."""
+        """Replay the layers in ``part`` and return the hidden states. The next call overwrites the result."""
         for buffer, given in ((self._x, x), (self._cos, cos), (self._sin, sin)):
             buffer.copy_(given)
         for number, (enter, recipe, leave) in enumerate(self._layers[part]):

@@ -36,9 +36,9 @@ def _whole_blocks(tokens: int) -> int:
 
 
 def _moved(old: torch.Tensor, capacity: int) -> torch.Tensor:
-    """Copy the KV buffer of all layers (`PackedState.whole`) into one of another ``capacity``.
+    """Copy the KV buffer of all layers (`PackedState.whole`) into a new one of ``capacity``.
 
-    On a CPU, ``old`` is given up layer by layer: it may be most of the memory.
+    On the CPU, ``old`` is released layer by layer, because it may occupy most of the memory.
     """
     layers, halves, heads, had, width = old.shape
     new = old.new_empty(layers, halves, heads, capacity, width)
@@ -69,16 +69,17 @@ def _copy(old: torch.Tensor, axis: int, tokens: int, capacity: int) -> torch.Ten
 
 
 class SessionState:
-    """One session on one sub-range. ``have`` positions are computed; ``layers`` is the sub-range."""
+    """The state of one session on the layer range ``layers``, with ``have`` positions computed so far."""
 
     __slots__ = ("_log", "_wanted", "have", "layers", "log_from", "logs", "token_bytes")
 
     def __init__(self, layers: LayerRange, *, logs: bool, token_bytes: int = 0) -> None:
         self.layers = layers
         self.token_bytes = token_bytes
-        self.logs = logs  # False where the range ends the model: nothing goes downstream
+        self.logs = logs  # This is False for the exit stage, which sends no hidden states downstream.
         self.have = 0
-        self.log_from = 0  # a copy may come without the log of earlier positions
+        # The boundary log starts at this position, because a replicated session may arrive without its earlier part.
+        self.log_from = 0
         self._wanted = 0
         self._log: torch.Tensor | None = None
 
@@ -87,7 +88,7 @@ class SessionState:
         self.have = min(self.have, n)
 
     def reserve(self, tokens: int) -> None:
-        """The next buffers made or grown will hold at least ``tokens``."""
+        """Make future buffer allocations hold at least ``tokens``."""
         self._wanted = max(self._wanted, tokens)
 
     def bytes_for(self, tokens: int) -> int:
@@ -102,11 +103,11 @@ class SessionState:
 
     @property
     def nbytes(self) -> int:
-        """Bytes held now."""
+        """The number of bytes currently allocated."""
         return 0 if self._log is None else self._log.nbytes
 
     def boundary(self, start: int, end: int) -> torch.Tensor:
-        """The rows ``[start, end)`` sent downstream. Raises NeedRows(have) when they are not (all) there."""
+        """Return the hidden states ``[start, end)`` that were sent downstream. Raises NeedRows if any are missing."""
         if start < min(self.log_from, self.have):
             raise NeedRows(start)
         if self._log is None or not 0 <= start <= end <= self.have:
@@ -128,9 +129,10 @@ class SessionState:
 
 
 class PackedState(SessionState):
-    """KV as one ``[2, heads, capacity, head_dim]`` buffer per layer; sliding layers keep all of it, so that any cut is exact.
+    """A session whose KV cache is one ``[2, heads, capacity, head_dim]`` buffer per layer.
 
-    Where all layers are of one shape and run together, the buffers are parts of one, ``whole``.
+    Sliding-window layers keep all tokens, so the session can be truncated anywhere. If all layers have the same shape
+    and run together, the buffers are views of the single tensor ``whole``.
     """
 
     __slots__ = ("buffers", "whole")
@@ -148,8 +150,11 @@ class PackedState(SessionState):
         held[1, :, start:end] = values
 
     def buffer_for(self, end: int, heads: int, width: int, like: torch.Tensor) -> torch.Tensor:
-        """One buffer for all layers, ``[layers, 2, heads, capacity, width]``, of at least ``end`` positions. For sessions
-        whose layers are all of this shape and are never given their keys one by one. ``like`` gives dtype and device."""
+        """Return the KV buffer of all layers, grown to hold at least ``end`` positions.
+
+        Its shape is ``[layers, 2, heads, capacity, width]``, and ``like`` gives its dtype and device. Use this only if
+        all layers have that shape and their buffers are never allocated individually.
+        """
         old = self.whole
         if old is not None and old.shape[3] >= end:
             return old
@@ -171,7 +176,7 @@ class PackedState(SessionState):
             self._adopt(_copy(source.whole, 3, tokens, capacity))
         else:
             self.buffers = [held if held is None else _copy(held, 2, tokens, capacity) for held in source.buffers]
-        super().copy_from(source, tokens)  # last, so that the state stays empty if memory runs out
+        super().copy_from(source, tokens)  # This comes last, so that the state stays empty if memory runs out.
 
     def shrink(self, tokens: int) -> None:
         """Keep the first ``tokens``, in buffers of that size (`worker.state.ShrinkingState`). Raises Busy."""
@@ -205,14 +210,14 @@ class PackedState(SessionState):
         return held
 
 
-# --- sessions that cannot be packed -----------------------------------------------------------------------------------
-# Fallback: one session per forward pass, with transformers' own cache. Latent attention, ALiBi, convolutions and linear attention
-# keep state other than plain keys and values. It is exact going forward. If it cannot be truncated, it is dropped and the session
-# is replayed.
+# --- Sessions that cannot be packed ---
+# These run one per forward pass with transformers' own cache, because latent attention, ALiBi, convolutions and linear
+# attention keep state other than plain keys and values. Appending tokens is always exact. A cache that cannot be
+# truncated is dropped, and the session is replayed.
 
 
 class StageCache(DynamicCache):
-    """A cache whose length is the session's, so that a stage without any attention layer has one too."""
+    """A transformers cache that tracks the sequence length itself, so that it works without any attention layer."""
 
     seen = 0
 
@@ -229,7 +234,7 @@ class StageCache(DynamicCache):
         return self.seen + query_length, 0
 
     def cut(self, length: int) -> bool:
-        """Forget positions from ``length`` on; False if some layer cannot."""
+        """Drop the positions from ``length`` on. Returns False if a layer cannot be truncated."""
         if not all(type(layer) is DynamicLayer for layer in self.layers):
             return False
         for layer in self.layers:
@@ -241,12 +246,12 @@ class StageCache(DynamicCache):
 
     @classmethod
     def of(cls, config: Any, *, typed: bool) -> StageCache:
-        """A cache for the layers of ``config``; ``typed`` False gives every layer all positions, whatever the config says."""
+        """Create a cache for ``config``. If ``typed`` is False, layer types are ignored and all positions are kept."""
         return cls(config=config) if typed else cls()
 
     @property
     def nbytes(self) -> int:
-        """Bytes of every tensor that any layer keeps."""
+        """The total size in bytes of all cached tensors."""
         return sum(_tensor_bytes(vars(layer)) for layer in self.layers)
 
 
@@ -261,8 +266,10 @@ def _tensor_bytes(value: Any) -> int:
 
 
 class SingleState(SessionState):
-    """A session with a `StageCache`, created for the sub-range in focus at its first run. ``counts_as`` is the text length
-    reached, for models where that affects every position."""
+    """An unbatched session, whose `StageCache` is created on its first run.
+
+    ``counts_as`` is the sequence length that LongRoPE should assume, since that length affects every position.
+    """
 
     __slots__ = ("cache", "counts_as")
 

@@ -24,16 +24,15 @@ from types import ModuleType
 from typing import Any, Final
 
 _COMPILER: Final = "torch._dynamo"
-_HARMLESS: Final = (
-    "torch._dynamo._trace_wrapped_higher_order_op"  # the part that transformers' masks use; needs no other
-)
+# transformers' masks import this submodule, which works without the rest of the compiler.
+_HARMLESS: Final = "torch._dynamo._trace_wrapped_higher_order_op"
 _SYMBOLS: Final = "torch.fx.experimental.symbolic_shapes"
 _ALGEBRA: Final = "sympy"
 _MODELS: Final = "transformers"
 
 
 class _StandIn(ModuleType):
-    """A stub that replaces a module while only ``functions`` are used."""
+    """A stub module that provides ``functions``, and imports the real module when anything else is accessed."""
 
     def __init__(self, name: str, functions: Mapping[str, Any]) -> None:
         super().__init__(name)
@@ -75,7 +74,7 @@ class _Finder(MetaPathFinder):
         if name == _MODELS:
             _undistribute()
         if name.startswith(_COMPILER + ".") and name != _HARMLESS and isinstance(sys.modules[_COMPILER], _StandIn):
-            _real(_COMPILER)  # the real one is needed
+            _real(_COMPILER)  # Any other submodule needs the real compiler package.
             loaded = sys.modules.get(name)
             return None if loaded is None else ModuleSpec(name, _LoadedAlready(loaded))
         if name not in self.replaced:
@@ -100,7 +99,7 @@ def _undistribute() -> None:
 
 @contextmanager
 def without_algebra() -> Iterator[None]:
-    """Hide the algebra system from torch within this context, where no number is symbolic."""
+    """Replace sympy with a stub inside this ``with`` block, which must not use symbolic shapes."""
     if _ALGEBRA in sys.modules or _FINDER not in sys.meta_path:
         yield
         return
@@ -124,7 +123,8 @@ def _drop(name: str) -> None:
         del sys.modules[name]
         parent, _, child = name.rpartition(".")
         if parent:
-            vars(sys.modules[parent]).pop(child, None)  # while the real one loads, it looks for itself there
+            # The real module looks itself up on its parent package while it loads.
+            vars(sys.modules[parent]).pop(child, None)
 
 
 def _unmarked(function: Callable[..., Any]) -> Callable[..., Any]:

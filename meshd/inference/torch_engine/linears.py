@@ -1,12 +1,15 @@
-"""Drop-ins for `torch.nn.Linear` (prepacked bf16, stored bf16, int8, fixed row blocks) and mixture-of-experts (MoE) layers.
+"""Drop-in replacements for `torch.nn.Linear` and mixture-of-experts (MoE) layers.
 
-Prepacking gives oneDNN a private copy in its own layout: about twice as fast at few rows on CPUs with bf16 instructions. The
-operators are private to torch, so each shape is tested and keeps the plain linear on failure. int8 weights have one scale per
-output row. `determinism` finds how many rows a kernel sums in a fixed order; blocks of that size are batch-invariant.
+The linear variants are prepacked bf16, memory-mapped bf16, int8, and fixed row blocks. Prepacking gives oneDNN a
+private copy in its own layout, which is about twice as fast for small batches on CPUs with bf16 instructions. It uses
+private torch operators, so each shape is tested and keeps the plain linear on failure. int8 weights have one scale per
+output row. `determinism` finds how many rows a kernel sums in a fixed order, and blocks of that size are
+batch-invariant.
 
-The int8 kernel reads half the bytes, but its time grows with every row. So does the bf16 kernel's on CPUs without bf16
-instructions: 128 rows take ten times as long as in a native dtype (measured). Prefill (`of_prompts`) therefore widens the weights
-on the fly, one cache-sized tile at a time. Only a row's position in its session selects the path.
+The int8 kernel reads half as many bytes, but its run time grows with every row. The same is true of the bf16 kernel on
+CPUs without bf16 instructions, where 128 rows were measured to take ten times as long as in a native dtype. Prefill
+(`of_prompts`) therefore upcasts (*widens*) the weights on the fly, one cache-sized tile at a time. The choice of path
+depends only on a row's position in its session.
 """
 
 from __future__ import annotations
@@ -29,14 +32,15 @@ from meshd.inference.torch_engine import devices
 
 # Input widths must be multiples of this, or the kernel reads out of bounds and crashes (measured).
 _INT8_GRAIN = 16
-UNLIMITED = 1 << 30  # block size when no blocking is needed
-_TILE_BYTES: Final = 2 << 20  # a tile of widened weights and its source fit in a core's cache
-_GPU_TILE_WEIGHTS: Final = 16 << 20  # bounds the scratch memory
-_FEWEST_FP32_ROWS: Final = 4  # fewer take other kernels
+UNLIMITED = 1 << 30  # This block size disables blocking.
+_TILE_BYTES: Final = 2 << 20  # A tile of upcast weights of this size fits in a core's cache together with its source.
+_GPU_TILE_WEIGHTS: Final = 16 << 20  # A GPU dequantises this many weights at a time, to bound scratch memory.
+_FEWEST_FP32_ROWS: Final = 4  # Smaller float32 batches would use different kernels.
 _prompts: Final[ContextVar[bool]] = ContextVar("_prompts", default=False)
-Swap = Callable[..., nn.Module | None]  # of one linear, or of several that read the same rows
+# A factory that builds a replacement for one linear, or for several with the same input.
+Swap = Callable[..., nn.Module | None]
 
-# MoE routers: they are small, and int8 must not coarsen the choice of experts.
+# These MoE router modules are never replaced, because they are small and int8 would degrade expert selection.
 CHOOSERS = frozenset({"gate", "router", "shared_expert_gate"})
 
 
@@ -55,7 +59,7 @@ class WeightFacts:
 
 
 class RowBlocks(nn.Module):
-    """Base of the drop-ins: accepts any shape of ``x`` and passes `product` at most ``rows`` rows."""
+    """The base class of the replacement linears. It flattens its input and calls `product` on blocks of ``rows``."""
 
     in_features: int
     out_features: int
@@ -78,7 +82,7 @@ class RowBlocks(nn.Module):
 
 
 class PrepackedLinear(RowBlocks):
-    """A bf16 linear whose weight oneDNN has laid out for itself."""
+    """A bf16 linear whose weight is prepacked in oneDNN's layout."""
 
     def __init__(self, linear: nn.Linear) -> None:
         super().__init__()
@@ -95,7 +99,7 @@ class PrepackedLinear(RowBlocks):
 
 
 class TwoProducts(RowBlocks):
-    """A linear that uses its stored weights for decode and widened weights for prefill."""
+    """A linear that uses its stored weights for decode, and upcasts them for prefill."""
 
     widened: Widened | None
 
@@ -104,12 +108,12 @@ class TwoProducts(RowBlocks):
         return self.widened.run(flat) if self.widened is not None and _prompts.get() else super().run(flat)
 
     def wide_tiles(self, dtype: torch.dtype, rows: int) -> Iterator[torch.Tensor]:
-        """All weights ``[out, in]`` in ``dtype``, at most ``rows`` of them at a time."""
+        """Yield the weights ``[out, in]`` converted to ``dtype``, in tiles of at most ``rows`` rows."""
         raise NotImplementedError
 
 
 class Int8Linear(TwoProducts):
-    """Weights as int8 with one scale per output row; activations stay bf16."""
+    """A linear with int8 weights and one scale per output row. Activations stay in bf16."""
 
     def __init__(self, linear: nn.Linear) -> None:
         super().__init__()
@@ -143,7 +147,7 @@ class Int8Linear(TwoProducts):
 
 
 class GpuInt8Linear(Int8Linear):
-    """A linear that dequantises its int8 weights for every product, as torch has no int8 kernel that all GPUs share."""
+    """A linear that dequantises its int8 weights for every matmul, as torch has no int8 kernel that all GPUs share."""
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
         """Widen the weights and multiply rows by them: ``[n, in] -> [n, out]``."""
@@ -207,7 +211,7 @@ class Widened(RowBlocks):
 
 
 def prepacks() -> bool:
-    """True where oneDNN multiplies in bf16, which it does with AVX-512 and the like. Elsewhere products in fp32 are faster."""
+    """Whether oneDNN supports bf16 matmuls on this CPU, as with AVX-512. If not, fp32 matmuls are faster."""
     supported = getattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", None)
     return supported is not None and bool(supported())
 
@@ -278,7 +282,7 @@ def straighten(root: nn.Module) -> None:
 
 
 def routers(root: nn.Module) -> Iterator[nn.Module]:
-    """MoE routers that are not linears: leaf modules with a ``weight`` matrix, except norms with one row per head."""
+    """Yield the MoE routers that are not linears: leaf modules with a 2-D ``weight``, other than per-head norms."""
     for module in root.modules():
         matrix = module._parameters.get("weight")
         known = isinstance(module, nn.Linear | nn.Embedding | nn.modules.conv._ConvNd) or any(
@@ -289,7 +293,7 @@ def routers(root: nn.Module) -> Iterator[nn.Module]:
 
 
 def linears(root: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Module]]:
-    """Every linear below ``root``, plain or ours, as (owner, attribute, module)."""
+    """Yield (parent, attribute name, module) for every original or replacement linear under ``root``."""
     for owner in root.modules():
         for name, child in owner.named_children():
             if isinstance(child, nn.Linear | RowBlocks):
@@ -297,7 +301,7 @@ def linears(root: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Module]]:
 
 
 def prepack(*parts: nn.Linear) -> nn.Module | None:
-    """Fuse linears into one with prepacked bf16 weights; None where this machine's torch cannot do it faithfully."""
+    """Fuse linears into one with prepacked bf16 weights. Returns None if that is unsupported or gives wrong results."""
     linear = joined(parts)
     if linear.weight.dtype != torch.bfloat16:
         return None
@@ -346,14 +350,14 @@ def _close(got: torch.Tensor, expected: torch.Tensor) -> bool:
     return bool(error <= 0.02 * expected.float().norm() + 1e-6)
 
 
-# --- experts ----------------------------------------------------------------------------------------------------------
-# Batch-invariant mixture of experts. transformers passes an expert any number of rows, but one row or more than 32 select other
-# kernels. Here every expert gets 2 to 32 rows at a time, on a GPU always 32. A row's experts are summed in the order chosen;
-# order and rounding match transformers' grouped products.
+# --- Batch-invariant mixture of experts ---
+# transformers passes an expert any number of rows, but a single row or more than 32 select different kernels. Here
+# every expert gets 2 to 32 rows at a time, and always 32 on a GPU. A row's expert outputs are summed in selection
+# order, so order and rounding match transformers' grouped matmuls.
 
 NAME: Final = "meshd_experts"
 _MIN_ROWS: Final = 2
-_MAX_ROWS: Final = 32  # beyond it the kernels sum in another order
+_MAX_ROWS: Final = 32  # Larger batches change the kernels' summation order.
 
 
 def use_experts(model: Any) -> None:
@@ -364,9 +368,9 @@ def use_experts(model: Any) -> None:
 
 
 def experts(module: Any, hidden: torch.Tensor, chosen: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-    """Return the weighted sum of each row's chosen experts.
+    """Return the weighted sum of the outputs of each row's selected experts.
 
-    ``hidden`` ``[n, H]``, ``chosen`` and ``weights`` ``[n, k]`` -> ``[n, H]``.
+    ``hidden`` and the result are ``[n, H]``. ``chosen`` and ``weights`` are ``[n, k]``.
     """
     picks = chosen.shape[-1]
     flat = chosen.reshape(-1)
@@ -386,7 +390,7 @@ def experts(module: Any, hidden: torch.Tensor, chosen: torch.Tensor, weights: to
     if parts is None:
         return torch.zeros_like(hidden)
     weighted = parts.view(*chosen.shape, -1) * weights.view(*chosen.shape, 1)
-    return weighted.sum(1).to(hidden.dtype)  # adds up in fp32 whatever the dtype
+    return weighted.sum(1).to(hidden.dtype)  # torch accumulates this sum in fp32 for any dtype.
 
 
 def _expert(module: Any, expert: int, rows: torch.Tensor) -> torch.Tensor:
@@ -407,7 +411,8 @@ def _expert(module: Any, expert: int, rows: torch.Tensor) -> torch.Tensor:
 
 def _product(rows: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, transposed: bool) -> torch.Tensor:
     out = functional.linear(rows, weight.T if transposed else weight)
-    return out if bias is None else out.add_(bias)  # grouped products round before the bias
+    # The bias is added separately, because transformers' grouped matmuls round before adding it.
+    return out if bias is None else out.add_(bias)
 
 
 ALL_EXPERTS_FUNCTIONS.register(NAME, experts)

@@ -1,8 +1,8 @@
-"""A transformers model cut to a layer range: loading, LongRoPE and forward passes.
+"""A transformers model pruned to a layer range: loading, LongRoPE and forward passes.
 
-The whole model is first built on the meta device, so that settings that depend on the layer number are right. It is then pruned
-to ``[start, end)`` and renumbered from 0. Only that range's tensors are loaded, zero-copy where dtype and layout allow. Remote
-code is never run. Raises `ModelRefused` for anything that would make the result wrong.
+The whole model is first built on the meta device, so that settings that depend on the layer number are right. It is
+then pruned to ``[start, end)`` and renumbered from 0. Only that range's tensors are loaded, zero-copy where dtype and
+layout allow. Remote code is never run. Raises `ModelRefused` for anything that would make the result wrong.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from meshd.inference.torch_engine.weights import (
 )
 from meshd.vocabulary import LayerRange
 
-# Lists in a config with one value per layer, which ``forward`` looks up by the local layer number.
+# These config lists have one value per layer, which ``forward`` looks up by the stage-local layer number.
 PER_LAYER_SETTINGS: Final = ("layer_types", "no_rope_layers", "mlp_layer_types")
 _NUMBERS: Final = ("layer_idx", "layer_id")
 OTHER_SENSES: Final = (
@@ -58,7 +58,7 @@ DTYPES: Final[dict[str, torch.dtype]] = {
     "bf16": torch.bfloat16,
     "fp16": torch.float16,
     "fp32": torch.float32,
-    "int8": torch.bfloat16,  # weights int8, everything else bf16
+    "int8": torch.bfloat16,  # Only the weights are int8, and everything else is bf16.
 }
 
 
@@ -70,7 +70,7 @@ class PassThrough(nn.Module):
 
 
 class NoPositions(nn.Module):
-    """Placeholder for learned position embeddings on a later stage, which discards their sum."""
+    """A placeholder for learned position embeddings on a later stage, where the embedding output is discarded."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +82,7 @@ class NoPositions(nn.Module):
 
 @dataclass(slots=True)
 class Skeleton:
-    """A pruned model with weights. ``config`` is its text config, already cut to the range."""
+    """A transformers model pruned to one stage's layers, with weights loaded. ``config`` is its pruned text config."""
 
     model: Any
     decoder: Any
@@ -93,8 +93,8 @@ class Skeleton:
     num_layers: int
     dtype: str
     torch_dtype: torch.dtype
-    per_layer: dict[str, list[Any]]  # the range's share of PER_LAYER_SETTINGS
-    where: dict[str, str]  # parameter name -> readable label
+    per_layer: dict[str, list[Any]]  # This holds each of `PER_LAYER_SETTINGS`, sliced to the stage's layers.
+    where: dict[str, str]  # This maps each parameter name to a label for error messages.
     checkpoint: TensorIndex
 
     @property
@@ -106,7 +106,7 @@ class Skeleton:
         return self.held.start == 0
 
     def at_most(self, rows: int) -> int:
-        """``rows``, capped at the model's position limit, where learned positions end and some rotary ones change."""
+        """Cap ``rows`` at the model's position limit, beyond which learned positions end and some RoPE types change."""
         context = getattr(self.config, "max_position_embeddings", None)
         return min(rows, context) if isinstance(context, int) and context > 0 else rows
 
@@ -116,7 +116,7 @@ class Skeleton:
 
 
 def build(folder: Path, held: LayerRange, dtype: str) -> Skeleton:
-    """Load a transformers model cut to the layers ``held``; ``dtype`` "auto" is the checkpoint's."""
+    """Load the layers ``held`` of a transformers model. A ``dtype`` of "auto" uses the checkpoint's dtype."""
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
     checkpoint = TensorIndex(folder)
@@ -137,12 +137,13 @@ def build(folder: Path, held: LayerRange, dtype: str) -> Skeleton:
 
 
 def read_config(folder: Path) -> Any:
-    """The model's config; refuses what cannot be cut, and what is not stored as plain numbers."""
+    """Load the model's config. Raises ModelRefused if the model is quantised, is not causal or cannot be sharded."""
     try:
         config = AutoConfig.from_pretrained(str(folder), trust_remote_code=False, local_files_only=True)
-    except StrictDataclassError as error:  # the message's last line has the reason
+    except StrictDataclassError as error:  # The reason is on the message's last line.
         raise ModelRefused(f"{folder / 'config.json'}: {str(error).splitlines()[-1].strip()}") from None
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:  # the last for a dtype that torch lacks
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        # AttributeError means that the config names a dtype that torch lacks.
         raise ModelRefused(f"{folder / 'config.json'}: {str(error).splitlines()[0]}") from None
     text = config.get_text_config()
     kind = config.model_type
@@ -158,7 +159,7 @@ def read_config(folder: Path) -> Any:
 
 
 def checkpoint_dtype(config: Any) -> str:
-    """meshd's name for the config's dtype; fp32 if it declares none."""
+    """Return meshd's name for the config's dtype, or "fp32" if it declares none."""
     declared = getattr(config, "dtype", None) or getattr(config.get_text_config(), "dtype", None)
     return {torch.bfloat16: "bf16", torch.float16: "fp16"}.get(declared, "fp32")
 
@@ -225,7 +226,7 @@ def _replace_ends(model: Any, parts: ModelParts, *, first: bool, last: bool) -> 
     """Replace embedding, norm, head and non-text modules with placeholders unless this stage needs them."""
     decoder, embedding = parts.decoder, model.get_input_embeddings()
     for name, module in list(decoder.named_children()):
-        # a norm without weights stays: some architectures use the same one before the layers
+        # A norm without weights is kept, because some architectures also use it before the layers.
         if name in AFTER_LAYERS and not last and any(True for _ in module.parameters()):
             setattr(decoder, name, PassThrough())
         if name in BEFORE_LAYERS and not first and not (module is embedding and last and parts.tied):
@@ -240,11 +241,11 @@ def _replace_ends(model: Any, parts: ModelParts, *, first: bool, last: bool) -> 
 
 
 def cut_config(skeleton: Skeleton, local: LayerRange) -> None:
-    """Make the configs describe the held layers ``local`` only (numbers count from the held range's start)."""
+    """Restrict the model's configs to the layers ``local``, which are numbered from the stage's first layer."""
     seen = {id(config): config for config in (skeleton.config, skeleton.decoder.config)}
     for config in seen.values():
         for setting, values in skeleton.per_layer.items():
-            with suppress(AttributeError):  # computed from the number of layers
+            with suppress(AttributeError):  # Some configs derive this setting from the layer count, so it is read-only.
                 setattr(config, setting, values[local.start : local.end])
         config.num_hidden_layers = len(local)
 
@@ -274,7 +275,7 @@ def _load(skeleton: Skeleton, parts: ModelParts, checkpoint: TensorIndex, placed
 
 
 def _original_name(skeleton: Skeleton, parts: ModelParts, name: str) -> str:
-    """The tensor's name and layer as the whole model counts them."""
+    """Return a tensor's label, with its name and layer number in the full model."""
     if not name.startswith(parts.layers_path):
         return name
     local, _, rest = name[len(parts.layers_path) :].partition(".")
@@ -283,7 +284,7 @@ def _original_name(skeleton: Skeleton, parts: ModelParts, name: str) -> str:
 
 
 def _fill_buffers(model: Any) -> None:
-    """Compute what is not stored (rotary frequencies, embedding scales) with the architecture's own initialisation."""
+    """Initialise the buffers that checkpoints omit, such as RoPE frequencies, with the architecture's own code."""
     for module in model.modules():
         blank = [name for name, buffer in module._buffers.items() if buffer is not None and buffer.is_meta]
         if not blank:
@@ -302,20 +303,23 @@ def _parameters_locked(module: nn.Module) -> Iterator[None]:
     yield
 
 
-# --- LongRoPE ---------------------------------------------------------------------------------------------------------
-# LongRoPE has two sets of rotary frequencies, for short and for long texts. transformers selects by the highest position in a
-# pass, which covers the whole prompt. Here prompts are chunked and replays mix prompt and answer. So each row selects its own
-# set: by the prompt's length, or by its position if it follows the prompt.
+# --- LongRoPE ---
+# LongRoPE has two sets of rotary frequencies, for short and for long sequences. transformers selects one by the highest
+# position in a pass, which covers the whole prompt. In meshd, prefill is chunked and a replay mixes prompt and response
+# tokens. Each row therefore selects its own set: prompt rows by the prompt's length, and later rows by their position.
 #
-# An answer that crosses the limit has keys from both sets. Phi-3 recomputes instead: the session is dropped and replayed as after
-# any loss.
+# A response that crosses the limit has keys from both sets. Phi-3 recomputes its keys instead, so its session is
+# dropped and replayed like any lost session.
 
 KIND: Final = "longrope"
 
 
 class TwoRanges:
-    """LongRoPE wrapper for a decoder's rotary module. ``reached`` is the prompt length, the least that any row of the next pass
-    counts as. ``limit`` is the longest text that uses the first set."""
+    """Wraps a decoder's rotary module to select LongRoPE frequencies per row.
+
+    ``reached`` is the prompt length, which is the minimum sequence length assumed for every row of the next pass.
+    ``limit`` is the longest sequence that uses the short frequency set.
+    """
 
     def __init__(self, rotary: Any, limit: int) -> None:
         self.limit: Final = limit
@@ -337,7 +341,7 @@ class TwoRanges:
         if not bool(beyond.any()):
             cos, sin = self._run(x, position_ids)
             return cos, sin
-        # one extra position beyond the limit selects the second set for all rows
+        # Appending one position beyond the limit makes transformers use the long frequencies for all rows.
         mark = position_ids.new_full((len(position_ids), 1), self.limit)
         cos, sin = (part[:, :-1] for part in self._run(x, torch.cat([position_ids, mark], 1)))
         if bool(beyond.all()):
@@ -347,15 +351,15 @@ class TwoRanges:
 
 
 def begins_anew(model: Any) -> bool:
-    """True if the architecture's generation code recomputes a text that grows over the limit."""
+    """Whether the architecture recomputes its KV cache when a sequence crosses the LongRoPE limit."""
     own = type(model).prepare_inputs_for_generation is not GenerationMixin.prepare_inputs_for_generation
     return own and hasattr(model.config, "original_max_position_embeddings")
 
 
-# --- forward passes ---------------------------------------------------------------------------------------------------
-# The model's own ``forward`` runs unchanged, because it holds the masks, RoPE, scalings and caps. One hook replaces the first
-# layer's input with the incoming residual. Another captures the last layer's output. Only one pass can run at a time, because the
-# focus on a sub-range is module state.
+# --- Forward passes ---
+# The model's own ``forward`` runs unchanged, because it applies the masks, RoPE, scaling and soft caps. One hook
+# replaces the first layer's input with the incoming hidden states, and another captures the last layer's output. Only
+# one pass can run at a time, because selecting a layer range modifies the model.
 
 
 class _Reached(Exception):
@@ -363,8 +367,11 @@ class _Reached(Exception):
 
 
 class Passes:
-    """Forward passes over a skeleton. Rows are ``[n, hidden]`` residuals or ``[n]`` token ids, on the host. Logits are
-    on ``device``, where the modules are."""
+    """Runs forward passes over any range of a stage's layers.
+
+    Inputs are ``[n, hidden]`` hidden states or ``[n]`` token ids, on the host. Logits are returned on ``device``, where
+    the modules are.
+    """
 
     def __init__(self, skeleton: Skeleton) -> None:
         self.skeleton = skeleton
@@ -387,7 +394,7 @@ class Passes:
 
     @property
     def begins_anew_at(self) -> int | None:
-        """The length beyond which a session that began shorter is recomputed; None for most models."""
+        """The LongRoPE length at which a growing session must be recomputed, or None for most models."""
         return self._ranges.limit if self._ranges is not None and begins_anew(self.skeleton.model) else None
 
     def count_as(self, length: int) -> None:
@@ -396,7 +403,7 @@ class Passes:
             self._ranges.reached = length
 
     def residual(self, layers: LayerRange, rows: torch.Tensor, positions: torch.Tensor, cache: Any) -> torch.Tensor:
-        """``rows`` through ``layers``: the residual after them, before any final norm."""
+        """Run ``rows`` through ``layers``, and return the hidden states before any final norm."""
         self.focus(layers)
         self._call(self.skeleton.decoder, layers, rows, positions, cache)
         return self._take().cpu()
@@ -404,7 +411,10 @@ class Passes:
     def logits(
         self, layers: LayerRange, rows: torch.Tensor, positions: torch.Tensor, cache: Any, keep: torch.Tensor
     ) -> torch.Tensor:
-        """``rows`` through ``layers`` and the head: logits ``[len(keep), vocabulary]`` of the rows ``keep``."""
+        """Run ``rows`` through ``layers`` and the output head, and return ``[len(keep), vocabulary]`` logits.
+
+        ``keep`` selects the rows.
+        """
         self.focus(layers)
         out = self._call(self.skeleton.model, layers, rows, positions, cache, logits_to_keep=keep.to(self.device))
         self._take()
@@ -427,7 +437,10 @@ class Passes:
         return entered.cpu()
 
     def head(self, rows: torch.Tensor, keep: torch.Tensor, cache: Any) -> torch.Tensor:
-        """Logits of residual ``rows``: the last layer runs, and its output is replaced by them, so positions do not matter."""
+        """Return the logits for the final hidden states ``rows``.
+
+        The last layer runs, but its output is replaced with ``rows``, so positions do not matter.
+        """
         last = LayerRange(self.skeleton.held.end - 1, self.skeleton.held.end)
         self._leave = rows.to(self.device)
         try:
@@ -436,7 +449,7 @@ class Passes:
             self._leave = None
 
     def focus(self, layers: LayerRange) -> None:
-        """Make the model consist of ``layers`` (whole-model numbers), numbered from 0."""
+        """Restrict the model to ``layers``, given as full-model numbers, and renumber them from 0."""
         if layers == self._focus:
             return
         start = self.skeleton.held.start
@@ -464,7 +477,8 @@ class Passes:
             self._enter = rows[None]
         if not rows.is_floating_point():
             inputs["input_ids"] = rows[None]
-        elif self.skeleton.first:  # embeddings may differ in width from residuals; their result is replaced
+        elif self.skeleton.first:
+            # Pass dummy ids, because embeddings may differ in width from hidden states. A hook replaces the result.
             inputs["input_ids"] = positions.new_zeros(1, len(rows))
         else:
             inputs["inputs_embeds"] = rows[None]

@@ -33,10 +33,11 @@ _MEASURED_ROWS: Final = 64
 
 
 class TorchStage:
-    """A pipeline stage that computes ``layers`` of the model in ``folder`` with torch.
+    """A pipeline stage that runs ``layers`` of the model in ``folder`` with torch on the CPU.
 
-    ``dtype``: auto, bf16, fp16, fp32 or int8. ``prepack``: auto (if the copy fits ``budget_bytes`` of private weights), on, off.
-    ``progress`` is called with 0..1 while loading. It computes on the processor; `gpu_stage.GpuStage` computes on a GPU.
+    ``dtype`` is auto, bf16, fp16, fp32 or int8. ``prepack`` is on, off or auto, which prepacks if the private copy of
+    the weights fits in ``budget_bytes``. ``progress`` receives values from 0 to 1 during loading. `gpu_stage.GpuStage`
+    is the GPU version.
     """
 
     device = HOST
@@ -57,7 +58,7 @@ class TorchStage:
         report = progress or (lambda _done: None)
         self.layers = layers
         self.warnings: list[str] = []
-        self.blocks: list[str] = []  # how many rows each kind of linear takes at a time
+        self.blocks: list[str] = []  # This reports the batch-invariant block size of each kind of linear.
         self._skeleton = skeleton = build(folder, layers, dtype)
         self.dtype = skeleton.dtype
         self.num_layers = skeleton.num_layers
@@ -74,7 +75,8 @@ class TorchStage:
         self._row_by_row = False
         self._widens = False
         self._fused: fused.FusedLayers | None = None
-        self._computed_rows: Callable[[int], int] = lambda rows: rows  # idle ones included
+        # This maps a row count to the count after padding.
+        self._computed_rows: Callable[[int], int] = lambda rows: rows
         with torch.inference_mode():
             self.packs = self._decide_packing()
             self._passes.focus(layers)
@@ -88,24 +90,26 @@ class TorchStage:
         report(1.0)
 
     def state(self, layers: LayerRange | None = None) -> SessionState:
-        """An empty session for ``layers`` (all held ones by default)."""
+        """Create an empty session for ``layers``, or by default for all loaded layers."""
         layers = layers or self.layers
         self._check(layers)
         kind = PackedState if self.packs else SingleState
         return kind(layers, logs=layers.end < self.num_layers, token_bytes=self._token_bytes_of(layers))
 
     def kv_shapes(self, layers: LayerRange) -> tuple[list[tuple[int, int]], bool]:
-        """For packed sessions: each layer's heads and their width, and whether all layers share one buffer."""
+        """Return each layer's (KV heads, head width) in a packed session, and whether all layers share one buffer."""
         self.state(layers)
         return self._shapes[layers]
 
     @torch.inference_mode()
     def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool = True) -> list[torch.Tensor]:
-        """Run all items as one batch. Per item: the last ``emit`` residual rows ``[emit, hidden]`` in the stage's dtype, or,
-        where ``layers`` end the model and ``logits`` are wanted, float32 logits ``[emit, vocabulary]``.
+        """Run all items as one batch, and return the output for the last ``emit`` rows of each.
 
-        Each session is truncated at its item's start first. Raises NeedRows(have) if one is then shorter than that, and
-        nothing is computed. A state must not occur twice in one step.
+        An output is the hidden states ``[emit, hidden]`` in the stage's dtype. If ``layers`` ends the model and
+        ``logits`` is true, it is float32 logits ``[emit, vocabulary]`` instead.
+
+        Each session is first truncated to its item's start. If one is then too short, this raises NeedRows and computes
+        nothing. A session must not appear twice in one step.
         """
         self._check(layers)
         for item in items:
@@ -121,21 +125,21 @@ class TorchStage:
 
     @torch.inference_mode()
     def embed(self, ids: torch.Tensor) -> torch.Tensor:
-        """Return what enters layer 0 for ``[n]`` token ids: ``[n, hidden]``. Raises RangeNotHeld without layer 0."""
+        """Return the input embeddings ``[n, hidden]`` of ``n`` token ids. Raises RangeNotHeld without layer 0."""
         if self.layers.start:
             raise RangeNotHeld("the embedding is not held here", held=self.layers)
         return self._passes.embed(ids)
 
     @torch.inference_mode()
     def forward(self, layers: LayerRange, rows: torch.Tensor) -> torch.Tensor:
-        """Return the residual of positions 0..n, without a session. If ``layers`` start at 0, integer ``rows`` are ids."""
+        """Run ``rows`` through ``layers`` statelessly and return the hidden states. Layer 0 also accepts token ids."""
         self._check(layers)
         n = len(rows)
         return self._run(layers, [Item(self.state(layers), 0, n, n, n, rows)], head=False)[0]
 
     @torch.inference_mode()
     def lm_head(self, rows: torch.Tensor) -> torch.Tensor:
-        """Final norm and head of residual rows: float32 ``[n, vocabulary]``. Raises RangeNotHeld without the last layer."""
+        """Return float32 logits ``[n, vocabulary]`` for final hidden states. Raises RangeNotHeld without the last layer."""
         if self.layers.end != self.num_layers:
             raise RangeNotHeld("the head is not held here", held=self.layers)
         n = len(rows)
@@ -152,8 +156,11 @@ class TorchStage:
             return self._passes.head(rows, keep, cache)[:n].cpu().float()
 
     def measure(self) -> tuple[float, float]:
-        """Milliseconds per layer of one decode row and of a prefill chunk of 64 rows; the median of three. A model with fewer
-        positions is measured with what it has."""
+        """Return the milliseconds per layer for one decode row and for a 64-row prefill chunk.
+
+        Each value is the median of three runs. If the model's context is too short, a smaller chunk is measured and
+        scaled up.
+        """
         one: list[float] = []
         many: list[float] = []
         chunk = max(1, self._skeleton.at_most(_MEASURED_ROWS + 1) - 1)
@@ -176,8 +183,10 @@ class TorchStage:
         return torch.empty(0, self.hidden_size, dtype=self._skeleton.torch_dtype)
 
     def _run(self, layers: LayerRange, items: Sequence[Item], head: bool) -> list[torch.Tensor]:
-        """The items' emitted rows. If the linears have a separate prefill path (see `linears`), prompt rows run separately and
-        mixed items are split."""
+        """Run the items and return their outputs.
+
+        If the linears have a separate prefill path (see `linears`), prefill and decode rows run in separate passes.
+        """
         run = self._run_packed if self.packs else self._run_single
         if not self._widens:
             return run(layers, items, head)
@@ -194,7 +203,7 @@ class TorchStage:
     # --- packed -------------------------------------------------------------------------------------------------------
 
     def _lay_out(self, items: Sequence[Item]) -> tuple[StepLayout, torch.Tensor]:
-        """The step's segments and rows, padded with idle rows as needed (see `determinism`)."""
+        """Return the step's layout and its concatenated input rows, padded as `determinism` requires."""
         segments: list[SessionRows] = []
         offset = 0
         for item in items:
@@ -284,7 +293,7 @@ class TorchStage:
                 out.append(self._one(layers, item, cache, head))
             except BaseException:
                 if isinstance(item.state, SingleState):
-                    item.state.forget()  # some layers have the rows and some have not
+                    item.state.forget()  # The cache is inconsistent, because only some layers have the new rows.
                 raise
             item.state.have = item.start + item.n
         return out
@@ -300,7 +309,7 @@ class TorchStage:
         parts = []
         for piece in self._pieces(item.start, item.n):
             positions = torch.arange(item.start + piece.start, item.start + piece.stop)[None]
-            if piece.stop <= quiet:  # none of its rows is emitted
+            if piece.stop <= quiet:  # No row of this chunk needs logits.
                 self._passes.residual(layers, item.rows[piece], positions, cache)
             else:
                 keep = torch.arange(max(piece.start, quiet), piece.stop) - piece.start
@@ -323,7 +332,10 @@ class TorchStage:
     # --- start --------------------------------------------------------------------------------------------------------
 
     def _decide_packing(self) -> bool:
-        """Pack if the architecture allows it. Tests the mode on the loaded layers; raises ModelRefused if none is correct."""
+        """Return whether sessions can be packed into one batch, after testing the mode on the loaded layers.
+
+        Raises ModelRefused if no mode gives correct results.
+        """
         skeleton = self._skeleton
         kind = skeleton.config.model_type
         why = determinism.may_pack(skeleton.config)
@@ -355,7 +367,7 @@ class TorchStage:
         return state.boundary(0, start)
 
     def _swap_linears(self, prepack: str, budget_bytes: int | None, /) -> str:
-        """Swap in faster linears and return the path's name."""
+        """Swap in faster linears, and return the name of the kernel path that was chosen."""
         model = self._skeleton.model
         copy = sum(child.weight.nbytes for _, _, child in linears.linears(model) if isinstance(child, torch.nn.Linear))
         fits = budget_bytes is None or self._count_private() + copy <= budget_bytes
@@ -380,8 +392,11 @@ class TorchStage:
             head.widened = None
 
     def _swap_checked(self, make: linears.Swap) -> bool:
-        """Swap in faster linears; True on success. Drop-ins expose no weights, so an architecture that reads them directly
-        (Mamba, for its step) keeps the plain linears."""
+        """Swap in faster linears, check their results, and return whether they are in use.
+
+        The replacements expose no weights, so an architecture that reads weights directly (such as Mamba during decode)
+        keeps the plain linears.
+        """
         skeleton, passes = self._skeleton, self._passes
         before = determinism.sample_output(passes)
         passes.focus(self.layers)
@@ -401,7 +416,7 @@ class TorchStage:
         return made > 0
 
     def _count_private(self) -> int:
-        """Bytes of weights that are not pages of the checkpoint's files."""
+        """Return the bytes of weights held in private memory, rather than mapped from the checkpoint."""
         model, holds = self._skeleton.model, self._skeleton.checkpoint.holds
         copies = [child for root in (model, self._fused) if root is not None for _, _, child in linears.linears(root)]
         return sum(int(getattr(child, "nbytes", 0)) for child in copies) + sum(
@@ -409,7 +424,7 @@ class TorchStage:
         )
 
     def _fuse(self, make: linears.Swap) -> bool:
-        """Use the fused layers where the architecture has them and they compute what the modules compute."""
+        """Switch to fused layers if the architecture supports them and their results match. Returns True on success."""
         if not fused.fits(self._skeleton):
             return False
         try:
@@ -431,7 +446,7 @@ class TorchStage:
         return not trouble
 
     def _steady(self) -> str | None:
-        """Make the packed layers batch-invariant. Returns why they are not, or None."""
+        """Make the packed layers batch-invariant. Returns None on success, or else the reason for the failure."""
         if self._skeleton.torch_dtype != torch.bfloat16:
             return f"it is for bf16 and int8, not {self.dtype}"
         self._passes.focus(self.layers)
@@ -441,20 +456,21 @@ class TorchStage:
         elif not determinism.steady_alone(self._skeleton.model if self._fused is None else self._fused):
             self._computed_rows = determinism.at_least_two
         trouble = determinism.trial(self, self._skeleton)
-        if trouble and self._widens:  # operators between linears may also round differently for one row
+        # Other operators may also round differently for a single row, so retry with padding.
+        if trouble and self._widens:
             self._computed_rows = determinism.at_least_two
             trouble = determinism.trial(self, self._skeleton)
         return trouble
 
     def _token_bytes_of(self, layers: LayerRange) -> int:
-        """Bytes per token of a session on ``layers``, found by running it once."""
+        """Return a session's memory per token on ``layers``, measured once with a test run."""
         if layers not in self._token_bytes:
             self._token_bytes[layers] = self._measure_token_bytes(layers)
         return self._token_bytes[layers]
 
     @torch.inference_mode()
     def _measure_token_bytes(self, layers: LayerRange) -> int:
-        # a buffer's smallest length; states that do not grow are spread over as many tokens
+        # Measure at the minimum buffer length. Fixed-size states are amortised over this many tokens.
         n = self._skeleton.at_most(GRAIN_TOKENS)
         rows = torch.zeros(n, self.hidden_size, dtype=self._skeleton.torch_dtype)
         log = rows.nbytes // n if layers.end < self.num_layers else 0

@@ -27,8 +27,9 @@ from transformers.core_model_loading import WeightConverter, WeightRenaming, ren
 from meshd.errors import ModelRefused
 from meshd.vocabulary import LayerRange
 
-MAX_HEADER_BYTES: Final = 100 << 20  # the format's own limit
-TOUCH_BYTES: Final = 32 << 20  # a piece small enough for smooth progress and a bounded temporary
+MAX_HEADER_BYTES: Final = 100 << 20  # This is the safetensors format's own limit.
+# Weights are paged in by chunks of this size, for smooth progress reports and bounded temporary memory.
+TOUCH_BYTES: Final = 32 << 20
 
 _DTYPES: Final[Mapping[str, torch.dtype]] = {
     "BF16": torch.bfloat16,
@@ -56,7 +57,7 @@ class TensorEntry:
 
 
 class TensorFile:
-    """One safetensors file: its checked header, and a read-only mapping made at the first view."""
+    """A safetensors file, with its validated header and a read-only memory map that is created on first use."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -64,13 +65,13 @@ class TensorFile:
         self._map: mmap.mmap | None = None
 
     def view(self, name: str) -> torch.Tensor:
-        """The tensor as a view of the mapped file; a copy only where the file misaligns it."""
+        """Return the tensor as a view of the mapped file, or as a copy if it is misaligned in the file."""
         entry = self.entries[name]
         count = entry.end - entry.start
         if count == 0:
             return torch.empty(entry.shape, dtype=entry.dtype)
         with warnings.catch_warnings():
-            # torch warns that the mapping is read-only, which is intended
+            # torch warns that the mapping is read-only, which is intended.
             warnings.filterwarnings("ignore", message="The given buffer is not writable")
             raw = torch.frombuffer(self._mapped(), dtype=torch.uint8, count=count, offset=entry.start)
         if entry.start % entry.dtype.itemsize:
@@ -78,7 +79,7 @@ class TensorFile:
         return raw.view(entry.dtype).reshape(entry.shape)
 
     def holds(self, tensor: torch.Tensor) -> bool:
-        """True when the tensor's bytes are this file's pages and not private memory."""
+        """Whether the tensor points into this file's memory map."""
         if self._map is None:
             return False
         with warnings.catch_warnings():
@@ -109,7 +110,7 @@ class TensorIndex:
             raise ModelRefused(f"{folder} holds neither model.safetensors nor model.safetensors.index.json")
 
     def entry(self, name: str, where: str) -> TensorEntry:
-        """The tensor's place; ``where`` (such as "layer 17") goes into the message if it is missing."""
+        """Return the tensor's location. ``where`` (such as "layer 17") labels it in the error if it is missing."""
         file = self._file(self.files[name], f"{where}: {name}")
         try:
             return file.entries[name]
@@ -134,16 +135,16 @@ class TensorIndex:
 
 
 def touch(tensors: Iterable[tuple[str, torch.Tensor]], progress: Callable[[float], None]) -> None:
-    """Read every byte once: pages them in, and refuses weights that are not finite, naming the tensor.
+    """Page in all weights, and raise ModelRefused, naming the tensor, if any are not finite.
 
-    Paging in here makes a slow disk part of loading instead of part of the first request.
+    This way a slow disk delays the load rather than the first request.
     """
     todo = [(name, tensor.detach()) for name, tensor in tensors if tensor.is_floating_point() and tensor.numel()]
     total = sum(tensor.nbytes for _, tensor in todo) or 1
     done = 0
     for name, tensor in todo:
         for piece in tensor.reshape(-1).split(TOUCH_BYTES // tensor.element_size()):
-            # aminmax keeps infinities and NaN, and makes no temporary of the tensor's size
+            # aminmax propagates infinities and NaN without allocating a tensor-sized temporary.
             low, high = torch.aminmax(piece)
             if not (torch.isfinite(low) and torch.isfinite(high)):
                 raise ModelRefused(f"{name} holds weights that are not finite; the checkpoint is damaged")
@@ -204,7 +205,7 @@ def _entry_untrusted(name: str, fields: Any, base: int, size: int) -> TensorEntr
 # --- placement --------------------------------------------------------------------------------------------------------
 # Names are resolved with transformers' own renamings (old spellings, fused experts), so Hub checkpoints load unchanged. Only
 # names and shapes are read. An absent, misshapen or unplaceable tensor raises `ModelRefused` naming file, tensor and layer. This
-# also detects architectures that cannot be cut.
+# also detects architectures that cannot be sharded.
 
 BEFORE_LAYERS: Final = frozenset({
     "embed_tokens", "embeddings", "wte", "wpe", "embed_in", "word_embeddings", "word_embeddings_layernorm", "embed_positions",
@@ -219,9 +220,9 @@ AFTER_LAYERS: Final = frozenset({
 class ModelParts:
     """The locations of the decoder, layers, embedding and head in a causal language model, for cutting it into stages."""
 
-    decoder: Any  # the module whose ``layers_name`` child holds the layers
+    decoder: Any  # This module's child named ``layers_name`` holds the layers.
     layers_name: str
-    layers_path: str  # dotted, ending in "."
+    layers_path: str  # This is a dotted module path with a trailing dot.
     embedding_path: str
     head_path: str | None
     decoder_path: str
@@ -237,7 +238,7 @@ def anatomy(model: Any) -> ModelParts:
         decoder = model.base_model
     names = {module: name for name, module in model.named_modules()}
     num_layers = config.num_hidden_layers
-    # some models return themselves as the decoder; the real one is nested
+    # Some models return themselves as the decoder, so nested modules are searched too.
     for owner, (name, child) in ((module, item) for module in decoder.modules() for item in module.named_children()):
         if isinstance(child, nn.ModuleList) and len(child) == num_layers:
             head = model.get_output_embeddings()
@@ -258,7 +259,7 @@ def anatomy(model: Any) -> ModelParts:
 
 @dataclass(frozen=True, slots=True)
 class Named:
-    """A checkpoint tensor and its name in the whole model. ``as_stored``: it is not merged with others."""
+    """A tensor's names in the checkpoint and in the full model. ``as_stored`` is false if loading merges it with others."""
 
     source: str
     target: str
@@ -266,7 +267,7 @@ class Named:
 
 
 def named(model: Any, checkpoint: TensorIndex) -> list[Named]:
-    """Every tensor of the checkpoint by its name in ``model``, which is still whole."""
+    """Map every checkpoint tensor to its name in ``model``, which must not be pruned yet."""
     mapping = get_model_conversion_mapping(model)
     renamings = [entry for entry in mapping if isinstance(entry, WeightRenaming)]
     converters = [entry for entry in mapping if isinstance(entry, WeightConverter)]
@@ -279,7 +280,7 @@ def named(model: Any, checkpoint: TensorIndex) -> list[Named]:
 
 
 def with_stored_head(parts: ModelParts, tensors: Iterable[Named]) -> ModelParts:
-    """``parts`` with the head untied if the checkpoint stores one, since configs can be wrong about tying."""
+    """Return ``parts`` with the output head untied if the checkpoint stores one, because configs can be wrong."""
     stored = any(tensor.target == f"{parts.head_path}weight" for tensor in tensors)
     return replace(parts, tied=parts.tied and not stored)
 
@@ -296,9 +297,9 @@ class Placed:
 def place(
     model: Any, parts: ModelParts, checkpoint: TensorIndex, tensors: Iterable[Named], layers: LayerRange
 ) -> list[Placed]:
-    """Select the ``tensors`` that ``layers`` need, and renumber their layers from ``layers.start``.
+    """Select the ``tensors`` that ``layers`` need, and renumber them so that ``layers.start`` becomes 0.
 
-    ``model`` is still whole.
+    ``model`` must not be pruned yet.
     """
     shapes: dict[str, torch.Tensor] = model.state_dict()
     placer = _Placer(model, parts, layers)
@@ -306,7 +307,7 @@ def place(
     for tensor in tensors:
         source, target = tensor.source, tensor.target
         if tensor.as_stored and target not in shapes:
-            continue  # an unused legacy tensor, such as frequencies
+            continue  # Skip unused legacy tensors, such as stored RoPE frequencies.
         where = placer.where(source, target)
         if where is None:
             continue
@@ -342,14 +343,14 @@ class _Placer:
         if target.startswith(parts.embedding_path):
             return "embedding" if self._first or (self._last and parts.tied) else None
         if parts.head_path and target.startswith(parts.head_path):
-            return "head" if self._last else None  # of a tied one only a bias is stored
+            return "head" if self._last else None  # A tied head stores at most a bias here.
         child = next((name for path, name in self._children.items() if target.startswith(path)), None)
         if child in BEFORE_LAYERS:
             return "embedding" if self._first else None
         if child in AFTER_LAYERS:
             return "final norm" if self._last else None
         if child is None and not target.startswith(parts.decoder_path or "\0"):
-            return None  # a vision tower, or another part that text does not pass through
+            return None  # Skip vision towers and other parts that text does not use.
         raise ModelRefused(
             f"{self._kind} cannot be cut into stages: {source} belongs neither to a layer, nor to the embedding, nor to the head"
         )
@@ -366,7 +367,7 @@ class _Placer:
 
 
 def unloaded(model: Any) -> Iterable[str]:
-    """Names of parameters and buffers that still have no bytes."""
+    """Yield the names of parameters and buffers that are still on the meta device."""
     for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
         if tensor.is_meta:
             yield name

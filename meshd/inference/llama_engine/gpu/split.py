@@ -40,7 +40,7 @@ class GpuSplit:
 
     @property
     def gpu_blocks(self) -> int:
-        """The number of blocks on GPUs, as the library's ``n_gpu_layers``."""
+        """The number of blocks on GPUs, as llama.cpp's ``n_gpu_layers``."""
         if self.blocks is not None:
             return sum(self.blocks)
         return -1 if self.gpus else 0
@@ -113,7 +113,7 @@ class SliceSizes:
     def layers(self, cells: int) -> list[LayerBytes]:
         """Return the sizes of each real block with a KV cache of ``cells``, and then of the head.
 
-        The head's entry includes the caches of later stand-ins.
+        The head's entry includes the caches of later placeholders.
         """
         real = self._layout.real
         kv = [cells * cell + states for cell, states in zip(self._cell_bytes, self._state_bytes, strict=True)]

@@ -54,7 +54,7 @@ class AnswerProducts:
             self._unpair()
 
     def plan(self, n: int) -> MatmulPlan | None:
-        """Plan which matrix products of a pass of ``n`` rows are computed in groups or with the partner."""
+        """Plan which matmuls of a pass of ``n`` rows are computed in groups or with the partner."""
         if self._leader is None and (n == 1 or not self._exact):
             return None
         if n not in self._groups_of:
@@ -69,7 +69,7 @@ class AnswerProducts:
         return MatmulPlan(self._groups_of[n], shared, self._multiply)
 
     def reload(self) -> dict[int, Matrix]:
-        """Find the weight matrices anew, note which a partner can share, and return all by address."""
+        """Find the weight matrices again, note which a partner can share, and return all by address."""
         # Clear these first, because the weights that they point to may have been unmapped.
         for old in (self._divisible, self._shared, self._groups_of):
             old.clear()

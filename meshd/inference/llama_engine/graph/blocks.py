@@ -64,7 +64,7 @@ class SegmentBlocks:
         )
 
     def _result_of(self, end: int) -> str:
-        """The library's name for the output of layer ``end - 1``."""
+        """Return llama.cpp's name for the output of layer ``end - 1``."""
         block = self.layout.real.start + end - self.layers.start - 1
         if block < 0:
             return self._first

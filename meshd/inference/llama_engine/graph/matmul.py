@@ -89,7 +89,7 @@ class Matrix:
 
 
 def matrix_of(node: GgmlTensor, name: str, layer: int, own: SliceKernels | None = None) -> Matrix | None:
-    """Return the weight matrix of a product node, or None unless it multiplies float32 rows by a plain 2-D matrix."""
+    """Return the weight matrix of a matmul node, or None unless it multiplies float32 rows by a plain 2-D matrix."""
     weights, rows = node.source(0), node.source(1)
     if weights.op or weights.ne[2:] != [1, 1] or rows.type != F32:
         return None

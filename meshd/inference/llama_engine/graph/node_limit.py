@@ -1,8 +1,8 @@
-"""Raises llama.cpp's limit on the nodes of a model's graph, beyond which it aborts.
+"""Raises llama.cpp's limit on the number of graph nodes, above which it aborts.
 
-It allows eight nodes for each tensor, and forgets those that rotate the rows of a cache in Q8_0. Layers with few
-tensors or many experts then exceed that, as Granite's do. No setting raises the limit, but loading a LoRA adapter
-does. So the model gets a tiny one, which no context ever applies, and which is freed with the model.
+llama.cpp allows eight nodes per tensor, and does not account for the rotation nodes of a Q8_0 KV cache. Layers with few
+tensors or many experts, such as Granite's, then exceed the limit. No setting raises it, but loading a LoRA adapter
+does. This module therefore loads a tiny adapter, which is never applied and is freed with the model.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
 
-_ADAPTED_PER_LAYER: Final = 4  # each brings six nodes, and a layer's rotations take fourteen
+# Each adapted tensor raises the limit by six nodes, and a layer's rotations need fourteen.
+_ADAPTED_PER_LAYER: Final = 4
 
 
 def allow_rotations(model: int, piece: GgufSlice, tensors: Iterable[GgmlTensor]) -> None:
-    """Make space for rotations in the later contexts of ``model``, which has these ``tensors``. Raises MemoryError."""
+    """Raise the node limit for future contexts of ``model``, which has these ``tensors``. Raises MemoryError."""
     shapes = {tensor.name.decode(): tensor.ne[:2] for tensor in tensors if tensor.name.startswith(b"blk.")}
     smallest_first = sorted(shapes, key=lambda name: sum(shapes[name]))
     parts = []

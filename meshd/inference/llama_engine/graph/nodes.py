@@ -1,4 +1,4 @@
-"""Finds the nodes of llama.cpp's graph that a pass needs, and sets their factors and positions."""
+"""Selects the nodes of llama.cpp's graph that a pass needs, and sets their scale factors and RoPE positions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _SIZE = ctypes.c_size_t
 
 
 def needed_nodes(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
-    """Return the nodes that compute ``part``, in order. Raises EngineFailed if the graph lacks its ends."""
+    """Return the nodes that compute ``part``, in order. Raises EngineFailed if its input or output node is missing."""
     return _on_passage(part, part.passage, graph) if part.passage else _between(part, graph)
 
 
@@ -47,9 +47,9 @@ def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor])
 
 
 def _on_passage(part: GraphPart, passage: Passage, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
-    """Return the graph nodes that compute a passage's outputs and cache writes from its inputs, in order.
+    """Return, in order, the nodes that compute a layer range's outputs and cache writes from its inputs.
 
-    No stand-in is among them.
+    Nodes of placeholder blocks are excluded.
     """
     named = {node.name.decode(): address for address, node in graph.items()}
     entries = [port.node for port in passage.entries]
@@ -76,22 +76,23 @@ def with_factors(graph: Mapping[int, GgmlTensor], passage: Passage) -> Mapping[i
 
 
 def set_factor(node: GgmlTensor, waiting: list[tuple[str, float]]) -> None:
-    """Set a ``SCALE`` node to the next ``waiting`` factor, if the node scales the input that the factor names.
+    """Apply the next ``waiting`` factor to ``node``, if it is a ``SCALE`` of the input that the factor names.
 
-    Call it for each node in turn. A GPU's copy of an input has that name between number signs.
+    Call this for each node in graph order. In the name of a GPU's copy of an input, the original name is enclosed in
+    ``#`` characters.
     """
     if waiting and node.op == operator("SCALE") and waiting[0][0] in node.source(0).name.decode().split("#"):
         factor_of(node).value = waiting.pop(0)[1]
 
 
 def block_of(tensor: GgmlTensor, default: int) -> int:
-    """The number of the block that a weight or a cache belongs to."""
+    """Return the number of the block that a weight or cache tensor belongs to, or ``default``."""
     number = BLOCK_NUMBER.search(tensor.name.decode())
     return int(number[0]) if number else default
 
 
 def cache_written(node: GgmlTensor) -> int | None:
-    """The block to whose cache a node writes, if it does."""
+    """Return the number of the block whose cache ``node`` writes to, or None."""
     if not node.view_src or node.op in map(operator, ("NONE", *VIEW_OPERATORS)):
         return None
     block = block_of(GgmlTensor.from_address(node.view_src), -1)
@@ -99,7 +100,7 @@ def cache_written(node: GgmlTensor) -> int | None:
 
 
 def rotate(rope: GgmlTensor | None, rotary: bytes) -> None:
-    """Overwrite the tensor of positions that all RoPE nodes share. A part with only recurrent layers has none."""
+    """Overwrite the position tensor that all RoPE nodes share. ``rope`` is None if all layers are recurrent."""
     if rope is not None:
         if 4 * rope.source(1).ne[0] != len(rotary):
             raise EngineFailed("this model does not rotate rows by their place in an image, as its projector expects")

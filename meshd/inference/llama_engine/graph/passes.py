@@ -16,7 +16,7 @@ from meshd.inference.llama_engine.graph.passage import Passage
 from meshd.inference.llama_engine.graph.rules import NodeRule
 
 LOGITS: Final = "result_output"
-"""The library's name for the last node."""
+"""This is llama.cpp's name for the graph's last node, which holds the logits."""
 HIDDEN_STATE: Final = b"result_norm"
 """This is llama.cpp's name for the final hidden state, from which the logits are computed."""
 

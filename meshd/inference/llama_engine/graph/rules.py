@@ -28,5 +28,5 @@ class NodeRule(Protocol):
         return
 
     def prepare(self) -> None:
-        """Get ready for a pass whose inputs the library has filled in."""
+        """Prepare for a pass whose inputs llama.cpp has filled in."""
         return

@@ -1,6 +1,7 @@
-"""Computes a part of the graph on GPUs, where the library must move tensors between devices.
+"""Computes part of the graph on GPUs, where llama.cpp must move tensors between devices.
 
-The library computes, and asks before every node. A `NodeFilter` answers for all but those where rows enter and leave.
+llama.cpp runs the graph and invokes the evaluation callback before every node. A `NodeFilter` handles these calls in C,
+except at the nodes where hidden states enter and leave.
 """
 
 from __future__ import annotations
@@ -22,29 +23,30 @@ _SIZE = ctypes.c_size_t
 
 
 class GraphTap:
-    """`Evaluator` on any device. Except for `Pass.rotary` it uses only functions of the library, and none of its structures.
+    """An `Evaluator` that works on any device.
 
-    It tells ``node_filter`` which nodes it needs, and also works if that is not installed.
+    Except for `Pass.rotary`, it uses only llama.cpp's functions and does not rely on struct layouts. It selects the
+    nodes that it needs in ``node_filter``, but also works if the filter is not installed.
     """
 
     def __init__(self, node_filter: NodeFilter) -> None:
         self._filter = node_filter
-        self._error: Exception | None = None  # the first of a pass
+        self._error: Exception | None = None  # This holds the first exception that the callback raised in a pass.
         self._name = function("get_name", ctypes.c_char_p, _ADDRESS)
         self._count, self._size = function("nrows", ctypes.c_int64, _ADDRESS), function("nbytes", _SIZE, _ADDRESS)
         self._get = function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         self._set = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         self._entry = self._leave = self._rotary = b""
         self._later = False
-        self._hidden: list[Array] | None = None  # while it is wanted
+        self._hidden: list[Array] | None = None  # This is None unless the pass must return hidden states.
         self._given: Array | None = None
         self._result: Array | None = None
-        self._divided: _PassageTap | None = None  # during a pass of a divided model
+        self._divided: _PassageTap | None = None  # This is set during a pass that has a `Passage`.
 
     def see(self, node: int, ask: bool, _data: int) -> bool:
         try:
             return self._see(node, ask)
-        except Exception as error:  # noqa: BLE001  # ctypes would print it, and the pass would count
+        except Exception as error:  # noqa: BLE001  # ctypes would only print it, and the pass would succeed.
             self._error = self._error or error
             return not ask
 
@@ -89,7 +91,7 @@ class GraphTap:
         return self._result
 
     def _checked(self, process: Callable[[], bool]) -> bool:
-        """Return what ``process`` returns, or raise what the callback has raised meanwhile."""
+        """Call ``process`` and return its result, re-raising any exception from the evaluation callback."""
         try:
             is_done = process()
             if self._error is not None:
@@ -100,7 +102,7 @@ class GraphTap:
 
 
 class _PassageTap:
-    """One pass of a divided model in a `GraphTap`. The library computes all blocks, and the stand-ins too."""
+    """The state of one `GraphTap` pass of a sharded model. llama.cpp computes all blocks, including placeholders."""
 
     def __init__(self, passage: Passage, rows: Array, *, logits: bool) -> None:
         if not tensors_are_known():
@@ -122,19 +124,20 @@ class _PassageTap:
             self._exchange(address, node)
             return True
         set_factor(node, self._factors)
-        if node.name == LOGITS.encode():  # the library may use its graph again for a pass that wants them
+        # The flag is set on every pass, because llama.cpp may reuse the graph for a pass that needs logits.
+        if node.name == LOGITS.encode():
             node.flags = node.flags | COMPUTE if self._wants_logits else node.flags & ~COMPUTE
         return node.name in self.tapped
 
     def _exchange(self, address: int, node: GgmlTensor) -> None:
-        """Write the rows that enter at a node, and read those that leave there.
+        """Write the input rows that enter at ``node``, and read the output rows that leave there.
 
-        Of several nodes with one name, the last one counts.
+        If several nodes have the same name, the last one wins.
         """
         count = len(self._given)
         size = function("nbytes", _SIZE, _ADDRESS)(address)
         ports = [*self._entries.get(node.name, ()), *self._exits.get(node.name, ())]
-        if any(size != 4 * count * port.width for port in ports):  # the library has split the pass
+        if any(size != 4 * count * port.width for port in ports):  # llama.cpp has split the batch.
             return
         self._awaited.discard(node.name)
         if node.name in self._entries:

@@ -100,7 +100,7 @@ class AttentionPlan:
         return (node.src[3], node.src[LIST], *(bytes(node.source(index).ne) for index in range(3)))
 
     def update(self) -> None:
-        """Make the plan from the present mask. Raises EngineFailed for a mask that does not fit the node."""
+        """Make the plan from the current mask. Raises EngineFailed for a mask that does not fit the node."""
         cells: list[Array] = []
         sees: list[Array] = []
         tasks: list[tuple[int, int]] = []

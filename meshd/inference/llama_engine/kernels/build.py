@@ -171,7 +171,7 @@ def find(target: Target) -> Path | None:
 
 
 def targets_of(system: str, architecture: str) -> list[Target]:
-    """Return the targets for all processors of an architecture, the best first."""
+    """Return the targets for all CPUs of an architecture, the best first."""
     return [target for target in TARGETS if (target.system, PROCESSORS[target.kernels][0]) == (system, architecture)]
 
 

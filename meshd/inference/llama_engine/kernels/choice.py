@@ -16,9 +16,10 @@ from meshd.inference.worker.calls.messages import LIBRARY_KERNELS
 
 @dataclass(frozen=True, slots=True)
 class KernelChoice:
-    """The kernels that compute a model. ``kernels`` are meshd's own. Without them, ``reason`` says why.
+    """The kernels chosen for a model.
 
-    ``passed_over`` says why faster ones of meshd's are not used.
+    ``kernels`` is None if llama.cpp's are used, and ``reason`` then explains why. ``passed_over`` lists the reasons why
+    faster meshd kernel sets were rejected.
     """
 
     kernels: Kernels | None
@@ -30,9 +31,9 @@ class KernelChoice:
         return self.kernels.name if self.kernels else LIBRARY_KERNELS
 
     def warnings(self, inexact: Collection[str]) -> list[str]:
-        """Return warnings if llama.cpp's kernels, or lesser ones of meshd's, compute all or part of the model.
+        """Return warnings if any part of the model falls back to llama.cpp's kernels or to a slower meshd set.
 
-        ``inexact`` is what the library computes although meshd's kernels are used.
+        ``inexact`` names the operators and weight types for which meshd has no kernel.
         """
         cost = "a replica with another kind of CPU may give other tokens"
         if self.reason:
@@ -46,10 +47,11 @@ class KernelChoice:
 
 
 def choose_kernels(setting: str, gpu: str, supply: Callable[[Target], None] | None = None) -> KernelChoice:
-    """Return the kernels for this device. ``setting`` is that of ``--kernels``, and ``supply`` compiles missing ones."""
-    if gpu:  # the stage warns of all that a GPU changes
+    """Choose the kernels for this device. ``setting`` is the ``--kernels`` value, and ``supply`` compiles missing ones."""
+    if gpu:  # No reason is recorded, because the stage issues its own GPU warnings.
         if supply is not None and setting != LIBRARY_KERNELS:
-            with suppress(EngineFailed):  # its filter of nodes needs them, and warns without them
+            # The GPU's node filter is in the kernel library. A separate warning is issued if it is missing.
+            with suppress(EngineFailed):
                 working_kernels(used_features(), supply)
         return KernelChoice(None)
     if setting == LIBRARY_KERNELS:

@@ -1,4 +1,4 @@
-"""Loads the compiled kernels that suit this processor, checks them against known results, and makes calls of them."""
+"""Loads the compiled kernels for this CPU, checks them against known results, and wraps them as ggml nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from meshd.inference.llama_engine.kernels import build
 
 
 class Suite(IntEnum):
-    """A suite of trials in fingerprint.c. Its results enter the ``arith`` only of models that use its kernels."""
+    """A self-test suite in fingerprint.c. Its results affect a model's ``arith`` only if the model uses those kernels."""
 
     COMMON = 0
     FURTHER_WEIGHTS = 1
@@ -33,7 +33,7 @@ KNOWN_FINGERPRINTS: Final = {
     Suite.FURTHER_WEIGHTS: {1: 0xF9EC8CACD3BB179F, 15: 0xACA6D65590ACC124},
     Suite.Q8_KV: {1: 0xD8B048347CCF2216, 15: 0xFC150EE558BC990C},
 }
-"""What ``fingerprint`` of the scalar build gives, by its number of rows. Any change of the arithmetic changes these."""
+"""The fingerprints of the scalar reference build, by suite and row count. Any change to the arithmetic changes them."""
 
 _ADDRESS, _INT, _INT64 = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
 _FINGERPRINT_BYTES: Final = 4 << 20
@@ -46,7 +46,7 @@ _NEEDS: Final = {
     "neon-dot": {"NEON", "ARM_FMA", "DOTPROD"},
     "neon": {"NEON", "ARM_FMA"},
 }
-"""The processor's features for each set of kernels, as llama.cpp names them."""
+"""The CPU features that each kernel set requires, under llama.cpp's names."""
 
 
 class KernelCall(ctypes.Structure):
@@ -86,7 +86,7 @@ class Kernels:
         return found
 
     def address_of(self, name: str) -> int | None:
-        """The address of a function, for llama.cpp to call."""
+        """Return the address of an exported function, for llama.cpp to call."""
         return ctypes.cast(self._library[name], _ADDRESS).value
 
     def fingerprint(self, suite: Suite, rows: int, threads: int = 2) -> int:
@@ -95,7 +95,7 @@ class Kernels:
         return int(self._fingerprint(suite, rows, threads, memory.ctypes.data))
 
     def noise_reaching(self, key: int, size: int, least: int) -> Array:
-        """Return what `worker.decoding.noise.reaching` does, several times as fast."""
+        """Return the same result as `worker.decoding.noise.reaching`, several times faster."""
         reaches: Array = np.empty(size, np.bool_)
         self._reaching(key, size, least, reaches.ctypes.data)
         return reaches
@@ -103,7 +103,10 @@ class Kernels:
     def call(
         self, kernel: str, node: GgmlTensor, most_threads: int, operand: int = 0, scratch: int = 0, *, grid: int = 0
     ) -> GgmlTensor:
-        """A node for a `Graph`, which computes ``node`` with a kernel. The caller has checked the shapes, and keeps all alive."""
+        """Return a `Graph` node that computes ``node`` with ``kernel``.
+
+        The caller must validate the shapes and keep all operands alive.
+        """
         if kernel not in self._blank_calls:
             self._blank_calls[kernel] = self._blank_call(kernel)
         call = KernelCall.from_buffer_copy(self._blank_calls[kernel])
@@ -112,7 +115,7 @@ class Kernels:
         call.scratch = scratch
         call.grid = grid
         call.most_threads = most_threads
-        shell: GgmlTensor = call.shell  # it keeps the call alive
+        shell: GgmlTensor = call.shell  # This ctypes field keeps its parent struct alive.
         return shell
 
     def _blank_call(self, kernel: str) -> bytes:
@@ -122,16 +125,16 @@ class Kernels:
 
 
 def kernels_for(features: Collection[str]) -> Kernels:
-    """The best kernels for a processor with these ``features``. Raises EngineFailed, which says why there are none."""
+    """Return the best kernels for a CPU with these ``features``. Raises EngineFailed with the reason if none work."""
     return working_kernels(features)[0]
 
 
 def working_kernels(
     features: Collection[str], supply: Callable[[build.Target], None] | None = None
 ) -> tuple[Kernels, list[str]]:
-    """Return the best kernels that pass their check here, and why better ones do not. Raises as `kernels_for` does.
+    """Return the best kernels that pass their self-test, and the reasons why better ones failed.
 
-    ``supply`` compiles those that are missing, or raises EngineFailed.
+    ``supply`` compiles missing kernels or raises EngineFailed. This function raises EngineFailed if no kernels work.
     """
     faults: list[str] = []
     system = "linux" if sys.platform == "android" else sys.platform
@@ -165,9 +168,9 @@ def _checked(target: build.Target) -> Kernels:
 
 
 def untouched(size: int, *, small_pages: bool = False) -> Array:
-    """Zero bytes that begin on a page, and take memory only where they are written. Raises MemoryError.
+    """Allocate page-aligned zero bytes that use physical memory only once written. Raises MemoryError.
 
-    Without ``small_pages``, Linux may make 2 MB resident for one byte.
+    Without ``small_pages``, writing one byte may make a 2 MB huge page resident on Linux.
     """
     size = max(size, 1)
     return _allocated(size) if sys.platform == "win32" else _mapped(size, small_pages=small_pages)
@@ -195,7 +198,10 @@ def _mapped(size: int, *, small_pages: bool) -> Array:
 
 
 class Scratch:
-    """Working memory that the calls of one context share. Who gets it keeps it alive, because a larger one may replace it."""
+    """A growable scratch buffer that the kernel calls of one context share.
+
+    Callers must keep a reference to the array they receive, because a larger one may replace it.
+    """
 
     def __init__(self) -> None:
         self._memory = untouched(0)

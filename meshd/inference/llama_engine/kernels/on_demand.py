@@ -1,4 +1,4 @@
-"""Has kernels compiled for a loading engine: its installation may have been made for another processor."""
+"""Compiles missing kernels while an engine loads, in case meshd was installed for a different CPU."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.kernels import build
 from meshd.system.python import module_command
 
-JOB_S: Final = 2 * build.COMPILE_S  # with the download of the compiler
+JOB_S: Final = 2 * build.COMPILE_S  # The timeout also allows for downloading the compiler.
 _REPORT_S: Final = 5.0
 _SHARE_OF_A_LOAD: Final = 0.1
 
 
 def command(target: build.Target, *, offline: bool) -> list[str]:
-    """Return the command that compiles a target. If it fails, its last line says why."""
+    """Return the command that compiles a target. On failure, the last line of its output gives the reason."""
     return module_command("meshd.install.kernels", target.file, *(["--offline"] if offline else []))
 
 
 class Supplier:
-    """Compiles a target when it is called, and reports ``progress`` meanwhile. Raises EngineFailed.
+    """A callable that compiles a target and reports ``progress``. Raises EngineFailed.
 
-    It tries no other target after a failure, whose cause they all share.
+    After one failure it does not try other targets, because they would fail for the same reason.
     """
 
     def __init__(self, log: Callable[[str], object], progress: Callable[[float], None], *, offline: bool) -> None:
@@ -42,7 +42,7 @@ class Supplier:
             raise EngineFailed(self._failure)
 
     def _compile(self, target: build.Target) -> str:
-        """Return why that has failed, or ""."""
+        """Compile ``target`` in a subprocess. Returns an error message, or "" on success."""
         words = command(target, offline=self._offline)
         with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as job:  # noqa: S603 - meshd itself
             while (passed_s := time.monotonic() - self._began) < JOB_S:

@@ -53,11 +53,9 @@ _FEW_SESSIONS: Final = 3
 # Decode checkpoints are at least this many tokens apart, because each makes llama.cpp rebuild its graph.
 ANSWER_SPACING: Final = 16
 _WINDOW_CHECKPOINTS: Final = 3  # A session keeps at most this many sliding-window checkpoints.
-OPENING_TOKENS: Final = (
-    # This many tokens at the end of a prompt may be the generation prompt, which the chat template can render
-    # differently in the next turn.
-    8
-)
+# This many tokens at the end of a prompt may be the generation prompt, which the chat template can render
+# differently in the next turn.
+OPENING_TOKENS: Final = 8
 
 
 @dataclass(eq=False)

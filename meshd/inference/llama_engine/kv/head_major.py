@@ -114,7 +114,7 @@ class HeadMajorCache:
         return used if cache is None else used.reshaped(used.ne, (used.nb[0], *cache.strides, used.nb[3]))
 
 
-def _copy(caches: dict[int, Array], stores: bool, _buffer: int, tensor: int, data: int, offset: int, size: int) -> None:  # noqa: PLR0917  # the library's arguments
+def _copy(caches: dict[int, Array], stores: bool, _buffer: int, tensor: int, data: int, offset: int, size: int) -> None:  # noqa: PLR0917  # ggml sets the signature.
     """Copy part of a tensor to ``data``, or from ``data`` if ``stores`` is true."""
     if (cache := caches.get(GgmlTensor.from_address(tensor).view_src or tensor)) is None:
         own = GgmlTensor.from_address(tensor).data + offset

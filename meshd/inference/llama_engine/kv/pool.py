@@ -177,7 +177,7 @@ class Pool:
 
     @property
     def snug_cells(self) -> int:
-        """The number of cells that the pool would get if it were sized for its present tokens."""
+        """The number of cells that the pool would get if it were sized for its current tokens."""
         return max(self._fewest, self._size_for(self.live))
 
     @property
@@ -186,7 +186,7 @@ class Pool:
         return self.live > _CROWDED * self._shape.fitting_cells()
 
     def tighten(self) -> None:
-        """Move the KV cache into a new context that is sized for its present tokens (`snug_cells`). Raises Busy."""
+        """Move the KV cache into a new context that is sized for its current tokens (`snug_cells`). Raises Busy."""
         self._resize(self.snug_cells)
 
     def shrink(self) -> None:
@@ -231,7 +231,7 @@ class Pool:
             pieces = [list(self._read(move)) for move in moves]
             for move in moves:
                 self._remove(move)
-            # The library writes into the first free cells, which now follow those that were moved before.
+            # llama.cpp writes into the first free cells, which now follow those that were moved before.
             for move, data in zip(moves, pieces, strict=True):
                 self._write(move, data)
 

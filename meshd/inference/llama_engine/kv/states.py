@@ -172,7 +172,7 @@ class SlidingWindowState(LlamaState):
     def reach(self, end: int) -> int:
         return self._window_reach(min(end, self.have))
 
-    def before_pass(self, item: Item, *, alone: bool) -> None:  # noqa: ARG002  # a window's checkpoint costs a batch nothing
+    def before_pass(self, item: Item, *, alone: bool) -> None:  # noqa: ARG002  # These checkpoints are free in a batch.
         self._kept.before_pass(item.start, item.prompt_len)
         self._slide()
 
@@ -272,7 +272,7 @@ class RecurrentState(LlamaState):
             self._keep(due)
 
     def _keep(self, checkpoint: StateCheckpoint) -> None:
-        """Save the present recurrent state in ``checkpoint``, if a sequence number can be found for it."""
+        """Save the current recurrent state in ``checkpoint``, if a sequence number can be found for it."""
         if self._memory.sequences.add(self, checkpoint):
             for segment in self._memory.segments:
                 segment.kv.pool.checkpoint(self.own_sequence(), checkpoint.sequence)

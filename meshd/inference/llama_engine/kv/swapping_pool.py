@@ -58,7 +58,7 @@ class SwappingPool(Pool):
         self._appended += len(sequences)
         self.used += len(sequences)
 
-    def share(self, source: int, sequence: int, tokens: int) -> None:  # noqa: ARG002  # to go back, `resume` follows
+    def share(self, source: int, sequence: int, tokens: int) -> None:  # noqa: ARG002  # `resume` truncates afterwards.
         if source in self._tokens:
             self._save_present()
             self._saved[sequence] = self._saved[source]

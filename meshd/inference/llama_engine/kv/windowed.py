@@ -25,7 +25,7 @@ class WindowsRefused(Exception):
 
 
 def with_shortest_window(piece: GgufSlice) -> GgufSlice:
-    """Return the slice with a window of one token, so that the library's own cache for it takes next to no memory."""
+    """Return the slice with a window of one token, so that llama.cpp's own cache for it takes next to no memory."""
     _, name = piece.metadata["general.architecture"]
     return replace(piece, metadata={**piece.metadata, f"{name}.{WINDOW_KEY}": ("UINT32", 1)})
 

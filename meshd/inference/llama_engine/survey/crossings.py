@@ -102,7 +102,7 @@ class Crossings:
         return upstream([result, *graph.cache_writes(range(layer, layer + 1))], graph.sources, stops) - {result}
 
     def _further_streams(self, reads: list[set[int]]) -> list[HiddenStream]:
-        """Return the extra hidden states that every layer reads from the one before, beside its main output."""
+        """Return the extra hidden states that every layer reads from the one before, in addition to its main output."""
         names = sorted({self._numbered[at][0] for at in reads[1] if at in self._numbered} - {self.output})
         return [
             HiddenStream(name, width)

@@ -44,7 +44,7 @@ def traced(
             context = Context(
                 model, cells=cells, sessions=sessions, rows=len(tokens), threads=1, kv_type=F16, backend=backend
             )
-        # Only the library's log says which layers are in its cache for sliding windows.
+        # Only llama.cpp's log says which layers are in its cache for sliding windows.
         windowed = _WINDOWED.findall("".join(re.split(r"creating +SWA", "\n".join(lines))[1:]))
         with contextlib.closing(context):
             yield GraphTrace(context.record(tokens), len(tokens), set(map(int, windowed)), model.span)

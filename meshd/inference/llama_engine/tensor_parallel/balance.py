@@ -57,9 +57,8 @@ class Balance:
         alone_s = median(self._alone)
         change = -min(_LONGEST_STEP, max(_STEP, waited_s / alone_s / 8)) if waited_s else _STEP
         self.share = min(SHARES[2], max(SHARES[0], self.share + change))
-        saved = max(
-            -1.0, 1.0 - LEAST_GAIN - (took_s + _DETOUR_S) / alone_s
-        )  # The loss is capped, because a larger one means that this device itself stalled.
+        # The loss is capped, because a larger one means that this device itself stalled.
+        saved = max(-1.0, 1.0 - LEAST_GAIN - (took_s + _DETOUR_S) / alone_s)
         self._credit, self._count = self._credit + saved, self._count + 1
         if self._credit < 0.0:
             self._pause_s = min(PAUSES_S[1], max(PAUSES_S[0], 2 * self._pause_s))

@@ -95,7 +95,7 @@ class Leader:
         return whole
 
     def _shared(self, group: Group, rows: Array, share: float, *, patience_s: float) -> tuple[list[Array], float]:
-        """Compute a group's products together with the partner, and return them with the seconds spent waiting for it."""
+        """Compute a group's matmuls together with the partner, and return them with the seconds spent waiting for it."""
         product, cuts = self._multiplier.product, [_cut(matrix.rows, share) for matrix in group]
         parts = list(zip(group, cuts, strict=True))
         self._send(pack(ProductOrder([(matrix.name, cut) for matrix, cut in parts], rows.tobytes())))
@@ -114,7 +114,7 @@ class Leader:
         return self._balances[group[0].kind, len(group), n.bit_length()]
 
     def _parts_untrusted(self, message: bytes, group: Group, cuts: list[int], first: Array) -> list[Array] | None:
-        """Return the partner's parts of the products, or None if it is busy or they fail the checks.
+        """Return the partner's parts of the matmuls, or None if it is busy or they fail the checks.
 
         ``first`` ends with the stripe that both computed.
         """

@@ -43,7 +43,7 @@ class Float32Weights(LibraryWeights):
 
 
 class PackedWeights(LibraryWeights):
-    """Weights that meshd's ``kernels`` multiply. The library maps the matrices, and only packing reads them."""
+    """Weights that meshd's ``kernels`` multiply. llama.cpp maps the matrices, and only packing reads them."""
 
     def __init__(self, piece: GgufSlice, kernels: Kernels, threads: int) -> None:
         super().__init__(Model(piece, threads=threads, packed_elsewhere=True))

@@ -53,7 +53,7 @@ class SegmentWeights(Protocol):
         return []
 
     def matrix(self, node: GgmlTensor, name: str, layer: int) -> Matrix | None:
-        """Return a product node's weight matrix for a `Multiplier`, or None unless it is a plain matrix product."""
+        """Return a matmul node's weight matrix for a `Multiplier`, or None unless it is a plain matmul."""
         return matrix_of(node, name, layer)
 
     def can_stop_at(self, _end: int, /) -> bool:

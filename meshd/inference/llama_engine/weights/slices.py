@@ -67,7 +67,7 @@ class GgufSlice:
 
     @property
     def table_width(self) -> int:
-        """The number of values in a row of the token table."""
+        """The number of values in a row of the embedding table."""
         return next(part.shape[1] for part in self.parts if part.name == "token_embd.weight")
 
     @contextlib.contextmanager

@@ -34,7 +34,7 @@ _GOLDEN: Final = 0.618_033_988_7  # The first n multiples of the golden ratio, m
 
 
 def buffer_bytes(stripe: Stripe) -> int:
-    """Return the size in bytes of the buffer for one piece of a stripe of weights."""
+    """Return the size in bytes of the buffer for one chunk of a stripe of weights."""
     return (stripe.rows + -stripe.rows % PACKED_ROWS) * stripe.row_bytes
 
 
@@ -72,9 +72,9 @@ class _Shelf:
 
 
 class _ReadAhead:
-    """Prefetches pieces of weights that are needed in a known order.
+    """Prefetches chunks of weights that are needed in a known order.
 
-    Pieces that are not cached pass through a few buffers of ``slot_bytes``.
+    Chunks that are not cached pass through a few buffers of ``slot_bytes``.
     """
 
     def __init__(
@@ -138,7 +138,7 @@ class _ReadAhead:
                 return
 
     def _shelved(self, stripe: Stripe, matrix: int) -> _Loading | None:
-        """Return a piece from its stripe's cache, and start to read it if it is missing. None if the cache has no space."""
+        """Return a chunk from its stripe's cache, and start to read it if it is missing. None if the cache has no space."""
         shelf = self._shelves[stripe]
         if matrix not in shelf.kept:
             oldest = next(iter(shelf.kept), None)
@@ -190,7 +190,7 @@ class WeightCache:
         self._taken = 0
 
     def next_dense(self) -> Array:
-        """Return the next dense piece, which is valid until the next call."""
+        """Return the next dense chunk, which is valid until the next call."""
         self._taken += 1
         return self._dense.take()
 
@@ -208,7 +208,7 @@ class WeightCache:
         self._experts.begin(pieces, len(pieces), frozenset(experts))
 
     def next_expert(self) -> Array:
-        """Return the next piece of an expert, which is valid until the next call."""
+        """Return the next chunk of an expert, which is valid until the next call."""
         return self._experts.take()
 
     def close(self) -> None:

@@ -104,7 +104,7 @@ class PieceMultiplier:
         return out
 
     def _describe(self, rows: Array, out: Array, ids: Array | None = None) -> None:
-        """Point the product's tensors at ``rows`` and ``out``. With ``ids``, each row is a token that has one expert."""
+        """Point the matmul's tensors at ``rows`` and ``out``. With ``ids``, each row is a token that has one expert."""
         for tensor, values in ((self._inputs, rows), (self._node, out)):
             n, width = values.shape
             tensor.ne[:] = (width, n, 1, 1) if ids is None else (width, 1, n, 1)
@@ -139,7 +139,7 @@ class PieceMultiplier:
 
 @dataclass(slots=True)
 class _Routing:
-    """The matrix products of a mixture-of-experts layer that use the expert ids in the tensor at ``ids_address``."""
+    """The matmuls of a mixture-of-experts layer that use the expert ids in the tensor at ``ids_address``."""
 
     ids_address: int
     products: list[list[Stripe]] = field(default_factory=list)

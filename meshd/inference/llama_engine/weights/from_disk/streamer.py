@@ -117,7 +117,7 @@ class WeightStreamer:
         self._tensors.uses_cache = True
 
     def rows(self, table: TensorInfo, ids: Array) -> bytes:
-        """Read the token table's rows for ``ids`` from the disk."""
+        """Read the embedding table's rows for ``ids`` from disk."""
         with _fatal():
             return self._tensors.rows(table, ids.tolist())
 

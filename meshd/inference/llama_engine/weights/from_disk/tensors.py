@@ -126,7 +126,7 @@ class CheckedTensors:
         return data
 
     def whole(self, tensor: TensorInfo) -> Iterator[bytes]:
-        """Yield all bytes of a tensor in order, one checked piece at a time."""
+        """Yield all bytes of a tensor in order, one checked chunk at a time."""
         return (bytes(self.piece(stripe, matrix)) for stripe, matrix in self._pieces(tensor))
 
     def rows(self, tensor: TensorInfo, numbers: Sequence[int]) -> bytes:
@@ -146,7 +146,7 @@ class CheckedTensors:
         return ((stripe, matrix) for matrix in range(math.prod(tensor.shape[:-2])) for stripe in self.stripes[tensor])
 
     def _checksums_of(self, checks: TensorChecks, tensor: TensorInfo) -> bytes | None:
-        """Return the checksums of a tensor's pieces; None if it is damaged."""
+        """Return the checksums of a tensor's chunks; None if it is damaged."""
         pieces = checks.passing(tensor, (self._read(stripe, matrix) for stripe, matrix in self._pieces(tensor)))
         try:
             with disk_errors(self._folder):

@@ -13,7 +13,7 @@ from meshd.inference.llama_engine.weights.interface import SegmentWeights
 
 
 class DiskWeights(SegmentWeights):
-    """Weights whose matrices are streamed from the disk for every pass, by ``products``.
+    """Weights whose matrices are streamed from disk for every pass, by ``products``.
 
     ``held`` has the other tensors, and zeros in place of these matrices.
     """
