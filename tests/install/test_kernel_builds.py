@@ -178,7 +178,7 @@ def test_only_what_is_needed_of_the_compiler_is_unpacked_and_only_with_its_hash(
 def test_an_engine_hears_why_its_kernels_cannot_be_compiled_and_asks_only_once(monkeypatch):
     command = Mock(return_value=[sys.executable, "-Sc", "raise SystemExit('fetching\\nno index')"])
     monkeypatch.setattr(on_demand, "command", command)
-    supply = on_demand.Supplier(Mock(), Mock(), offline=True)
+    supply = on_demand.KernelCompiler(Mock(), Mock(), offline=True)
     for target in OF_A_PI:
         with pytest.raises(EngineFailed, match=r"^no index$"):
             supply(target)

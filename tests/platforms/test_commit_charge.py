@@ -18,7 +18,7 @@ SIZE = 8 << 20
 
 @pytest.mark.parametrize(
     "allocate",
-    [packed.untouched, loading._unbacked, lambda size: window_cache._untouched((2, size // 256, 128))],
+    [packed.lazy_zeros, loading._unbacked, lambda size: window_cache._lazy_zeros((2, size // 256, 128))],
     ids=["packed weights", "stand-ins", "sliding windows"],
 )
 def test_memory_is_committed_once_and_counts_as_the_nodes_own(monkeypatch, allocate):

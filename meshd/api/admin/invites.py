@@ -382,9 +382,9 @@ class InviteApi:
 
         The device redeems its invite after this, so the wait ends before the invite does.
         """
-        limit_s = min(max(invite_left_s - _REDEEM_MARGIN_S, 0.0), on_demand.JOB_S)
-        why = f"{target.file} is not compiled after {on_demand.JOB_S / 60:g} minutes"
-        if limit_s < on_demand.JOB_S:
+        limit_s = min(max(invite_left_s - _REDEEM_MARGIN_S, 0.0), on_demand.JOB_TIMEOUT_S)
+        why = f"{target.file} is not compiled after {on_demand.JOB_TIMEOUT_S / 60:g} minutes"
+        if limit_s < on_demand.JOB_TIMEOUT_S:
             why = f"the invite would expire before {target.file} is compiled"
         with trio.move_on_after(limit_s):
             async with self._compiling:

@@ -65,7 +65,7 @@ def _fetch_untrusted(link: JoinLink, target: build.Target) -> bytes:
     """Return a library for which the maker of the invite vouches. Raises LocalError."""
     key = exchange.invite_key(link.secret)
     query = {"invite": exchange.digest_of(key).hex(), "file": target.file, "source": build.source_mark()}
-    patience_s = on_demand.JOB_S + _CONNECT_S
+    patience_s = on_demand.JOB_TIMEOUT_S + _CONNECT_S
     give_up = time.monotonic() + patience_s
     timeout = httpx.Timeout(_CONNECT_S, read=patience_s)
     body = b""

@@ -33,9 +33,9 @@ _SLOW_IMPORTS: Final = (
     "numpy.random",
 )
 # Reading the weights counts for this fraction of the load progress, and calibration for the rest.
-_READING: Final = 0.95
+_READ_PROGRESS_FRACTION: Final = 0.95
 # A stage that streams from disk may keep this many bytes of weights in memory, however small its budget is.
-_ALWAYS_HELD_BYTES: Final = 16 << 20
+_MIN_RESIDENT_BUDGET_BYTES: Final = 16 << 20
 
 # Weights that `load_ahead` has packed wait here for `load`, keyed by the name of the kernel set.
 _packed_ahead: dict[str, dict[str, Array]] = {}
@@ -68,15 +68,17 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
     with lasting_imports():  # These modules import numpy, which is slow to load.
         from meshd.inference.llama_engine.calibration import Calibration, calibrate  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # as above
-        from meshd.inference.llama_engine.kernels.on_demand import Supplier  # noqa: PLC0415  # as above
+        from meshd.inference.llama_engine.kernels.on_demand import KernelCompiler  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.kv.value_types import KV_BY_NAME  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # as above
 
     def reading(part: float) -> None:
-        progress(_READING * part)
+        progress(_READ_PROGRESS_FRACTION * part)
 
-    choice = choose_kernels(config.kernels, config.gpu, Supplier(sys.stderr.write, progress, offline=config.offline))
+    choice = choose_kernels(
+        config.kernels, config.gpu, KernelCompiler(sys.stderr.write, progress, offline=config.offline)
+    )
     packed = _packed_ahead.get(choice.name)
     _packed_ahead.clear()
     disk = _disk_weights(config, choice.kernels, reading) if config.from_disk else None
@@ -143,7 +145,7 @@ def _disk_weights(
     if not tensors_are_known():
         raise ModelRefused("this build of llama.cpp cannot run layers from the disk; `meshd install` installs one")
     notes = msgpack.decode(config.notes, type=DiskNotes) if config.notes else DiskNotes()
-    most_held_bytes = max(config.private_budget_bytes or 0, _ALWAYS_HELD_BYTES)
+    most_held_bytes = max(config.private_budget_bytes or 0, _MIN_RESIDENT_BUDGET_BYTES)
     return WeightStreamer(
         Path(config.folder), config.layers, notes, kernels=kernels, most_held_bytes=most_held_bytes, progress=progress
     )

@@ -27,8 +27,8 @@ _ARENA_BYTES: Final = 4 << 20
 _WIDTH: Final = 256
 # Each sample row has its own position and 128 frequencies, so the sample covers thousands of RoPE angles.
 _ROWS: Final = 64
-_ON_ROWS: Final = ("silu", "gelu", "sigmoid", "tanh", "exp", "softplus", "soft_max")
-_WEIGHTS: Final = ("F16", "Q8_0", "Q4_K", "Q6_K")
+_SAMPLE_UNARY_OPS: Final = ("silu", "gelu", "sigmoid", "tanh", "exp", "softplus", "soft_max")
+_SAMPLE_WEIGHT_TYPES: Final = ("F16", "Q8_0", "Q4_K", "Q6_K")
 
 
 def name_of(*facts: object) -> str:
@@ -89,7 +89,7 @@ def _samples(arena: int) -> Iterator[int]:
     row = filled(F32, _WIDTH, 1)
     cache = filled(F16, _WIDTH, _ROWS)
 
-    for name in _ON_ROWS:
+    for name in _SAMPLE_UNARY_OPS:
         yield function(name, _ADDRESS, _ADDRESS, _ADDRESS)(arena, rows)
     yield function("rms_norm", _ADDRESS, _ADDRESS, _ADDRESS, _FLOAT)(arena, rows, 1e-6)
     rope = function("rope", _ADDRESS, _ADDRESS, _ADDRESS, _ADDRESS, _INT, _INT)
@@ -98,5 +98,5 @@ def _samples(arena: int) -> Iterator[int]:
     attend = function("flash_attn_ext", _ADDRESS, *[_ADDRESS] * 5, _FLOAT, _FLOAT, _FLOAT)
     for inputs in (row, rows):
         yield attend(arena, inputs, cache, cache, None, 0.01, 0, 0)
-        for name in _WEIGHTS:
+        for name in _SAMPLE_WEIGHT_TYPES:
             yield multiply(arena, filled(TYPES[name], _WIDTH, 8), inputs)

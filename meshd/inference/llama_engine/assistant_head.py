@@ -24,7 +24,7 @@ from meshd.inference.llama_engine.draft_head import (
     SINKS,
     WINDOW,
     DraftHead,
-    HeadAnswer,
+    HeadSession,
 )
 from meshd.inference.llama_engine.ggml import Q8_0, Array
 from meshd.inference.llama_engine.gpu.split import GpuSplit
@@ -44,9 +44,9 @@ from meshd.vocabulary import LayerRange, ModelSpec
 # Only this many of the latest prompt tokens are copied, because more would delay the first draft token.
 PROMPT_TOKENS: Final = 256
 # The KV cache is read in small chunks, because a read returns all layers, which is a megabyte per token.
-_PIECE_TOKENS: Final = 32
+_READ_CHUNK_TOKENS: Final = 32
 # New KV entries are loaded into this extra sequence, and then moved to the request's sequence.
-_PASSING: Final = SESSIONS
+_SCRATCH_SEQUENCE: Final = SESSIONS
 _WINDOWED_BLOCK: Final = 0
 _FULL_BLOCK: Final = 1
 
@@ -90,7 +90,7 @@ class AssistantHead(DraftHead):
             held.pop_all()
         return context
 
-    def _catch_up(self, context: HeadContext, answer: HeadAnswer, state: Any, /) -> tuple[int, list[HeadRow]]:
+    def _catch_up(self, context: HeadContext, answer: HeadSession, state: Any, /) -> tuple[int, list[HeadRow]]:
         cache = cast(_AssistantContext, context).cache
         position = answer.end - 1  # This is the position of the last token, which the model has not processed yet.
         start = max(answer.borrowed, position - PROMPT_TOKENS)
@@ -104,7 +104,7 @@ class AssistantHead(DraftHead):
 
     def _borrow(self, cache: _BorrowedKv, sequence: int, state: Any, start: int, end: int) -> None:
         while start < end:
-            rows = self._read(state, self._last_two, start, min(end, start + _PIECE_TOKENS))
+            rows = self._read(state, self._last_two, start, min(end, start + _READ_CHUNK_TOKENS))
             cache.append(sequence, rows)
             start += rows.n
 
@@ -130,7 +130,7 @@ class _BorrowedKv:
             held.callback(lib.llama_free, self.handle)
             self._memory = lib.llama_get_memory(self.handle)
             sample = self._sample(on_gpu=bool(model.gpu_model))
-            self._format = SequenceFormat(sample, _PASSING, [[_FULL_BLOCK], [_WINDOWED_BLOCK]], [])
+            self._format = SequenceFormat(sample, _SCRATCH_SEQUENCE, [[_FULL_BLOCK], [_WINDOWED_BLOCK]], [])
             self._held = held.pop_all()
 
     def configure(self, options: Any, model: Model) -> None:
@@ -138,7 +138,7 @@ class _BorrowedKv:
         if self.kv_type == Q8_0:
             model.prepare_for_q8()
         options.n_ctx = SESSIONS * CELLS
-        options.n_batch = options.n_ubatch = options.n_seq_max = options.n_outputs_max = _PASSING + 1
+        options.n_batch = options.n_ubatch = options.n_seq_max = options.n_outputs_max = _SCRATCH_SEQUENCE + 1
         options.type_k = options.type_v = self.kv_type
         options.kv_unified = options.swa_full = True
         options.flash_attn_type = self._flash_attention
@@ -153,10 +153,10 @@ class _BorrowedKv:
         Entries outside the sliding window are zeros in the windowed layer, which never attends to them.
         """
         data = np.frombuffer(self._format.join(rows.start, rows.n, dict(enumerate(rows.planes)), {}), np.uint8)
-        if not lib.llama_state_seq_set_data(self.handle, _pointer(data), len(data), _PASSING):
+        if not lib.llama_state_seq_set_data(self.handle, _pointer(data), len(data), _SCRATCH_SEQUENCE):
             raise EngineFailed(f"llama.cpp did not take the keys of {rows.n} tokens: {last_error()}")
-        lib.llama_memory_seq_cp(self._memory, _PASSING, sequence, -1, -1)
-        self.forget(_PASSING, 0)
+        lib.llama_memory_seq_cp(self._memory, _SCRATCH_SEQUENCE, sequence, -1, -1)
+        self.forget(_SCRATCH_SEQUENCE, 0)
 
     def forget(self, sequence: int, start: int, end: int = -1) -> None:
         """Free a sequence's cells from position ``start`` on, up to ``end`` if given."""
@@ -170,16 +170,16 @@ class _BorrowedKv:
         """Return the saved state of a one-token sequence, from which llama.cpp's state format is inferred."""
         batch = lib.llama_batch_ext_init(self.handle)
         try:
-            row = lib.llama_batch_ext_add_token(batch, _PASSING, 0)
+            row = lib.llama_batch_ext_add_token(batch, _SCRATCH_SEQUENCE, 0)
             lib.llama_batch_ext_set_pos(batch, row, ctypes.c_int32(SAMPLE_POSITION))
             lib.llama_batch_ext_set_output_logits(batch, row, True)
             if code := process_batch(self.handle, batch, on_gpu=on_gpu):
                 raise EngineFailed(f"llama.cpp did not compute a row ({code}): {last_error()}")
         finally:
             lib.llama_batch_ext_free(batch)
-        data = np.empty(lib.llama_state_seq_get_size(self.handle, _PASSING), np.uint8)
-        size = lib.llama_state_seq_get_data(self.handle, _pointer(data), len(data), _PASSING)
-        self.forget(_PASSING, 0)
+        data = np.empty(lib.llama_state_seq_get_size(self.handle, _SCRATCH_SEQUENCE), np.uint8)
+        size = lib.llama_state_seq_get_data(self.handle, _pointer(data), len(data), _SCRATCH_SEQUENCE)
+        self.forget(_SCRATCH_SEQUENCE, 0)
         return bytes(data[:size])
 
 

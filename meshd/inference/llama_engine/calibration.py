@@ -15,7 +15,7 @@ from meshd.inference.llama_engine.kv.head_major import buffers_are_known
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.states import LlamaState
 from meshd.inference.llama_engine.library import describe
-from meshd.inference.llama_engine.stage import ANSWER_ROWS, LlamaStage
+from meshd.inference.llama_engine.stage import DECODE_BATCH_SIZES, LlamaStage
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker.calls.messages import no_copies
 from meshd.inference.worker.stage import Item
@@ -23,16 +23,16 @@ from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
 
 _TIMED_LAYERS: Final = 2  # Timing all layers would take half of the start-up time.
-_TIMED_BLOCKS: Final = 3  # Prefill is timed on this many blocks, or on fewer if `_TIMING_MS` runs out first.
-_TIMING_MS: Final = 300.0
+_TIMED_BLOCKS: Final = 3  # Prefill is timed on this many blocks, or on fewer if `_TIMING_BUDGET_MS` runs out first.
+_TIMING_BUDGET_MS: Final = 300.0
 _TIMED_ROWS: Final = 5
 _DISK_TIMINGS: Final = 2  # The disk is timed more than once, because another process's I/O may distort a measurement.
 _DISK_TIMING_S: Final = 1.0
 _BULK_ROWS: Final = 512
 # If one prefill block takes longer than this, timing `_BULK_ROWS` is skipped: it could take half a minute.
 _SLOW_BLOCK_MS: Final = 3000.0
-_OTHER_BUILD: Final = "this build of llama.cpp has internals that meshd does not support"
-_CURE: Final = "`meshd install` installs the right one"
+_UNKNOWN_BUILD_MESSAGE: Final = "this build of llama.cpp has internals that meshd does not support"
+_REMEDY: Final = "`meshd install` installs the right one"
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
 
     # The minimum time is used, because other start-up work disturbs the measurement.
     blocks_ms: list[float] = []
-    while len(blocks_ms) < _TIMED_BLOCKS and sum(blocks_ms) * len(layers) < _TIMING_MS:
+    while len(blocks_ms) < _TIMED_BLOCKS and sum(blocks_ms) * len(layers) < _TIMING_BUDGET_MS:
         state = stage.state(layers)
         blocks_ms.append(layer_ms(state, PASS_ROWS))
     row_ms = min(layer_ms(state, 1) for _ in range(_TIMED_ROWS))
@@ -148,7 +148,7 @@ def _choose_batch(stage: LlamaStage, rows: Array, passed: PassedChecks | None, d
     """Set the decode batch size, from the result of an earlier start if possible and otherwise by testing."""
     trial = "batch", digest, str(stage.layers), stage.arith, stage.build
     known = passed.result_of(*trial) if passed else None
-    if known and known in ANSWER_ROWS:
+    if known and known in DECODE_BATCH_SIZES:
         stage.answer_rows = known
     elif stage.limits_batches:
         _limit_batch(stage, rows, logits=False)
@@ -175,7 +175,7 @@ def _limit_batch(stage: LlamaStage, rows: Array, *, logits: bool) -> None:
         batched = answer(stage.state(stage.layers), stage.answer_rows)
         if np.array_equal(batched[:2], alone):
             return
-        stage.answer_rows = next(fewer for fewer in ANSWER_ROWS if fewer < stage.answer_rows)
+        stage.answer_rows = next(fewer for fewer in DECODE_BATCH_SIZES if fewer < stage.answer_rows)
 
 
 def _fallbacks(stage: LlamaStage) -> list[str]:
@@ -184,9 +184,9 @@ def _fallbacks(stage: LlamaStage) -> list[str]:
     if stage.answer_rows == 1:
         warnings.append("llama.cpp rounds differently in batches: responses are decoded one row at a time")
     if not (stage.mode.own_graphs or stage.gpu_model):
-        warnings.append(f"{_OTHER_BUILD} (tensors): batches and long conversations are slower; {_CURE}")
+        warnings.append(f"{_UNKNOWN_BUILD_MESSAGE} (tensors): batches and long conversations are slower; {_REMEDY}")
     if not (buffers_are_known() or stage.gpu_model):
-        warnings.append(f"{_OTHER_BUILD} (buffers): long conversations are slower; {_CURE}")
+        warnings.append(f"{_UNKNOWN_BUILD_MESSAGE} (buffers): long conversations are slower; {_REMEDY}")
     if stage.plan.window and not stage.windows(stage.layers):
         warnings.append(
             "this model's sliding windows keep all tokens here, so the context is shorter than `meshd plan` says"

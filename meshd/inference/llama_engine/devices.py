@@ -24,7 +24,7 @@ from meshd.system.device import Gpu
 
 _CPU, _DEDICATED, _INTEGRATED = 0, 1, 2  # These are values of ``ggml_backend_dev_type``.
 _MAPS_HOST_MEMORY: Final = 2  # This is the index of ``buffer_from_host_ptr`` in ``ggml_backend_dev_caps``.
-_TROUBLES: Final = (3, 4)  # These are the ``ggml_log_level`` values for warnings and errors.
+_WARNING_LOG_LEVELS: Final = (3, 4)  # These are the ``ggml_log_level`` values for warnings and errors.
 _BACKENDS: Final = {"mtl": "mps", "metal": "mps"}  # This maps llama.cpp's backend names to those of ``--device``.
 _FEATURES: Final = (
     # Each entry has the Linux CPU flags, llama.cpp's name for the feature, and the cost of building without it.
@@ -130,15 +130,15 @@ def processor() -> ctypes.c_void_p:
     return ctypes.c_void_p(backend_call("dev_by_type", ctypes.c_void_p, _CPU))
 
 
-def _write_trouble(level: int, text: bytes, _data: int) -> None:
-    if level in _TROUBLES:
+def _write_warning(level: int, text: bytes, _data: int) -> None:
+    if level in _WARNING_LOG_LEVELS:
         sys.stderr.write(text.decode(errors="replace"))
 
 
-_LOG_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)(_write_trouble)
+_LOG_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)(_write_warning)
 
 
-def log_only_troubles() -> None:
+def log_only_warnings() -> None:
     """Limit llama.cpp's log to warnings and errors, because the parent process reads stderr to diagnose failures."""
     shared_library("ggml-base").ggml_log_set(_LOG_CALLBACK, None)
 
@@ -218,6 +218,6 @@ def unused_features(system_info: str, features: Collection[str]) -> list[str]:
 
 
 if __name__ == "__main__":
-    log_only_troubles()
+    log_only_warnings()
     found = [asdict(gpu) for gpu, _ in gpus()]
     sys.stdout.write(f"\n{json.dumps(found)}\n")  # The JSON gets its own line, because a driver may print too.

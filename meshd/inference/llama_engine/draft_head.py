@@ -27,7 +27,7 @@ from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.gpu.split import GpuSplit
 from meshd.inference.llama_engine.head_context import (
     CELLS,
-    MOST_ROWS,
+    MAX_PENDING_ROWS,
     SESSIONS,
     HeadContext,
     HeadRow,
@@ -46,18 +46,20 @@ from meshd.models.gguf.architectures import GgufFacts, attention_layers, cached_
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
 SINKS: Final = 4  # The first tokens stay in the KV cache as attention sinks (Xiao et al., 2023).
-WINDOW: Final = CELLS - SINKS - MOST_ROWS - MOST_HELD - MAX_DRAFTS
+WINDOW: Final = CELLS - SINKS - MAX_PENDING_ROWS - MOST_HELD - MAX_DRAFTS
 # The estimated time per draft token grows by at most this factor per step, so that one CPU stall does not distort it.
-_SLOWER: Final = 1.1
-_USELESS: Final = 0.1  # An acceptance rate below this causes a warning, once `_JUDGED` draft tokens have been verified.
-_JUDGED: Final = 50
-_GAIN: Final = "up to twice as fast"  # llama.cpp's users report this speedup for trained heads.
+_MAX_DRAFT_TIME_GROWTH: Final = 1.1
+_MIN_ACCEPTANCE_RATE: Final = (
+    0.1  # An acceptance rate below this causes a warning, once `_MIN_VERIFIED_DRAFTS` draft tokens have been verified.
+)
+_MIN_VERIFIED_DRAFTS: Final = 50
+_DENSE_SPEEDUP_TEXT: Final = "up to twice as fast"  # llama.cpp's users report this speedup for trained heads.
 # MoE models gain less, because each extra token reads different experts.
-_GAIN_WITH_EXPERTS: Final = "up to a quarter faster"
+_MOE_SPEEDUP_TEXT: Final = "up to a quarter faster"
 
 
 @dataclass(slots=True)
-class HeadAnswer:
+class HeadSession:
     """The draft head's state for one request.
 
     The head's KV cache holds the positions ``[first, cached)``, and ``waiting`` has the unprocessed rows after them.
@@ -87,7 +89,7 @@ class HeadAnswer:
             self.first = self.cached = position
         self.cached = min(self.cached, position)
         self.waiting[position - self.cached :] = [row]
-        if len(self.waiting) > MOST_ROWS:
+        if len(self.waiting) > MAX_PENDING_ROWS:
             del self.waiting[0]
             self.first = self.cached = self.cached + 1
 
@@ -109,16 +111,16 @@ class DraftHead:
         self.size_bytes = 0
         self.guess_ms = 0.0
         self._context: HeadContext | None = None
-        self._answers: dict[SessionId, HeadAnswer] = {}  # The least recently used session comes first.
+        self._answers: dict[SessionId, HeadSession] = {}  # The least recently used session comes first.
         self._fault, self._fits = "", True
         self._tried = self._right = 0
-        self._gain = _GAIN
+        self._gain = _DENSE_SPEEDUP_TEXT
         with self._failing():
             facts, spec = read_facts(folder), read_manifest(folder).spec
             own_bytes = self._prepare(folder, facts, spec, layers)
-            self.size_bytes = own_bytes + 4 * (MOST_ROWS + SESSIONS) * spec.vocab_size
+            self.size_bytes = own_bytes + 4 * (MAX_PENDING_ROWS + SESSIONS) * spec.vocab_size
             if facts.values.get(f"{facts.architecture}.expert_count"):
-                self._gain = _GAIN_WITH_EXPERTS
+                self._gain = _MOE_SPEEDUP_TEXT
             self._suppressed = suppressed_ids(folder, spec.vocab_size)
 
     @property
@@ -131,7 +133,7 @@ class DraftHead:
                 f"it takes {size_mb} MB, and layers and context leave less of this node's "
                 f"--capacity-mb. With it, generation would be {self._gain}"
             )
-        if self._tried >= _JUDGED and self._right < _USELESS * self._tried:
+        if self._tried >= _MIN_VERIFIED_DRAFTS and self._right < _MIN_ACCEPTANCE_RATE * self._tried:
             return no_draft_head(f"only {self._right} of its {self._tried} draft tokens were accepted")
         return ""
 
@@ -191,15 +193,15 @@ class DraftHead:
             self._fault = error.message if isinstance(error, MeshdError) else f"{type(error).__name__}: {error}"
             self.close()
 
-    def _answer(self, session: SessionId) -> HeadAnswer:
+    def _answer(self, session: SessionId) -> HeadSession:
         if (answer := self._answers.pop(session, None)) is None:
             if len(self._answers) == SESSIONS:
                 self.drop(next(iter(self._answers)))
-            answer = HeadAnswer(min(set(range(SESSIONS)) - {each.sequence for each in self._answers.values()}))
+            answer = HeadSession(min(set(range(SESSIONS)) - {each.sequence for each in self._answers.values()}))
         self._answers[session] = answer
         return answer
 
-    def _extend(self, context: HeadContext, answer: HeadAnswer, run: Run, state: Any) -> None:
+    def _extend(self, context: HeadContext, answer: HeadSession, run: Run, state: Any) -> None:
         began = time.perf_counter()
         guesses = answer.guesses.tokens
         count = run.drafts - len(guesses)
@@ -214,7 +216,7 @@ class DraftHead:
             (guess,) = draw(without(logits, self._suppressed), position, sampling, (*answer.history, *guesses))
             guesses.append(guess.token)
             rows = answer.last_guess = [(guess.token, hidden)]
-        self.guess_ms = min((time.perf_counter() - began) * 1e3 / count, _SLOWER * self.guess_ms)
+        self.guess_ms = min((time.perf_counter() - began) * 1e3 / count, _MAX_DRAFT_TIME_GROWTH * self.guess_ms)
 
     # --- Hooks that other kinds of draft head override ---
 
@@ -231,7 +233,7 @@ class DraftHead:
             return PackedHeadContext(self._slice, self._kernels, self.threads)
         return HeadContext(Model(self._slice, split=GpuSplit.whole(self.gpu), draft_head=True))
 
-    def _catch_up(self, context: HeadContext, answer: HeadAnswer, _state: Any, /) -> tuple[int, list[HeadRow]]:
+    def _catch_up(self, context: HeadContext, answer: HeadSession, _state: Any, /) -> tuple[int, list[HeadRow]]:
         """Update the head's KV cache, and return the start position and input rows for the first draft token."""
         position, rows = answer.cached, answer.waiting
         # Remove the KV entries of earlier draft tokens.

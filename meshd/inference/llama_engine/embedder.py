@@ -41,10 +41,10 @@ from meshd.models.gguf.writer import Part
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.system import device
 
-_USUAL_TOKENS: Final = 512  # A longer input temporarily gets a larger context.
+_DEFAULT_CONTEXT_TOKENS: Final = 512  # A longer input temporarily gets a larger context.
 # Inputs are batched up to this many tokens, because llama.cpp pads a pass's keys to a multiple of it.
-_PACKED_TOKENS: Final = 256
-_MOST_PACKED: Final = 32
+_MAX_BATCH_TOKENS: Final = 256
+_MAX_BATCH_INPUTS: Final = 32
 _TIMED_TOKENS: Final = 64
 # Results of two correct devices may differ by this much. A probe tolerates twice the value.
 _FLOAT_NOISE, _QUANTISED_NOISE = 0.015, 0.075
@@ -52,7 +52,7 @@ _FLOAT_NOISE, _QUANTISED_NOISE = 0.015, 0.075
 _MODULE_EPSILON: Final = 1e-5
 _RELATIVE_BIAS: Final = "attn_rel_b.weight"
 # Tensors with these name prefixes are handled in numpy and not passed to llama.cpp.
-_OUTSIDE: Final = ("cls.", "dense_", _RELATIVE_BIAS)
+_NUMPY_TENSOR_PREFIXES: Final = ("cls.", "dense_", _RELATIVE_BIAS)
 _FLOATS: Final = ctypes.POINTER(ctypes.c_float)
 _erf: Final = np.vectorize(math.erf, otypes=[np.float32])
 
@@ -93,7 +93,7 @@ class LlamaEmbedder:
         parts = {part.name: part for part in whole.parts}
         name = whole.metadata["general.architecture"][1]
         own = {key.removeprefix(f"{name}."): value for key, (_, value) in whole.metadata.items()}
-        self._outside = {key: _values(part) for key, part in parts.items() if key.startswith(_OUTSIDE)}
+        self._outside = {key: _values(part) for key, part in parts.items() if key.startswith(_NUMPY_TENSOR_PREFIXES)}
         self._epsilon = own.get("attention.layer_norm_epsilon", 1e-5) if spec.task == "rerank" else _MODULE_EPSILON
         types = parts.get("token_types.weight")
         metadata = {**whole.metadata, "tokenizer.ggml.token_type_count": ("UINT32", _rows_of(types))}
@@ -115,7 +115,7 @@ class LlamaEmbedder:
         if (table := self._outside.get(_RELATIVE_BIAS)) is not None:
             self._bias = RelativeBias(table, self._model.width // table.shape[1], self._stored.num_layers)
         self._in_pieces = name not in ENCODERS and own.get("attention.causal", True) and spec.pooling == "last"
-        self._most_packed = _MOST_PACKED if name in ENCODERS and self._bias is None else 1
+        self._most_packed = _MAX_BATCH_INPUTS if name in ENCODERS and self._bias is None else 1
         self._context: _Context | None = None
         self.on_progress: Callable[[], None] = lambda: None
 
@@ -149,14 +149,14 @@ class LlamaEmbedder:
         An encoder keeps no keys and values, but its pass takes about as much memory.
         """
         held = tokens_held(self._stored, self._stored.whole, kv_bytes)
-        self._longest = min(self._spec.context, max(held, _USUAL_TOKENS))
+        self._longest = min(self._spec.context, max(held, _DEFAULT_CONTEXT_TOKENS))
         return self._longest
 
     def use_threads(self, threads: int) -> None:
         self._threads = threads
 
     def rest(self) -> None:
-        if self._context is not None and self._context.tokens > _USUAL_TOKENS:
+        if self._context is not None and self._context.tokens > _DEFAULT_CONTEXT_TOKENS:
             self._close_context()
 
     def close(self) -> None:
@@ -165,7 +165,7 @@ class LlamaEmbedder:
         self._model.close()
 
     def pool(self, inputs: Sequence[TokenInput], *, probing: bool) -> list[bytes]:
-        shared = takewhile(lambda tokens: tokens <= _PACKED_TOKENS, accumulate(each.tokens for each in inputs))
+        shared = takewhile(lambda tokens: tokens <= _MAX_BATCH_TOKENS, accumulate(each.tokens for each in inputs))
         count = 1 if probing else min(max(len(list(shared)), 1), self._most_packed)
         texts = [np.frombuffer(each.ids, "<i4") for each in inputs[:count]]
         ids, hidden = np.concatenate(texts), self._stored.hidden_size
@@ -199,10 +199,10 @@ class LlamaEmbedder:
     def _context_for(self, tokens: int) -> _Context:
         if self._context is None or self._context.tokens < tokens:
             self._close_context()
-            size = max(_USUAL_TOKENS, min(1 << (tokens - 1).bit_length(), self._longest))
+            size = max(_DEFAULT_CONTEXT_TOKENS, min(1 << (tokens - 1).bit_length(), self._longest))
             # llama.cpp aborts unless the context size is a multiple of the sequence count.
-            size += -size % _MOST_PACKED
-            at_once = _USUAL_TOKENS if self._in_pieces else size
+            size += -size % _MAX_BATCH_INPUTS
+            at_once = _DEFAULT_CONTEXT_TOKENS if self._in_pieces else size
             self._context = _Context(self._model, size, at_once, self._most_packed, bias=self._bias)
             self._context.after_each_node(self._advance)
         return self._context

@@ -28,7 +28,7 @@ VIEW_OPERATORS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")  # These ope
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _ABORT_CALLBACK: Final = ctypes.CFUNCTYPE(ctypes.c_bool, _ADDRESS)
 _CPU: Final = 0  # This is a value of ``ggml_backend_dev_type``.
-_OPERATORS: Final = 101  # The pinned llama.cpp release has this many operators.
+_OPERATOR_COUNT: Final = 101  # The pinned llama.cpp release has this many operators.
 
 
 class GgmlTensor(ctypes.Structure):
@@ -107,7 +107,7 @@ def _arena(size: int) -> int:
 def operator(name: str) -> int:
     """Return ggml's enum value for an operator name such as ``MUL_MAT``."""
     name_of = function("op_name", ctypes.c_char_p, ctypes.c_int)
-    return next(number for number in range(_OPERATORS) if name_of(number) == name.encode())
+    return next(number for number in range(_OPERATOR_COUNT) if name_of(number) == name.encode())
 
 
 @functools.cache

@@ -24,7 +24,7 @@ from meshd.inference.llama_engine.weights.slices import GgufSlice
 
 SESSIONS: Final = 8  # With more concurrent requests than this, no stage has idle time for speculative decoding.
 CELLS: Final = 1024  # Each session gets this many cells in the draft head's KV cache.
-MOST_ROWS: Final = 32  # At most this many input rows are queued while no draft tokens are requested.
+MAX_PENDING_ROWS: Final = 32  # At most this many input rows are queued while no draft tokens are requested.
 _NEXT_HIDDEN: Final = b"h_nextn"  # This is llama.cpp's name for the hidden state that feeds the next draft step.
 
 HeadRow = tuple[int, Array]
@@ -39,7 +39,7 @@ class HeadContext:
         self._on_gpu = bool(model.gpu_model)
         options = lib.llama_context_default_params()
         options.ctx_type = lib.LLAMA_CONTEXT_TYPE_MTP
-        options.n_ctx, options.n_batch, options.n_ubatch = SESSIONS * CELLS, MOST_ROWS, MOST_ROWS
+        options.n_ctx, options.n_batch, options.n_ubatch = SESSIONS * CELLS, MAX_PENDING_ROWS, MAX_PENDING_ROWS
         options.n_seq_max = options.n_outputs_max = SESSIONS
         options.kv_unified, options.flash_attn_type = False, flash_attention(F16, model)
         self._configure(options)

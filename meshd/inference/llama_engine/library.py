@@ -55,12 +55,12 @@ VERSION: Final = str(lib.__version__)
 
 _ADDRESS = ctypes.c_void_p
 _U8 = ctypes.POINTER(ctypes.c_uint8)
-_MANY: Final = 1 << 30
+_UNLIMITED: Final = 1 << 30
 # The keys are return codes of ``llama_process``.
 _GPU_FAILURES: Final = {-2: "it is out of memory", -3: "its graph failed"}
 _UNMAPPED: Final = 0  # This ``llama_load_mode`` value disables mmap.
 _NO_CELLS: Final = struct.pack("<2I", 1, 0)  # This is a serialised KV cache with one stream and no cells.
-_TOO_MANY_CELLS: Final = struct.pack("<2I", 1, _MANY)
+_TOO_MANY_CELLS: Final = struct.pack("<2I", 1, _UNLIMITED)
 
 
 class _Traits(ctypes.Structure):
@@ -402,7 +402,7 @@ class Context:
         """Free a sequence's cells from position ``start`` on, up to ``end`` if given, unless another sequence shares them."""
         lib.llama_memory_seq_rm(self._memory, sequence, start, end)
 
-    def share(self, source: int, sequence: int, start: int, end: int = _MANY) -> None:
+    def share(self, source: int, sequence: int, start: int, end: int = _UNLIMITED) -> None:
         """Give ``sequence`` the cells that ``source`` has for positions ``[start, end)``. Nothing is copied."""
         lib.llama_memory_seq_cp(self._memory, source, sequence, start, end)
 

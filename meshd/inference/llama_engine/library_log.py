@@ -77,7 +77,7 @@ def _note(level: int, text: bytes, _data: int) -> None:
             errors.append(" ".join(line.split()))
 
 
-def _last_words(message: bytes) -> None:
+def _report_abort(message: bytes) -> None:
     """Print the reason for a llama.cpp abort, adding the logged cause because CUDA's ``message`` has only the location."""
     cause = _cause(_watchers[-1] if _watchers else list(filter(is_out_of_memory, _lines)))
     place = message.decode("utf-8", "replace").strip()
@@ -85,5 +85,5 @@ def _last_words(message: bytes) -> None:
     sys.stderr.flush()
 
 
-ABORT_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_char_p)(_last_words)
+ABORT_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_char_p)(_report_abort)
 LOG_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)(_note)

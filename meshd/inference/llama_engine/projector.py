@@ -34,8 +34,8 @@ from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
 
 # This caps the tokens of a dynamic-resolution image. llama.cpp allows Qwen 4,096, which takes minutes on a CPU.
-_GRID_ROWS: Final = 1024
-_BYTES: Final = 256  # The placeholder vocabulary starts with one token per byte value.
+_MAX_IMAGE_TOKENS: Final = 1024
+_BYTE_TOKENS: Final = 256  # The placeholder vocabulary starts with one token per byte value.
 _TEXT_CHUNK: Final = 0
 
 
@@ -60,8 +60,8 @@ class Projector:
         options.use_gpu = options.print_timings = options.warmup = False
         options.n_threads = threads
         if self._grid:
-            options.image_max_tokens = _GRID_ROWS
-        stand_in = _stand_in(self._width, list(marks), grid=self._grid)
+            options.image_max_tokens = _MAX_IMAGE_TOKENS
+        stand_in = _placeholder_model(self._width, list(marks), grid=self._grid)
         self._handle = mtmd.mtmd_init_from_file(bytes(folder / PROJECTOR.file), stand_in, options)
         if not self._handle or not mtmd.mtmd_support_vision(self._handle):
             raise ModelRefused(f"llama.cpp does not load the model's projector ({kind}): {last_error()}")
@@ -118,11 +118,11 @@ class Projector:
             raise ModelRefused(
                 "the model's vocabulary lacks a special token that its projector needs: they do not belong together"
             )
-        for is_text, run in groupby(tokens, lambda token: token < _BYTES):
+        for is_text, run in groupby(tokens, lambda token: token < _BYTE_TOKENS):
             if is_text:
                 yield from self._tokenizer.inner_ids(bytes(run).decode())
             else:
-                yield from (self._marks[token - _BYTES] for token in run)
+                yield from (self._marks[token - _BYTE_TOKENS] for token in run)
 
     def _rows(self, chunk: int) -> bytes:
         if self._mtmd.mtmd_encode_chunk(self._handle, chunk):
@@ -147,9 +147,9 @@ def import_mtmd() -> Any:
     return mtmd
 
 
-def _stand_in(width: int, marks: Sequence[bytes], *, grid: bool) -> int:
+def _placeholder_model(width: int, marks: Sequence[bytes], *, grid: bool) -> int:
     """Load a placeholder model with one empty layer. It uses RWKV's longest-match tokenizer, which needs no merges."""
-    name, pieces = "qwen2vl" if grid else "llama", [*(bytes([byte]) for byte in range(_BYTES)), *marks]
+    name, pieces = "qwen2vl" if grid else "llama", [*(bytes([byte]) for byte in range(_BYTE_TOKENS)), *marks]
     counts = {"block_count": 1, "context_length": 1, "embedding_length": width, "feed_forward_length": 1}
     metadata: dict[str, tuple[str, Any]] = {
         "general.architecture": ("STRING", name),

@@ -17,13 +17,13 @@ from meshd.models.gguf.architectures import architecture_of, pieces_of
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-_RECORDING_BYTES: Final = 64 * MB
+_KV_BUDGET_BYTES: Final = 64 * MB
 # This limits the weights per recording stage, unless a single layer is larger.
 _RECORDED_WEIGHTS_BYTES: Final = 256 * MB
-_RECORDED_LAYERS: Final = 8
+_MAX_STAGE_LAYERS: Final = 8
 # Rounding noise is measured at this batch size, because from 64 rows llama.cpp's attention is more accurate than it is
 # in a probe.
-_NOISY_ROWS: Final = 48
+_NOISE_BATCH_ROWS: Final = 48
 
 
 def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[LlamaStage]:
@@ -48,14 +48,14 @@ def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: b
     """
     metadata = read_facts(folder).values
     together = not architecture_of(metadata).recurrent and tensors_are_known()
-    count = min(max(_RECORDED_WEIGHTS_BYTES // max(spec.layer_bytes), 1), _RECORDED_LAYERS) if together else 1
+    count = min(max(_RECORDED_WEIGHTS_BYTES // max(spec.layer_bytes), 1), _MAX_STAGE_LAYERS) if together else 1
     ends = [piece.end for piece in pieces_of(metadata) if layers.covers(piece)]
     start = layers.start
     while start < layers.end:
         later = [end for end in ends if end > start]
         here = LayerRange(start, max((end for end in later if end <= start + count), default=later[0]))
         start = here.end
-        stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise, brief=True)
+        stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_KV_BUDGET_BYTES, precise=precise, brief=True)
         _size_passes(stage)
         yield stage
         stage.close()
@@ -69,7 +69,7 @@ def _size_passes(stage: LlamaStage) -> None:
         # This model uses a different graph for single-row decode, and the noise must be measured on that graph.
         stage.packs = stage.mode.precise
     elif not stage.mode.precise:
-        stage.answer_rows = _NOISY_ROWS
+        stage.answer_rows = _NOISE_BATCH_ROWS
     elif stage.layers.end < stage.num_layers:
         # The last stage is excluded, because llama.cpp would allocate logits for every row.
         # Use one large pass, because every pass dequantises the weights again.

@@ -31,8 +31,8 @@ from meshd.models.gguf.division import ID_UNIT
 from meshd.models.storage.store import remove_slices
 from meshd.vocabulary import LayerRange
 
-MOST_SEGMENTS: Final = 4  # The number of segments is limited, because each adds overhead to a pass.
-REPLACING_S: Final = 10.0  # This is the interval between checks of whether weights can move back to a GPU.
+MAX_SEGMENTS: Final = 4  # The number of segments is limited, because each adds overhead to a pass.
+GPU_RECHECK_INTERVAL_S: Final = 10.0  # This is the interval between checks of whether weights can move back to a GPU.
 _BLOCK: Final = re.compile(r"blk\.(\d+)\.(.+)")
 _HEADS: Final = ("output.weight", "token_embd.weight")
 
@@ -158,20 +158,20 @@ class Segments:
             segment.kv.pool.most_cells = most_cells
 
     def regain_gpus(self) -> None:
-        """Move weights back to the GPUs, checking at most once per `REPLACING_S`. Call this only while the stage is idle."""
+        """Move weights back to the GPUs, at most once per `GPU_RECHECK_INTERVAL_S`. The stage must be idle."""
         if self._settings.gpus and time.monotonic() >= self._next_check:
             for segment in self._all:
                 with suppress(Busy):  # The move is retried at the next check.
                     segment.regain_gpus()
             self._settings.gpus.describe()
-            self._next_check = time.monotonic() + REPLACING_S
+            self._next_check = time.monotonic() + GPU_RECHECK_INTERVAL_S
 
     def cut(self, layer: int) -> bool:
         """Split a segment at ``layer`` by reloading it as two segments.
 
         Returns True if it was split, in which case every session's KV cache is lost.
         """
-        if layer in self._tried or len(self._all) >= MOST_SEGMENTS:
+        if layer in self._tried or len(self._all) >= MAX_SEGMENTS:
             return False
         self._tried.add(layer)
         index, old = next((index, each.layers) for index, each in enumerate(self._all) if layer in each.layers)

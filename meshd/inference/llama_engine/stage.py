@@ -34,11 +34,11 @@ from meshd.inference.llama_engine.assistant_head import AssistantHead
 from meshd.inference.llama_engine.draft_head import DraftHead
 from meshd.inference.llama_engine.ggml import Array, CpuBackend, tensors_are_known
 from meshd.inference.llama_engine.gpu.budget import GpuBudget
-from meshd.inference.llama_engine.graph.answer_products import AnswerProducts
-from meshd.inference.llama_engine.graph.matmul import MOST_ROWS, Matrix
+from meshd.inference.llama_engine.graph.answer_products import DecodeMatmuls
+from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels, Suite
-from meshd.inference.llama_engine.kv.checkpoints import OPENING_TOKENS
+from meshd.inference.llama_engine.kv.checkpoints import GENERATION_PROMPT_TOKENS
 from meshd.inference.llama_engine.kv.copier import LlamaCopier
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.states import LlamaState
@@ -64,8 +64,8 @@ from meshd.models.sizes.offload import GpuLimit
 from meshd.planning.node_memory import RESERVED_ROWS, WORKING_ROWS
 from meshd.vocabulary import MB, LayerRange
 
-_BULK_ROWS: Final = 256
-ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
+_BULK_PREFILL_ROWS: Final = 256
+DECODE_BATCH_SIZES: Final = (MAX_DECODE_ROWS, 7, 3, 1)
 """The candidate decode batch sizes, of which the first batch-invariant one is used.
 
 MoE matmuls cannot be forced onto the single-row kernels, and for K- and I-quants they switch kernels at 8 rows.
@@ -185,10 +185,10 @@ class LlamaStage:
         # GPUs are not deterministic, because their kernels also depend on the KV pool size.
         self.deterministic = self.batch_invariant or (exact and not gpus)
         # This is the maximum decode batch size. `calibration.py` may lower it.
-        self.answer_rows = ANSWER_ROWS[plan.tiled_experts] if self.limits_batches else PASS_ROWS
+        self.answer_rows = DECODE_BATCH_SIZES[plan.tiled_experts] if self.limits_batches else PASS_ROWS
         if self.limits_batches and plan.single_rows:
             self.answer_rows = 1
-        self._products = AnswerProducts(self._matrices, self._backend, exact=self.limits_batches)
+        self._products = DecodeMatmuls(self._matrices, self._backend, exact=self.limits_batches)
 
     def _new_drafter(self, folder: Path, metadata: Metadata, threads: int) -> DraftHead:
         if takes_assistant(metadata):
@@ -225,7 +225,7 @@ class LlamaStage:
         """
         if self.gpus:
             return self.gpus.bulk_rows
-        return _BULK_ROWS if self.batch_invariant and (self.plan.expert_types or self.disk) else 0
+        return _BULK_PREFILL_ROWS if self.batch_invariant and (self.plan.expert_types or self.disk) else 0
 
     @property
     def limits_batches(self) -> bool:
@@ -433,7 +433,7 @@ class LlamaStage:
         if self.gpus and not self.plan.recurrent:  # These passes need no block alignment.
             return end if item.n > PASS_ROWS else item.start
         # A GPU holds back fewer tokens, because every extra pass uploads the weights in RAM again.
-        apart = OPENING_TOKENS if self.gpus else 2 * PASS_ROWS
+        apart = GENERATION_PROMPT_TOKENS if self.gpus else 2 * PASS_ROWS
         end = min(end, item.prompt_len - apart)
         return end - end % PASS_ROWS
 
@@ -493,10 +493,10 @@ class LlamaStage:
         positions = [position for item in items for position in range(item.start, item.start + item.n)]
         joined = joined_at(items[0].spans, items[0].start) is not None
         tokens = _tokens(items) if self.plan.uncut and not how.get("head_only") else ()
-        answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
+        answers = items[0].start >= items[0].prompt_len and len(rows) <= MAX_DECODE_ROWS
         after_node = items[0].unwanted if len(items) == 1 else None
         # Report progress during large passes, because one pass over an image can take minutes.
-        if after_node is None and len(rows) > MOST_ROWS:
+        if after_node is None and len(rows) > MAX_DECODE_ROWS:
             after_node = self._advance
         self.on_progress()
         with self._products.lock, self._backend.abortable(after_node):

@@ -36,9 +36,9 @@ from meshd.models.sizes.kv_budget import (
 from meshd.models.sizes.offload import states_budget
 from meshd.vocabulary import LayerRange
 
-_SESSIONS: Final = 59  # Each additional session costs the memory of one row of logits.
+_MAX_SESSIONS: Final = 59  # Each additional session costs the memory of one row of logits.
 _EXPERTS: Final = "_exps"  # The names of MoE expert tensors contain this string.
-_FEWEST_CELLS: Final = 256  # This is the smallest KV cache that llama.cpp creates.
+_MIN_CELLS: Final = 256  # This is the smallest KV cache that llama.cpp creates.
 _REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
 """The weight types that run faster on x86 when repacked. On ARM, most types need repacking."""
 
@@ -99,7 +99,7 @@ class StagePlan:
 
     def cells_in(self, kv_bytes: int, cost: TokenCost) -> int:
         """Return the number of cells in the largest KV pool that fits ``kv_bytes``."""
-        return max(_FEWEST_CELLS, cost.cells_in(beside_states(kv_bytes, self.state_bytes)))
+        return max(_MIN_CELLS, cost.cells_in(beside_states(kv_bytes, self.state_bytes)))
 
 
 def plan_stage(
@@ -169,7 +169,7 @@ def _window_in(kv_type: KvType, metadata: Metadata) -> SlidingWindow | None:
 
 def _most_sessions(kv_bytes: int, session_state_bytes: int, *, precise: bool) -> int:
     if not session_state_bytes:
-        return _SESSIONS
+        return _MAX_SESSIONS
     if precise:
         return max(RECURRENT_SESSIONS)
     return recurrent_sessions(kv_bytes, session_state_bytes)

@@ -17,7 +17,7 @@ from meshd import system
 from meshd.inference.llama_engine.library import Vocabulary
 from meshd.models.gguf.writer import write_gguf
 
-_BETWEEN: Final = b"\xff"  # This byte is a safe separator, because it never occurs in UTF-8.
+_SEPARATOR: Final = b"\xff"  # This byte is a safe separator, because it never occurs in UTF-8.
 
 
 class LibraryTokenizer:
@@ -46,7 +46,7 @@ class LibraryTokenizer:
         tokens: list[str] = keys["tokenizer.ggml.tokens"][1]
         ids = {token: index for index, token in reversed(list(enumerate(tokens)))}
         self._first_ids = array("I", map(ids.__getitem__, tokens))
-        self._texts = _BETWEEN.join([b"", *map(str.encode, tokens), b""])
+        self._texts = _SEPARATOR.join([b"", *map(str.encode, tokens), b""])
         # llama.cpp aborts on duplicate tokens, so each duplicate is renamed to a string that never occurs in input.
         unique = [token if ids[token] == i else f"{self._splitter}{i}" for i, token in enumerate(tokens)]
         given = {"general.architecture": ("STRING", "llama"), **keys, "tokenizer.ggml.tokens": ("STRING", unique)}
@@ -71,8 +71,8 @@ class LibraryTokenizer:
         return len(self._first_ids)
 
     def token_to_id(self, token: str) -> int | None:
-        at = self._texts.find(_BETWEEN + token.encode() + _BETWEEN)
-        return self._texts.count(_BETWEEN, 0, at) if at >= 0 else None
+        at = self._texts.find(_SEPARATOR + token.encode() + _SEPARATOR)
+        return self._texts.count(_SEPARATOR, 0, at) if at >= 0 else None
 
     def encode(self, text: str, *, add_special_tokens: bool) -> SimpleNamespace:
         ids = [token for part in text.split(self._splitter) for token in self._model.tokenize(part)]

@@ -22,7 +22,7 @@ from meshd.system.imports import lasting_imports
 if TYPE_CHECKING:
     from meshd.inference.torch_engine.arrays import ArrayStage
 
-_KEPT_PRODUCTS = 48  # oneDNN caches this many primitives, of 0.6 MB each, instead of its default 1024.
+_PRIMITIVE_CACHE_SIZE = 48  # oneDNN caches this many primitives, of 0.6 MB each, instead of its default 1024.
 
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[ArrayStage, messages.Loaded]:
@@ -73,5 +73,5 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
 
 if __name__ == "__main__":
     # This must be set before torch is imported.
-    os.environ.setdefault("ONEDNN_PRIMITIVE_CACHE_CAPACITY", str(_KEPT_PRODUCTS))
+    os.environ.setdefault("ONEDNN_PRIMITIVE_CACHE_CAPACITY", str(_PRIMITIVE_CACHE_SIZE))
     serve(sys.argv[1:], load)

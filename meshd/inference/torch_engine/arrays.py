@@ -24,7 +24,7 @@ from meshd.models.dtypes import WIRE_BYTES, wire_dtype
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-_AT_ONCE_BYTES: Final = 256 * MB
+_MAX_STAGE_BYTES: Final = 256 * MB
 
 
 class ArrayStage:
@@ -125,12 +125,12 @@ def _plane(buffer: torch.Tensor, start: int, end: int) -> bytes:
 
 def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[ArrayStage]:
     """Yield float32 stages for ``layers``. Each takes a second to start, so small layers are grouped up to
-    `_AT_ONCE_BYTES`."""
+    `_MAX_STAGE_BYTES`."""
     widened = 4 // WIRE_BYTES[spec.dtype]
     start = layers.start
     for end in range(start + 1, layers.end + 1):
         whole = end == layers.end
-        if whole or widened * sum(spec.layer_bytes[start : end + 1]) > _AT_ONCE_BYTES:
+        if whole or widened * sum(spec.layer_bytes[start : end + 1]) > _MAX_STAGE_BYTES:
             held = LayerRange(start, end)
             yield ArrayStage(
                 TorchStage(folder, held, dtype="fp32", threads=device.cores(), deterministic=False, prepack="off")

@@ -36,8 +36,8 @@ from meshd.inference.torch_engine.kv import GRAIN_TOKENS, PackedState
 
 NAME: Final = "meshd_packed"
 BLOCK: Final = 32
-GATHERED_TOKENS: Final = 512
-_MOST_QUERIES: Final = 191
+MAX_BATCHED_KV_TOKENS: Final = 512
+_MAX_INVARIANT_QUERIES: Final = 191
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ class StepLayout:
         """
         found = self._calls.get((window, dtype, each))
         if found is None:
-            together = each if each * BLOCK <= _MOST_QUERIES else 1
+            together = each if each * BLOCK <= _MAX_INVARIANT_QUERIES else 1
             calls = (call for s in self.segments for call in _calls(s, window, dtype, together))
             found = self._calls[window, dtype, each] = [_on(device, call) for call in _grouped(calls)]
         return found
@@ -141,7 +141,7 @@ def _grouped(calls: Iterable[BlockCall | RowCall]) -> Iterator[Call]:
     alike: dict[tuple[int, int], list[RowCall]] = {}
     for call in calls:
         length = call.keys.stop - call.keys.start
-        if isinstance(call, RowCall) and call.rows.stop - call.rows.start == 1 and length <= GATHERED_TOKENS:
+        if isinstance(call, RowCall) and call.rows.stop - call.rows.start == 1 and length <= MAX_BATCHED_KV_TOKENS:
             alike.setdefault((call.keys.start, call.keys.stop), []).append(call)
         else:
             yield call
@@ -224,7 +224,7 @@ class PackedCache(Cache):
 
 
 @dataclass(frozen=True, slots=True)
-class Recipe:
+class AttentionParams:
     """A layer's attention parameters."""
 
     scale: float
@@ -266,13 +266,13 @@ def packed_attention(  # noqa: PLR0917 - the signature of transformers' interfac
 ) -> tuple[torch.Tensor, None]:
     """Compute attention for transformers' ``AttentionInterface``. ``query`` is ``[1, heads, sum T, head_dim]``."""
     rows = query[0].transpose(0, 1)  # The shape is [T, heads, head_dim].
-    recipe = Recipe(query.shape[-1] ** -0.5 if scaling is None else scaling, softcap, s_aux, sliding_window)
+    recipe = AttentionParams(query.shape[-1] ** -0.5 if scaling is None else scaling, softcap, s_aux, sliding_window)
     out = query.new_empty(rows.shape[0], query.shape[1], value.shape[-1])
     serve(_current[-1], module.layer_idx, rows, out, recipe)
     return out[None], None
 
 
-def serve(layout: StepLayout, layer: int, rows: torch.Tensor, out: torch.Tensor, recipe: Recipe) -> None:
+def serve(layout: StepLayout, layer: int, rows: torch.Tensor, out: torch.Tensor, recipe: AttentionParams) -> None:
     """Compute one layer's attention into ``out``.
 
     The queries ``rows`` are ``[T, heads, head_dim]``, and ``out`` is ``[T, heads, value_dim]``.
@@ -286,12 +286,12 @@ def serve(layout: StepLayout, layer: int, rows: torch.Tensor, out: torch.Tensor,
             continue
         part = rows[call.rows]
         if isinstance(call, BlockCall):
-            out[call.rows] = answer_block(call, layer, part, recipe)
+            out[call.rows] = attend_block(call, layer, part, recipe)
         else:
             out[call.rows] = _rows(call, layer, part, recipe)
 
 
-def _group(call: GroupCall, layer: int, part: torch.Tensor, recipe: Recipe) -> torch.Tensor:
+def _group(call: GroupCall, layer: int, part: torch.Tensor, recipe: AttentionParams) -> torch.Tensor:
     held = [state.layer(layer)[:, :, call.keys] for state in call.states]
     if recipe.written_out:
         each = [
@@ -322,11 +322,11 @@ def attend(
         segments.append(SessionRows(beside, start, n, prompt_len, n))
         query = torch.cat([query, query])
     out = torch.empty_like(query)
-    serve(StepLayout(segments), 0, query, out, Recipe(scale))
+    serve(StepLayout(segments), 0, query, out, AttentionParams(scale))
     return out[:n]
 
 
-def answer_block(call: BlockCall, layer: int, part: torch.Tensor, recipe: Recipe) -> torch.Tensor:
+def attend_block(call: BlockCall, layer: int, part: torch.Tensor, recipe: AttentionParams) -> torch.Tensor:
     """Return one layer's attention output for a prefill block, whose queries ``part`` are ``[rows, heads, head_dim]``."""
     n = len(part)
     keys, values = call.state.layer(layer)[:, :, call.keys]
@@ -351,7 +351,7 @@ def answer_block(call: BlockCall, layer: int, part: torch.Tensor, recipe: Recipe
     return result[call.inside : call.inside + n]
 
 
-def _rows(call: RowCall, layer: int, part: torch.Tensor, recipe: Recipe) -> torch.Tensor:
+def _rows(call: RowCall, layer: int, part: torch.Tensor, recipe: AttentionParams) -> torch.Tensor:
     n = len(part)
     keys, values = call.state.layer(layer)[:, :, call.keys]
     if recipe.written_out:
@@ -372,7 +372,7 @@ def _row_items(
 
 
 def _explicit(
-    part: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, mask: torch.Tensor, recipe: Recipe
+    part: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, mask: torch.Tensor, recipe: AttentionParams
 ) -> torch.Tensor:
     """Explicit attention for features that the fused kernel lacks: soft caps and attention sinks."""
     n, heads, width = part.shape

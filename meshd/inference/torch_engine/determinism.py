@@ -40,14 +40,24 @@ from meshd.vocabulary import LayerRange
 
 MIN_ROWS: Final = 2
 PLAIN_ROWS: Final = 32  # Matmuls outside a linear module, as in MoE routers, run in blocks of this many rows.
-_LADDER: Final = ((2, (2,)), (8, (3, 5, 8)), (32, (17, 31, 32)), (64, (33, 48, 64)), (128, (65, 100, 128)))
+_TEST_SIZES_BY_BLOCK: Final = ((2, (2,)), (8, (3, 5, 8)), (32, (17, 31, 32)), (64, (33, 48, 64)), (128, (65, 100, 128)))
 _SAMPLE_WEIGHTS: Final = 1 << 24  # A test matrix is truncated to this many weights.
 _SAMPLE_OUTPUTS: Final = 256
-_PROMPT: Final = 70
-_ANSWER: Final = 4
-_PIECES: Final = (1, 33, 31, 5, 1, 2, 1)  # The test's prompt and decode rows are split into steps of these sizes.
+_TEST_PREFILL_ROWS: Final = 70
+_TEST_DECODE_ROWS: Final = 4
+_TEST_STEP_SIZES: Final = (
+    1,
+    33,
+    31,
+    5,
+    1,
+    2,
+    1,
+)  # The test's prompt and decode rows are split into steps of these sizes.
 _BATCH_MATE_ROWS: Final = 90
-_ROUNDING: Final = 2  # Increment this whenever meshd's own operators (experts, attention sinks) change their rounding.
+_ROUNDING_VERSION: Final = (
+    2  # Increment this whenever meshd's own operators (experts, attention sinks) change their rounding.
+)
 
 
 def at_least_two(rows: int) -> int:
@@ -109,7 +119,7 @@ def steady_rows(linear: nn.Module) -> int:
     run, x = _cancelling(linear)
     head = _in_pairs(run, x)
     good = MIN_ROWS
-    for block, sizes in _LADDER:
+    for block, sizes in _TEST_SIZES_BY_BLOCK:
         for n in sizes:
             got = run(x[:n])
             same = torch.equal(got[:8], head[:n]) and torch.equal(got[-MIN_ROWS:], run(x[n - MIN_ROWS : n]))
@@ -194,12 +204,12 @@ def trial(stage: Steps, skeleton: Skeleton, device: torch.device = HOST) -> str 
     if not attention_steady(heads, groups, width, skeleton.torch_dtype, device):
         return "attention results depend on the batch"
     layers = sample_range(skeleton)
-    total = skeleton.at_most(_PROMPT + _ANSWER)
+    total = skeleton.at_most(_TEST_PREFILL_ROWS + _TEST_DECODE_ROWS)
     prompt = _prompt_of(total)
     rows = sample_rows(skeleton, total)
     batch_mate = sample_rows(skeleton, skeleton.at_most(_BATCH_MATE_ROWS), 8)
     alone, alone_state = _walk(stage, layers, rows, [prompt] + [1] * (total - prompt))
-    mixed, mixed_state = _walk(stage, layers, rows, _within(total, _PIECES), batch_mate)
+    mixed, mixed_state = _walk(stage, layers, rows, _within(total, _TEST_STEP_SIZES), batch_mate)
     replayed, replayed_state = _walk(stage, layers, rows, [total])
     for what, got, state in (("in a batch", mixed, mixed_state), ("replayed", replayed, replayed_state)):
         if not torch.equal(alone, got):
@@ -222,7 +232,7 @@ def _within(total: int, sizes: Sequence[int]) -> list[int]:
 
 
 def _prompt_of(total: int) -> int:
-    return max(1, total - _ANSWER)
+    return max(1, total - _TEST_DECODE_ROWS)
 
 
 def _walk(
@@ -257,7 +267,7 @@ def name(skeleton: Skeleton, device: torch.device, *, path: str, packs: bool, de
     """Return the arithmetic fingerprint. Deterministic nodes that share one produce bit-identical results."""
     digest = hashlib.sha256()
     machine = (torch.__version__, torch.backends.cpu.get_cpu_capability(), *devices.identity(device))
-    facts = (_ROUNDING, skeleton.dtype, path, packs, deterministic, *machine)
+    facts = (_ROUNDING_VERSION, skeleton.dtype, path, packs, deterministic, *machine)
     digest.update(repr(facts).encode())
     for bits in _sample_bits(skeleton, path, device):
         digest.update(bits.cpu().contiguous().view(torch.uint8).numpy().tobytes())
@@ -307,12 +317,12 @@ _TOLERANCE: Final = {torch.float32: 1e-3, torch.float16: 0.02, torch.bfloat16: 0
 _INT8_TOLERANCE: Final = 0.2  # int8 needs a wider tolerance, because it is compared against bf16 weights.
 # This fraction of rows may mismatch in reduced precision, where rounding can route a few to other experts. A wrong mask
 # would affect most rows.
-_OUTLIERS: Final = 0.1
+_MAX_OUTLIER_FRACTION: Final = 0.1
 # An architecture's code may raise any of these when it is sharded or given an unsupported cache.
-_FOREIGN: Final = (RuntimeError, LookupError, TypeError, AttributeError, ValueError, AssertionError)
+_MODEL_CODE_ERRORS: Final = (RuntimeError, LookupError, TypeError, AttributeError, ValueError, AssertionError)
 _TRIAL_ROWS: Final = 40
-_FEW_ROWS: Final = 8
-_ANSWERED: Final = 5  # One in this many test rows runs as decode, and the rest as prefill.
+_SAMPLE_ROWS: Final = 8
+_DECODE_ROWS_DIVISOR: Final = 5  # One in this many test rows runs as decode, and the rest as prefill.
 _TRIAL_WINDOW: Final = 12
 # Test inputs are scaled down so that the layers' contribution dominates the residual. That contribution does not
 # shrink, because layers normalise their input.
@@ -360,7 +370,7 @@ def sample_rows(skeleton: Skeleton, n: int, seed: int = 7) -> torch.Tensor:
 
 def prompt_of(rows: int) -> int:
     """Return how many of a test's ``rows`` run as prefill."""
-    return rows - rows // _ANSWERED
+    return rows - rows // _DECODE_ROWS_DIVISOR
 
 
 class Chunks(Protocol):
@@ -377,12 +387,12 @@ def agrees(passes: Passes, run: Chunks) -> bool:
     with _small_windows(skeleton):
         try:
             chunked = run(layers, rows, ends)
-        except _FOREIGN:
+        except _MODEL_CODE_ERRORS:
             return False
         skeleton.model.set_attn_implementation("eager")
         try:
             plain = passes.residual(layers, rows, torch.arange(len(rows))[None], None)
-        except _FOREIGN as reason:
+        except _MODEL_CODE_ERRORS as reason:
             raise ModelRefused(f"{skeleton.config.model_type} does not run as layers {layers}: {reason}") from None
         finally:
             skeleton.model.set_attn_implementation(implementation)
@@ -413,7 +423,7 @@ def _rows_match(skeleton: Skeleton, chunked: torch.Tensor, plain: torch.Tensor, 
     # If a layer adds little to the residual, as with untrained weights, rounding the sum alone exceeds the tolerance.
     rounding = torch.finfo(skeleton.torch_dtype).eps / 2 * plain.float().norm(dim=-1)
     wrong = (error > tolerance * moved.norm(dim=-1) + rounding + 1e-6) | ~error.isfinite()
-    allowed = 0 if skeleton.torch_dtype == torch.float32 else _OUTLIERS * len(plain)
+    allowed = 0 if skeleton.torch_dtype == torch.float32 else _MAX_OUTLIER_FRACTION * len(plain)
     return int(wrong.sum()) <= allowed
 
 
@@ -423,12 +433,12 @@ def sample_output(passes: Passes) -> tuple[torch.Tensor, torch.Tensor] | None:
     The model stays restricted to the sampled layers afterwards (see `Passes.focus`).
     """
     skeleton = passes.skeleton
-    rows = sample_rows(skeleton, skeleton.at_most(_FEW_ROWS))
+    rows = sample_rows(skeleton, skeleton.at_most(_SAMPLE_ROWS))
     passes.count_as(len(rows))
     try:
         entered = passes.embed(rows) if skeleton.first else rows
         made = passes.residual(sample_range(skeleton), rows, torch.arange(len(rows))[None], None)
-    except _FOREIGN:
+    except _MODEL_CODE_ERRORS:
         return None
     return made.float(), entered.float()
 

@@ -23,7 +23,7 @@ from meshd.system.device import Gpu
 
 HOST: Final = torch.device("cpu")
 # These out-of-memory messages come from torch and Metal, cuBLAS, and Intel's driver, respectively.
-_FULL: Final = ("out of memory", "ALLOC_FAILED", "OUT_OF_DEVICE_MEMORY")
+_OUT_OF_MEMORY_MESSAGES: Final = ("out of memory", "ALLOC_FAILED", "OUT_OF_DEVICE_MEMORY")
 
 
 def gpus() -> Iterator[Gpu]:
@@ -78,7 +78,7 @@ def move(root: nn.Module, device: torch.device) -> None:
 
 def is_full(error: Exception) -> bool:
     """True if ``error`` means that a GPU is out of memory."""
-    return any(words in str(error) for words in _FULL)
+    return any(words in str(error) for words in _OUT_OF_MEMORY_MESSAGES)
 
 
 def first_line(error: Exception) -> str:

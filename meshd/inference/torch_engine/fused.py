@@ -20,7 +20,15 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from meshd.inference.torch_engine.attention import BlockCall, Call, GroupCall, Recipe, RowCall, StepLayout, answer_block
+from meshd.inference.torch_engine.attention import (
+    AttentionParams,
+    BlockCall,
+    Call,
+    GroupCall,
+    RowCall,
+    StepLayout,
+    attend_block,
+)
 from meshd.inference.torch_engine.devices import HOST
 from meshd.inference.torch_engine.linears import Swap, linears
 from meshd.inference.torch_engine.model import Skeleton
@@ -68,7 +76,7 @@ class UniformStep:
             places.append(whole[:, :, :, s.start : s.end].permute(0, 3, 1, 2, 4).unbind(0))
         self._places: Final = list(zip(*places, strict=True))
 
-    def mix(self, layer: int, turned: torch.Tensor, recipe: Recipe) -> torch.Tensor:
+    def mix(self, layer: int, turned: torch.Tensor, recipe: AttentionParams) -> torch.Tensor:
         """Cache the new keys and values, and return the attention output ``[T, heads * width]``.
 
         ``turned`` holds Q, K and V after RoPE, shaped ``[T, heads + 2 * groups, width]``. The next call overwrites the
@@ -88,13 +96,13 @@ class UniformStep:
             attend(layer, queries)
         return self._flat
 
-    def _prepare(self, recipe: Recipe) -> list[Attend]:
+    def _prepare(self, recipe: AttentionParams) -> list[Attend]:
         return [
             self._attend(call, recipe)
             for call in self._layout.calls(recipe.window, self._mixed.dtype, self._shape.each, self._mixed.device)
         ]
 
-    def _attend(self, call: Call, recipe: Recipe) -> Attend:
+    def _attend(self, call: Call, recipe: AttentionParams) -> Attend:
         match call:
             case RowCall():
                 return self._rows(call, recipe.scale)
@@ -137,11 +145,11 @@ class UniformStep:
 
         return attend
 
-    def _block(self, call: BlockCall, recipe: Recipe) -> Attend:
+    def _block(self, call: BlockCall, recipe: AttentionParams) -> Attend:
         mixed = self._mixed
 
         def attend(layer: int, queries: torch.Tensor) -> None:
-            mixed[call.rows] = answer_block(call, layer, queries[call.rows], recipe)
+            mixed[call.rows] = attend_block(call, layer, queries[call.rows], recipe)
 
         return attend
 
@@ -180,9 +188,9 @@ class FusedLayer(nn.Module):
         window = getattr(attention, "sliding_window", None)
         if not hasattr(attention, "sliding_window") and attention.config.model_type == "mistral":
             window = attention.config.sliding_window  # Mistral keeps the window size only in its config.
-        self.recipe = Recipe(attention.scaling, window=window)
+        self.recipe = AttentionParams(attention.scaling, window=window)
 
-    def bound(self) -> tuple[Half, Recipe, Half]:
+    def bound(self) -> tuple[Half, AttentionParams, Half]:
         """Return closures for the layer's halves before and after attention, with the attention parameters between.
 
         Closures avoid ``nn.Module`` attribute lookups, which cost as much as the small operators.
@@ -197,7 +205,7 @@ class FusedLayer(nn.Module):
             if head_norm is not None:
                 asking, values = rows.split((shape.heads + shape.groups, shape.groups), 1)
                 rows = torch.cat((head_norm(asking), values), 1)
-            return _turn(rows, cos, sin)
+            return _apply_rope(rows, cos, sin)
 
         def leave(x: torch.Tensor, mixed: torch.Tensor) -> torch.Tensor:
             x = out(mixed).add_(x)
@@ -228,7 +236,7 @@ class FusedLayers(nn.Module):
         self._norm = Norm.of(skeleton.decoder.norm, device) if skeleton.last else None
         self.head = _made(make, skeleton.model.get_output_embeddings()) if skeleton.last else None
         self._runs = [layer.bound() for layer in self.layers]
-        self._angles = Angles(skeleton.decoder.rotary_emb, self.shape, skeleton.torch_dtype)
+        self._angles = RopeCache(skeleton.decoder.rotary_emb, self.shape, skeleton.torch_dtype)
 
     def release(self, skeleton: Skeleton) -> None:
         """Free the weights that the modules no longer need."""
@@ -279,7 +287,7 @@ class Norm:
         return torch.mul(wide, root, out=torch.empty_like(x)).mul_(self._weight)
 
 
-class Angles:
+class RopeCache:
     """Cache of RoPE cosines and sines for the positions seen so far, computed by the architecture's own module."""
 
     def __init__(self, rotary: Any, shape: Shape, dtype: torch.dtype) -> None:
@@ -352,6 +360,6 @@ def _head_norm(attention: Any, shape: Shape, device: torch.device) -> Norm:
     return Norm(weight.to(device), q.variance_epsilon)
 
 
-def _turn(x: torch.Tensor, cos: torch.Tensor, sin: torch.Tensor) -> torch.Tensor:
+def _apply_rope(x: torch.Tensor, cos: torch.Tensor, sin: torch.Tensor) -> torch.Tensor:
     """Apply RoPE to ``x``; the sign of the swapped half is already in ``sin``."""
     return (x * cos).add_(x.roll(x.shape[-1] // 2, -1).mul_(sin))

@@ -4,7 +4,7 @@ Weights and the KV cache are on the GPU. Inputs and outputs are host tensors, an
 The stage is first built and checked on the CPU, and the GPU must then reproduce the CPU's result.
 
 GPU libraries choose kernels, and hence the summation order, by input shape. In deterministic mode, shapes are therefore
-fixed by padding: prefill runs in passes of `PROMPT_ROWS`, and decode and the output head in passes of `ANSWER_ROWS`.
+fixed by padding: prefill runs in passes of `PREFILL_ROWS`, and decode and the output head in passes of `DECODE_ROWS`.
 `determinism.trial` tests at each start whether that is enough on this GPU.
 
 In addition to the errors of `TorchStage`, the constructor raises DoesNotFit, and later calls raise the errors of
@@ -28,9 +28,14 @@ from meshd.inference.worker.stage import Item, in_passes
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import LayerRange
 
-PROMPT_ROWS: Final = CHUNK_ROWS
-ANSWER_ROWS: Final = 16  # The decode batch size matches one tile of a GPU's matrix unit.
-_FAST_ROWS: Final = (1, 4, 16, 32)  # In non-deterministic mode, CUDA graphs are captured for these batch sizes.
+PREFILL_ROWS: Final = CHUNK_ROWS
+DECODE_ROWS: Final = 16  # The decode batch size matches one tile of a GPU's matrix unit.
+_CUDA_GRAPH_BATCH_SIZES: Final = (
+    1,
+    4,
+    16,
+    32,
+)  # In non-deterministic mode, CUDA graphs are captured for these batch sizes.
 _TIMED_STEPS: Final = 3
 
 
@@ -55,25 +60,25 @@ class GpuStage(TorchStage):
         torch.get_device_module(self.device).empty_cache()
 
     def lm_head(self, rows: torch.Tensor) -> torch.Tensor:
-        return linears.in_blocks(super().lm_head, rows, ANSWER_ROWS, 1)
+        return linears.in_blocks(super().lm_head, rows, DECODE_ROWS, 1)
 
     def _fused_logits(self, layers: fused.FusedLayers, rows: torch.Tensor, n: int) -> torch.Tensor:
         rows = rows.to(self.device)
-        return (linears.in_blocks(layers.logits, rows, ANSWER_ROWS) if self._fixed else layers.logits(rows))[:n].cpu()
+        return (linears.in_blocks(layers.logits, rows, DECODE_ROWS) if self._fixed else layers.logits(rows))[:n].cpu()
 
     def _run(self, layers: LayerRange, items: Sequence[Item], head: bool) -> list[torch.Tensor]:
         if not self._fixed:
             return super()._run(layers, items, head)
         made: dict[int, list[torch.Tensor]] = {id(item.state): [] for item in items}
         prompts, answers = zip(*(item.split() for item in items), strict=True)
-        for together in (*in_passes(prompts, PROMPT_ROWS), *in_passes(answers, ANSWER_ROWS)):
+        for together in (*in_passes(prompts, PREFILL_ROWS), *in_passes(answers, DECODE_ROWS)):
             for item, rows in zip(together, self._run_packed(layers, together, head), strict=True):
                 made[id(item.state)].append(rows)
         return [torch.cat(rows) for rows in made.values()]
 
     def _pass_rows(self, first: Item, rows: int) -> int:
         if self._fixed:
-            return PROMPT_ROWS if first.start < first.prompt_len else ANSWER_ROWS
+            return PREFILL_ROWS if first.start < first.prompt_len else DECODE_ROWS
         recorded = () if self._fused is None else self._fused.graphs
         return min((size for size in recorded if size >= rows), default=rows)
 
@@ -101,7 +106,7 @@ class GpuStage(TorchStage):
             if int8:
                 raise ModelRefused(f"{skeleton.config.model_type} does not run with int8 weights; use bf16") from None
             raise RuntimeError(error) from None
-        return f"{'plain' if self._fused is None else fused.ARITHMETIC} in {PROMPT_ROWS} and {ANSWER_ROWS}"
+        return f"{'plain' if self._fused is None else fused.ARITHMETIC} in {PREFILL_ROWS} and {DECODE_ROWS}"
 
     def _count_private(self) -> int:
         skeleton = self._skeleton
@@ -112,8 +117,8 @@ class GpuStage(TorchStage):
         model, unpadded = self._skeleton.model, self._computed_rows
         if self._skeleton.last and self._fused is None:
             head = model.get_output_embeddings()
-            head.forward = partial(_in_answer_blocks, head.forward)
-        self._fixed, self._computed_rows = True, lambda rows: rows + -rows % ANSWER_ROWS
+            head.forward = partial(_in_decode_blocks, head.forward)
+        self._fixed, self._computed_rows = True, lambda rows: rows + -rows % DECODE_ROWS
         if trouble := determinism.trial(self, self._skeleton, self.device):
             self._fixed, self._computed_rows = False, unpadded
         return trouble
@@ -121,7 +126,7 @@ class GpuStage(TorchStage):
     @torch.inference_mode()
     def _record_graphs(self, layers: fused.FusedLayers) -> None:
         """Capture CUDA graphs, keeping only those that are faster and bit-identical, so that ``arith`` is unaffected."""
-        for size in (ANSWER_ROWS,) if self._fixed else _FAST_ROWS:
+        for size in (DECODE_ROWS,) if self._fixed else _CUDA_GRAPH_BATCH_SIZES:
             eager_s, expected = self._timed(size)
             try:
                 layers.graphs[size] = graphs.LayerGraphs(layers.layers, expected.to(self.device)).run
@@ -146,5 +151,5 @@ class GpuStage(TorchStage):
         return min(times), residual
 
 
-def _in_answer_blocks(head: Any, hidden: torch.Tensor) -> torch.Tensor:
-    return linears.in_blocks(head, hidden[0], ANSWER_ROWS)[None]
+def _in_decode_blocks(head: Any, hidden: torch.Tensor) -> torch.Tensor:
+    return linears.in_blocks(head, hidden[0], DECODE_ROWS)[None]

@@ -25,13 +25,13 @@ from typing import Any, Final
 
 _COMPILER: Final = "torch._dynamo"
 # transformers' masks import this submodule, which works without the rest of the compiler.
-_HARMLESS: Final = "torch._dynamo._trace_wrapped_higher_order_op"
+_STANDALONE_SUBMODULE: Final = "torch._dynamo._trace_wrapped_higher_order_op"
 _SYMBOLS: Final = "torch.fx.experimental.symbolic_shapes"
 _ALGEBRA: Final = "sympy"
 _MODELS: Final = "transformers"
 
 
-class _StandIn(ModuleType):
+class _StubModule(ModuleType):
     """A stub module that provides ``functions``, and imports the real module when anything else is accessed."""
 
     def __init__(self, name: str, functions: Mapping[str, Any]) -> None:
@@ -44,9 +44,9 @@ class _StandIn(ModuleType):
         return getattr(_real(self.__name__), name)
 
 
-class _StandInLoader(Loader):
+class _StubLoader(Loader):
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        return _StandIn(spec.name, _FUNCTIONS[spec.name])
+        return _StubModule(spec.name, _FUNCTIONS[spec.name])
 
     def exec_module(self, module: ModuleType) -> None:
         """Do nothing, as a stub has no code to run."""
@@ -73,13 +73,17 @@ class _Finder(MetaPathFinder):
     def find_spec(self, name: str, path: Sequence[str] | None, _target: ModuleType | None = None) -> ModuleSpec | None:
         if name == _MODELS:
             _undistribute()
-        if name.startswith(_COMPILER + ".") and name != _HARMLESS and isinstance(sys.modules[_COMPILER], _StandIn):
+        if (
+            name.startswith(_COMPILER + ".")
+            and name != _STANDALONE_SUBMODULE
+            and isinstance(sys.modules[_COMPILER], _StubModule)
+        ):
             _real(_COMPILER)  # Any other submodule needs the real compiler package.
             loaded = sys.modules.get(name)
             return None if loaded is None else ModuleSpec(name, _LoadedAlready(loaded))
         if name not in self.replaced:
             return None
-        spec = ModuleSpec(name, _StandInLoader(), is_package=name == _COMPILER)
+        spec = ModuleSpec(name, _StubLoader(), is_package=name == _COMPILER)
         if name == _COMPILER:
             spec.submodule_search_locations = [str(Path(folder) / "_dynamo") for folder in path or ()]
         return spec
@@ -103,7 +107,7 @@ def without_algebra() -> Iterator[None]:
     if _ALGEBRA in sys.modules or _FINDER not in sys.meta_path:
         yield
         return
-    sys.modules[_ALGEBRA] = _StandIn(_ALGEBRA, {"Basic": type("Basic", (), {})})
+    sys.modules[_ALGEBRA] = _StubModule(_ALGEBRA, {"Basic": type("Basic", (), {})})
     try:
         yield
     finally:
@@ -119,7 +123,7 @@ def _real(name: str) -> ModuleType:
 
 
 def _drop(name: str) -> None:
-    if isinstance(sys.modules.get(name), _StandIn):
+    if isinstance(sys.modules.get(name), _StubModule):
         del sys.modules[name]
         parent, _, child = name.rpartition(".")
         if parent:

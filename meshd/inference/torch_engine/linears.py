@@ -8,7 +8,7 @@ batch-invariant.
 
 The int8 kernel reads half as many bytes, but its run time grows with every row. The same is true of the bf16 kernel on
 CPUs without bf16 instructions, where 128 rows were measured to take ten times as long as in a native dtype. Prefill
-(`of_prompts`) therefore upcasts (*widens*) the weights on the fly, one cache-sized tile at a time. The choice of path
+(`prefill_mode`) therefore upcasts (*widens*) the weights on the fly, one cache-sized tile at a time. The choice of path
 depends only on a row's position in its session.
 """
 
@@ -35,13 +35,13 @@ _INT8_GRAIN = 16
 UNLIMITED = 1 << 30  # This block size disables blocking.
 _TILE_BYTES: Final = 2 << 20  # A tile of upcast weights of this size fits in a core's cache together with its source.
 _GPU_TILE_WEIGHTS: Final = 16 << 20  # A GPU dequantises this many weights at a time, to bound scratch memory.
-_FEWEST_FP32_ROWS: Final = 4  # Smaller float32 batches would use different kernels.
+_MIN_FP32_ROWS: Final = 4  # Smaller float32 batches would use different kernels.
 _prompts: Final[ContextVar[bool]] = ContextVar("_prompts", default=False)
 # A factory that builds a replacement for one linear, or for several with the same input.
 Swap = Callable[..., nn.Module | None]
 
 # These MoE router modules are never replaced, because they are small and int8 would degrade expert selection.
-CHOOSERS = frozenset({"gate", "router", "shared_expert_gate"})
+ROUTER_NAMES = frozenset({"gate", "router", "shared_expert_gate"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class PrepackedLinear(RowBlocks):
         return torch.ops.mkldnn._linear_pointwise(flat, self.packed, self.bias, "none", [], "")
 
 
-class TwoProducts(RowBlocks):
+class DualPathLinear(RowBlocks):
     """A linear that uses its stored weights for decode, and upcasts them for prefill."""
 
     widened: Widened | None
@@ -112,7 +112,7 @@ class TwoProducts(RowBlocks):
         raise NotImplementedError
 
 
-class Int8Linear(TwoProducts):
+class Int8Linear(DualPathLinear):
     """A linear with int8 weights and one scale per output row. Activations stay in bf16."""
 
     def __init__(self, linear: nn.Linear) -> None:
@@ -156,7 +156,7 @@ class GpuInt8Linear(Int8Linear):
         return out if self.bias is None else out + self.bias
 
 
-class StoredLinear(TwoProducts):
+class StoredLinear(DualPathLinear):
     """A linear on bf16 weights mapped from the checkpoint. It may combine several linears with the same input."""
 
     def __init__(self, *parts: nn.Linear) -> None:
@@ -183,14 +183,14 @@ class StoredLinear(TwoProducts):
 class Widened(RowBlocks):
     """Wraps a linear, and converts its weights to a fast native dtype only during the multiplication."""
 
-    def __init__(self, narrow: TwoProducts) -> None:
+    def __init__(self, narrow: DualPathLinear) -> None:
         super().__init__()
         self.in_features, self.out_features = narrow.in_features, narrow.out_features
         self.bias = narrow.bias
         self.rows = UNLIMITED
         self._tiles = narrow.wide_tiles
         self._narrow = type(narrow)
-        self._dtype, self._fewest = (torch.bfloat16, 2) if prepacks() else (torch.float32, _FEWEST_FP32_ROWS)
+        self._dtype, self._fewest = (torch.bfloat16, 2) if prepacks() else (torch.float32, _MIN_FP32_ROWS)
 
     def like(self, linear: nn.Linear) -> nn.Module:
         return Widened(self._narrow(linear))
@@ -217,7 +217,7 @@ def prepacks() -> bool:
 
 
 @contextmanager
-def of_prompts() -> Iterator[None]:
+def prefill_mode() -> Iterator[None]:
     """Treat all rows as prefill within this context."""
     token = _prompts.set(True)
     try:
@@ -269,7 +269,7 @@ def _joined_bias(parts: Sequence[nn.Linear]) -> nn.Parameter | None:
     return nn.Parameter(torch.cat([bias.detach() for bias in biases]), requires_grad=False)
 
 
-def straighten(root: nn.Module) -> None:
+def replace_conv1d(root: nn.Module) -> None:
     """Replace transposed linears (GPT-2's) by ordinary ones, so that they can be prepacked and blocked too."""
     for owner in root.modules():
         for name, child in list(owner.named_children()):
@@ -337,7 +337,7 @@ def swap(root: nn.Module, make: Swap) -> int:
     """Replace plain linears below ``root`` by what ``make`` returns (None keeps one). Returns how many were replaced."""
     made = 0
     for owner, name, child in list(linears(root)):
-        if type(child) is nn.Linear and name not in CHOOSERS:
+        if type(child) is nn.Linear and name not in ROUTER_NAMES:
             new = make(child)
             if new is not None:
                 setattr(owner, name, new)

@@ -44,8 +44,8 @@ from meshd.vocabulary import LayerRange
 
 # These config lists have one value per layer, which ``forward`` looks up by the stage-local layer number.
 PER_LAYER_SETTINGS: Final = ("layer_types", "no_rope_layers", "mlp_layer_types")
-_NUMBERS: Final = ("layer_idx", "layer_id")
-OTHER_SENSES: Final = (
+_LAYER_INDEX_ATTRIBUTES: Final = ("layer_idx", "layer_id")
+NON_TEXT_MODULES: Final = (
     "vision_tower",
     "visual",
     "vision_model",
@@ -217,7 +217,7 @@ def numbered(layer: nn.Module) -> list[tuple[nn.Module, str]]:
     return [
         (module, name)
         for module in layer.modules()
-        for name in _NUMBERS
+        for name in _LAYER_INDEX_ATTRIBUTES
         if isinstance(getattr(module, name, None), int)
     ]
 
@@ -235,7 +235,7 @@ def _replace_ends(model: Any, parts: ModelParts, *, first: bool, last: bool) -> 
         owner, _, leaf = parts.head_path.rstrip(".").rpartition(".")
         setattr(model.get_submodule(owner) if owner else model, leaf, PassThrough())
     for owner in (model, model.base_model):
-        for name in OTHER_SENSES:
+        for name in NON_TEXT_MODULES:
             if hasattr(owner, name):
                 delattr(owner, name)
 
@@ -314,7 +314,7 @@ def _parameters_locked(module: nn.Module) -> Iterator[None]:
 KIND: Final = "longrope"
 
 
-class TwoRanges:
+class LongRopeSelector:
     """Wraps a decoder's rotary module to select LongRoPE frequencies per row.
 
     ``reached`` is the prompt length, which is the minimum sequence length assumed for every row of the next pass.
@@ -328,7 +328,7 @@ class TwoRanges:
         rotary.forward = self._forward
 
     @classmethod
-    def of(cls, skeleton: Any) -> TwoRanges | None:
+    def of(cls, skeleton: Any) -> LongRopeSelector | None:
         """Install per-row selection if the model has two frequency sets."""
         rope = getattr(skeleton.config, "rope_parameters", None) or {}
         rotary = getattr(skeleton.decoder, "rotary_emb", None)
@@ -350,7 +350,7 @@ class TwoRanges:
         return torch.where(beyond[..., None], cos, short_cos), torch.where(beyond[..., None], sin, short_sin)
 
 
-def begins_anew(model: Any) -> bool:
+def recomputes_past_limit(model: Any) -> bool:
     """Whether the architecture recomputes its KV cache when a sequence crosses the LongRoPE limit."""
     own = type(model).prepare_inputs_for_generation is not GenerationMixin.prepare_inputs_for_generation
     return own and hasattr(model.config, "original_max_position_embeddings")
@@ -387,7 +387,7 @@ class Passes:
         self._stop_at_entry = False
         self._leave: torch.Tensor | None = None
         self._left: torch.Tensor | None = None
-        self._ranges = TwoRanges.of(skeleton)
+        self._ranges = LongRopeSelector.of(skeleton)
         for layer in skeleton.layers:
             layer.register_forward_pre_hook(self._before, with_kwargs=True)
             layer.register_forward_hook(self._after)
@@ -395,7 +395,7 @@ class Passes:
     @property
     def begins_anew_at(self) -> int | None:
         """The LongRoPE length at which a growing session must be recomputed, or None for most models."""
-        return self._ranges.limit if self._ranges is not None and begins_anew(self.skeleton.model) else None
+        return self._ranges.limit if self._ranges is not None and recomputes_past_limit(self.skeleton.model) else None
 
     def count_as(self, length: int) -> None:
         """Set the prompt length, the minimum text length that LongRoPE assumes for later rows."""

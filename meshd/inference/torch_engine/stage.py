@@ -65,7 +65,7 @@ class TorchStage:
         self.hidden_size = int(skeleton.config.hidden_size)
         self.vocab_size = int(skeleton.config.vocab_size)
         use_experts(skeleton.model)
-        linears.straighten(skeleton.model)
+        linears.replace_conv1d(skeleton.model)
         named = [(skeleton.where[name], parameter) for name, parameter in skeleton.model.named_parameters()]
         touch(named, lambda done: report(0.9 * done))
         self._passes = Passes(skeleton)
@@ -192,7 +192,7 @@ class TorchStage:
             return run(layers, items, head)
         parts = [item.split() for item in items]
         prompts, answers = ([part for part in kind if part is not None] for kind in zip(*parts, strict=True))
-        with linears.of_prompts():
+        with linears.prefill_mode():
             begun = iter(run(layers, prompts, head) if prompts else ())
         ended = iter(run(layers, answers, head) if answers else ())
         out = [
@@ -388,7 +388,7 @@ class TorchStage:
     def _keep_head_narrow(self) -> None:
         """Skip the prefill dtype conversion for the output head, the largest weight: only one row of a prompt reaches it."""
         head = self._skeleton.model.get_output_embeddings() if self._fused is None else self._fused.head
-        if isinstance(head, linears.TwoProducts):
+        if isinstance(head, linears.DualPathLinear):
             head.widened = None
 
     def _swap_checked(self, make: linears.Swap) -> bool:

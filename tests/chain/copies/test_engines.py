@@ -108,9 +108,9 @@ def test_copies_that_outgrow_the_pool_disturb_no_session(llama_stages, architect
 @pytest.mark.slow
 @pytest.mark.gguf
 def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the_takeover(llama_stages, monkeypatch):
-    from meshd.inference.llama_engine.kv.pool import FIRST_CELLS, Pool
+    from meshd.inference.llama_engine.kv.pool import INITIAL_CELLS, Pool
 
-    layers, make, n = LayerRange(0, 2), llama_stages("llama"), FIRST_CELLS - 4
+    layers, make, n = LayerRange(0, 2), llama_stages("llama"), INITIAL_CELLS - 4
     source, standby = Worker(make(layers)), Worker(make(layers))
     source.step(layers, 0, IDS[:n], prompt=n)
     source.copy_to(standby, layers, layers, n)

@@ -203,7 +203,7 @@ def test_answers_are_computed_so_few_at_once_that_the_batch_changes_no_bit(
     (warning,) = calibrate(stage).warnings
     assert "internals that meshd does not support" in warning
     assert stage.answer_rows == (3 if REPACKS else 7)
-    monkeypatch.setattr("meshd.inference.llama_engine.calibration.ANSWER_ROWS", (32, 16, 1))
+    monkeypatch.setattr("meshd.inference.llama_engine.calibration.DECODE_BATCH_SIZES", (32, 16, 1))
     stage.answer_rows = 32
     warning, _ = calibrate(stage).warnings
     assert "one row at a time" in warning

@@ -35,12 +35,12 @@ WHOLE = LayerRange(0, 6)
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
     """Neither a busy machine nor the size of a tiny model makes one side give the other up."""
-    for name in ("ACCEPT_S", "_HELLO_S"):
+    for name in ("ACCEPT_TIMEOUT_S", "_HANDSHAKE_TIMEOUT_S"):
         monkeypatch.setattr(partner, name, 1e3)
-    for name in ("SLOWEST_MS", "_CONNECT_S", "_GRACE_S"):
-        monkeypatch.setattr(leader, name, 1e4 if name == "SLOWEST_MS" else 30.0)
+    for name in ("MAX_ROUND_TRIP_MS", "_CONNECT_S", "_GRACE_S"):
+        monkeypatch.setattr(leader, name, 1e4 if name == "MAX_ROUND_TRIP_MS" else 30.0)
     monkeypatch.setattr(balance, "CREDITS", (1e9, 1e9))
-    monkeypatch.setattr(balance, "_REFERENCES", 1)
+    monkeypatch.setattr(balance, "_BASELINE_SAMPLES", 1)
 
 
 @pytest.fixture(scope="module")
@@ -158,7 +158,7 @@ def test_a_late_result_is_dropped_and_a_silent_partner_given_up(model, monkeypat
         until(lambda: answers_right(ours, model) or ours._products._leader.products, "the partner has caught up")
         awake.clear()
         monkeypatch.setattr(leader, "_GRACE_S", 0.0)
-        monkeypatch.setattr(leader, "SILENT_S", 0.0)
+        monkeypatch.setattr(leader, "RESPONSE_TIMEOUT_S", 0.0)
         until(lambda: answers_right(ours, model) or "no answer" in state_of(ours).fault, "it is given up")
 
 
@@ -209,7 +209,7 @@ def test_strangers_at_the_port_do_not_keep_the_leader_out(model):
 
 
 def test_a_slow_link_is_refused(model, monkeypatch):
-    monkeypatch.setattr(leader, "SLOWEST_MS", 0.0)
+    monkeypatch.setattr(leader, "MAX_ROUND_TRIP_MS", 0.0)
     with stages(model) as (ours, other), pytest.raises(EngineFailed, match="a round trip takes"):
         pair(ours, other)
 

@@ -10,7 +10,7 @@ from transformers.integrations.moe import grouped_mm_experts_forward
 from transformers.models.gpt_oss.modeling_gpt_oss import eager_attention_forward
 
 from meshd.inference.torch_engine import attention, linears
-from meshd.inference.torch_engine.attention import Recipe
+from meshd.inference.torch_engine.attention import AttentionParams
 from tests.inference.stage.conftest import Made
 
 pytestmark = pytest.mark.torch
@@ -40,6 +40,6 @@ def test_sinks_are_weighed_as_by_transformers(tiny: Made) -> None:
     with torch.inference_mode():
         expected, _ = eager_attention_forward(module, query, keys, values, mask, scaling=0.25)
         got = attention._explicit(
-            query[0].transpose(0, 1), keys[0], values[0], mask, Recipe(0.25, sinks=module.sinks.detach())
+            query[0].transpose(0, 1), keys[0], values[0], mask, AttentionParams(0.25, sinks=module.sinks.detach())
         )
     assert torch.equal(got, expected[0])

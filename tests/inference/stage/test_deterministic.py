@@ -100,7 +100,7 @@ def test_int8_weights_of_any_width(inputs: int) -> None:
         small = linears.quantise(plain)
         assert small is not None
         torch.testing.assert_close(small(x), plain(x), atol=0.05, rtol=0.05)
-        with linears.of_prompts():
+        with linears.prefill_mode():
             for rows in (x, x[:1]):
                 torch.testing.assert_close(small(rows), plain(rows), atol=0.05, rtol=0.05)
 

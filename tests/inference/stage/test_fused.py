@@ -68,7 +68,9 @@ def test_norms_and_rotations_are_the_modules_to_the_bit(tiny: Made) -> None:
         norm = skeleton.layers[0].input_layernorm
         assert torch.equal(fused.Norm.of(norm)(rows), norm(rows))
 
-        turned = fused._turn(heads, *fused.Angles(skeleton.decoder.rotary_emb, shape, torch.bfloat16).at(positions))
+        turned = fused._apply_rope(
+            heads, *fused.RopeCache(skeleton.decoder.rotary_emb, shape, torch.bfloat16).at(positions)
+        )
         cos, sin = skeleton.decoder.rotary_emb(rows, positions[None])
         asking = heads[:, : shape.heads + shape.groups]
         expected, _ = apply_rotary_pos_emb(asking[None], asking[None], cos, sin, unsqueeze_dim=2)
@@ -99,7 +101,7 @@ def test_other_forms_are_left_to_the_modules(tiny: Made, name: str) -> None:
 
 def test_layers_that_compute_something_else_are_found_out(tiny: Made, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, model = tiny("llama", torch.bfloat16)
-    monkeypatch.setattr(fused, "_turn", lambda x, _cos, _sin: x)
+    monkeypatch.setattr(fused, "_apply_rope", lambda x, _cos, _sin: x)
     stage = TorchStage(folder, ALL)
     assert stage._fused is None
     assert any("fused" in warning for warning in stage.warnings)

@@ -31,7 +31,7 @@ from typing import Final
 
 from meshd.inference.llama_engine.devices import gpu_named
 from meshd.inference.llama_engine.gpu.split import GpuSplit, SliceSizes
-from meshd.inference.llama_engine.kv.pool import ANY_CELLS, FIRST_CELLS, GRAIN, PASS_ROWS
+from meshd.inference.llama_engine.kv.pool import GRAIN, INITIAL_CELLS, PASS_ROWS, UNLIMITED_CELLS
 from meshd.models.sizes.offload import (
     AFTER_FAILURE,
     GPU_PASS_ROWS,
@@ -47,12 +47,14 @@ from meshd.models.sizes.offload import (
 )
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-_MARGIN_BYTES: Final = 256 * MB  # This much GPU memory is left free, or `_MARGIN_SHARE` of the limit if that is less.
-_MARGIN_SHARE: Final = 1 / 6
+_MARGIN_BYTES: Final = (
+    256 * MB
+)  # This much GPU memory is left free, or `_MARGIN_FRACTION` of the limit if that is less.
+_MARGIN_FRACTION: Final = 1 / 6
 # Moving only some weights back from RAM is worth a reload if they exceed this fraction of the GPU budget.
-_WORTH_A_LOAD: Final = 0.05
-_DRAFT_HEAD_SHARE: Final = 1 / 3  # A draft head may use at most this fraction of the first GPU's limit.
-_PASSES: Final = {GPU_PASS_ROWS: 0.25, 512: 0.5, 256: 0.5, 128: 0.5}
+_MIN_RELOAD_FRACTION: Final = 0.05
+_MAX_DRAFT_HEAD_FRACTION: Final = 1 / 3  # A draft head may use at most this fraction of the first GPU's limit.
+_BUFFER_FRACTION_BY_BATCH: Final = {GPU_PASS_ROWS: 0.25, 512: 0.5, 256: 0.5, 128: 0.5}
 """Maps each prefill batch size to the fraction of the first GPU's memory that its compute buffers may use."""
 
 
@@ -74,13 +76,13 @@ class GpuBudget:
         self.uploads_weights = False  # This is true if prefill copies weights from RAM to a GPU.
         self._layers = layers
         self._limits = [limit.size_mb * MB for limit in limits]
-        self._margins = [min(_MARGIN_BYTES, int(size * _MARGIN_SHARE)) for size in self._limits]
+        self._margins = [min(_MARGIN_BYTES, int(size * _MARGIN_FRACTION)) for size in self._limits]
         self._available = list(self._limits)
         self._failures = 0
 
     def set_aside(self, size: int) -> str:
         """Reserve GPU memory for a draft head. Returns the GPU's name, or "" if the head is too large."""
-        if size > _DRAFT_HEAD_SHARE * self._limits[0]:
+        if size > _MAX_DRAFT_HEAD_FRACTION * self._limits[0]:
             return ""
         self._limits[0] -= size
         return self.names[0]
@@ -91,7 +93,9 @@ class GpuBudget:
         Each segment has its own compute buffers.
         """
         limit = self._limits[0] / len(self.segments)
-        affordable = (rows for rows, share in _PASSES.items() if sizes.buffer_bytes(0, rows, 0) <= share * limit)
+        affordable = (
+            rows for rows, share in _BUFFER_FRACTION_BY_BATCH.items() if sizes.buffer_bytes(0, rows, 0) <= share * limit
+        )
         return next(affordable, PASS_ROWS)
 
     def space_for(self, layers: LayerRange, buffer_bytes: int) -> list[int]:
@@ -143,7 +147,7 @@ class GpuBudget:
     def is_crowded_out(self) -> bool:
         """Whether weights are in RAM because other programs or engines are using the GPU's memory."""
         in_ram = any(each.in_ram for each in self._loaded)
-        return in_ram and sum(self._available) < (1 - _WORTH_A_LOAD) * sum(self._limits)
+        return in_ram and sum(self._available) < (1 - _MIN_RELOAD_FRACTION) * sum(self._limits)
 
     def _in_mb(self, sizes: Iterable[int]) -> str:
         return ", ".join(f"{max(size, 0) // MB} MB of {name}" for name, size in zip(self.names, sizes, strict=True))
@@ -198,7 +202,7 @@ class SegmentOffload:
         self._fit = _Fit(offload(self.layer_bytes, []), 0)
         # This is the context's size in KV cells. It is 0 if only the weights are loaded, and None if nothing is.
         self._cells: int | None = None
-        self.fitting_cells = ANY_CELLS  # Growing the KV pool beyond this size forces weights to move.
+        self.fitting_cells = UNLIMITED_CELLS  # Growing the KV pool beyond this size forces weights to move.
         self.pass_rows = budget.pass_rows(sizes)
         budget.segments[layers] = self
 
@@ -258,7 +262,7 @@ class SegmentOffload:
         present = _Fit(before, cells)
         stays = loaded and self._holds(space, present) and not self._is_better(best, space)
         places = before if stays else best.places
-        sizes = range(GRAIN, ANY_CELLS, GRAIN)
+        sizes = range(GRAIN, UNLIMITED_CELLS, GRAIN)
         fitting = bisect_left(sizes, True, key=lambda size: not self._holds(space, _Fit(places, size)))
         self.fitting_cells = max(cells, fitting * GRAIN)
         self._fit = _Fit(places, min(best.cells, self.fitting_cells))
@@ -277,7 +281,7 @@ class SegmentOffload:
     @property
     def may_improve(self) -> bool:
         """Whether weights in RAM might fit a GPU again: a cheap check before `would_improve`."""
-        has_grown = (self._cells or 0) > FIRST_CELLS
+        has_grown = (self._cells or 0) > INITIAL_CELLS
         return self.in_ram > 0 and (has_grown or self._budget.is_crowded_out)
 
     def would_improve(self, cells: int) -> bool:
@@ -308,7 +312,7 @@ class SegmentOffload:
 
     def _is_better(self, fit: _Fit, space: Sequence[int]) -> bool:
         gain = self.in_ram - self._in_ram(fit)
-        return gain > 0 and (gain == self.in_ram or gain > _WORTH_A_LOAD * sum(space))
+        return gain > 0 and (gain == self.in_ram or gain > _MIN_RELOAD_FRACTION * sum(space))
 
     def _holds(self, space: Sequence[int], fit: _Fit) -> bool:
         return all(self._needed(gpu, fit) <= max(size, 0) for gpu, size in enumerate(space))

@@ -27,7 +27,7 @@ from meshd.inference.llama_engine.devices import (
     ArenaOptions,
     backend_call,
     gpu_named,
-    log_only_troubles,
+    log_only_warnings,
     processor,
     shared_library,
 )
@@ -38,25 +38,27 @@ _Q8_0: Final = 8
 _BLOCK: Final = 32  # This many Q8_0 weights share one scale.
 _SCALE: Final = 1 / 16  # With this scale, sums are exact even in 16-bit floats.
 _WIDTH: Final = 4096
-_KINDS: Final = 8  # Test matrices repeat this many distinct rows, so that Python can compute the expected result.
+_DISTINCT_ROWS: Final = (
+    8  # Test matrices repeat this many distinct rows, so that Python can compute the expected result.
+)
 _WEIGHT_VALUES: Final = (-3, -2, -1, 0, 1, 2, 3)
 # The tolerance is relative to the largest expected value, and allows for rounding the inputs to 8 bits.
 _TOLERANCE: Final = 0.02
-_TRIED_HEIGHT: Final = 128
-_TRIED_ROWS: Final = (1, 64)  # Both batch sizes are tested, because decode and prefill use different kernels.
+_TEST_MATRIX_ROWS: Final = 128
+_TEST_BATCH_SIZES: Final = (1, 64)  # Both batch sizes are tested, because decode and prefill use different kernels.
 _MB: Final = 1 << 20
 # The benchmark data must exceed the caches of large GPUs and desktop CPUs, which hold up to 128 MB.
 _TIMED_BYTES: Final = 408 * _MB
-_LEAST_TIMED_BYTES: Final = _MB // 2
-_TIMED_SHARE: Final = 0.25  # The benchmark uses at most this fraction of the free memory.
-_WEIGHTS_SHARE: Final = 0.85  # Weights may take this fraction of a memory limit, and the rest is for outputs.
+_MIN_TIMED_BYTES: Final = _MB // 2
+_MAX_MEMORY_FRACTION: Final = 0.25  # The benchmark uses at most this fraction of the free memory.
+_WEIGHTS_FRACTION: Final = 0.85  # Weights may take this fraction of a memory limit, and the rest is for outputs.
 _TIMED_S: Final = 0.3
-_FEWEST_SAMPLES: Final = 2  # The first run of a graph may include kernel compilation.
+_MIN_SAMPLES: Final = 2  # The first run of a graph may include kernel compilation.
 # A graph should run this long, so that the GPU's launch and synchronisation latency is negligible.
 _GRAPH_S: Final = 0.01
 # The machine counts as busy if the benchmark's threads run for less than this fraction of the time.
-_QUIET_SHARE: Final = 0.75
-_MOST_ROUNDS: Final = 16
+_MIN_CPU_UTILISATION: Final = 0.75
+_MAX_ROUNDS: Final = 16
 
 _POINTER: Final = ctypes.c_void_p
 _SIZE: Final = ctypes.c_size_t
@@ -70,7 +72,7 @@ def _call(name: str, *arguments: Any) -> ctypes.c_void_p:
 
 def _rows(seed: int, values: tuple[int, ...]) -> list[list[int]]:
     source = random.Random(seed)  # noqa: S311 - test data
-    return [source.choices(values, k=_WIDTH) for _ in range(_KINDS)]
+    return [source.choices(values, k=_WIDTH) for _ in range(_DISTINCT_ROWS)]
 
 
 def _quantised(row: list[int]) -> bytes:
@@ -106,22 +108,24 @@ def _compute(backend: ctypes.c_void_p, graph: ctypes.c_void_p) -> None:
         raise EngineFailed(f"a multiplication ends with status {status}")
 
 
-def _multiplies_rightly(backend: ctypes.c_void_p, rows: int, held: ExitStack) -> bool:
+def _multiplies_correctly(backend: ctypes.c_void_p, rows: int, held: ExitStack) -> bool:
     weight_rows = _rows(1, _WEIGHT_VALUES)
     input_rows = _rows(2, (-1, 1))
     arena = _arena(held)
-    weights = _matrix(arena, _Q8_0, _WIDTH, _TRIED_HEIGHT)
+    weights = _matrix(arena, _Q8_0, _WIDTH, _TEST_MATRIX_ROWS)
     inputs = _matrix(arena, _F32, _WIDTH, rows)
     result = _call("mul_mat", arena, weights, inputs)
     _allocate(arena, backend, held)
-    _fill(weights, _TRIED_HEIGHT, [_quantised(row) for row in weight_rows])
+    _fill(weights, _TEST_MATRIX_ROWS, [_quantised(row) for row in weight_rows])
     _fill(inputs, rows, [struct.pack(f"={_WIDTH}f", *row) for row in input_rows])
     _compute(backend, _graph(arena, result))
-    found = (ctypes.c_float * (rows * _TRIED_HEIGHT))()
+    found = (ctypes.c_float * (rows * _TEST_MATRIX_ROWS))()
     _call("backend_tensor_get", result, found, _SIZE(0), _SIZE(ctypes.sizeof(found)))
     truth = [[_SCALE * sum(map(int.__mul__, row, other)) for other in weight_rows] for row in input_rows]
     limit = _TOLERANCE * max(abs(value) for row in truth for value in row)
-    wanted = (truth[row % _KINDS][at % _KINDS] for row in range(rows) for at in range(_TRIED_HEIGHT))
+    wanted = (
+        truth[row % _DISTINCT_ROWS][at % _DISTINCT_ROWS] for row in range(rows) for at in range(_TEST_MATRIX_ROWS)
+    )
     return all(abs(value - true) <= limit for value, true in zip(found, wanted, strict=True))
 
 
@@ -129,7 +133,7 @@ def _square_bytes(width: int) -> int:
     return width * width // _BLOCK * (_BLOCK + 2)
 
 
-class _Products:
+class _MatmulBenchmark:
     """A benchmark that imitates decode by multiplying one row through a chain of square matrices.
 
     The matrices take at most ``size`` bytes, and closing ``held`` frees them. Each multiplication depends on the
@@ -171,7 +175,7 @@ class _Products:
         best_s = math.inf
         spent_s = 0.0
         samples = 0
-        while spent_s < timed_s or samples < _FEWEST_SAMPLES:
+        while spent_s < timed_s or samples < _MIN_SAMPLES:
             began = clock()
             self.compute()
             took_s = clock() - began
@@ -183,7 +187,7 @@ class _Products:
 
 def _fill(tensor: ctypes.c_void_p, count: int, kinds: list[bytes]) -> None:
     """Fill a tensor in chunks, because a small device lacks the memory for a second full copy."""
-    piece = b"".join(kinds[row % _KINDS] for row in range(min(count, _TRIED_HEIGHT)))
+    piece = b"".join(kinds[row % _DISTINCT_ROWS] for row in range(min(count, _TEST_MATRIX_ROWS)))
     for offset in range(0, count * len(kinds[0]), len(piece)):
         _call("backend_tensor_set", tensor, piece, _SIZE(offset), _SIZE(len(piece)))
 
@@ -202,25 +206,25 @@ def _started(device: ctypes.c_void_p) -> Iterator[ctypes.c_void_p]:
 def check(device: ctypes.c_void_p) -> None:
     """Raise EngineFailed unless ``device`` computes correct results. A broken device may also crash the process."""
     with _started(device) as backend, ExitStack() as held:
-        if not all(_multiplies_rightly(backend, rows, held) for rows in _TRIED_ROWS):
+        if not all(_multiplies_correctly(backend, rows, held) for rows in _TEST_BATCH_SIZES):
             raise EngineFailed("its results are wrong")
 
 
 def _timed(mb_per_s: Callable[[int], float], most_bytes: float) -> float:
     """Run the benchmark ``mb_per_s``, halving its size until it fits. A device may overstate its free memory."""
     size = int(min(_TIMED_BYTES, most_bytes))
-    while size > _LEAST_TIMED_BYTES:
+    while size > _MIN_TIMED_BYTES:
         with suppress(EngineFailed):
             return mb_per_s(size)
         size //= 2
-    return mb_per_s(_LEAST_TIMED_BYTES)
+    return mb_per_s(_MIN_TIMED_BYTES)
 
 
 def _gpu_mb_per_s(gpu: ctypes.c_void_p, size: int) -> float:
     with _started(gpu) as backend, ExitStack() as held:
-        products = _Products(backend, size, held)
+        products = _MatmulBenchmark(backend, size, held)
         round_s = products.round_mb / products.mb_per_s(_GRAPH_S)
-        products.use_rounds(min(math.ceil(_GRAPH_S / round_s), _MOST_ROUNDS))
+        products.use_rounds(min(math.ceil(_GRAPH_S / round_s), _MAX_ROUNDS))
         measured = products.mb_per_s(_TIMED_S)
         products.compute()  # Metal reports a failure only when the next graph runs.
         return measured
@@ -230,7 +234,7 @@ def _processor_mb_per_s(threads: int, size: int) -> float:
     counts = {threads, max(threads // 2, 1), 1}  # Fewer threads are faster if another program is using the CPU.
     best = 0.0
     with _started(processor()) as backend, ExitStack() as held:
-        products = _Products(backend, size, held)
+        products = _MatmulBenchmark(backend, size, held)
         for count in counts:
             _use_threads(backend, count)
             # Thread CPU time excludes interference from other programs, but is too coarse on Windows.
@@ -249,7 +253,7 @@ def _reporting_waits(threads: int) -> Iterator[None]:
     began = time.perf_counter()
     used_before_s = time.process_time()
     yield
-    if time.process_time() - used_before_s < _QUIET_SHARE * threads * (time.perf_counter() - began):
+    if time.process_time() - used_before_s < _MIN_CPU_UTILISATION * threads * (time.perf_counter() - began):
         sys.stdout.write(f"\n{BUSY}\n")
 
 
@@ -261,19 +265,19 @@ def _use_threads(backend: ctypes.c_void_p, count: int) -> None:
 
 def _tried(name: str, threads: int, most_mb: float) -> float:
     if name == "cpu":
-        return _timed(partial(_processor_mb_per_s, threads), _TIMED_SHARE * memory().free)
+        return _timed(partial(_processor_mb_per_s, threads), _MAX_MEMORY_FRACTION * memory().free)
     gpu, handle = gpu_named(name)
     check(handle)
     if not threads:
         return 0.0
     free_bytes = min(gpu.free_bytes, memory().free) if gpu.integrated else gpu.free_bytes
-    allowed_bytes = _WEIGHTS_SHARE * most_mb * _MB
-    return _timed(partial(_gpu_mb_per_s, handle), min(_TIMED_SHARE * free_bytes, allowed_bytes))
+    allowed_bytes = _WEIGHTS_FRACTION * most_mb * _MB
+    return _timed(partial(_gpu_mb_per_s, handle), min(_MAX_MEMORY_FRACTION * free_bytes, allowed_bytes))
 
 
 def main(name: str, threads: int, most_mb: float = math.inf) -> None:
     """Test the device ``name`` and print its speed. The benchmark uses at most ``most_mb`` of GPU memory."""
-    log_only_troubles()
+    log_only_warnings()
     try:
         measured = _tried(name, threads, most_mb)
     except EngineFailed as error:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 Groups = Sequence[Sequence[Matrix]]
 
 
-class AnswerProducts:
+class DecodeMatmuls:
     """Plans a stage's decode matmuls, and splits them with a tensor-parallel partner if there is one.
 
     ``groups`` returns the stage's weight matrices, grouped by shared input. The stage holds ``lock`` while it computes

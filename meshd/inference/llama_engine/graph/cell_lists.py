@@ -19,7 +19,7 @@ from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 MASK, LIST = 3, 5  # These are operand indices of a flash attention node.
 I32: Final = 26
 _TILE_ROWS: Final = 64  # The kernel uses tiling for batches of at least this many rows.
-HIDDEN: Final = 0xFC00  # This is minus infinity in float16, which marks a masked cell.
+MASKED: Final = 0xFC00  # This is minus infinity in float16, which marks a masked cell.
 
 
 def lacks_cell_list(node: GgmlTensor) -> bool:
@@ -66,7 +66,7 @@ class ListedAttention:
     def gather(self) -> None:
         """Rebuild the cell list and the mask without the KV cells that no row attends to."""
         mask = mask_of(self._original)
-        cells = np.flatnonzero((mask != HIDDEN).any(axis=(0, 1, 2)))
+        cells = np.flatnonzero((mask != MASKED).any(axis=(0, 1, 2)))
         point_at(self._list, cells.astype(np.int32).reshape(1, 1, 1, -1))
         point_at(self._mask, np.ascontiguousarray(mask[..., cells]))
 

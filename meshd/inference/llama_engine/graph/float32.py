@@ -21,7 +21,7 @@ _TILE_ROWS: Final = 32  # llama.cpp's fast matmul accepts only whole tiles of th
 _I32: Final = 26  # This is a value of ``ggml_type``.
 
 
-class Float32Products(NodeRule):
+class Float32Matmuls(NodeRule):
     """A rule that runs a matmul in float32 wherever llama.cpp would round its activations."""
 
     def __init__(self, backend: CpuBackend) -> None:

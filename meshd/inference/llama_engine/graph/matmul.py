@@ -24,7 +24,7 @@ from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKern
 
 # Weights are split at multiples of this many rows, because repacked types interleave up to that many.
 STRIPE: Final = 32
-MOST_ROWS: Final = 16  # A decode batch has at most this many rows.
+MAX_DECODE_ROWS: Final = 16  # A decode batch has at most this many rows.
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,15 +130,15 @@ class Multiplier:
         The size is found by experiment, once per kind of matrix.
         """
         if matrix.own or not self._exact:
-            return MOST_ROWS
+            return MAX_DECODE_ROWS
         if (kind := matrix.kind) not in self._batches:
             rows, end = _noise(matrix), min(matrix.rows, 2 * STRIPE)
             alone = self._product(matrix, rows, 0, end, most=1)
             same = (
                 np.array_equal(self._product(matrix, rows[:n], 0, end, most=n), alone[:n])
-                for n in range(2, MOST_ROWS + 1)
+                for n in range(2, MAX_DECODE_ROWS + 1)
             )
-            self._batches[kind] = next((n for n, equal in enumerate(same, 1) if not equal), MOST_ROWS)
+            self._batches[kind] = next((n for n, equal in enumerate(same, 1) if not equal), MAX_DECODE_ROWS)
         return self._batches[kind]
 
     def divisible(self, matrix: Matrix) -> bool:
@@ -172,4 +172,4 @@ class Multiplier:
 
 
 def _noise(matrix: Matrix) -> Array:
-    return np.random.default_rng(1).standard_normal((MOST_ROWS, matrix.width), dtype=np.float32)
+    return np.random.default_rng(1).standard_normal((MAX_DECODE_ROWS, matrix.width), dtype=np.float32)

@@ -20,9 +20,9 @@ Derived = TypeVar("Derived")
 _RECORDED: Final = 1 << 30  # meshd sets this custom tensor flag on the first node of the current graph.
 _INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
 # This limits the nodes in all cached recordings. Each takes about 2 kB, including derived data.
-_KEPT_NODES: Final = 12_000
-_FEWEST_KEPT: Final = 4
-_MOVING: Final = ("VIEW", "FILL", "CPY")
+_MAX_CACHED_NODES: Final = 12_000
+_MIN_CACHED_GRAPHS: Final = 4
+_STATE_MOVE_OPERATORS: Final = ("VIEW", "FILL", "CPY")
 _NODE_BYTES: Final = ctypes.sizeof(GgmlTensor)
 
 
@@ -45,7 +45,7 @@ class RecordedGraph(Generic[Derived]):
         for address, node in nodes.items():  # Store the nodes as they were before the recorder changed their flags.
             self._memory[address - self._start : address - self._start + _NODE_BYTES] = bytes(node)
         caches = recurrent_caches(nodes.values())
-        moving = set(map(operator, _MOVING))
+        moving = set(map(operator, _STATE_MOVE_OPERATORS))
         self._of_cells = [address for address, node in nodes.items() if node.view_src in caches and node.op in moving]
 
     def recall(self, first: int) -> bool:
@@ -101,7 +101,7 @@ class GraphRecorder(Generic[Derived]):
             return process()
         finally:
             if self._fresh:
-                kept = max(_FEWEST_KEPT, _KEPT_NODES // len(self._fresh))
+                kept = max(_MIN_CACHED_GRAPHS, _MAX_CACHED_NODES // len(self._fresh))
                 self.recordings = [*self.recordings, RecordedGraph(self._fresh)][-kept:]
                 self._fresh = {}
 

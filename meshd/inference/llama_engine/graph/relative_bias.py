@@ -19,7 +19,7 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
-_EXACT, _HALF = 8, 16
+_EXACT_BUCKETS, _HALF = 8, 16
 _SCORES: Final = b"kq-"  # llama.cpp names a layer's attention scores with this prefix.
 _ACTIVATION: Final = b"ffn_gelu-"
 _UNARY_OPERATORS: Final = 20  # ggml has at least this many unary operators.
@@ -48,8 +48,10 @@ class RelativeBias:
         offset = np.arange(tokens)[None, :] - np.arange(tokens)[:, None]  # This is key position minus query position.
         distance = np.abs(offset)
         # The bucket thresholds are powers of sqrt(2), so comparing squares avoids rounding errors.
-        far = _EXACT + np.searchsorted(_EXACT**2 << np.arange(1, _HALF - _EXACT), distance**2, side="right")
-        buckets = np.where(distance < _EXACT, distance, far) + _HALF * (offset > 0)
+        far = _EXACT_BUCKETS + np.searchsorted(
+            _EXACT_BUCKETS**2 << np.arange(1, _HALF - _EXACT_BUCKETS), distance**2, side="right"
+        )
+        buckets = np.where(distance < _EXACT_BUCKETS, distance, far) + _HALF * (offset > 0)
         self._bias, self._added = self._table.take(buckets, axis=1), 0
 
     def see(self, node: int, ask: bool, _data: int) -> bool:

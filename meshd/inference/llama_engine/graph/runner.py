@@ -20,7 +20,7 @@ from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kv.head_major import HeadMajorCache, buffers_are_known
 from meshd.inference.llama_engine.kv.window_cache import Masks, WindowCache
 
-_PROGRAMS: Final = 2  # This many programs, for different layer ranges, are cached per graph.
+_MAX_PROGRAMS_PER_GRAPH: Final = 2  # This many programs, for different layer ranges, are cached per graph.
 
 Rules: TypeAlias = Callable[[Pass, Mapping[int, GgmlTensor]], list[NodeRule]]
 """A function that creates the rules for a pass, given all nodes of its graph."""
@@ -83,7 +83,7 @@ class GraphRunner:
         rules = [what.matmul] if what.matmul else []
         rules += self._rules(what, recording.nodes)
         compiled = _Compiled(key, Program(part, nodes, rules, self._backend), masks)
-        recording.derived[:] = [compiled, *recording.derived][:_PROGRAMS]
+        recording.derived[:] = [compiled, *recording.derived][:_MAX_PROGRAMS_PER_GRAPH]
         return compiled
 
     def _rewritten(self, node: GgmlTensor, masks: Masks) -> GgmlTensor:

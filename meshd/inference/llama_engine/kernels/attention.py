@@ -16,13 +16,13 @@ import numpy as np
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor
-from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, LIST, mask_of
+from meshd.inference.llama_engine.graph.cell_lists import LIST, MASKED, mask_of
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
-_MOST_QUERIES: Final = 96
-_FEWEST_QUERIES: Final = 24  # A task with fewer queries would spend more time reading the KV cache than computing.
-# This limits the attention scores per task, unless the task is already down to `_FEWEST_QUERIES`.
-_MOST_SCORES: Final = 1 << 19
+_MAX_TASK_QUERIES: Final = 96
+_MIN_TASK_QUERIES: Final = 24  # A task with fewer queries would spend more time reading the KV cache than computing.
+# This limits the attention scores per task, unless the task is already down to `_MIN_TASK_QUERIES`.
+_MAX_TASK_SCORES: Final = 1 << 19
 _QUERIES_AT_ONCE: Final = 6  # This must match ``QUERIES`` in attention.c.
 
 
@@ -135,7 +135,7 @@ class AttentionPlan:
         if not fits or lists.shape[1] != mask.shape[3]:
             raise EngineFailed(f"llama.cpp's attention has a mask of {mask.shape} for lists of {lists.shape}")
         for own, cells in zip(mask[:, 0, : self._rows], lists, strict=True):
-            yield from row_groups((own != HIDDEN) & (cells >= 0), cells)
+            yield from row_groups((own != MASKED) & (cells >= 0), cells)
 
     def _cell_lists(self, columns: int) -> Array:
         """Return the KV cell index of each mask column, shaped ``[lists, columns]``.
@@ -150,7 +150,7 @@ class AttentionPlan:
 
     def _task_queries(self, queries: int, cells: int) -> int:
         """Return the number of queries per task, chosen so that tasks are about equal and every thread gets one."""
-        most = min(max(_MOST_SCORES // max(cells, 1), _FEWEST_QUERIES), _MOST_QUERIES)
+        most = min(max(_MAX_TASK_SCORES // max(cells, 1), _MIN_TASK_QUERIES), _MAX_TASK_QUERIES)
         tasks = max(-(-queries // most), -(-self._threads // (self._cache_heads * self._lists)))
         step = -(-queries // tasks)
-        return step + -step % _QUERIES_AT_ONCE if step > _FEWEST_QUERIES else step
+        return step + -step % _QUERIES_AT_ONCE if step > _MIN_TASK_QUERIES else step

@@ -55,9 +55,9 @@ _CPU_FLAGS: Final = {
     "neon": "asimd",
 }
 _SYSTEMS: Final = {"linux": ("linux-none", ".so"), "darwin": ("macos.11.0", ".dylib"), "win32": ("windows-gnu", ".dll")}
-_COMMON: Final = ("operators.c", "cache.c", "noise.c", "fingerprint.c")
-TUNED: Final = ("products.c", "attention.c", "node_filter.c", *_COMMON)
-SCALAR: Final = ("scalar_products.c", "scalar_attention.c", *_COMMON)
+_COMMON_SOURCES: Final = ("operators.c", "cache.c", "noise.c", "fingerprint.c")
+TUNED: Final = ("products.c", "attention.c", "node_filter.c", *_COMMON_SOURCES)
+SCALAR: Final = ("scalar_products.c", "scalar_attention.c", *_COMMON_SOURCES)
 EXACT: Final = ("-std=gnu11", "-ffp-contract=off", "-fno-math-errno", "-fno-strict-aliasing")
 WARNINGS: Final = ("-Wall", "-Wextra", "-Wshadow", "-Wvla", "-Wdouble-promotion", "-Werror", "-Wno-pass-failed")
 # On Windows, a stack frame of 4 kB or more needs a C library function, so such frames are rejected.
@@ -115,7 +115,7 @@ def _options(target: Target) -> list[str]:
 
 
 @contextmanager
-def _draft_of(path: Path) -> Iterator[Path]:
+def _temporary_file_for(path: Path) -> Iterator[Path]:
     """Yield a temporary path whose file then atomically replaces ``path``, which a running node may have mapped."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with staging_folder(path.parent) as scratch:
@@ -144,7 +144,7 @@ def compile_c(target: Target, sources: Iterable[Path], output: Path, *, program:
     if (zig := compiler()) is None:
         raise FileNotFoundError(f"the compiler is missing: ziglang {COMPILER_VERSION}")
     kind = ["build-exe"] if program else ["build-lib", "-dynamic"]
-    with _draft_of(output) as made:  # The compiler writes extra files next to its output.
+    with _temporary_file_for(output) as made:  # The compiler writes extra files next to its output.
         scratch = made.parent
         places = ["--cache-dir", scratch, "--global-cache-dir", scratch, f"-femit-bin={made}", "--name", "kernels"]
         command = [zig, *kind, *places, *_options(target), *sources, SOURCES / "freestanding.c"]
@@ -224,7 +224,7 @@ def cached(target: Target) -> Path:
 
 def store(path: Path, library: bytes) -> Path:
     """Write a library to ``path`` atomically and return the path. Raises OSError."""
-    with _draft_of(path) as draft:
+    with _temporary_file_for(path) as draft:
         draft.write_bytes(library)
     return path
 

@@ -9,7 +9,7 @@ import gguf
 import numpy as np
 
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.kernels.native import untouched
+from meshd.inference.llama_engine.kernels.native import lazy_zeros
 from meshd.models.gguf.tensor_types import TYPES
 
 _GRID_WORDS: Final = 2048  # This must match formats/format.h.
@@ -31,7 +31,7 @@ def _grid(name: str) -> Array | None:
     entries = quantiser.grid.reshape(quantiser.grid_shape)
     ranks: Array = np.searchsorted(quantiser.grid_map, entries).astype(np.uint8)
     low, high = np.hsplit(ranks, 2) if ranks.shape[1] == 8 else np.vsplit(ranks, [_SHORT_ENTRIES])
-    words = untouched(4 * _GRID_WORDS).reshape(-1, 4)
+    words = lazy_zeros(4 * _GRID_WORDS).reshape(-1, 4)
     words[: len(low)] = low
     words[: len(high)] |= high << 4
     return words

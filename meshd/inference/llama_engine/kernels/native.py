@@ -38,7 +38,7 @@ KNOWN_FINGERPRINTS: Final = {
 _ADDRESS, _INT, _INT64 = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
 _FINGERPRINT_BYTES: Final = 4 << 20
 _ALL_THREADS: Final = -1
-_NEEDS: Final = {
+_REQUIRED_CPU_FEATURES: Final = {
     "avx512-vnni": {"AVX2", "FMA", "F16C", "AVX512", "AVX512_VNNI"},
     "avx2-vnni": {"AVX2", "FMA", "F16C", "AVX_VNNI"},
     "avx2-wide": {"AVX2", "FMA", "F16C", "AVX512"},
@@ -91,7 +91,7 @@ class Kernels:
 
     def fingerprint(self, suite: Suite, rows: int, threads: int = 2) -> int:
         """Return a hash of a suite's results on synthetic inputs of 1 to 70 ``rows``."""
-        memory = untouched(_FINGERPRINT_BYTES)
+        memory = lazy_zeros(_FINGERPRINT_BYTES)
         return int(self._fingerprint(suite, rows, threads, memory.ctypes.data))
 
     def noise_reaching(self, key: int, size: int, least: int) -> Array:
@@ -140,7 +140,7 @@ def working_kernels(
     system = "linux" if sys.platform == "android" else sys.platform
     is_64_bit = ctypes.sizeof(_ADDRESS) == 8
     for target in build.TARGETS:
-        if is_64_bit and target.system == system and _NEEDS[target.kernels] <= set(features):
+        if is_64_bit and target.system == system and _REQUIRED_CPU_FEATURES[target.kernels] <= set(features):
             try:
                 if supply is not None and build.find(target) is None:
                     supply(target)
@@ -167,7 +167,7 @@ def _checked(target: build.Target) -> Kernels:
     return kernels
 
 
-def untouched(size: int, *, small_pages: bool = False) -> Array:
+def lazy_zeros(size: int, *, small_pages: bool = False) -> Array:
     """Allocate page-aligned zero bytes that use physical memory only once written. Raises MemoryError.
 
     Without ``small_pages``, writing one byte may make a 2 MB huge page resident on Linux.
@@ -204,10 +204,10 @@ class Scratch:
     """
 
     def __init__(self) -> None:
-        self._memory = untouched(0)
+        self._memory = lazy_zeros(0)
 
     def of(self, size: int) -> Array:
         """Return a scratch buffer of at least ``size`` bytes."""
         if len(self._memory) < size:
-            self._memory = untouched(2 * size)
+            self._memory = lazy_zeros(2 * size)
         return self._memory

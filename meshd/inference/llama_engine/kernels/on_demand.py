@@ -11,9 +11,9 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.kernels import build
 from meshd.system.python import module_command
 
-JOB_S: Final = 2 * build.COMPILE_S  # The timeout also allows for downloading the compiler.
-_REPORT_S: Final = 5.0
-_SHARE_OF_A_LOAD: Final = 0.1
+JOB_TIMEOUT_S: Final = 2 * build.COMPILE_S  # The timeout also allows for downloading the compiler.
+_PROGRESS_INTERVAL_S: Final = 5.0
+_LOAD_PROGRESS_FRACTION: Final = 0.1
 
 
 def command(target: build.Target, *, offline: bool) -> list[str]:
@@ -21,7 +21,7 @@ def command(target: build.Target, *, offline: bool) -> list[str]:
     return module_command("meshd.install.kernels", target.file, *(["--offline"] if offline else []))
 
 
-class Supplier:
+class KernelCompiler:
     """A callable that compiles a target and reports ``progress``. Raises EngineFailed.
 
     After one failure it does not try other targets, because they would fail for the same reason.
@@ -45,13 +45,13 @@ class Supplier:
         """Compile ``target`` in a subprocess. Returns an error message, or "" on success."""
         words = command(target, offline=self._offline)
         with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as job:  # noqa: S603 - meshd itself
-            while (passed_s := time.monotonic() - self._began) < JOB_S:
+            while (passed_s := time.monotonic() - self._began) < JOB_TIMEOUT_S:
                 try:
-                    said = job.communicate(timeout=_REPORT_S)[0].decode(errors="replace")
+                    said = job.communicate(timeout=_PROGRESS_INTERVAL_S)[0].decode(errors="replace")
                 except subprocess.TimeoutExpired:
-                    self._progress(_SHARE_OF_A_LOAD * passed_s / (passed_s + 60))
+                    self._progress(_LOAD_PROGRESS_FRACTION * passed_s / (passed_s + 60))
                     continue
                 last_line = said.strip().rpartition("\n")[2]
                 return (last_line or f"compiling {target.file} has failed") if job.returncode else ""
             job.kill()
-        return f"{target.file} is not compiled after {JOB_S / 60:g} minutes"
+        return f"{target.file} is not compiled after {JOB_TIMEOUT_S / 60:g} minutes"

@@ -19,11 +19,11 @@ from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
 """The names of the kernels that need extra data in addition to their graph node."""
 
-_MOST_EXPERTS: Final = 1024  # This must match kernels.h.
-_MOST_ROWS: Final = 65_535  # The matmul kernel stores row numbers in 16 bits.
-_MOST_RANKED: Final = 4096  # The length of a sorted row is limited, because the sort takes quadratic time.
+_MAX_EXPERTS: Final = 1024  # This must match kernels.h.
+_MAX_MATMUL_ROWS: Final = 65_535  # The matmul kernel stores row numbers in 16 bits.
+_MAX_SORT_LENGTH: Final = 4096  # The length of a sorted row is limited, because the sort takes quadratic time.
 _HEAD_UNIT: Final = 16  # Head sizes must be a multiple of the widest SIMD vector.
-_SINKS: Final = 4
+_SINKS_OPERAND: Final = 4
 _HADAMARD: Final = 1  # This value in a matmul's second parameter marks it as a Hadamard transform.
 _BLOCK_BYTES: Final = {int(kind): size for kind, (_, size) in BLOCKS.items()}
 _UNARY: Final = ("SIGMOID", "SILU", "GELU", "SOFTPLUS", "TANH", "EXP", "SQR", "SQRT")
@@ -107,7 +107,7 @@ def _keeps_shape(node: GgmlTensor) -> bool:
 
 
 def _can_rank(node: GgmlTensor) -> bool:
-    return _keeps_rows(node, I32) and node.ne[0] <= node.source(0).ne[0] <= _MOST_RANKED
+    return _keeps_rows(node, I32) and node.ne[0] <= node.source(0).ne[0] <= _MAX_SORT_LENGTH
 
 
 def _broadcasts(node: GgmlTensor) -> bool:
@@ -149,7 +149,7 @@ def _multiplies(node: GgmlTensor) -> bool:
     weights = node.source(0)
     inputs = node.source(1)
     height, rows, planes, cubes = node.ne
-    has_shapes = weights.ne[:2] == [inputs.ne[0], height] and rows * planes * cubes <= _MOST_ROWS
+    has_shapes = weights.ne[:2] == [inputs.ne[0], height] and rows * planes * cubes <= _MAX_MATMUL_ROWS
     return has_shapes and _has_rows(inputs) and _is_contiguous(node)
 
 
@@ -162,7 +162,7 @@ def _product_with_experts(node: GgmlTensor) -> str | None:
     ids = node.source(2)
     has_ids = _has_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1] and not node.src[3]
     has_inputs = node.source(1).ne[2:] == node.ne[2:] and node.source(1).ne[1] > 0 and node.ne[3] == 1
-    return PRODUCT if has_ids and has_inputs and node.source(0).ne[2] <= _MOST_EXPERTS and _multiplies(node) else None
+    return PRODUCT if has_ids and has_inputs and node.source(0).ne[2] <= _MAX_EXPERTS and _multiplies(node) else None
 
 
 def _hadamard(node: GgmlTensor) -> str | None:
@@ -206,13 +206,15 @@ def _attention(node: GgmlTensor) -> str | None:
     has_widths = width == keys.ne[0]
     has_heads = keys.ne[2:] == values.ne[2:] and keys.ne[3] == 1 and keys.ne[2] > 0 and heads % keys.ne[2] == 0
     has_result = node.ne[:] == [values.ne[0], heads, rows, lists]
-    has_sinks = not node.src[_SINKS] or (_has_rows(node.source(_SINKS)) and node.source(_SINKS).ne[0] == heads)
+    has_sinks = not node.src[_SINKS_OPERAND] or (
+        _has_rows(node.source(_SINKS_OPERAND)) and node.source(_SINKS_OPERAND).ne[0] == heads
+    )
     has_list = not node.src[LIST] or (node.source(LIST).type == I32 and not node.source(LIST).op)
     fits = has_types and has_widths and has_heads and has_result and has_sinks and has_list
-    return ATTENTION if fits and _only_hides(node) else None
+    return ATTENTION if fits and _has_plain_mask(node) else None
 
 
-def _only_hides(attention: GgmlTensor) -> bool:
+def _has_plain_mask(attention: GgmlTensor) -> bool:
     """Whether an attention node's mask is a graph input, the same for all heads, and free of a bias such as ALiBi."""
     if not attention.src[MASK] or attention.op_params[1]:
         return False

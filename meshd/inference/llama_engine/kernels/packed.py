@@ -19,7 +19,7 @@ from typing import Final
 
 from meshd.errors import ModelRefused
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor
-from meshd.inference.llama_engine.kernels.native import Kernels, untouched
+from meshd.inference.llama_engine.kernels.native import Kernels, lazy_zeros
 from meshd.models import dtypes
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 from meshd.models.gguf.writer import Part
@@ -77,7 +77,7 @@ class PackedMatrices:
         }
         # Placeholder tensors are all zeros, so they use no physical memory.
         stand_ins = [each for each in self._matrices.values() if each.part.pieces is None]
-        zeros = untouched(max((each.packed_bytes for each in stand_ins), default=0), small_pages=True)
+        zeros = lazy_zeros(max((each.packed_bytes for each in stand_ins), default=0), small_pages=True)
         self._packed = {each.part.name: zeros for each in stand_ins}
         for each in self._matrices.values():
             has_stored_shape = each.part.shape[-2:-1] == (each.height,)
@@ -121,7 +121,7 @@ def _pack_together(kernels: Kernels, matrices: Sequence[_Matrices], threads: int
 
     On Linux the allocation uses huge pages, because page-table overhead would slow both packing and every pass.
     """
-    memory = untouched(sum(each.packed_bytes for each in matrices))
+    memory = lazy_zeros(sum(each.packed_bytes for each in matrices))
     if sys.platform == "linux":
         with contextlib.suppress(OSError):
             memory.base.obj.madvise(mmap.MADV_HUGEPAGE)

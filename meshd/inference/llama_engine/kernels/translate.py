@@ -9,7 +9,7 @@ from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kernels import operators, rope
 from meshd.inference.llama_engine.kernels.attention import AttentionPlan
 from meshd.inference.llama_engine.kernels.grids import grid_address
-from meshd.inference.llama_engine.kernels.native import Kernels, Scratch, untouched
+from meshd.inference.llama_engine.kernels.native import Kernels, Scratch, lazy_zeros
 from meshd.inference.llama_engine.kernels.operators import ATTENTION, PRODUCT, ROPE, kernel_for
 from meshd.inference.llama_engine.kernels.packed import PackedMatrices
 from meshd.models.gguf.tensor_types import TYPES
@@ -121,7 +121,7 @@ class GraphCalls(NodeRule):
         if key not in self._angles:
             frequencies = rope.frequencies(node)
             self._kept.append(frequencies)
-            self._angles[key] = untouched(8 * len(frequencies) * node.ne[2])
+            self._angles[key] = lazy_zeros(8 * len(frequencies) * node.ne[2])
             calls.append(self._call("rope_angles", node, frequencies.ctypes.data, self._angles[key].ctypes.data))
         calls.append(self._call(ROPE, node, scratch=self._angles[key].ctypes.data))
         return calls

@@ -18,7 +18,7 @@ drops the breakpoints that closely follow another.
 
 If updates cannot be deferred (`updates.py`), as on a GPU, a pass with draft tokens also gets a checkpoint, which is
 kept until a later one is confirmed. Rejecting a draft token that had its own pass is then free. If a pass had several,
-the accepted ones are recomputed (`GuessedRows`).
+the accepted ones are recomputed (`DraftInputs`).
 
 A sliding-window checkpoint needs no sequence: its KV entries are simply retained (`WindowCheckpoints`). The module is
 single-threaded.
@@ -43,19 +43,19 @@ from meshd.inference.marks import MAX_MARKS
 from meshd.inference.worker.stage import Array
 
 # This limit is per session, and excludes checkpoints for draft tokens and cache breakpoints.
-MOST_CHECKPOINTS: Final = 8
+MAX_CHECKPOINTS: Final = 8
 # Two cache breakpoints count as close if their distance is below the later position divided by this.
-_CLOSE_PART: Final = 8
+_CLOSE_BREAKPOINT_DIVISOR: Final = 8
 # This many sequences are reserved for a chat turn's checkpoints and the sessions that start from it.
-_TURN_PLACES: Final = 5
+_SEQUENCES_PER_TURN: Final = 5
 # Sessions are evicted to make space for a cache breakpoint only if there are more than this many.
-_FEW_SESSIONS: Final = 3
+_MIN_KEPT_SESSIONS: Final = 3
 # Decode checkpoints are at least this many tokens apart, because each makes llama.cpp rebuild its graph.
-ANSWER_SPACING: Final = 16
+DECODE_CHECKPOINT_SPACING: Final = 16
 _WINDOW_CHECKPOINTS: Final = 3  # A session keeps at most this many sliding-window checkpoints.
 # This many tokens at the end of a prompt may be the generation prompt, which the chat template can render
 # differently in the next turn.
-OPENING_TOKENS: Final = 8
+GENERATION_PROMPT_TOKENS: Final = 8
 
 
 @dataclass(eq=False)
@@ -97,16 +97,16 @@ def checkpoint_for(
         return None
     if start > prompt_len and start - max((each.position for each in held if not each.brief), default=0) < spacing:
         return StateCheckpoint(start, 0, brief=True) if guesses else None
-    return StateCheckpoint(start, prompt_len if 0 <= prompt_len - start < PASS_ROWS + OPENING_TOKENS else 0)
+    return StateCheckpoint(start, prompt_len if 0 <= prompt_len - start < PASS_ROWS + GENERATION_PROMPT_TOKENS else 0)
 
 
 def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[StateCheckpoint]:
     """Return the checkpoints without the temporary ones that are obsolete once the first ``final`` positions are confirmed."""
-    ahead = _for_guesses(checkpoints, final)
+    ahead = _for_rollback(checkpoints, final)
     return [each for each in checkpoints if not each.brief or each in ahead]
 
 
-def _for_guesses(checkpoints: Sequence[StateCheckpoint], first: int | None) -> list[StateCheckpoint]:
+def _for_rollback(checkpoints: Sequence[StateCheckpoint], first: int | None) -> list[StateCheckpoint]:
     """Return the checkpoints needed for rollback if a draft token at or after position ``first`` is rejected."""
     if first is None:
         return []
@@ -144,7 +144,7 @@ class WindowCheckpoints:
         return WindowCheckpoints(self.branch, {place: at for place, at in self._positions.items() if at <= end})
 
 
-class GuessedRows:
+class DraftInputs:
     """The input rows of a session's recent speculative passes, saved for recomputation after a rejection."""
 
     def __init__(self) -> None:
@@ -154,9 +154,9 @@ class GuessedRows:
         self._rows = {at: row for at, row in self._rows.items() if start - PASS_ROWS <= at < start}
         self._rows.update(enumerate(rows.copy(), start))
 
-    def up_to(self, end: int) -> GuessedRows:
+    def up_to(self, end: int) -> DraftInputs:
         """Return a copy without the positions from ``end`` on."""
-        kept = GuessedRows()
+        kept = DraftInputs()
         kept._rows = {at: row for at, row in self._rows.items() if at < end}
         return kept
 
@@ -188,14 +188,16 @@ def _close_marks(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint
     """Return the checkpoints at cache breakpoints that closely follow another breakpoint, closest first."""
     marked = [each for each in checkpoints if each.marked]
     gaps = {each: each.position - before.position for before, each in pairwise(marked) if not each.turn}
-    return sorted((each for each, gap in gaps.items() if gap < each.position // _CLOSE_PART), key=gaps.__getitem__)
+    return sorted(
+        (each for each, gap in gaps.items() if gap < each.position // _CLOSE_BREAKPOINT_DIVISOR), key=gaps.__getitem__
+    )
 
 
 def _thin(held: list[StateCheckpoint]) -> None:
     """Evict one checkpoint if the session has reached its limit."""
     lasting = [each for each in held if not each.brief]
     unmarked = [each for each in lasting if not each.marked]
-    if len(unmarked) >= MOST_CHECKPOINTS:
+    if len(unmarked) >= MAX_CHECKPOINTS:
         held.remove((expendable(lasting) or unmarked)[0])
 
 
@@ -234,8 +236,8 @@ class Sequences:
 
     def is_crowded(self, session: _Session) -> bool:
         """Whether sessions hold so many sequences that a new cache breakpoint in ``session`` would soon be evicted."""
-        needed = sum(each.marked for each in session.checkpoints) + 1 + _TURN_PLACES
-        return len(self._sessions) > max(_FEW_SESSIONS, self._places - needed)
+        needed = sum(each.marked for each in session.checkpoints) + 1 + _SEQUENCES_PER_TURN
+        return len(self._sessions) > max(_MIN_KEPT_SESSIONS, self._places - needed)
 
     def add(self, session: _Session, checkpoint: StateCheckpoint) -> bool:
         """Add a checkpoint to a session, if it is new and a sequence is available for it.
@@ -316,7 +318,7 @@ class Sequences:
         shared breakpoint is attributed to the last session that holds it.
         """
         sessions = list(self._sessions.values())
-        kept = {one for each in sessions for one in _for_guesses(each.checkpoints, each.guesses_from)}
+        kept = {one for each in sessions for one in _for_rollback(each.checkpoints, each.guesses_from)}
         surplus = ([one for one in expendable(each.checkpoints) if one not in kept] for each in sessions)
         holders = (*givers, *(each for each in sessions if each not in givers))
         last_holder = {one: each for each in holders for one in each.checkpoints if one.marked}

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from meshd.errors import Busy
 from meshd.inference.llama_engine.kv.checkpoints import Sequences
-from meshd.inference.llama_engine.kv.pool import GONE, GRAIN, PASS_ROWS
+from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, GRAIN, PASS_ROWS
 from meshd.inference.llama_engine.kv.window_budget import WindowBudget
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.segment import Segments
@@ -33,7 +33,7 @@ class KvMemory:
         self.segments = segments
         self.cost = cost
         self.kv_bytes = kv_bytes
-        self.sequences = Sequences(range(GONE + 1, plan.sequences - 1), segments.forget)
+        self.sequences = Sequences(range(DROPPED_SEQUENCE + 1, plan.sequences - 1), segments.forget)
         self._most_cells = plan.cells_in(kv_bytes, cost)
         # These sessions have a boundary log that is charged separately (see `extra_log_bytes`).
         self._front_parts = weakref.WeakSet[_Logging]()

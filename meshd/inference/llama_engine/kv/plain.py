@@ -14,7 +14,7 @@ from meshd.inference.llama_engine.graph.cell_lists import CellLists, lacks_cell_
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kv.interface import SegmentKv
-from meshd.inference.llama_engine.kv.pool import GONE, PASS_ROWS, Pool, PoolShape
+from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.inference.llama_engine.library import Context
 from meshd.inference.llama_engine.settings import SegmentSettings
@@ -169,7 +169,9 @@ class PlainKv(SegmentKv):
     def _read_pool(self, sequence: int, start: int, end: int) -> dict[int, Array]:
         form = self._format
         self.pool.context.share(sequence, self._passing, start, end)
-        self.pool.context.share(GONE, self._passing, 0, 0)  # This excludes the recurrent state from the export.
+        self.pool.context.share(
+            DROPPED_SEQUENCE, self._passing, 0, 0
+        )  # This excludes the recurrent state from the export.
         data = self.pool.context.read_sequence(self._passing)
         self.pool.context.forget(self._passing)
         if (found := form.split(data, start, end - start)) is not None:

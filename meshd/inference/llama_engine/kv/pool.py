@@ -32,15 +32,17 @@ from meshd.inference.llama_engine.library import Context
 from meshd.system import device
 from meshd.vocabulary import MB
 
-GONE: Final = 0  # This reserved sequence holds the cells of dropped tokens. It never has a recurrent state.
-FIRST_CELLS: Final = 2048
+DROPPED_SEQUENCE: Final = 0  # This reserved sequence holds the cells of dropped tokens. It never has a recurrent state.
+INITIAL_CELLS: Final = 2048
 PASS_ROWS: Final = 64  # This default limit on the rows and logits per pass matches llama.cpp's attention tile size.
 GRAIN: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
-ANY_CELLS: Final = 1 << 30
-_CROWDED: Final = 0.75  # A pool grows when more than this fraction of it is needed.
-_NEARLY: Final = 0.8  # A pool above this fraction of the budget leaves too little for replicated KV caches.
-_GROWTH: Final = 1.5  # A resized pool gets this many times the cells that it needs.
-_WINDOW_BYTES: Final = 8 * MB  # Compaction and resizing move about this many bytes at a time.
+UNLIMITED_CELLS: Final = 1 << 30
+_GROW_THRESHOLD: Final = 0.75  # A pool grows when more than this fraction of it is needed.
+_NEAR_LIMIT_FRACTION: Final = (
+    0.8  # A pool above this fraction of the budget leaves too little for replicated KV caches.
+)
+_GROWTH_FACTOR: Final = 1.5  # A resized pool gets this many times the cells that it needs.
+_MOVE_BATCH_BYTES: Final = 8 * MB  # Compaction and resizing move about this many bytes at a time.
 _SPOOL_BYTES: Final = 16 * MB  # A resize buffers up to this many bytes in memory before spilling to disk.
 
 _log = logging.getLogger(__name__)
@@ -62,8 +64,8 @@ class PoolShape:
     recurrent: bool
     before_growth: Callable[[], None]
     after_resize: Callable[[PoolResize], None]
-    fitting_cells: Callable[[], int] = lambda: ANY_CELLS
-    first_cells: int = FIRST_CELLS
+    fitting_cells: Callable[[], int] = lambda: UNLIMITED_CELLS
+    first_cells: int = INITIAL_CELLS
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +94,7 @@ class Pool:
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
         self._new_context, self._shape, self._folder = new_context, shape, folder
         self.most_cells = most_cells
-        self.soft_limit = ANY_CELLS
+        self.soft_limit = UNLIMITED_CELLS
         self.cells = self._fewest
         self.context = new_context(self.cells)
         # Each cell has a serial number that increases with its index in the pool. llama.cpp may reorder the rows of a
@@ -140,8 +142,8 @@ class Pool:
         if len(serials) > start:
             # Detach the recurrent state first, because llama.cpp cannot truncate a sequence that has one.
             if self._shape.recurrent:
-                self.context.share(GONE, sequence, 0, 0)
-            self.context.share(sequence, GONE, start)
+                self.context.share(DROPPED_SEQUENCE, sequence, 0, 0)
+            self.context.share(sequence, DROPPED_SEQUENCE, start)
             self.context.forget(sequence, start)
             if self._first_dropped is None or serials[start] < self._first_dropped:
                 self._first_dropped = serials[start]
@@ -160,13 +162,13 @@ class Pool:
     def expect(self, rows: int) -> None:
         """Compact or grow the pool in advance if ``rows`` more would not fit, unless it would soon be full again."""
         most = self._limit()
-        if self.used + rows > self.cells and (self.cells < most or self.live + rows <= _CROWDED * most):
+        if self.used + rows > self.cells and (self.cells < most or self.live + rows <= _GROW_THRESHOLD * most):
             self.make_space(min(rows, most - self.live))
 
     def make_space(self, rows: int) -> None:
         """Compact (defragment) the pool, or enlarge it if it would soon be full again. Raises Busy."""
         needed = self.live + rows
-        if needed > _CROWDED * self.cells and self.cells < self._limit(needed):
+        if needed > _GROW_THRESHOLD * self.cells and self.cells < self._limit(needed):
             self._resize(self._grown_size(needed))
         else:
             self._compact()
@@ -183,7 +185,7 @@ class Pool:
     @property
     def is_crowded(self) -> bool:
         """Whether the live cells nearly fill the largest pool that displaces no weights (`PoolShape.fitting_cells`)."""
-        return self.live > _CROWDED * self._shape.fitting_cells()
+        return self.live > _GROW_THRESHOLD * self._shape.fitting_cells()
 
     def tighten(self) -> None:
         """Move the KV cache into a new context that is sized for its current tokens (`snug_cells`). Raises Busy."""
@@ -195,7 +197,7 @@ class Pool:
         if 2 * self.cells > self._limit() and (needed := self.live) <= most:
             cells = max(self._fewest, self._size_for(needed))
             if 2 * cells <= self.cells or any(
-                cells <= limit < self.cells for limit in (_NEARLY * most, self._limit(needed))
+                cells <= limit < self.cells for limit in (_NEAR_LIMIT_FRACTION * most, self._limit(needed))
             ):
                 self._resize(cells)
 
@@ -204,7 +206,7 @@ class Pool:
         return min(self._shape.first_cells, self._size_for(self.most_cells // 8))
 
     def _size_for(self, needed: int) -> int:
-        cells = max(1, int(_GROWTH * needed))
+        cells = max(1, int(_GROWTH_FACTOR * needed))
         return min(cells + -cells % GRAIN, self._limit(needed))
 
     def _grown_size(self, needed: int) -> int:
@@ -212,7 +214,7 @@ class Pool:
         limit = self._limit(needed)
         doubled = 2 * min(self.cells, needed)
         cells = max(self._size_for(needed), doubled + -doubled % GRAIN)
-        return limit if cells > _NEARLY * limit else cells
+        return limit if cells > _NEAR_LIMIT_FRACTION * limit else cells
 
     def _limit(self, needed: int = 1) -> int:
         limit = min(self.most_cells, max(self.soft_limit, needed + -needed % GRAIN))
@@ -226,7 +228,7 @@ class Pool:
     def _compact(self) -> None:
         if self._first_dropped is None:
             return
-        self.context.forget(GONE)
+        self.context.forget(DROPPED_SEQUENCE)
         for moves in self._plan(self._first_dropped):
             pieces = [list(self._read(move)) for move in moves]
             for move in moves:
@@ -298,7 +300,7 @@ class Pool:
 
     @property
     def _window_cells(self) -> int:
-        return max(PASS_ROWS, _WINDOW_BYTES // self._shape.cell_bytes)
+        return max(PASS_ROWS, _MOVE_BATCH_BYTES // self._shape.cell_bytes)
 
     def _plan(self, first: int) -> list[list[_Move]]:
         """Plan the moves that compact the live KV cells from serial number ``first`` on.
@@ -322,7 +324,7 @@ class Pool:
         step = min(self._shape.attention_span or GRAIN, GRAIN)
         for start in range(move.own - move.own % step, move.end if move.own < move.end else 0, step):
             context.share(move.sequence, passing, max(start, move.own), min(move.end, start + step))
-            context.share(GONE, passing, 0, 0)
+            context.share(DROPPED_SEQUENCE, passing, 0, 0)
             data = context.read_sequence(passing).tobytes()
             context.forget(passing)
             yield data
@@ -330,7 +332,7 @@ class Pool:
     def _remove(self, move: _Move) -> None:
         context, passing = self.context, self._shape.passing
         context.share(move.sequence, passing, 0, 0)
-        context.share(GONE, move.sequence, 0, 0)
+        context.share(DROPPED_SEQUENCE, move.sequence, 0, 0)
         context.forget(move.sequence, move.start, move.end)
         context.share(passing, move.sequence, 0, 0)
         context.forget(passing)

@@ -30,7 +30,7 @@ from meshd.inference.worker.stage import Array
 # The sample token's position is recognisable because it differs from every other number in a cell's record.
 SAMPLE_POSITION: Final = 2
 _PREFIX_BYTES: Final = 8
-_HEAD_BYTES: Final = 12
+_TENSOR_HEADER_BYTES: Final = 12
 _HALF: Final = np.dtype("<u2")
 
 
@@ -91,7 +91,7 @@ class SequenceFormat:
         return _Cache(np.array(cell, "<i4"), numbers, tensors)
 
     def _tensor(self, block: int, totals: dict[int, int], *, transposed: bool = False) -> _Tensor:
-        head, at = self._take(_HEAD_BYTES), totals.get(block, 0)
+        head, at = self._take(_TENSOR_HEADER_BYTES), totals.get(block, 0)
         _, size, elements = struct.unpack("<3I", head)
         size *= elements if transposed else 1
         self._at += size
@@ -110,7 +110,7 @@ class SequenceFormat:
                 raise EngineFailed("the cells of a session are not in the order of its positions")
             at += 8 + len(cells) + len(cache.numbers)
             for tensor in cache.tensors:
-                at += _HEAD_BYTES + n * tensor.size
+                at += _TENSOR_HEADER_BYTES + n * tensor.size
                 values = data[at - n * tensor.size : at]
                 if tensor.transposed:
                     values = values.view(_HALF).reshape(-1, n).T.copy().view(np.uint8)
@@ -123,9 +123,9 @@ class SequenceFormat:
         They are assembled in place, because allocating new memory costs more than the copy.
         """
         parts: dict[int, list[Array]] = {block: [] for block in self.snapshot_bytes}
-        at = len(data) - sum(_HEAD_BYTES + tensor.size for tensor in self._states)
+        at = len(data) - sum(_TENSOR_HEADER_BYTES + tensor.size for tensor in self._states)
         for tensor in self._states:
-            at += _HEAD_BYTES + tensor.size
+            at += _TENSOR_HEADER_BYTES + tensor.size
             parts[tensor.block].append(data[at - tensor.size : at])
         # Only each block's last tensor is large. The small ones are copied out, because moving it overwrites them.
         parts = {block: [*map(np.copy, tensors[:-1]), tensors[-1]] for block, tensors in parts.items()}

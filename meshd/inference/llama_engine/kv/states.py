@@ -20,8 +20,8 @@ import numpy as np
 from meshd.errors import Busy, NeedRows
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kv.checkpoints import (
-    ANSWER_SPACING,
-    GuessedRows,
+    DECODE_CHECKPOINT_SPACING,
+    DraftInputs,
     StateCheckpoint,
     WindowCheckpoints,
     checkpoint_for,
@@ -267,7 +267,7 @@ class RecurrentState(LlamaState):
         again.
         """
         lone_answer = alone and item.start >= item.whole_prompt_len
-        spacing = ANSWER_SPACING if lone_answer else PASS_ROWS
+        spacing = DECODE_CHECKPOINT_SPACING if lone_answer else PASS_ROWS
         if due := checkpoint_for(self.checkpoints, position, item.prompt_len, spacing=spacing, guesses=guesses):
             self._keep(due)
 
@@ -323,7 +323,7 @@ class RedoingState(RecurrentState):
 
     def __init__(self, memory: KvMemory, layers: LayerRange) -> None:
         super().__init__(memory, layers)
-        self._guessed = GuessedRows()
+        self._guessed = DraftInputs()
 
     def before_pass(self, item: Item, *, alone: bool) -> None:
         self.guesses_from = item.final if item.has_guesses else None

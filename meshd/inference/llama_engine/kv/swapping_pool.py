@@ -16,7 +16,7 @@ from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
 from meshd.inference.llama_engine.library import Context
 
-_ONLY: Final = 0  # This is the id of the context's only sequence.
+_ONLY_SEQUENCE: Final = 0  # This is the id of the context's only sequence.
 
 
 class SwappingPool(Pool):
@@ -48,8 +48,8 @@ class SwappingPool(Pool):
         if self._shape.attention_span and self._appended + len(sequences) > self.context.rows:
             # Attention sums in cell order, so the ring buffer must never wrap. Saving and restoring the window moves it
             # back to the start.
-            self._restore(self.context.read_sequence(_ONLY, partly=True), partly=True)
-        return [_ONLY] * len(sequences)
+            self._restore(self.context.read_sequence(_ONLY_SEQUENCE, partly=True), partly=True)
+        return [_ONLY_SEQUENCE] * len(sequences)
 
     def added(self, sequences: Sequence[int]) -> None:
         sequence = sequences[0]
@@ -68,14 +68,14 @@ class SwappingPool(Pool):
     def checkpoint(self, source: int, sequence: int) -> None:
         if source in self._tokens:
             self._swap_in(source)
-            self._partial[sequence] = self.context.read_sequence(_ONLY, partly=True)
+            self._partial[sequence] = self.context.read_sequence(_ONLY_SEQUENCE, partly=True)
 
     def resume(self, checkpoint: int, sequence: int) -> None:
         if sequence in self._tokens:
             self._swap_in(sequence)
             self._saved.pop(sequence, None)
             self._restore(self._partial[checkpoint], partly=True)
-            self.context.forget(_ONLY, self._tokens[sequence])
+            self.context.forget(_ONLY_SEQUENCE, self._tokens[sequence])
 
     def forget(self, sequence: int, start: int = 0) -> None:
         """Drop a sequence's tokens from ``start`` on. Unless ``start`` is 0, `resume` must follow."""
@@ -105,15 +105,15 @@ class SwappingPool(Pool):
         self._save_present()
         self._present = sequence
         self._appended = 0
-        self.context.forget(_ONLY)
+        self.context.forget(_ONLY_SEQUENCE)
         if sequence in self._saved:
             self._restore(self._saved[sequence], partly=False)
 
     def _save_present(self) -> None:
         if self._present in self._tokens and self._present not in self._saved:
-            self._saved[self._present] = self.context.read_sequence(_ONLY)
+            self._saved[self._present] = self.context.read_sequence(_ONLY_SEQUENCE)
 
     def _restore(self, state: Array, *, partly: bool) -> None:
-        if not self.context.write_sequence(_ONLY, state.data, partly=partly):
+        if not self.context.write_sequence(_ONLY_SEQUENCE, state.data, partly=partly):
             raise EngineFailed("the session is lost: llama.cpp does not read back what it wrote")
         self._appended = 0

@@ -15,7 +15,7 @@ from meshd.inference.llama_engine.kv.pool import GRAIN, Pool
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.models.sizes.kv_budget import TokenCost
 
-_PART: Final = 8  # The window cache is compacted when its free slots exceed the budget divided by this.
+_COMPACTION_DIVISOR: Final = 8  # The window cache is compacted when its free slots exceed the budget divided by this.
 
 
 class WindowBudget:
@@ -46,7 +46,7 @@ class WindowBudget:
 
     def shrink(self) -> None:
         """Release the memory of free slots, if there is enough of it to justify a compaction."""
-        if (self._cache.resident - self._cache.live) * self._cost.window_bytes > self._kv_bytes // _PART:
+        if (self._cache.resident - self._cache.live) * self._cost.window_bytes > self._kv_bytes // _COMPACTION_DIVISOR:
             self._cache.compact()
 
     def _divide(self, cells: int, slots: int) -> None:

@@ -19,14 +19,14 @@ from typing import Final
 import numpy as np
 
 from meshd.inference.llama_engine.ggml import F16, VIEW_OPERATORS, Array, GgmlTensor, operator
-from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, I32, LIST, MASK, mask_of, point_at
-from meshd.inference.llama_engine.kernels.native import untouched
+from meshd.inference.llama_engine.graph.cell_lists import I32, LIST, MASK, MASKED, mask_of, point_at
+from meshd.inference.llama_engine.kernels.native import lazy_zeros
 from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.marks import Marks, marks_up_to, with_marks
 from meshd.inference.worker.copying_stage import Bytes
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 
-_FIRST_SLOTS: Final = 2048
+_INITIAL_SLOTS: Final = 2048
 _DROPPED: Final = -1  # This slot number marks a dropped position. The attention kernel skips it.
 _CACHE: Final = re.compile(rb"cache_[kv]_l(\d+)")
 
@@ -49,7 +49,7 @@ class WindowCache:
         self._blocks: dict[int, list[bytes]] = {}  # This maps each block to the names of its K and V tensors.
         self._slots: dict[int, Array] = {}  # Slot numbers are indexed by sequence, then position.
         self._marks: dict[int, Marks] = {}  # This maps each sequence to its cache breakpoints.
-        self._users: Array = np.zeros(_FIRST_SLOTS, np.int16)  # This is the reference count of each slot.
+        self._users: Array = np.zeros(_INITIAL_SLOTS, np.int16)  # This is the reference count of each slot.
         self._writes, self._attends = operator("SET_ROWS"), operator("FLASH_ATTN_EXT")
         self._targets, self._list = GgmlTensor(type=I32), GgmlTensor(type=I32)
         self._wanted: Sequence[bool] = ()
@@ -71,8 +71,10 @@ class WindowCache:
                 return False
             if node.op == self._attends:
                 masks[bool(used)].add(node.src[MASK])
-            shapes |= {_base(cache): (cache.ne[2], _FIRST_SLOTS, self._kv_type.bytes_of(cache.ne[0])) for cache in used}
-        self._values = {name: _untouched(shape) for name, shape in shapes.items()}
+            shapes |= {
+                _base(cache): (cache.ne[2], _INITIAL_SLOTS, self._kv_type.bytes_of(cache.ne[0])) for cache in used
+            }
+        self._values = {name: _lazy_zeros(shape) for name, shape in shapes.items()}
         self._blocks = {block: sorted(name for name in shapes if _block_of(name) == block) for block in blocks}
         whole = all(len(pair) == 2 for pair in self._blocks.values())
         return whole and len(masks[True]) <= 1 + prunes and masks[True].isdisjoint(masks[False])
@@ -167,10 +169,10 @@ class WindowCache:
     def compact(self, more: int = 0) -> None:
         """Copy the used slots into a new allocation, one tensor at a time, to release the memory of free slots."""
         kept = np.flatnonzero(self._users)
-        count = max(_FIRST_SLOTS, 2 * (len(kept) + more))
+        count = max(_INITIAL_SLOTS, 2 * (len(kept) + more))
         for name in self._values:
             old = self._values[name]
-            fresh = _untouched((old.shape[0], count, old.shape[2]))
+            fresh = _lazy_zeros((old.shape[0], count, old.shape[2]))
             fresh[:, : len(kept)] = old[:, kept]
             self._values[name] = fresh
         for slots in self._slots.values():
@@ -227,13 +229,13 @@ class WindowCache:
         _, rows, _, lists = attention.source(0).ne
         seen = [self._slots[sequence][max(0, start - self.span + 1) :] for sequence, start, _ in self._runs]
         columns = max(map(len, seen)) if lists > 1 else sum(map(len, seen))
-        listed, mask = np.full((lists, columns), _DROPPED, np.int32), np.full((lists, rows, columns), HIDDEN, np.uint16)
+        listed, mask = np.full((lists, columns), _DROPPED, np.int32), np.full((lists, rows, columns), MASKED, np.uint16)
         row = column = 0
         for run, (slots, (_, _, n)) in enumerate(zip(seen, self._runs, strict=True)):
             age = np.arange(len(slots) - n, len(slots))[:, None] - np.arange(len(slots))
             visible = (age >= 0) & (age < self.span)
             if joined:
-                visible[:, -n:] |= mask_of(attention)[0, 0, :n, :n] != HIDDEN
+                visible[:, -n:] |= mask_of(attention)[0, 0, :n, :n] != MASKED
             listed[run % lists, column : column + len(slots)] = slots
             mask[run % lists, row : row + n, column : column + len(slots)][visible] = 0
             if lists == 1:
@@ -311,6 +313,6 @@ def _is_plain(attention: GgmlTensor, kv_type: KvType) -> bool:
     return whole and (mask.type, mask.op) == (F16, operator("NONE")) and not alibi
 
 
-def _untouched(shape: tuple[int, int, int]) -> Array:
+def _lazy_zeros(shape: tuple[int, int, int]) -> Array:
     """Return an array of zeros that uses physical memory only once written."""
-    return untouched(int(np.prod(shape)), small_pages=True).reshape(shape)
+    return lazy_zeros(int(np.prod(shape)), small_pages=True).reshape(shape)

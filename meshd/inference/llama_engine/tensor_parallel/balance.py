@@ -16,17 +16,17 @@ from statistics import median
 from typing import Final
 
 SHARES: Final = (0.05, 0.4, 0.9)  # These are the partner's minimum, initial and maximum fractions of a matmul.
-LEAST_GAIN: Final = 0.05  # Splitting must save this fraction of the baseline time to justify using the partner's CPU.
+MIN_GAIN: Final = 0.05  # Splitting must save this fraction of the baseline time to justify using the partner's CPU.
 CREDITS: Final = (4.0, 20.0)  # These are the initial and maximum credit, in units of one baseline matmul's time.
 # Pauses back off exponentially between these bounds, and reset when the credit reaches its maximum.
 PAUSES_S: Final = (1.0, 120.0)
-_REFERENCES: Final = 5
-_REFERENCE_EVERY: Final = 32  # A new baseline is measured after this many split matmuls.
+_BASELINE_SAMPLES: Final = 5
+_BASELINE_INTERVAL: Final = 32  # A new baseline is measured after this many split matmuls.
 # This is the measured overhead of running a matmul outside the graph, which the baseline timings include too.
-_DETOUR_S: Final = 0.0001
-_STEP: Final = 0.015
+_GRAPH_EXIT_OVERHEAD_S: Final = 0.0001
+_FRACTION_STEP: Final = 0.015
 # The partner's fraction drops by at most this much per step, because one late result may be noise.
-_LONGEST_STEP: Final = 0.06
+_MAX_FRACTION_STEP: Final = 0.06
 
 
 class Balance:
@@ -47,7 +47,7 @@ class Balance:
     @property
     def alone_s(self) -> float | None:
         """The baseline time of an unsplit matmul, or None if another measurement is needed."""
-        return median(self._alone) if len(self._alone) >= _REFERENCES else None
+        return median(self._alone) if len(self._alone) >= _BASELINE_SAMPLES else None
 
     def record_alone(self, took_s: float) -> None:
         self._alone.append(max(took_s, 1e-9))
@@ -55,16 +55,16 @@ class Balance:
     def record_shared(self, now: float, *, waited_s: float, took_s: float) -> None:
         """Record that a split matmul took ``took_s``, of which the leader spent ``waited_s`` waiting for the partner."""
         alone_s = median(self._alone)
-        change = -min(_LONGEST_STEP, max(_STEP, waited_s / alone_s / 8)) if waited_s else _STEP
+        change = -min(_MAX_FRACTION_STEP, max(_FRACTION_STEP, waited_s / alone_s / 8)) if waited_s else _FRACTION_STEP
         self.share = min(SHARES[2], max(SHARES[0], self.share + change))
         # The loss is capped, because a larger one means that this device itself stalled.
-        saved = max(-1.0, 1.0 - LEAST_GAIN - (took_s + _DETOUR_S) / alone_s)
+        saved = max(-1.0, 1.0 - MIN_GAIN - (took_s + _GRAPH_EXIT_OVERHEAD_S) / alone_s)
         self._credit, self._count = self._credit + saved, self._count + 1
         if self._credit < 0.0:
             self._pause_s = min(PAUSES_S[1], max(PAUSES_S[0], 2 * self._pause_s))
             self._resumes_at, self._credit, self.share = now + self._pause_s, CREDITS[0], SHARES[1]
             self._alone.clear()
-        elif self._count % _REFERENCE_EVERY == 0:
+        elif self._count % _BASELINE_INTERVAL == 0:
             self._alone.popleft()
         if self._credit > CREDITS[1]:
             self._credit, self._pause_s = CREDITS[1], 0.0

@@ -27,12 +27,14 @@ from meshd.inference.llama_engine.tensor_parallel.balance import Balance
 from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
 from meshd.links.codec import pack, unpack_untrusted
 
-SLOWEST_MS: Final = 2.5  # Above this round-trip time, network latency cancels the speedup. Wi-Fi is rarely this fast.
-SILENT_S: Final = 10.0
+MAX_ROUND_TRIP_MS: Final = (
+    2.5  # Above this round-trip time, network latency cancels the speedup. Wi-Fi is rarely this fast.
+)
+RESPONSE_TIMEOUT_S: Final = 10.0
 _CONNECT_S: Final = 0.25  # The connect and send timeout is short, because decode is blocked in the meantime.
 _PINGS: Final = 9
 _GRACE_S: Final = 0.001
-_BUSY_S: Final = 0.25  # A partner that reports being busy gets no requests for this long.
+_BUSY_BACKOFF_S: Final = 0.25  # A partner that reports being busy gets no requests for this long.
 
 Group = Sequence[Matrix]
 """Matrices that have the same input, and so share one round trip."""
@@ -56,9 +58,9 @@ class Leader:
             ) from error
         self._channel = SealedChannel(sock, key, leads=True, send_s=_CONNECT_S)
         self.round_trip_ms = 1e3 * self._round_trip_s()
-        if self.round_trip_ms > SLOWEST_MS:
+        if self.round_trip_ms > MAX_ROUND_TRIP_MS:
             self.close(
-                f"a round trip takes {self.round_trip_ms:.1f} ms, and tensor parallelism needs at most {SLOWEST_MS} ms"
+                f"a round trip takes {self.round_trip_ms:.1f} ms, and tensor parallelism needs at most {MAX_ROUND_TRIP_MS} ms"
             )
         if self.fault:
             raise EngineFailed(self.fault)
@@ -72,8 +74,8 @@ class Leader:
         """Keep the pairing alive; call it every second or so."""
         if self._caught_up():
             self._send(b"")
-        elif time.perf_counter() > self._asked_at + SILENT_S:
-            self.close(f"no answer for {SILENT_S:g} s")
+        elif time.perf_counter() > self._asked_at + RESPONSE_TIMEOUT_S:
+            self.close(f"no answer for {RESPONSE_TIMEOUT_S:g} s")
 
     def shares(self, group: Group, n: int) -> bool:
         """Whether this group's matmuls of ``n`` rows should be split with the partner now."""
@@ -123,7 +125,7 @@ class Leader:
         except BadFrame:
             parts = [b""]
         if not parts:
-            self._busy_until = time.perf_counter() + _BUSY_S
+            self._busy_until = time.perf_counter() + _BUSY_BACKOFF_S
             return None
         sizes = [4 * len(first) * (matrix.rows - cut) for matrix, cut in zip(group, cuts, strict=True)]
         if [len(part) for part in parts] == sizes:

@@ -1,7 +1,7 @@
 """The partner's side of tensor parallelism, which serves matmul requests with one thread per leader.
 
 The stage's own work has priority, so requests are declined while it holds ``lock``. A thread exits when its connection
-closes or has been idle for `SILENT_S`.
+closes or has been idle for `IDLE_TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ import numpy as np
 
 from meshd.errors import BadFrame, Busy, EngineFailed, MeshdError
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.graph.matmul import MOST_ROWS, STRIPE, Matrix, Multiplier
+from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, STRIPE, Matrix, Multiplier
 from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
 from meshd.links.codec import pack, unpack_untrusted
 
 MAX_LEADERS: Final = 4
-ACCEPT_S: Final = 10.0
-SILENT_S: Final = 60.0
-_HELLO_S: Final = 0.5
+ACCEPT_TIMEOUT_S: Final = 10.0
+IDLE_TIMEOUT_S: Final = 60.0
+_HANDSHAKE_TIMEOUT_S: Final = 0.5
 
 
 class Partner:
@@ -60,7 +60,7 @@ class Partner:
                 message: bytes | None = b""
                 while message is not None:
                     channel.send(message and pack(self._result_untrusted(message)))
-                    message = channel.receive_untrusted(SILENT_S)
+                    message = channel.receive_untrusted(IDLE_TIMEOUT_S)
 
     def _result_untrusted(self, message: bytes) -> ProductResult:
         order = unpack_untrusted(message, ProductOrder)
@@ -76,19 +76,19 @@ class Partner:
         if matrix is None or start % STRIPE or start >= matrix.rows:
             raise BadFrame(f"no matrix {name!r} with a stripe at {start}")
         n, rest = divmod(len(rows), 4 * matrix.width)
-        if rest or not 0 < n <= MOST_ROWS:
+        if rest or not 0 < n <= MAX_DECODE_ROWS:
             raise BadFrame(f"{len(rows)} bytes are no rows for {name}")
         return self._multiplier.product(matrix, np.frombuffer(rows, np.float32).reshape(n, -1), start, matrix.rows)
 
 
 def _accept(listener: socket.socket, key: bytes) -> SealedChannel:
     """Return the first connection that opens with a ping encrypted with ``key``. Raises TimeoutError."""
-    deadline = time.monotonic() + ACCEPT_S
+    deadline = time.monotonic() + ACCEPT_TIMEOUT_S
     while (left_s := deadline - time.monotonic()) > 0:
         listener.settimeout(left_s)
-        channel = SealedChannel(listener.accept()[0], key, leads=False, send_s=SILENT_S)
+        channel = SealedChannel(listener.accept()[0], key, leads=False, send_s=IDLE_TIMEOUT_S)
         with contextlib.suppress(OSError, BadFrame):
-            if channel.receive_untrusted(_HELLO_S, most_bytes=0) is not None:
+            if channel.receive_untrusted(_HANDSHAKE_TIMEOUT_S, most_bytes=0) is not None:
                 return channel
         channel.close()
     raise TimeoutError

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from meshd.inference.llama_engine.ggml import CpuBackend, GgmlTensor
-from meshd.inference.llama_engine.graph.float32 import Float32Products
+from meshd.inference.llama_engine.graph.float32 import Float32Matmuls
 from meshd.inference.llama_engine.graph.matmul import Matrix, matrix_of
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
@@ -39,7 +39,7 @@ class Float32Weights(LibraryWeights):
         self._backend = backend
 
     def rules(self, _what: Pass, /) -> list[NodeRule]:
-        return [Float32Products(self._backend)]
+        return [Float32Matmuls(self._backend)]
 
 
 class PackedWeights(LibraryWeights):

@@ -20,7 +20,7 @@ from meshd.inference.llama_engine.ggml import GgmlTensor
 from meshd.inference.llama_engine.graph.matmul import Matrix, matrix_of
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
-from meshd.inference.llama_engine.kv.pool import ANY_CELLS, FIRST_CELLS, PASS_ROWS
+from meshd.inference.llama_engine.kv.pool import INITIAL_CELLS, PASS_ROWS, UNLIMITED_CELLS
 from meshd.inference.llama_engine.library import Context, Model
 
 
@@ -29,7 +29,7 @@ class SegmentWeights(Protocol):
 
     pass_rows: int = PASS_ROWS  # Contexts are created with this batch size.
     most_outputs: int = 0  # This limits the output rows per batch, and 0 means no limit.
-    first_cells: int = FIRST_CELLS  # This caps the initial size of the KV pool.
+    first_cells: int = INITIAL_CELLS  # This caps the initial size of the KV pool.
 
     @abstractmethod
     def new_context(self, cells: int, make: Callable[[Model], Context], /) -> Context:
@@ -62,7 +62,7 @@ class SegmentWeights(Protocol):
 
     def fitting_cells(self) -> int:
         """Return the number of cells in the largest KV pool that pushes no weights into slower memory."""
-        return ANY_CELLS
+        return UNLIMITED_CELLS
 
     def would_return(self, _cells: int, /) -> bool:
         """Whether a new context with this number of KV cells would bring weights back into faster memory."""

@@ -30,7 +30,7 @@ import numpy as np
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.devices import maps_host_memory
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
-from meshd.inference.llama_engine.kernels.native import untouched
+from meshd.inference.llama_engine.kernels.native import lazy_zeros
 from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.gguf.division import TABLE
@@ -47,7 +47,7 @@ _MODEL_CAP_BYTES: Final = 1 << 20  # This bounds searches in ``struct llama_mode
 _WEIGHTS: Final = 1  # This is a value of ``ggml_backend_buffer_usage``.
 _VALUE_ALIGNMENT: Final = 4  # Four bytes are enough, because the kernels use unaligned vector loads.
 # At most this fraction of the free memory is pinned, because the OS cannot reclaim pinned pages.
-_PINNED_SHARE: Final = 0.5
+_MAX_PINNED_FRACTION: Final = 0.5
 _TABLE: Final = f"{TABLE}.weight"
 _TABLE_SCALE: Final = f"{TABLE}.scale".encode()
 
@@ -81,7 +81,7 @@ class ModelWeights:
         self._buffers: list[int] = []
         holes = (part.size_bytes for part in piece.parts if part.pieces is None and part.name != _TABLE)
         # All placeholder tensors share these zeros, because Windows commits even untouched memory.
-        self._zeros = untouched(max(holes, default=1))
+        self._zeros = lazy_zeros(max(holes, default=1))
 
     def fill(self, model: int, options: Any, threads: int) -> None:
         """Fill in the tensors of ``model``, which was loaded from the outline with ``options``."""
@@ -176,7 +176,7 @@ class ModelWeights:
                 part.check()
                 data[:: mmap.PAGESIZE].max(initial=0)  # Fault the pages in now, not during the first request.
             return data
-        data, at = untouched(size), 0
+        data, at = lazy_zeros(size), 0
         for piece in part.pieces():
             made = np.frombuffer(piece, np.uint8)
             data[at : at + len(made)] = made
@@ -195,7 +195,7 @@ class ModelWeights:
         size = sum(self._part(tensor).size_bytes for tensor in lent)
         if not (is_pinned_kind and lent):
             return []
-        if size > _PINNED_SHARE * device.memory().free:
+        if size > _MAX_PINNED_FRACTION * device.memory().free:
             self._warn_unpinned("too little memory is free")
             return []
         before = len(self._buffers)
@@ -279,7 +279,7 @@ def _without(tensors: list[GgmlTensor], others: list[GgmlTensor]) -> list[GgmlTe
 def _unbacked(size: int) -> Array:
     """Return ``size`` read-only zero bytes. Linux would refuse a writable mapping larger than its memory."""
     if sys.platform == "win32":
-        zeros = untouched(size)
+        zeros = lazy_zeros(size)
     else:
         zeros = np.frombuffer(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ), np.uint8)
     return zeros

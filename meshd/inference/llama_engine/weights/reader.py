@@ -25,9 +25,9 @@ from meshd.system import device
 from meshd.system.disk import ReadPieces, read_cached, read_once
 
 # Weights larger than this fraction of free memory are not kept in the page cache, as two copies would not fit.
-_CACHED_SHARE: Final = 0.45
+_PAGE_CACHE_FRACTION: Final = 0.45
 # Embedding lookups read this tensor from the file, even if it is also copied as the output head.
-_LOOKED_UP: Final = "token_embd.weight"
+_EMBEDDING_TABLE: Final = "token_embd.weight"
 
 
 class WeightReader:
@@ -55,7 +55,7 @@ class WeightReader:
         self._total_bytes = max(1, sum(tensor.size_bytes for tensor in tensors))
         self._done_bytes = 0
         self._counting = threading.Lock()
-        self._fits_twice = (load_bytes or self._total_bytes) <= _CACHED_SHARE * device.memory().free
+        self._fits_twice = (load_bytes or self._total_bytes) <= _PAGE_CACHE_FRACTION * device.memory().free
         self._is_finished = False
 
     @property
@@ -68,7 +68,7 @@ class WeightReader:
 
         The bytes stay in the page cache for the next load only if there is memory to spare.
         """
-        return self._read(tensor, read_cached if self._fits_twice or tensor.name == _LOOKED_UP else read_once)
+        return self._read(tensor, read_cached if self._fits_twice or tensor.name == _EMBEDDING_TABLE else read_once)
 
     def take_packed(self, tensor: TensorInfo) -> Array | None:
         """Remove and return a tensor that was verified and packed in advance, or return None."""

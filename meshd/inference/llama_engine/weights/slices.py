@@ -49,8 +49,8 @@ from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.storage.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
 
-STAND_IN_TOKENS: Final = 32
-_SMALLEST: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
+PLACEHOLDER_VOCAB_SIZE: Final = 32
+_SMALLEST_TYPES: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,7 @@ def cut_slice(
     if division is not None and layers.start:
         table = outer.pop(f"{TABLE}.weight", None)
         if table is not None and has_table(facts.values, layout):
-            outer[table.name] = Part(table.name, table.kind, (STAND_IN_TOKENS, table.shape[1]), None)
+            outer[table.name] = Part(table.name, table.kind, (PLACEHOLDER_VOCAB_SIZE, table.shape[1]), None)
     parts = [*outer.values(), *_blocks(holes, held, layout), *_shared(facts, layout)]
     return GgufSlice(folder, _metadata(facts, layout, parts), parts, attention_widths(facts.values, layout))
 
@@ -215,7 +215,7 @@ def _without_table(outer: Mapping[str, Part]) -> dict[str, Part]:
 
 
 def _smallest_hole(matrix: Part) -> Part:
-    kind = next(kind for kind in _SMALLEST if matrix.shape[1] % BLOCKS[kind][0] == 0)
+    kind = next(kind for kind in _SMALLEST_TYPES if matrix.shape[1] % BLOCKS[kind][0] == 0)
     return Part(matrix.name, kind, matrix.shape, None)
 
 
@@ -227,7 +227,7 @@ def _stand_in_vocabulary(outer: Mapping[str, Part], *, takes_ids: bool) -> dict[
     if takes_ids:
         return {name: _smallest_hole(outer[name]) for name in ("token_embd.weight", "output.weight") if name in outer}
     return {
-        name: Part(name, TYPES[kind], (STAND_IN_TOKENS, *outer[name].shape[1:]), None)
+        name: Part(name, TYPES[kind], (PLACEHOLDER_VOCAB_SIZE, *outer[name].shape[1:]), None)
         for name, kind in (("token_embd.weight", "F16"), ("output.weight", "F16"), ("output.bias", "F32"))
         if name in outer
     }

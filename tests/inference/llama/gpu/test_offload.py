@@ -31,7 +31,7 @@ counts = []  # of each stand-in, in their process
 
 def _prepare(files):
     counts.extend(map(Counts.create, files))
-    segment.REPLACING_S = 0.0
+    segment.GPU_RECHECK_INTERVAL_S = 0.0
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ import gguf
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, F16, Q8_0, CpuBackend, Graph, operator
-from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, I32, LIST
+from meshd.inference.llama_engine.graph.cell_lists import I32, LIST, MASKED
 from meshd.inference.llama_engine.kernels import rope
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 from tests.inference.llama.kernels.nodes import tensor
@@ -173,7 +173,7 @@ def in_blocks(values):
 def attention(visible, cells, width=48, cache=in_halves):
     rows = len(visible)
     caches = {index: cache(floats(2, 300, width)) for index in (1, 2)}
-    mask = tensor(np.where(visible, 0, HIDDEN).astype(np.uint16), F16)
+    mask = tensor(np.where(visible, 0, MASKED).astype(np.uint16), F16)
     sources = {0: tensor(floats(6, rows, width)), 3: mask, 4: tensor(floats(6)), LIST: tensor(cells, I32)} | caches
     return node_of("FLASH_ATTN_EXT", floats(rows, 6, width), sources, struct.pack("3f", 0.2, 0, 30))
 

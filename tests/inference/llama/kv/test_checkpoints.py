@@ -9,8 +9,8 @@ import pytest
 pytest.importorskip("llama_cpp")
 
 from meshd.inference.llama_engine.kv.checkpoints import (
-    ANSWER_SPACING,
-    MOST_CHECKPOINTS,
+    DECODE_CHECKPOINT_SPACING,
+    MAX_CHECKPOINTS,
     Sequences,
     StateCheckpoint,
     checkpoint_for,
@@ -137,7 +137,7 @@ def test_an_answer_has_checkpoints_although_ended_conversations_have_taken_all_p
         state.truncate(end - 1)
         compute(stage, state, IDS[:end], Schedule(10))
     state.truncate(88)
-    assert state.have > 88 - ANSWER_SPACING
+    assert state.have > 88 - DECODE_CHECKPOINT_SPACING
 
 
 @pytest.mark.slow
@@ -183,7 +183,7 @@ class Reader:
 
 def test_a_long_text_keeps_the_end_of_its_prompt_and_spaces_the_rest():
     positions = Reader(Sequences(range(20), lambda _: None), 4000, 6000).positions
-    assert len(positions) == MOST_CHECKPOINTS
+    assert len(positions) == MAX_CHECKPOINTS
     assert {3968, 4000, 5952} <= set(positions)
     assert max(after - before for before, after in pairwise([0, *positions])) < 3000
 

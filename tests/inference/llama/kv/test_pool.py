@@ -31,7 +31,7 @@ def model(folder: Path, architecture="llama") -> Path:
 @pytest.mark.parametrize("architecture", ["llama", "gemma2", "qwen35"])
 def test_sessions_go_on_unchanged_while_their_cells_are_moved(tmp_path, monkeypatch, architecture):
     """Plain, with a sliding window, and with recurrent layers. Sessions interleave, and some share a prefix."""
-    monkeypatch.setattr(pool, "_WINDOW_BYTES", 1)
+    monkeypatch.setattr(pool, "_MOVE_BATCH_BYTES", 1)
     monkeypatch.setattr(pool, "_SPOOL_BYTES", 1)
     folder, numbers = model(tmp_path, architecture), np.random.default_rng(1)
     calm, moved = Chain(folder, 6), Chain(folder, 6)

@@ -12,7 +12,7 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.calibration import calibrate
 from meshd.inference.llama_engine.graph import recorder
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
-from meshd.inference.llama_engine.kv.checkpoints import ANSWER_SPACING
+from meshd.inference.llama_engine.kv.checkpoints import DECODE_CHECKPOINT_SPACING
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_manifest
@@ -187,4 +187,4 @@ def test_a_state_that_moves_to_another_cell_needs_no_new_graph(stage, monkeypatc
     monkeypatch.setattr(recorder, "RecordedGraph", None)
     for start in range(PROMPT + 2, END, 2):
         np.testing.assert_array_equal(window(stage, state, start), truth[start : start + 4])
-    assert [each.position for each in state.checkpoints] == list(range(PROMPT, END, ANSWER_SPACING))
+    assert [each.position for each in state.checkpoints] == list(range(PROMPT, END, DECODE_CHECKPOINT_SPACING))

@@ -68,7 +68,7 @@ def read(stage, state, ids, prompt=PROMPT):
     [("gemma3", {}), pytest.param("gpt-oss", {}, marks=pytest.mark.soak), ("gemma4", {"shared_kv": 3})],
 )
 def test_sessions_that_fork_go_back_and_share_batches_in_a_tight_budget(model_of, monkeypatch, architecture, more):
-    monkeypatch.setattr(window_cache, "_FIRST_SLOTS", 64)
+    monkeypatch.setattr(window_cache, "_INITIAL_SLOTS", 64)
     model, dice = model_of(architecture, **more), random.Random(architecture)
     full, budget = model.full_size(), 3 * kv_bytes_for(model.spec, WHOLE, END)
     texts = [IDS[:END], np.concatenate([IDS[:600], IDS[2000 : 1400 + END]])]

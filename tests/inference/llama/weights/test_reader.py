@@ -69,7 +69,7 @@ def test_a_flipped_bit_fails_the_load_and_is_logged(folder, load, name):
 def test_weights_that_do_not_fit_twice_give_the_same_rows(folder, load, monkeypatch):
     found = []
     for share in (1.0, 0.0):
-        monkeypatch.setattr(reader, "_CACHED_SHARE", share)
+        monkeypatch.setattr(reader, "_PAGE_CACHE_FRACTION", share)
         stage = load(folder)
         found.append(stage.forward(WHOLE, IDS[:5]))
         stage.close()

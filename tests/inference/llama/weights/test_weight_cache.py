@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.inference.llama_engine.weights.from_disk.cache import AHEAD_PIECES, WeightCache, allot, buffer_bytes
+from meshd.inference.llama_engine.weights.from_disk.cache import PREFETCH_CHUNKS, WeightCache, allot, buffer_bytes
 from meshd.inference.llama_engine.weights.from_disk.tensors import stripes_of
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.vocabulary import MB
@@ -81,7 +81,7 @@ def test_what_fits_of_the_dense_weights_is_read_once():
         for _ in range(5):
             disk.run(DENSE)
     assert sum(count == 1 for count in disk.reads.values()) == 12
-    assert disk.reads.total() <= 12 + 5 * 8 + AHEAD_PIECES
+    assert disk.reads.total() <= 12 + 5 * 8 + PREFETCH_CHUNKS
 
 
 def test_a_prompt_that_uses_all_experts_leaves_those_of_the_answer_in_memory():

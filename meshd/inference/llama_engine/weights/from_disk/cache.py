@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.kernels.native import untouched
+from meshd.inference.llama_engine.kernels.native import lazy_zeros
 from meshd.inference.llama_engine.kernels.packed import PACKED_ROWS
 from meshd.inference.llama_engine.weights.from_disk.tensors import Stripe
 from meshd.system.disk import READERS
@@ -28,7 +28,7 @@ Load = Callable[[Stripe, int, Array], None]
 """A function that reads one stripe of one matrix into a buffer."""
 
 # This many chunks are prefetched. Memory for more would save just as much time if it were used as cache.
-AHEAD_PIECES: Final = 2 * READERS
+PREFETCH_CHUNKS: Final = 2 * READERS
 _SPACE_STEP_BYTES: Final = 4 * MB
 _GOLDEN: Final = 0.618_033_988_7  # The first n multiples of the golden ratio, modulo 1, are evenly spread for every n.
 
@@ -64,7 +64,7 @@ class _Loading:
 
 
 @dataclass(slots=True)
-class _Shelf:
+class _StripeCache:
     """An LRU cache of one stripe's weights, keyed by matrix index, with the least recently used first."""
 
     quota: int = 0
@@ -78,11 +78,11 @@ class _ReadAhead:
     """
 
     def __init__(
-        self, start: Callable[[Stripe, int, Array], _Loading], shelves: dict[Stripe, _Shelf], slot_bytes: int
+        self, start: Callable[[Stripe, int, Array], _Loading], shelves: dict[Stripe, _StripeCache], slot_bytes: int
     ) -> None:
         self._start = start
         self._shelves = shelves
-        self._free_slots = [untouched(slot_bytes) for _ in range(AHEAD_PIECES)]
+        self._free_slots = [lazy_zeros(slot_bytes) for _ in range(PREFETCH_CHUNKS)]
         self._slot_in_use: Array | None = None
         self._wanted: Iterator[tuple[Stripe, int]] = iter(())
         self._waiting: tuple[Stripe, int] | None = None  # The next chunk to prefetch waits here if no buffer was free.
@@ -143,7 +143,7 @@ class _ReadAhead:
         if matrix not in shelf.kept:
             oldest = next(iter(shelf.kept), None)
             if len(shelf.kept) < shelf.quota:
-                buffer = untouched(buffer_bytes(stripe))
+                buffer = lazy_zeros(buffer_bytes(stripe))
             elif oldest is not None and oldest not in self._spared:
                 buffer = shelf.kept.pop(oldest).buffer
             else:
@@ -161,7 +161,7 @@ class WeightCache:
     def __init__(self, load: Load, largest_bytes: int) -> None:
         self._load = load
         self._readers = ThreadPoolExecutor(READERS, "reader")
-        self._shelves: dict[Stripe, _Shelf] = {}
+        self._shelves: dict[Stripe, _StripeCache] = {}
         # Only stripes that some pass has used get space: routes may need just a part of the layers.
         self._used_dense: dict[Stripe, None] = {}
         self._used_experts: dict[Stripe, None] = {}
@@ -228,7 +228,7 @@ class WeightCache:
     def _allot(self) -> None:
         self._stop()
         for stripe, quota in allot(list(self._used_dense), list(self._used_experts), self._space_bytes).items():
-            shelf = self._shelves.setdefault(stripe, _Shelf())
+            shelf = self._shelves.setdefault(stripe, _StripeCache())
             shelf.quota = quota
             while len(shelf.kept) > quota:
                 shelf.kept.popitem(last=False)
