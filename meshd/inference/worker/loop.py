@@ -1,13 +1,12 @@
-"""The main loop of an engine worker: receive calls, schedule a tick, compute it, reply.
+"""The main loop of an engine worker: it receives calls, schedules a tick (one batch), computes it and replies.
 
-Owns the runs in progress, and joins `scheduler.py` (order), `kv/` (memory) and the stage (arithmetic). All
-engines share it. The rehearsal model runs it within the daemon, so it must not import numpy (see `stage.RowCodec`).
+The loop owns the runs in progress, and connects `scheduler.py` (ordering), `kv/` (memory) and the stage (computation).
+All engines share it. The synthetic test model runs it inside the daemon, so it must not import numpy (see
+`stage.RowCodec`). `run_ahead.py` uses the idle time between tokens, and `drafting.py` runs the model's draft head.
 
-`run_ahead.py` uses the time between two tokens, and `drafting.py` the model's draft head.
-
-Invariants: every call gets exactly one answer, rows or an error. A bad run never fails its batch: if a batched step
-raises, each run is retried alone. A withdrawn run is dropped before the next tick, and one that holds only guesses may end
-in the middle of its pass, unless it shares a batch.
+Invariants: every call gets exactly one reply, which is a result or an error. A bad run never fails its batch, because
+each run is retried alone if a batched step raises. A cancelled run is dropped before the next tick. If it holds only
+draft tokens and is alone in its batch, it may be aborted in the middle of a pass.
 """
 
 from __future__ import annotations
@@ -58,10 +57,10 @@ from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
 _TRIM_BYTES = 32 << 20
-_IDLE_TURN_S = 0.25  # an idle loop turns this often, so that its tick moves
-_NEWEST = 0.3  # weight of the newest chunk in the moving average of speed
+_IDLE_TURN_S = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
+_NEWEST = 0.3  # The newest prefill chunk has this weight in the moving average of speed.
 _LONG_PREFILL_TOKENS = 1024
-_REPORTED_RESIZES = 16  # the daemon looks once a second
+_REPORTED_RESIZES = 16  # Several resizes are kept because the daemon reads them only once a second.
 _MAX_STATELESS = 16
 _MAX_STATELESS_ROWS = 8192
 
@@ -81,7 +80,7 @@ class Answers(Protocol):
 
 @dataclass(slots=True)
 class _Running:
-    """A run between its arrival and its answer."""
+    """A run that has been received but not yet completed."""
 
     run: Run
     rows: Array
@@ -89,16 +88,18 @@ class _Running:
     began: float | None = None
     emitted: list[Array] = field(default_factory=list)
     choices: list[Choice] = field(default_factory=list)
-    hidden: list[Array] = field(default_factory=list)  # of each choice, for a draft head
+    hidden: list[Array] = field(default_factory=list)  # The draft head needs the hidden state of each sampled token.
     compute_ms: float = 0.0
     batch: int = 1
 
 
 class Loop:
-    """A worker's main loop. ``clock`` is monotonic seconds, ``ms_64`` what 64 rows took when last measured.
+    """A worker's main loop.
 
-    A chunk of fewer than ``fewest_rows`` would take no less time. One of ``bulk_rows`` is taken while no session decodes.
-    ``may_run_ahead`` is asked after every step that drew one token, and when such a step is discarded.
+    ``clock`` returns monotonic seconds, and ``ms_64`` is the last measured time to prefill 64 tokens. ``fewest_rows``
+    is the minimum prefill chunk, because a smaller one would be no faster. ``bulk_rows`` is the minimum while no
+    session is decoding. ``may_run_ahead`` is called after every step that sampled one token, and when a precomputed
+    step is discarded.
     """
 
     def __init__(
@@ -118,14 +119,14 @@ class Loop:
         copying: bool = False,
         may_run_ahead: Callable[[], bool] = lambda: True,
     ) -> None:
-        self.stands_by = True  # `Engine.stand_by`
+        self.stands_by = True  # `Engine.stand_by` sets whether the worker may sleep when idle.
         self._stage = stage
         self._from_disk = config.from_disk
         self._idle_since: float | None = None
         self._answers = answers
         self._context = config.context
-        self._prefill_rows = config.prefill_rows  # the most prompt rows in one tick
-        self._ms_64 = ms_64  # what 64 prompt rows take, as a moving average
+        self._prefill_rows = config.prefill_rows  # One tick prefills at most this many tokens.
+        self._ms_64 = ms_64  # This is a moving average of the time to prefill 64 tokens.
         self._fewest_rows = fewest_rows
         self._bulk_rows = bulk_rows
         self._row_exact = row_exact
@@ -133,7 +134,7 @@ class Loop:
         self._gpus = stage.gpus if isinstance(stage, OffloadingStage) else None
         self._report_gpus()
         self._clock = clock
-        self._ends = stage.num_layers  # a run that ends there draws tokens
+        self._ends = stage.num_layers  # A run that ends at this layer samples tokens.
         self._codec = codec
         self._sampler = sampler
         self._head: HeadDrafting | None = None
@@ -147,13 +148,14 @@ class Loop:
                 max_queue=config.max_queue,
             )
         )
-        self._window = BatchWindow()  # how long to wait for other decoders
-        self._most_bytes = 0  # peak session memory since the last trim
-        self._runs: dict[int, _Running] = {}  # those in progress, by the number of their call or `StepAhead`
-        self._stateless: deque[WorkerCall] = deque()  # calls without a session
-        self._facts = (config.digest, stage.arith)  # what a cached prefix must have been computed with
+        self._window = BatchWindow()  # The window decides how long to wait for more decode steps.
+        self._most_bytes = 0  # This is the peak session memory since the last heap trim.
+        self._runs: dict[int, _Running] = {}  # Runs in progress are keyed by the number of their call or `StepAhead`.
+        self._stateless: deque[WorkerCall] = deque()  # These queued calls have no session.
+        self._facts = (config.digest, stage.arith)  # A cached prefix must match this model and arithmetic.
         pool = stage if isinstance(stage, PooledStage) else None
-        cache_limit = config.prefix_bytes if stage.packs or stage.checkpoints else 0  # others cannot be cut at a prefix
+        # The prefix cache is disabled if the stage's states cannot be truncated to a prefix.
+        cache_limit = config.prefix_bytes if stage.packs or stage.checkpoints else 0
         self._ledger = KvLedger(config.kv_budget_bytes, cache_limit=cache_limit, pool=pool, borrows=config.from_disk)
         if pool is not None:
             pool.before_growth = self._before_growth
@@ -185,13 +187,13 @@ class Loop:
 
     @property
     def kept(self) -> RetainedKv:
-        """The memory limits and KV copies that the worker keeps while it sleeps without its stage."""
+        """The memory limits and replicated KV that the worker retains while it sleeps with its stage unloaded."""
         copies = self._copies.store.standing if self._copies else {}
         ledger = self._ledger
         return RetainedKv(ledger.budget_bytes, ledger.space_bytes, ledger.occupied_bytes, copies)
 
     def resume(self, kept: RetainedKv) -> None:
-        """Restore the cache limits and KV copies that the worker kept while it slept."""
+        """Restore the cache limits and replicated KV that the worker retained while it slept."""
         if self._copies is not None:
             self._copies.store.adopt(kept.copies)
         self._limit_caches(messages.LimitCaches(kept.space_bytes, kept.occupied_bytes))
@@ -199,7 +201,8 @@ class Loop:
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
         """Queue the calls that need computing, and answer the others."""
         for are_runs, alike in groupby(arrivals, _is_run):
-            with self._answers.corked() if are_runs else nullcontext():  # those computed ahead are answered together
+            # Replies to precomputed runs are sent in one write.
+            with self._answers.corked() if are_runs else nullcontext():
                 for arrival in alike:
                     if isinstance(arrival, Withdrawn):
                         self._withdraw(arrival.number)
@@ -208,7 +211,7 @@ class Loop:
         self._queue_ahead()
 
     def fail_all(self, error: Exception) -> None:
-        """Answer every call that waits for `work` with ``error``."""
+        """Fail every queued call with ``error``."""
         for number in [*self._runs, *(call.number for call in self._stateless)]:
             self._fail(number, error)
 
@@ -217,23 +220,24 @@ class Loop:
         return self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
 
     def export_within_pass(self) -> None:
-        """Answer the calls for copies that need not wait for the pass to end.
+        """Serve the KV export calls that do not need to wait for the current pass.
 
-        A pass from the disk is long, and mostly waits. The copy that takes its answer back into memory leaves meanwhile.
+        A pass that reads weights from disk is long and mostly waits for I/O. That time is used to send the KV with
+        which the request moves back to an in-memory engine.
         """
         if self._from_disk and self._copies is not None:
             self.receive(self._answers.take_early(self._copies.is_safe_within_pass))
 
     def expire(self) -> None:
-        """Forget the sessions and cached prefixes whose time is over."""
+        """Remove expired sessions and cached prefixes."""
         self._sessions.expire(self._clock(), {running.run.session for running in self._runs.values()})
 
     def resize(self, kv_bytes: int) -> int:
-        """Change the budget, which pays for the draft head too. Returns the tokens that it holds."""
+        """Change the KV budget, which also covers the draft head, and return its capacity in tokens."""
         if self._head is not None:
             kv_bytes = self._head.fit(kv_bytes, self._hold)
         self._ledger.budget_bytes = kv_bytes
-        self._ledger.settle()  # first, so that pools can shrink
+        self._ledger.settle()  # Evict first, so that the pools can shrink.
         tokens = self._hold(kv_bytes)
         self._sessions.measure()
         self._ledger.settle()
@@ -256,7 +260,7 @@ class Loop:
             self._vitals.finish()
         if has_work:
             self._idle_since = None
-        if tokens and self._from_disk and self._copies is not None:  # weights make better use of that memory
+        if tokens and self._from_disk and self._copies is not None:  # That memory is more useful for caching weights.
             self._copies.store.drop_restored()
         self._report(tokens)
 
@@ -298,7 +302,7 @@ class Loop:
         """When idle, release the memory of ended sessions."""
         self._ahead.discard_all()
         if not self._sessions and self._stage.rest():
-            while self._ledger.evict_cached():  # their states are void
+            while self._ledger.evict_cached():  # The stage has invalidated all cached states.
                 pass
         self._ledger.rest()
         self._report_gpus()
@@ -316,7 +320,7 @@ class Loop:
         self._most_bytes = max(self._most_bytes, vitals.kv_used)
         vitals.kv_total = self._ledger.budget_bytes
         held_bytes = self._ledger.held_bytes
-        if held_bytes < vitals.kv_held - _TRIM_BYTES:  # another engine of this node may take that memory at once
+        if held_bytes < vitals.kv_held - _TRIM_BYTES:  # Another engine on this node may claim the freed memory at once.
             system.trim_heap()
         vitals.kv_held = held_bytes
         vitals.kv_kept = self._ledger.kept_bytes
@@ -339,7 +343,7 @@ class Loop:
     def _after_resize(self, resize: PoolResize) -> None:
         self._vitals.resizes = (*self._vitals.resizes, resize)[-_REPORTED_RESIZES:]
 
-    # --- what arrives -------------------------------------------------------------------------------------------------
+    # --- incoming calls -----------------------------------------------------------------------------------------------
 
     def _accept(self, call: WorkerCall) -> None:
         try:
@@ -374,7 +378,8 @@ class Loop:
             ran = self._head.guess_on(run, session.state) if self._head and session else Ran()
             self._answers.reply(call.number, ran.message())
             return
-        if self._gpus is not None:  # a schedule makes nothing exact there, and would cut a prompt into short passes
+        # GPU results are not bit-exact anyway, and following the schedule would split a prompt into short passes.
+        if self._gpus is not None:
             run = structs.replace(run, answers=())
         self._check_held(run.layers)
         if self._context and run.start + run.n > self._context:
@@ -453,7 +458,7 @@ class Loop:
         prefix = opening.prefix(self._facts, self._stage.block_rows)
         prefix = replace(prefix, row_exact=self._row_exact and (is_only_hop or opening.cuts_anywhere))
         most = usable_tokens(opening.ids)
-        if not self._stage.splits_blocks:  # the last row must be computed, and so must its whole block
+        if not self._stage.splits_blocks:  # The last row must be recomputed, and with it its whole block.
             most = prefix.computed(most).tokens
         have, lost = self._sessions.begin(
             opening.session,
@@ -469,7 +474,7 @@ class Loop:
             self._expect(opening, unread)
 
     def _expect(self, opening: Opening, unread: int) -> None:
-        """Grow the pool for a prefill that fits as it is. Otherwise a route's stages would grow one after the other."""
+        """Grow the KV pool early for a prefill that fits without eviction, so that a route's stages grow in parallel."""
         if self._stage.state(opening.layers).bytes_for(unread) <= self._ledger.free_bytes:
             self._ledger.expect(opening.layers, unread)
 
@@ -489,9 +494,9 @@ class Loop:
         self._answers.reply(call.number)
 
     def _keep_cache_off_weights(self) -> None:
-        """Evict cached prompts that crowd a GPU.
+        """Evict cached prompts whose KV would displace weights from a GPU.
 
-        Only running sessions and the latest conversation may move weights off a GPU.
+        Only running sessions and the latest conversation may do that.
         """
         prefixes = self._sessions.prefixes
         while self._gpus is not None and len(prefixes) > 1 and cast(OffloadingStage, self._stage).crowds_gpus():
@@ -512,7 +517,8 @@ class Loop:
         if call.message.kind == Restore.KIND:
             self._ahead.discard_all()
         self._answers.reply(call.number, kept.answer(call.message, self._clock()))
-        if self._from_disk and call.message.kind == StorePiece.KIND:  # weights give way, although no step may follow
+        # Evict cached weights now, because there may be no later step to do it.
+        if self._from_disk and call.message.kind == StorePiece.KIND:
             self._ledger.settle()
 
     def _limit_caches(self, limit: messages.LimitCaches) -> None:
@@ -536,7 +542,7 @@ class Loop:
 
     def _fail(self, number: int, error: Exception) -> None:
         self._withdraw(number)
-        if _is_ahead(number):  # the run that asks for this step will get the same error
+        if _is_ahead(number):  # The run that later requests this step gets the same error.
             return
         if isinstance(error, NeedRows):
             self._vitals.need_rows += 1
@@ -546,7 +552,7 @@ class Loop:
             self._vitals.failed += 1
         self._answers.fail(number, for_daemon(error))
 
-    # --- what is computed ---------------------------------------------------------------------------------------------
+    # --- computation --------------------------------------------------------------------------------------------------
 
     def _compute(self, slices: list[Slice[int]]) -> int:
         """Compute one tick; return its number of decode rows."""

@@ -1,8 +1,8 @@
-"""A worker's private memory: transparent huge pages for the weights, and pages that are given back early.
+"""Manages a worker's private memory: uses transparent huge pages for weights, and releases pages early.
 
-A step reads every weight once, so nearly every small page is a TLB miss. Matrix products are 1.15 times as fast on 2 MB pages as
-on 4 KB pages (measured on one thread). Once after loading, the kernel is asked to copy nearly full regions into huge pages. Linux
-only, best effort.
+A step reads every weight once, so nearly every small page causes a TLB miss. On one thread, matrix multiplication was
+1.15 times as fast with 2 MB pages as with 4 KB pages. After loading, the kernel is asked once to collapse nearly full
+regions into huge pages. This is best effort, and works only on Linux.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 _HUGE: Final = 2 << 20
-_PAGE: Final = mmap.PAGESIZE  # 16 KB on a Raspberry Pi 5
+_PAGE: Final = mmap.PAGESIZE  # The page size varies. A Raspberry Pi 5 uses 16 KB.
 _PRESENT: Final = 1 << 63
-_FULL: Final = 0.9  # resident share of a region; collapsing sparser ones wastes memory
+_FULL: Final = 0.9  # This fraction of a region must be resident, because collapsing a sparser one wastes memory.
 _MADV_DONTNEED, _MADV_COLLAPSE = 4, 25
 
 
@@ -39,7 +39,7 @@ def collapse() -> int:
 
 
 def release(address: int, size: int) -> None:
-    """Give back the whole pages of a private buffer whose contents are not needed any more."""
+    """Return the whole pages of a private buffer to the OS, discarding their contents."""
     start, end = address + -address % _PAGE, (address + size) // _PAGE * _PAGE
     if sys.platform == "linux" and start < end:
         _madvise()(start, end - start, _MADV_DONTNEED)

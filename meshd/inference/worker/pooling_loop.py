@@ -1,7 +1,7 @@
-"""The main loop of a worker that holds an embedder: one pass a turn.
+"""The main loop of a worker with an embedding model, which computes one pass per iteration.
 
-Tenants take turns, and so do the calls of one tenant. So a question waits for a few texts of somebody's library, not for all of
-it. Invariants: every call gets exactly one answer, and a withdrawn one is dropped before the next pass.
+Tenants are served round-robin, and so are each tenant's calls. A query therefore waits for only a few texts of another
+client's bulk job. Invariants: every call gets exactly one reply, and a cancelled call is dropped before the next pass.
 """
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ from meshd.inference.pooling import PoolInputs, TokenInput
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
 
-_IDLE_TURN_S: Final = 0.25  # an idle loop turns this often, so that its tick moves
+_IDLE_TURN_S: Final = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
 _REST_TURNS: Final = 40
 
 
 @runtime_checkable
 class Embedder(Protocol):
-    """A loaded embedder, as its loop needs it."""
+    """The interface of a loaded embedding model, as `PoolingLoop` uses it."""
 
     def pool(self, inputs: Sequence[TokenInput], *, probing: bool) -> list[bytes]:
-        """The results of as many of the first ``inputs`` as fit one pass; see `PoolInputs`.
+        """Compute as many leading ``inputs`` as fit in one pass, and return their results (see `PoolInputs`).
 
-        Raises BadTensor, ContextLengthExceeded."""
+        Raises BadTensor or ContextLengthExceeded.
+        """
         ...
 
     def hold(self, kv_bytes: int) -> int:
@@ -38,7 +39,7 @@ class Embedder(Protocol):
     def use_threads(self, threads: int) -> None: ...
 
     def rest(self) -> None:
-        """Give back the memory that a long input took."""
+        """Release the memory that was allocated for long inputs."""
         ...
 
 
@@ -54,11 +55,11 @@ class PoolingLoop:
 
     def __init__(self, embedder: Embedder, link: WorkerLink, vitals: Vitals) -> None:
         self._embedder, self._link, self._vitals = embedder, link, vitals
-        self._lines: dict[str, deque[_Call]] = {}  # by tenant; the first has its turn
+        self._lines: dict[str, deque[_Call]] = {}  # Each tenant has a queue, and the first tenant is served next.
         self._idle_turns = 0
 
     def turn(self) -> None:
-        """Take what arrived, and compute one pass. Raises EOFError when the daemon is gone."""
+        """Accept new calls and compute one pass. Raises EOFError when the daemon has disconnected."""
         for arrival in self._link.take(0.0 if self._lines else _IDLE_TURN_S):
             if isinstance(arrival, Withdrawn):
                 self._withdraw(arrival.number)

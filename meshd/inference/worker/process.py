@@ -40,27 +40,28 @@ from meshd.system.imports import lasting_imports
 
 Progress = Callable[[float], None]
 Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage | Embedder, messages.Loaded]]
-"""Loads what a config names, with ``progress`` from 0 to 1. It may import for seconds: heartbeats go on meanwhile."""
+"""A function that loads a config's layers and reports progress from 0 to 1. Heartbeats continue during its slow imports."""
 LoadAhead = Callable[[messages.WorkerConfig], Iterable[float]]
-"""Begins a load in steps while its weights arrive, and yields the seconds to wait after each."""
+"""A function that loads incrementally while weights are downloading, and yields the seconds to wait after each step."""
 
-_NICE = 5  # the daemon's heartbeats take priority over compute
-_YIELDING_NICE = 12  # leaves it 6 % beside a busy program; at 19, a long step would look like a hang
+_NICE = 5  # The daemon's heartbeats take priority over computation.
+# This leaves the worker 6 % of a core that it shares with a busy program. At 19, a long step would look like a hang.
+_YIELDING_NICE = 12
 _BACKGROUND_NICE = 19
 _TELL_S = 0.1
-_LONGEST_SILENCE_S = 3.0  # after a longer one, the daemon would guess the progress
-_OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
+_LONGEST_SILENCE_S = 3.0  # After a longer gap between reports, the daemon would start to estimate the progress.
+_OOM_SCORE = "800"  # The OOM killer should pick the worker, because the node can survive losing it but not the daemon.
 
 
 def serve(
     arguments: list[str], load: Load, imports: Sequence[str] = (), load_ahead: LoadAhead = lambda _config: ()
 ) -> NoReturn:
-    """Load and compute until the daemon closes the socket, and end the process.
+    """Load the layers, serve calls until the daemon closes the socket, and then exit the process.
 
-    It ``imports`` these modules while it waits for the first call.
+    The modules in ``imports`` are imported while waiting for the first call.
 
-    No library's destructors run. Metal's abort while buffers are left, which would also bury the exit reason, and a GPU that has
-    failed may be unable to free them.
+    The exit skips library destructors. Metal's destructors abort if buffers remain, which would also hide the exit
+    reason, and a failed GPU may be unable to free its buffers.
     """
     status = 1
     try:
@@ -79,23 +80,23 @@ def _serve(arguments: list[str], load: Load, imports: Sequence[str], load_ahead:
     worker = _Worker(arguments[0], load)
     with contextlib.suppress(EOFError):
         sleeper = Sleeper.handed_over() or worker.start(imports, load_ahead)
-        while True:  # until the daemon is gone
+        while True:  # EOFError ends this loop when the daemon disconnects.
             gc.collect()
             system.trim_heap()
             sleeper = worker.wake(sleeper, sleeper.sleep(worker.link, worker.vitals))
 
 
 class _Worker:
-    """Loads the stage of a worker's process and runs its loop, at the start and after each sleep.
+    """Loads a worker's stage and runs its loop, at start-up and after each sleep.
 
-    `start` and `wake` compute until a stage that runs from the disk is to sleep, and with any other stage for ever.
+    `start` and `wake` return when a stage that runs from disk should sleep. For any other stage they never return.
     """
 
     def __init__(self, socket: str, load: Load) -> None:
         self._load = load
         self._governor: ThreadGovernor | None = None
         self._threads = 1
-        self.vitals = Vitals(time.perf_counter)  # time.monotonic moves in steps of 16 ms on Windows
+        self.vitals = Vitals(time.perf_counter)  # time.monotonic has a resolution of only 16 ms on Windows.
         # Exit as soon as the daemon is gone: the work is useless, and the next worker needs the memory.
         self.link: HostLink = HostLink(
             system.worker_socket(socket),
@@ -111,7 +112,7 @@ class _Worker:
         used_before_s = time.thread_time()
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
-            if config.from_disk:  # a spare is prepared beside answers, and must not take their cores
+            if config.from_disk:  # A spare loads while requests are running, and must not take CPU time from them.
                 _lower_priority(config)
             stage, loaded = self._load(self._begin_threads(config), _Progress(link, call.number))
             loop, kv_tokens = _loop(stage, loaded, link, config, self.vitals, may_run_ahead=link.may_run_ahead)
@@ -119,16 +120,17 @@ class _Worker:
         except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
             _wait_for_end(link)
-        if self._governor:  # a load that has not waited for a core shows that the first prompt may take all
+        if self._governor:  # If the load never waited for a core, the first prompt can use all cores.
             self._governor.record(time.monotonic(), time.thread_time() - used_before_s)
-        # Any other load keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
+        # Other loads run at normal priority until here, because the room is waiting for them and a busy program would
+        # slow them severely.
         if not config.from_disk:
             _lower_priority(config)
         link.reply(call.number, loaded.message())
         return self._work(stage, loop, config, loaded)
 
     def wake(self, sleeper: Sleeper, arrivals: Sequence[WorkerCall | Withdrawn]) -> Sleeper:
-        """Load the stage again, and give it the calls that need it."""
+        """Reload the stage after a sleep, and pass it the calls that woke the worker."""
         config = structs.replace(sleeper.config, kv_budget_bytes=sleeper.kept.kv_bytes)
         self.vitals.begin()
         try:
@@ -144,7 +146,7 @@ class _Worker:
         return self._work(stage, loop, config, sleeper.loaded)
 
     def _begin_threads(self, config: messages.WorkerConfig) -> messages.WorkerConfig:
-        """Returns the config with the number of threads to begin with."""
+        """Create the thread governor, and return the config with the initial thread count."""
         self._governor = ThreadGovernor(config.threads, device.core_wait_s) if config.adapts else None
         self._threads = self._governor.threads if self._governor else config.threads
         return structs.replace(config, threads=self._threads)
@@ -185,7 +187,7 @@ def _lower_priority(config: messages.WorkerConfig) -> None:
 
 
 def _load_call(link: WorkerLink, imports: Sequence[str], load_ahead: LoadAhead) -> WorkerCall:
-    """Wait for the call to load. That time is used for ``imports``, and for the weights that have arrived."""
+    """Wait for the load call. Meanwhile, import ``imports`` and start loading the weights that have arrived."""
     steps: Iterator[float] = map(_import, imports)
     wait_s = 0.0
     while True:
@@ -194,7 +196,7 @@ def _load_call(link: WorkerLink, imports: Sequence[str], load_ahead: LoadAhead) 
                 return call
             link.reply(call.number)
             steps = chain(steps, load_ahead(messages.LoadAhead.read_untrusted(call.message).config))
-        with contextlib.suppress(Exception):  # the load meets the error again, and reports it
+        with contextlib.suppress(Exception):  # The real load hits the same error and reports it.
             wait_s = next(steps, 60.0)
 
 
@@ -205,7 +207,7 @@ def _import(module: str) -> float:
 
 
 def _wait_for_end(link: WorkerLink) -> None:
-    """Wait until the daemon has read a refusal and closed the link (EOFError)."""
+    """Block until the daemon has read the load error and closed the link, which raises EOFError."""
     while True:
         link.take(60.0)
 
@@ -241,17 +243,19 @@ def _loop(
         codec=rows.ArrayCodec(stage),
         sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size, scan),
     )
-    if config.draft_head_leaves:  # loads the head, if the budget can afford its memory
+    if config.draft_head_leaves:  # `resize` loads the draft head if it fits in the budget.
         return loop, loop.resize(config.kv_budget_bytes)
     return loop, most_tokens(stage.state(config.layers), config.kv_budget_bytes)
 
 
 def _colocated(load: Load, config: messages.WorkerConfig, link: WorkerLink, host: Vitals) -> ColocatedModel:
-    """Load a colocated model with a loop of its own.
+    """Load a draft model into this process, with its own loop.
 
-    It never runs ahead: after a window's last guess, that would delay the step that checks the window.
+    It never precomputes its next step, because after the last draft token that would delay the main model's
+    verification.
     """
-    config = structs.replace(config, prefill_rows=BLOCK_ROWS)  # a step of the host waits for the chunk that has begun
+    # Chunks are kept small, because the main model's next step must wait for a running chunk.
+    config = structs.replace(config, prefill_rows=BLOCK_ROWS)
     stage, loaded = load(config, lambda _part: host.advance())
     loop, _ = _loop(stage, loaded, link, config, Vitals(time.perf_counter), may_run_ahead=lambda: False)
     if not (isinstance(loop, Loop) and isinstance(stage, Closeable)):
@@ -260,9 +264,9 @@ def _colocated(load: Load, config: messages.WorkerConfig, link: WorkerLink, host
 
 
 class _Progress:
-    """Sends load progress to the daemon in steps of 1 % and `_TELL_S` or more, as each renews the node's advert.
+    """Sends load progress to the daemon, rate-limited because each report updates the node's advertisement.
 
-    A slow load also reports smaller steps.
+    Reports are at least 1 % and `_TELL_S` apart, but a slow load also reports smaller steps.
     """
 
     def __init__(self, link: WorkerLink, number: int) -> None:

@@ -1,20 +1,22 @@
-"""Records a model's qspec: ``python -m meshd.inference.worker.record_qspec FOLDER [--out FILE] [--draft FILE [--layers A B]]``.
+"""Records a model's qspec, the reference outputs against which nodes are verified.
 
-It runs separately, so the process that pulls a model need not import torch. The golden prompts go through the model in float32,
-read from the folder's files with no more than one large layer, or a few small ones, in memory; the result is renamed into place
-when it is whole. On one device two recordings are equal byte for byte; other devices may differ in the last bits of a float
-(measured: 3e-6), far below what a probe allows. With ``--draft`` an interrupted recording leaves that file, and the next one
-resumes from its last whole layer.
+    python -m meshd.inference.worker.record_qspec FOLDER [--out FILE] [--draft FILE [--layers A B]]
 
-A quantised model also answers every prompt as it would in a probe. Its limits are set so that it passes with each choice of
-prompts, for each layer alone and for the layers up to it, from the start of each quarter of the model. A few layers at a time
-are recorded and then measured, so the disk gives each byte once.
+This is a separate process, so that pulling a model does not import torch. The reference prompts run through the model
+in float32, with at most one large layer or a few small ones in memory. The finished file is renamed into place. Two
+recordings on one device are byte-identical. Other devices may differ in a float's last bits (measured: 3e-6), far below
+a probe's tolerance. With ``--draft``, an interrupted recording leaves that temporary file, and the next run resumes
+from its last complete layer.
 
-Devices that have only some layers of a GGUF take turns, in the order of the layers: each gets the draft, its notes and the noise
-so far, and adds its ``--layers``. The result differs only in those last bits.
+A quantised model also runs every prompt as a probe would. Its tolerances are set so that it passes with any choice of
+prompts, both for each single layer and for the ranges that start at each quarter of the model. A few layers at a time
+are recorded and then measured, so each byte is read from disk only once.
 
-stdout: a `JobLine` for each layer that was computed. stderr: one line, if it failed. The exit status is then `REFUSED` if the
-model is at fault. After any other, such as `DISK_FULL`, a later recording may succeed.
+Devices that hold only some layers of a GGUF record in turn, in layer order. Each receives the temporary file, its
+checksums and the noise measured so far, and adds its ``--layers``. The result differs only in those last bits.
+
+The process prints a `JobLine` to stdout for each layer, and one line to stderr on failure. The exit status is `REFUSED`
+if the model is at fault. After any other failure, such as `DISK_FULL`, a retry may succeed.
 """
 
 from __future__ import annotations
@@ -54,15 +56,16 @@ from meshd.system.deletion import delete_own
 from meshd.system.job_lines import JobLine
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-_LOCK_WAIT_S: Final = 600.0  # an interrupted recording first finishes its current layer
-_RIVALS: Final = 8  # the best ids, among which noise may change the order
-_SHIFT_FACTOR: Final = 2.0  # a margin must be so many times what noise does to it
-_HEAD_ROWS: Final = 48  # the logits of one row may take a megabyte
-_PART_BYTES = 256 * MB  # of weights, after which the work so far is saved
-_NICE: Final = 5  # serving takes priority
+_LOCK_WAIT_S: Final = 600.0  # An interrupted recording holds the lock until it finishes its current layer.
+_RIVALS: Final = 8  # This many top tokens are tracked, because noise may reorder them.
+_SHIFT_FACTOR: Final = 2.0  # A logit margin must be this many times the shift that noise causes.
+_HEAD_ROWS: Final = 48  # The batch is small because the logits of one row may take a megabyte.
+_PART_BYTES = 256 * MB  # Progress is saved after each group of layers with about this many bytes of weights.
+_NICE: Final = 5  # Serving requests takes priority over recording.
 _BACKGROUND_NICE: Final = 19
-_OOM_SCORE: Final = "1000"  # it can resume, and an engine beside it would lose its answers
-_FAILED: Final = 75  # EX_TEMPFAIL
+# The OOM killer should pick this process, which can resume, rather than an engine, which would lose its requests.
+_OOM_SCORE: Final = "1000"
+_FAILED: Final = 75  # This is EX_TEMPFAIL from sysexits.h.
 
 
 def record(
@@ -72,8 +75,11 @@ def record(
     draft: Path | None = None,
     layers: LayerRange | None = None,
 ) -> Path:
-    """Write the qspec of the model in ``folder`` (which has a manifest) to ``out``, by default beside the model. ``draft``: where
-    it is written before that, on the same disk. Unless ``layers`` reach the model's end, the draft is the result."""
+    """Record the qspec of the model in ``folder``, which must have a manifest, and return the file's path.
+
+    ``out`` defaults to a file in the model's folder. ``draft`` is the temporary file, which must be on the same disk.
+    If ``layers`` stop before the model's end, the temporary file is the result.
+    """
     out = out or folder / QSPEC_FILE
     manifest = read_manifest(folder)
     if manifest.missing_files:
@@ -81,7 +87,8 @@ def record(
     spec = manifest.spec
     path = draft or draft_of(out)
     notes = notes_of(path)
-    lock = FileLock(notes.with_suffix(".lock"))  # not the notes themselves: on SMB, nobody else writes to a locked file
+    # A separate file is locked, because on SMB a lock blocks all other writes to the file.
+    lock = FileLock(notes.with_suffix(".lock"))
     layers = layers or spec.whole
     embedder = embedder_in(folder)
     begin = spec.bos_id if embedder is None else next(iter(embedder.before), None)
@@ -140,7 +147,8 @@ class Recording:
 
     def rows(self, boundary: int, hidden_size: int) -> list[Array]:
         """Return the recorded input of layer ``boundary``."""
-        written = (bytearray(self.writer.rows(number, boundary)) for number in self._prompts)  # writable
+        # A bytearray makes the array writable.
+        written = (bytearray(self.writer.rows(number, boundary)) for number in self._prompts)
         return [np.frombuffer(data, dtype="<f4").reshape(-1, hidden_size) for data in written]
 
     def put(self, boundary: int, rows: list[Array]) -> None:
@@ -148,7 +156,8 @@ class Recording:
             if not np.isfinite(part).all():
                 raise ModelRefused(f"the model's own residual before layer {boundary} is not finite")
             self.writer.residual(number, boundary, row_bytes(part))
-        self._hashes[boundary:] = [self._hash(boundary)]  # one that is computed again may differ in its last bits
+        # Later hashes are dropped, because a recomputed boundary may differ in its last bits.
+        self._hashes[boundary:] = [self._hash(boundary)]
         self._notes.write_text("".join(f"{hashed}\n" for hashed in self._hashes))
 
     def flush(self) -> None:
@@ -165,7 +174,7 @@ class Recording:
 
 @dataclass(frozen=True, slots=True)
 class _Ranking:
-    """The best ``ids`` after each position of a prompt, in order, and how far each one's logit is ``behind`` the first."""
+    """The top token ``ids`` at each prompt position, in order. ``behind`` holds each logit's distance from the largest."""
 
     ids: Array
     behind: Array
@@ -207,7 +216,7 @@ class _Share:
         return [piece for piece in pieces_of(read_facts(self.folder).values) if layers.covers(piece)]
 
     def parts(self) -> Iterator[_Share]:
-        """Yield the shares into which this one is divided, each with about `_PART_BYTES` of weights or one larger piece."""
+        """Split these layers into groups with about `_PART_BYTES` of weights, or one larger indivisible range."""
         start = self.layers.start
         for piece in self.pieces(self.layers):
             is_full = sum(self.spec.layer_bytes[start : piece.end]) >= _PART_BYTES
@@ -284,7 +293,7 @@ def _fill(
     spec = share.spec
     layers = share.layers
     rankings = []
-    # always recompute the last layer, to get the head with it
+    # The last layer is always recomputed, because the head is loaded with it.
     done = max(recording.boundaries - 1, 0)
     begin = max(piece.start for piece in share.pieces(LayerRange(0, layers.end)) if piece.start <= done)
     if begin < layers.start:
@@ -300,7 +309,8 @@ def _fill(
         for here in share.pieces(held):
             items = [Item(stage.state(here), 0, len(part), len(part), len(part), part) for part in rows]
             rows = stage.step(here, items, logits=False)
-            for boundary in range(here.start + 1, here.end + 1):  # no range begins or ends at those within a piece
+            # Boundaries inside an indivisible range get filler rows, because no shard begins or ends there.
+            for boundary in range(here.start + 1, here.end + 1):
                 recording.put(boundary, rows)
             progress(here.end - layers.start)
         if held.end == spec.num_layers:
@@ -317,7 +327,7 @@ def _fill_uncut(
     spec: ModelSpec,
     progress: Callable[[float], None],
 ) -> None:
-    """Record only the last boundary of a model that runs only whole."""
+    """Record only the final hidden states, for a model that cannot be sharded."""
     ids = [np.array(prompt) for prompt in prompts]
     recorded: list[Array] = []
     rankings = []
@@ -372,10 +382,10 @@ def _measure_noise(
 
 
 def _served(stage: Stage, layers: LayerRange, prompts: Sequence[Array]) -> list[Array]:
-    """Run the rows of all prompts through ``layers``, with the rounding of a probe.
+    """Run the rows of all prompts through ``layers``, with the same rounding as a verification probe.
 
-    They share passes, which changes only the order of sums. Recurrent layers compute a prefill and a decode step by
-    different formulas, so those get a probe's own passes.
+    The prompts are batched, which changes only the order of summation. Recurrent layers use different formulas for
+    prefill and decode, so they are run exactly as a probe runs them.
     """
     if not stage.packs:
         return [_as_probed(stage, layers, rows) for rows in prompts]
@@ -406,9 +416,10 @@ def _errors(got: Sequence[Array], wanted: Sequence[Array]) -> Array:
 
 
 def _own_noise(errors: Array) -> float:
-    """Return a layer's own noise: the root mean square of its errors, and at least `least_noise`.
+    """Return a single layer's noise: the root mean square of its errors, and at least `least_noise`.
 
-    A row that goes to other experts is rare in one layer, but most do somewhere in a range.
+    Outliers must count, because noise rarely routes a token to different experts in one layer, but does so for most
+    tokens somewhere in a range.
     """
     return max(float(np.sqrt(np.mean(errors**2))), least_noise(errors.tolist()))
 
@@ -420,7 +431,7 @@ def _drift(errors: Array) -> float:
 def _drop_doubtful_ids(
     writer: QspecWriter, rankings: Sequence[_Ranking], stage: Stage, served: Sequence[Array]
 ) -> None:
-    """Zero the qspec's logit margins where noise has changed the top token, or may on a device that rounds otherwise."""
+    """Zero the qspec's logit margins where noise changed the top token, or could on a device that rounds differently."""
     shifts = []
     missed = []
     for ranking, logits in zip(rankings, _logits(stage, [rows[-COMPARED:] for rows in served]), strict=True):
@@ -448,7 +459,7 @@ def _float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterat
 
 
 def _meaningful(folder: Path, spec: ModelSpec) -> frozenset[int]:
-    """Ids that stand for something other than text."""
+    """Return the ids of the model's special and added tokens."""
     found = set(spec.eos_ids) | ({spec.bos_id} if spec.bos_id is not None else set())
     with contextlib.suppress(ModelRefused):
         found |= {token["id"] for token in added_tokens(folder) if type(token.get("id")) is int}
@@ -456,7 +467,7 @@ def _meaningful(folder: Path, spec: ModelSpec) -> frozenset[int]:
 
 
 def main(arguments: list[str]) -> int:
-    """Record a qspec as the command line says."""
+    """Parse the command line, record a qspec, and return the exit status."""
     parser = argparse.ArgumentParser(prog="record_qspec")
     parser.add_argument("folder", type=Path)
     parser.add_argument("--out", type=Path)
@@ -466,11 +477,12 @@ def main(arguments: list[str]) -> int:
     given = parser.parse_args(arguments)
     system.lower_priority(_BACKGROUND_NICE if given.background else _NICE)
     if given.background:
-        with contextlib.suppress(OSError):  # then only an engine that yields to the owner's programs is slowed
+        # If this fails, the recording slows only an engine that yields to the owner's programs.
+        with contextlib.suppress(OSError):
             system.lower_session_priority(_BACKGROUND_NICE)
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE)
-    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # on a busy device, spinning threads take many times as long
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Spinning threads are many times slower on a busy device.
     try:
         record(given.folder, given.out, _print_progress, given.draft, given.layers and LayerRange(*given.layers))
     except MeshdError as error:
@@ -486,7 +498,7 @@ def main(arguments: list[str]) -> int:
 
 
 def _print_progress(done: int, total: int) -> None:
-    percent = 100 * done // (total + 1)  # the head follows the last layer
+    percent = 100 * done // (total + 1)  # The head counts as one more step after the last layer.
     line = JobLine(f"qspec {percent} %", "qspec", percent)
     sys.stdout.write(f"{line.written()}\n")
     sys.stdout.flush()

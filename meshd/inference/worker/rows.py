@@ -18,10 +18,11 @@ LARGEST: Final = 1e8
 """Upper bound on residuals. Activations of published models peak near 1e5; values above the bound are diverging or corrupt."""
 
 ARRAY_DTYPES: Final = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32": np.dtype("<f4")}
-"""Wire dtype -> numpy dtype."""
+"""The numpy dtype for each wire dtype."""
 
 _SIGN: Final = np.uint16(0x8000)
-_LARGEST_BF16: Final = np.float32(LARGEST).view(np.uint32) >> np.uint32(16)  # positive floats sort like their bits
+# Positive floats sort in the same order as their bit patterns.
+_LARGEST_BF16: Final = np.float32(LARGEST).view(np.uint32) >> np.uint32(16)
 
 
 class ArrayCodec:
@@ -46,12 +47,12 @@ class ArrayCodec:
 
 
 def row_bytes(rows: Array) -> bytes:
-    """The elements of ``rows``, row-major, in their own dtype."""
+    """Serialise ``rows`` in row-major order, keeping their dtype."""
     return bytes(rows.tobytes())
 
 
 def ids_untrusted(body: bytes, n: int, vocab_size: int) -> Array:
-    """``n`` int32 token ids as int64."""
+    """Decode and validate ``n`` int32 token ids, and return them as int64."""
     if len(body) != 4 * n:
         raise BadTensor(f"{n} token ids take {4 * n} bytes, not {len(body)}")
     ids = np.frombuffer(body, dtype="<i4").astype(np.int64)
@@ -61,22 +62,24 @@ def ids_untrusted(body: bytes, n: int, vocab_size: int) -> Array:
 
 
 def residual_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> Array:
-    """``[n, hidden_size]`` rows, finite and of a sane size."""
+    """Decode ``[n, hidden_size]`` hidden states, and check that they are finite and within `LARGEST`."""
     held = ARRAY_DTYPES[dtype]
     wanted = n * hidden_size * held.itemsize
     if len(body) != wanted:
         raise BadTensor(f"{n} rows of {hidden_size} {dtype} take {wanted} bytes, not {len(body)}")
-    rows = np.frombuffer(bytearray(body), dtype=held).reshape(n, hidden_size)  # copy: torch needs it writable
-    if n and not _largest(rows) <= (_LARGEST_BF16 if dtype == "bf16" else LARGEST):  # also rejects NaN
+    # The data is copied because torch needs a writable buffer.
+    rows = np.frombuffer(bytearray(body), dtype=held).reshape(n, hidden_size)
+    # The negated comparison also rejects NaN.
+    if n and not _largest(rows) <= (_LARGEST_BF16 if dtype == "bf16" else LARGEST):
         raise BadTensor("rows that are not finite, or far too large")
     return rows
 
 
 def embedded_untrusted(body: bytes, n: int, stage: Stage) -> Array:
-    """Decode ``n`` positions of a prompt with pictures into (id, row) records for the first layer.
+    """Decode ``n`` positions of a prompt with images into (id, row) records for the first layer.
 
-    A ``row`` is a picture's as it came, or else the embedding of its ``id``. Some models also read the ids, and get 0 for a
-    picture's, as in llama.cpp.
+    ``row`` is the image embedding as received, or else the embedding of the token ``id``. Some models also read the
+    ids, which are 0 at image positions, as in llama.cpp.
     """
     ids = np.frombuffer(body, "<i4", n)
     of_picture = ids >= FIRST_PICTURE_ID
@@ -90,4 +93,4 @@ def embedded_untrusted(body: bytes, n: int, stage: Stage) -> Array:
 def _largest(rows: Array) -> Any:
     return (
         (rows & ~_SIGN).max() if rows.dtype == np.uint16 else float(np.abs(rows).max())
-    )  # in fp16, LARGEST is infinite
+    )  # The result becomes a Python float because `LARGEST` would overflow fp16.

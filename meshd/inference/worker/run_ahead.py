@@ -1,7 +1,7 @@
-"""Sessions over the whole model run one step ahead: a sampled token is computed during its round trip to the entry.
+"""Precomputes the next decode step of an unsharded session during a token's round trip to the entry node.
 
-So the engine does not wait for the network, and a batch stays together however its tokens come back. This changes only the
-timing. If the entry then asks for anything else, the step is taken back.
+The engine then does not wait for the network, and a batch stays together whenever its tokens return. Only the timing
+changes. If the entry node requests a different step, the precomputed one is rolled back.
 """
 
 from __future__ import annotations
@@ -19,14 +19,17 @@ from meshd.inference.worker.stage import Array, Stage
 from meshd.inference.worker.state import State
 from meshd.vocabulary import SessionId
 
-# A step with guesses, or over a part of the model, cannot be foreseen, and would just miss each pass that begins early.
-# After one, sessions in company do not run ahead until each has had about so many plain steps.
+# A step with draft tokens, or for only some layers, cannot be predicted, and would narrowly miss every pass that starts
+# early. After such a step, concurrent sessions do not run ahead until each has done about this many ordinary steps.
 CALM_STEPS: Final = 4
 
 
 @dataclass(slots=True)
 class StepAhead:
-    """A run that nobody has asked for yet. Its ``number`` is negative, unlike a call's. It has ``logits`` once computed."""
+    """A decode step that is computed before it is requested.
+
+    ``number`` is negative, unlike a call's number. ``logits`` is set once the step has been computed.
+    """
 
     number: int
     run: Run
@@ -36,9 +39,10 @@ class StepAhead:
 
 
 class RunAhead:
-    """Foresees the next step of each session, and keeps its logits until they are asked for.
+    """Predicts each session's next step, and keeps its logits until they are requested.
 
-    ``allowed`` is asked before steps are foreseen, and when one turns out wrong. ``withdraw`` takes one out of the queue.
+    ``allowed`` is called before predicting, and after a misprediction. ``withdraw`` removes a predicted step from the
+    queue.
     """
 
     def __init__(
@@ -49,22 +53,24 @@ class RunAhead:
         self._allowed = allowed
         self._withdraw = withdraw
         self._numbers = itertools.count(-1, -1)
-        self._drawn: dict[SessionId, tuple[Run, int]] = {}  # answered runs with their tokens, until `foresee`
+        # Completed runs and their sampled tokens are kept here until `foresee` is called.
+        self._drawn: dict[SessionId, tuple[Run, int]] = {}
         self._steps: dict[SessionId, StepAhead] = {}
         self._steps_until_calm = 0
 
     def answered(self, run: Run, ran: Ran) -> None:
-        """Note the answer to the last queued run of a session."""
+        """Record the result of a session's last queued run."""
         draws_one = run.layers.start == 0 and len(ran.choices) == 1
         if draws_one and not (run.guessed or ran.drafts):
             self._steps_until_calm = max(0, self._steps_until_calm - 1)
-            if run.n == 1 or len(self._sessions) > 1:  # guesses often follow a lone prompt
+            # The prefill of a single session is skipped, because draft tokens often follow it.
+            if run.n == 1 or len(self._sessions) > 1:
                 self._drawn[run.session] = run, ran.choices[0].token
         elif run.start >= run.prompt_len:
             self._steps_until_calm = CALM_STEPS * len(self._sessions)
 
     def foresee(self) -> list[StepAhead]:
-        """Return the steps that follow from the tokens drawn since the last call, for the caller to queue."""
+        """Return the next steps for the tokens sampled since the last call. The caller queues them."""
         drawn = self._drawn
         self._drawn = {}
         delays_others = self._steps_until_calm and len(self._sessions) > 1
@@ -81,17 +87,17 @@ class RunAhead:
         return steps
 
     def computed(self, session: SessionId, logits: Array, took_ms: float, batch: int) -> None:
-        """Keep the result of a session's foreseen step."""
+        """Store the result of a session's precomputed step."""
         step = self._steps[session]
         step.logits = logits
         step.took_ms = took_ms
         step.batch = batch
 
     def take(self, run: Run) -> tuple[Array | None, float, int]:
-        """Return the logits of ``run`` if they were computed ahead, the milliseconds that it is charged, and their batch.
+        """Return the precomputed logits of ``run`` (or None), the milliseconds to charge it, and the batch size.
 
-        A different run of that session is charged for the discarded step, so the entry learns what its drafts cost. It is not if
-        running ahead has ended, because the runs after it will not pay that.
+        After a misprediction, the run is charged for the discarded step, so that the entry node sees the true cost of
+        drafting. It is not charged if running ahead has stopped, because later runs will not have that cost.
         """
         step = self._steps.get(run.session)
         charged_ms = 0.0
@@ -106,7 +112,7 @@ class RunAhead:
         return None, charged_ms, 1
 
     def discard(self, session: SessionId) -> None:
-        """Take a session's step back, if there is one."""
+        """Cancel or roll back a session's precomputed step, if it has one."""
         self._drawn.pop(session, None)
         step = self._steps.pop(session, None)
         if step is None:
@@ -117,7 +123,7 @@ class RunAhead:
             held.state.truncate(step.run.start)
 
     def discard_all(self) -> None:
-        """Take every step back."""
+        """Cancel or roll back all precomputed steps."""
         for session in [*self._drawn, *self._steps]:
             self.discard(session)
 

@@ -32,7 +32,7 @@ from meshd.inference.pictures import Spans, cut_after
 Tag = TypeVar("Tag", bound=Hashable)
 
 BLOCK_ROWS: Final = 32
-# Half of that makes a slow device read all weights twice as often: 1.5 times the work (measured).
+# With half this value, a slow device reads all weights twice as often, which was measured as 1.5 times the work.
 STALL_MS: Final = 500.0
 MAX_CHUNK_STEPS: Final = 1.5
 
@@ -42,9 +42,10 @@ class BatchLimits:
     """Size limits of a tick and of the queue."""
 
     max_batch: int = 32
-    short_rows: int = 16  # a run with no more rows left than this is a decode step
-    prefill_rows: int = 128  # measured best chunk of a pipeline of three: 128 to 256 rows
-    block_rows: int = BLOCK_ROWS  # chunks end on this grid where they can: a block that is cut is computed twice
+    short_rows: int = 16  # A run with at most this many rows left counts as a decode step.
+    prefill_rows: int = 128  # In a three-stage pipeline, chunks of 128 to 256 rows were fastest.
+    # Chunks end on block boundaries where possible, because a split block is computed twice.
+    block_rows: int = BLOCK_ROWS
     max_queue: int = 256
     max_queue_bytes: int = 256 << 20
 
@@ -102,7 +103,7 @@ class Batcher(Generic[Tag]):
     """The run queue. ``tag`` identifies a run; runs of one ``session`` stay in order."""
 
     limits: BatchLimits = field(default_factory=BatchLimits)
-    # Sessions with work, least recently served first.
+    # Sessions with queued runs are ordered least recently served first.
     _sessions: OrderedDict[Hashable, deque[_Waiting[Tag]]] = field(default_factory=OrderedDict)
     _owner: dict[Tag, Hashable] = field(default_factory=dict)
     _bytes: int = 0
@@ -122,8 +123,11 @@ class Batcher(Generic[Tag]):
         turn_ends: Sequence[int] = (),
         spans: Spans = (),
     ) -> None:
-        """Queue a run of ``n`` rows that begins at position ``start`` (0 rows: it only waits its time). No slice crosses one
-        of ``turn_ends``, or ends within a joined one of the ``spans``. Raises Busy when full."""
+        """Queue a run of ``n`` rows from position ``start``. Raises Busy if the queue is full.
+
+        A run with no rows just waits for its turn. No slice crosses one of ``turn_ends``, or ends inside an image span
+        with bidirectional attention.
+        """
         if tag in self._owner:
             raise ValueError(f"{tag!r} is queued already")
         if not 0 <= emit <= n:
@@ -159,11 +163,14 @@ class Batcher(Generic[Tag]):
         return [run.tag for run in self._sessions.get(session, ())]
 
     def take(self, prefill_rows: int | None = None, decoding: int | None = None) -> list[Slice[Tag]]:
-        """The slices of the next tick: short runs first, then chunks of long ones. Empty when nothing waits.
-        ``prefill_rows`` and ``decoding`` (short runs) lower the limits for this tick."""
+        """Return the slices of the next batch: decode steps first, then prefill chunks.
+
+        The result is empty if nothing is queued. ``prefill_rows`` and ``decoding`` (the number of decode steps) lower
+        the limits for this batch.
+        """
         most = self.limits.prefill_rows if prefill_rows is None else min(prefill_rows, self.limits.prefill_rows)
         heads = [(session, runs[0]) for session, runs in self._sessions.items()]
-        if self.limits.max_batch == 1:  # decode steps and chunks take turns
+        if self.limits.max_batch == 1:  # Decode steps and prefill chunks take turns.
             del heads[1:]
         short = [(session, run) for session, run in heads if run.left <= self.limits.short_rows]
         long = [(session, run) for session, run in heads if run.left > self.limits.short_rows]
@@ -187,7 +194,8 @@ class Batcher(Generic[Tag]):
             return rows
         end = run.start + run.done + rows
         on_grid = rows - end % self.limits.block_rows
-        # End off the grid only if the whole budget cannot reach the next block. A remainder that cannot is left unspent.
+        # End inside a block only if even the full budget cannot reach a block boundary. A leftover budget that is too
+        # small stays unused.
         return on_grid if on_grid > 0 else (rows if whole else 0)
 
     def _advance(self, session: Hashable, run: _Waiting[Tag], rows: int) -> Slice[Tag]:
@@ -204,26 +212,27 @@ class Batcher(Generic[Tag]):
 
 
 # --- the batch window -------------------------------------------------------------------------------------------------
-# A step over eight sessions costs little more than a step over one, but their steps do not arrive together. Starting with the
-# first would leave seven for the next tick, every time. So the engine waits, for at most a fraction of a step:
+# A step for eight sessions costs little more than a step for one, but their steps do not arrive together. Starting on
+# the first arrival would always leave seven for the next tick, so the engine waits for up to a fraction of a step:
 #
-# 1. Sessions return directly (this node is the whole chain): wait for those of the last ticks, up to twice their usual delay.
-# 2. Sessions return through other stages: wait only for the rest of a batch that has begun to arrive.
-# 3. A session decodes alone: never wait.
+# 1. If this node is the only stage, it waits for the sessions of the last ticks, up to twice their usual delay.
+# 2. If sessions return through other stages, it waits only for the rest of a batch that has begun to arrive.
+# 3. If only one session is decoding, it never waits.
 #
-# If all sessions arrive together after this stage idled for a step or more, the stages are taking turns (a pipeline bubble). The
-# tick then takes half of them, so the next stage starts while this one computes the rest. From then on two micro-batches
-# alternate and no stage idles. If they are unequal, each stage would wait for the other half of the time. So the larger leaves
-# some steps behind, which wait for the smaller. Times are seconds.
+# If all sessions arrive together after this stage has idled for a step or more, there is a pipeline bubble. The tick
+# then takes half of them, so the next stage starts while this one computes the rest. From then on, two micro-batches
+# alternate and no stage idles. With unequal micro-batches, each stage would wait for the other half of the time, so the
+# larger one defers some steps to the smaller one. Times are in seconds.
 
-SHARE: Final = 0.1  # of a step: longest wait for sessions that return directly
-# The same for sessions that return through other stages. A split batch stays split, and each part costs nearly a full tick. On
-# two stages, 8 sessions of 48 tokens took 150 ticks with 0.1 and 0.03, and 115 with these values; the minimum is 96 (SmolLM2, two
-# cores; 1.16 times the tokens per second). A node that is the whole chain gained nothing from waiting longer.
+SHARE: Final = 0.1  # A batch waits at most this fraction of a step for sessions that pass through no other stage.
+# A batch waits at most this fraction of a step for sessions that return through other stages. A split batch stays
+# split, and each part costs nearly a full tick. With SmolLM2 on two stages and two cores, 8 sessions of 48 tokens took
+# 150 ticks with this value at 0.1 and the next at 0.03. They took 115 with the current values (the minimum is 96), for
+# 1.16 times the throughput. A single-stage route gained nothing from waiting longer.
 SHARE_AFAR: Final = 0.25
-QUIET: Final = 0.12  # of a step: a batch is complete after this long without an arrival
-RECENT: Final = 3  # ticks
-GONE_AFTER_STEPS: Final = 4.0  # decoders count as gone this many steps after the last tick
+QUIET: Final = 0.12  # A batch counts as complete after this fraction of a step without an arrival.
+RECENT: Final = 3  # The expected batch size is estimated from this many ticks.
+GONE_AFTER_STEPS: Final = 4.0  # Decoding counts as finished after this many step durations without a tick.
 NEWEST: Final = 0.2
 _MOST_ANSWERED: Final = 1024
 
@@ -232,13 +241,15 @@ class BatchWindow:
     """The batching window: decides from past arrivals and ticks how long to wait for more steps."""
 
     def __init__(self) -> None:
-        self._ticks: deque[frozenset[Hashable]] = deque(maxlen=RECENT)  # sessions that decoded
+        # Each item holds the sessions that decoded in one tick.
+        self._ticks: deque[frozenset[Hashable]] = deque(maxlen=RECENT)
         self._answered: dict[Hashable, float] = {}
         self._return_s: float | None = None
         self._step_s: float | None = None
         self._ended = float("-inf")
-        self._first = self._newest = float("-inf")  # arrivals since the last tick
-        self._waits_since: float | None = None  # when the next tick was first held back
+        # These are the times of the first and the latest arrival since the last tick.
+        self._first = self._newest = float("-inf")
+        self._waits_since: float | None = None  # This is when the wait for the next batch began.
         self._left_behind = False
 
     @property
@@ -259,17 +270,17 @@ class BatchWindow:
             self._return_s = _newer(self._return_s, max(0.0, at - answered))
 
     def ticked(self, sessions: Collection[Hashable], now: float, took_s: float, *, alone: bool) -> None:
-        """Record a tick in which ``sessions`` decoded. ``alone``: it had no chunk of a long run."""
+        """Record a tick in which ``sessions`` decoded. ``alone`` means that it contained no prefill chunk."""
         self._ticks.append(frozenset(sessions))
         self._ended, self._waits_since = now, None
-        if self._left_behind and self._step_s is not None:  # as if the smaller micro-batch had begun to arrive
+        if self._left_behind and self._step_s is not None:  # Wait as if the smaller micro-batch had begun to arrive.
             self._first = self._newest = now + QUIET * self._step_s
         self._left_behind = False
         if sessions and alone:
             self._step_s = _newer(self._step_s, took_s)
         for session in sessions:
             self._answered[session] = now
-        while len(self._answered) > _MOST_ANSWERED:  # ended ones never come back
+        while len(self._answered) > _MOST_ANSWERED:  # Finished sessions never return, so drop the oldest entries.
             del self._answered[next(iter(self._answered))]
 
     def share(self, now: float, waiting: int) -> int:
@@ -286,7 +297,7 @@ class BatchWindow:
         return taken
 
     def wait_s(self, now: float, waiting: int) -> float:
-        """How long to wait for more while ``waiting`` decode steps are here; 0: begin."""
+        """Return how long to wait for more decode steps when ``waiting`` are queued. 0 means that the batch starts now."""
         if self._step_s is None or self._return_s is None:
             return 0.0
         most_s = SHARE * self._step_s
@@ -299,7 +310,7 @@ class BatchWindow:
             until = min(self._newest + QUIET * self._step_s, self._first + most_s) if waiting else now
         if waiting >= expected or until <= now:
             return 0.0
-        # New arrivals move `until`, so cap the total wait at the share.
+        # New arrivals extend `until`, so the total wait is capped.
         self._waits_since = now if self._waits_since is None else self._waits_since
         return max(0.0, min(until, self._waits_since + most_s) - now)
 
@@ -309,7 +320,8 @@ def _newer(old: float | None, new: float) -> float:
 
 
 # --- throughput -------------------------------------------------------------------------------------------------------
-# Updated and read for every token, so the cost of both is independent of the window's size. Times are monotonic seconds.
+# The rate is updated and read for every token, so neither cost depends on the window's size. Times are monotonic
+# seconds.
 
 WINDOW_S: Final = 5.0
 
@@ -330,7 +342,7 @@ class Rate:
         self._forget(now)
 
     def per_s(self, now: float) -> float:
-        """Mean over the window."""
+        """Return the mean count per second over the window."""
         self._forget(now)
         return self._sum / WINDOW_S
 

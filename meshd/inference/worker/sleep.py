@@ -1,8 +1,8 @@
-"""A worker that runs from the disk sleeps while nobody needs it. It then has no stage, and only keeps copies.
+"""Sleep mode for an idle worker that runs from disk: it unloads its stage, and only stores replicated KV.
 
-The libraries that compute take more memory than all else of such a worker, and Python cannot unload them. So it starts its
-program again within the same process, and hands itself over in a file. The daemon notices nothing of that. This module must not
-import numpy.
+The compute libraries use most of such a worker's memory, and Python cannot unload them. The worker therefore
+re-executes itself, and passes its state to the new program in a file. This is invisible to the daemon. This module must
+not import numpy.
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.vocabulary import F16, MB, Q8, LayerRange, SessionId
 
-_HALF_STRIDES: Final = {F16: 2, Q8: 34}  # bytes from one float16 of a KV type to the next; in q8 they are scales
+# This is the byte stride between float16 values in each KV type. In q8, those values are the block scales.
+_HALF_STRIDES: Final = {F16: 2, Q8: 34}
 SLEEP_AFTER_S: Final = 3.0
-_HANDED_OVER: Final = "_MESHD_SLEEPER"  # the variable that has the file's descriptor
-_MOST_HANDED_BYTES: Final = 256 * MB  # larger copies would take a slow disk too long
+_HANDED_OVER: Final = "_MESHD_SLEEPER"  # This environment variable passes the state file's descriptor across exec.
+_MOST_HANDED_BYTES: Final = 256 * MB  # More replicated KV than this would take too long to save on a slow disk.
 _TURN_S: Final = 0.25
 _NEEDS_A_SESSION: Final = (Export.KIND, ExportSnapshot.KIND, messages.ReadBoundary.KIND)
 
@@ -46,7 +47,7 @@ class SleepingStage(StateFormat, Protocol):
 
     @property
     def notes(self) -> bytes:
-        """Serialised findings of this load that speed up the stage's next load (`WorkerConfig.notes`)."""
+        """Serialised results of this load, which speed up the stage's next load (`WorkerConfig.notes`)."""
         ...
 
     def close(self) -> None: ...
@@ -54,9 +55,9 @@ class SleepingStage(StateFormat, Protocol):
 
 @dataclass(slots=True)
 class RetainedKv:
-    """The memory limits and KV copies that a worker keeps while it sleeps without its stage.
+    """The memory limits and replicated KV that a worker retains while it sleeps with its stage unloaded.
 
-    The limits are those of `Engine.resize_kv` and `Engine.limit_caches`.
+    The limits come from `Engine.resize_kv` and `Engine.limit_caches`.
     """
 
     kv_bytes: int
@@ -89,15 +90,18 @@ class _Format:
 
 
 def _are_finite(buffers: Sequence[Bytes], value_bytes: int, exponent: int, stride: int = 0) -> bool:
-    """Whether no value has all bits of ``exponent`` in its highest byte. For float32 that also refuses values beyond 1e38."""
+    """Whether all values are finite, judged by the ``exponent`` bits in each value's highest byte.
+
+    For float32, this also rejects values beyond about 1e38.
+    """
     harmless = bytes(byte for byte in range(256) if byte & exponent != exponent)
     return not b"".join(buffers)[value_bytes - 1 :: stride or value_bytes].translate(None, harmless)
 
 
 class Sleeper:
-    """A sleeping worker, which keeps KV copies while its ``stage`` is unloaded.
+    """A sleeping worker, which stores replicated KV while its ``stage`` is unloaded.
 
-    ``config`` loads the stage again, and ``loaded`` is what the daemon was told of it.
+    ``config`` is used to reload the stage, and ``loaded`` holds the properties that were reported to the daemon.
     """
 
     def __init__(
@@ -109,7 +113,7 @@ class Sleeper:
         self._spec = read_manifest(Path(config.folder)).spec
         sizes = stage.sizes(config.layers) if loaded.layout else []
         self._format = _Format(config.layers, stage.log_bytes, sizes, stage.windows(config.layers), config.kv_type)
-        self._may_restart = sys.platform != "win32"  # which cannot replace a process's program
+        self._may_restart = sys.platform != "win32"  # Windows has no exec that keeps the process.
 
     @staticmethod
     def handed_over() -> Sleeper | None:
@@ -121,7 +125,7 @@ class Sleeper:
         return sleeper
 
     def sleep(self, link: WorkerLink, vitals: Vitals) -> list[WorkerCall | Withdrawn]:
-        """Answer calls until one needs the stage. Returns it, and what has arrived after it. Raises EOFError."""
+        """Serve calls until one needs the stage, and return that call and all later arrivals. Raises EOFError."""
         model = f"{self.config.digest} {self.loaded.layout}"
         ledger = KvLedger(self.kept.kv_bytes, borrows=True)
         store = CopyStore(model, self._format, ledger)
@@ -137,11 +141,13 @@ class Sleeper:
                 self._settle(ledger)
                 if isinstance(arrival, WorkerCall) and not self._answer(arrival, link, store):
                     self.kept.copies = store.standing
-                    store.copies.clear()  # its accounts keep it alive until the collector runs
-                    system.trim_heap()  # growing copies have left holes, of a quarter of their size
+                    # The store's accounts would keep this data alive until the next garbage collection.
+                    store.copies.clear()
+                    system.trim_heap()  # Growing KV buffers have fragmented the heap, by about a quarter of their size.
                     return arrivals[number:]
             self._settle(ledger)
-            if ledger.total(*COPIES) < vitals.kv_held:  # the node's own engine now counts on that memory
+            # The node's in-memory engine now expects that memory to be free.
+            if ledger.total(*COPIES) < vitals.kv_held:
                 system.trim_heap()
 
     def _settle(self, ledger: KvLedger) -> None:
@@ -151,7 +157,7 @@ class Sleeper:
         ledger.settle()
 
     def hand_back(self) -> RetainedKv:
-        """Hand the kept limits and KV copies over to the loop that wakes. The copies are then that loop's alone to free."""
+        """Transfer the retained limits and the ownership of the replicated KV to the waking loop."""
         kept = self.kept
         self.kept = RetainedKv(kept.kv_bytes, kept.space_bytes, kept.occupied_bytes, {})
         return kept
@@ -172,7 +178,7 @@ class Sleeper:
         match message.kind:
             case BeginCopy.KIND:
                 begin = BeginCopy.read_untrusted(message)
-                self._format.sizes(begin.layers)  # refuses layers that are not held
+                self._format.sizes(begin.layers)  # This raises an error if the worker does not hold these layers.
                 return messages.Positions(store.begin(begin)).message()
             case MarkCopy.KIND:
                 return messages.LackingMarks(store.mark(MarkCopy.read_untrusted(message))).message()
@@ -199,9 +205,9 @@ class Sleeper:
         return None
 
     def _restart(self, link: WorkerLink, store: CopyStore) -> None:
-        """Replace this process by a fresh one that takes the sleeper over.
+        """Re-execute this process, and pass the sleeping state to the new program.
 
-        Returns only if that fails, as on a full disk. The libraries then stay.
+        This returns only on failure, such as a full disk. The libraries then stay loaded.
         """
         self._may_restart = False
         self.kept.copies = store.standing

@@ -14,28 +14,30 @@ from meshd.links.interface import Message
 from meshd.models.sizes.offload import DeviceShare
 from meshd.vocabulary import LayerRange, SessionId
 
-Array = Any  # numpy has no types of its own here, see pyproject.toml
+Array = Any  # numpy is not type-checked here (see pyproject.toml).
 
 
 @dataclass(slots=True)
 class Item:
-    """One session's part of a batch: positions ``[start, start + n)``, of which the last ``emit`` rows come back.
+    """One session's part of a batch: positions ``[start, start + n)``, with output for the last ``emit`` rows.
 
-    ``rows`` are int64 ids ``[n]`` where the step starts the model, else residuals ``[n, hidden]``. ``prompt_len`` fixes the
-    arithmetic: positions below it are computed in blocks, the others row by row. An item lies within one turn of its
-    conversation (`schedule.py`), so a longer prompt may be ``expected``. Positions from ``final`` on hold guesses.
+    ``rows`` are int64 ids ``[n]`` at layer 0, and otherwise hidden states ``[n, hidden]``. Positions below
+    ``prompt_len`` are computed in prefill blocks, and the others row by row. An item is within one conversation turn
+    (`schedule.py`), so ``expected`` gives the length of the whole prompt, which may be greater. Positions from
+    ``final`` on hold draft tokens.
     """
 
-    state: Any  # the stage's own kind
+    state: Any  # Each stage has its own state type.
     start: int
     n: int
     emit: int
     prompt_len: int
-    rows: Any  # arrays from the loop, tensors inside of the torch stage
+    rows: Any  # The loop passes arrays, which the torch stage converts to tensors.
     expected: int = 0
-    spans: Spans = ()  # of the prompt's pictures
+    spans: Spans = ()  # These spans locate the prompt's images.
     final: int = MAX_POSITION
-    unwanted: Callable[[], bool] | None = None  # for guesses: once it says so, the stage may give up by raising
+    # For draft tokens, this reports cancellation. Once it returns True, the stage may abort by raising.
+    unwanted: Callable[[], bool] | None = None
 
     @property
     def whole_prompt_len(self) -> int:
@@ -47,7 +49,7 @@ class Item:
         return self.start + self.n > self.final
 
     def split(self) -> tuple[Item | None, Item | None]:
-        """Split into prompt and answer rows; None for an empty part."""
+        """Split the item into its prefill and decode parts. An empty part is None."""
         return self.cut(self.prompt_len - self.start)
 
     def cut(self, n: int) -> tuple[Item | None, Item | None]:
@@ -62,8 +64,11 @@ class Item:
 
 
 class Stage(Protocol):
-    """Loaded layers, as every engine offers them. Rows are ids (int64 ``[n]``) where ``layers`` start at 0, else residuals
-    ``[n, hidden_size]`` in the dtype that they travel in."""
+    """The interface that every engine implements for its loaded layers.
+
+    Input rows are token ids (int64 ``[n]``) if ``layers`` start at 0, and otherwise hidden states ``[n, hidden_size]``
+    in the wire dtype.
+    """
 
     @property
     def layers(self) -> LayerRange: ...
@@ -79,12 +84,12 @@ class Stage(Protocol):
     def arith(self) -> str: ...
     @property
     def packs(self) -> bool:
-        """True where a session's state can be copied up to any position."""
+        """Whether a session's state can be copied up to any position."""
         ...
 
     @property
     def checkpoints(self) -> bool:
-        """True where a session's state can be copied and rolled back only at its checkpoints, not anywhere as with `packs`."""
+        """Whether a session's state can be copied and rolled back only at checkpoints, unlike with `packs`."""
         ...
 
     @property
@@ -94,31 +99,32 @@ class Stage(Protocol):
 
     @property
     def splits_blocks(self) -> bool:
-        """True where computing only a part of a prefill block gives the same rows as computing all of it."""
+        """Whether computing part of a prefill block gives the same rows as computing the whole block."""
         ...
 
     @property
     def runs_ahead(self) -> bool:
-        """True if a lone session's next step is worth precomputing.
+        """Whether a single session's next step is worth precomputing.
 
-        This needs rollback, and rows so costly that steps with drafts, which discard the result, are rare.
+        The stage must support rollback. Its rows must also be expensive enough that drafting, which discards the
+        precomputed step, is rare.
         """
         ...
 
     def state(self, layers: LayerRange) -> State:
-        """An empty session of ``layers``."""
+        """Return an empty session state for ``layers``."""
         ...
 
     def resize_kv(self, kv_bytes: int) -> None:
-        """Note the new budget of its sessions."""
+        """Set the KV budget of the stage's sessions."""
         ...
 
     def use_threads(self, threads: int) -> None:
-        """Compute with so many threads from now on. No bit of a result depends on it."""
+        """Set the number of compute threads. Results are bit-identical for any number."""
         ...
 
     def rest(self) -> bool:
-        """Let the stage rearrange itself while it has no session. True: states made before are void."""
+        """Do maintenance while there is no session. Return True if this invalidated all existing states."""
         ...
 
     def boundary(self, state: State, start: int, end: int) -> Array:
@@ -126,8 +132,11 @@ class Stage(Protocol):
         ...
 
     def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[Array]:
-        """Run all items as one batch. Per item its last ``emit`` rows, or float32 logits ``[emit, vocab_size]`` where ``layers``
-        end the model and ``logits`` are wanted. Raises NeedRows before anything is computed."""
+        """Run all items as one batch, and return the last ``emit`` output rows of each.
+
+        If ``logits`` is set and ``layers`` include the last layer, the outputs are float32 logits ``[emit,
+        vocab_size]``. NeedRows is raised before anything is computed.
+        """
         ...
 
     def embed(self, ids: Array) -> Array:
@@ -135,27 +144,28 @@ class Stage(Protocol):
         ...
 
     def forward(self, layers: LayerRange, rows: Array) -> Array:
-        """Return the residual of positions 0..n, without a session. Integers are ids."""
+        """Return the hidden states of positions 0..n, without a session. Integer ``rows`` are treated as token ids."""
         ...
 
     def lm_head(self, rows: Array) -> Array:
-        """Final norm and head of residual rows: float32 logits."""
+        """Apply the final norm and the head to hidden states, and return float32 logits."""
         ...
 
 
 @runtime_checkable
 class Closeable(Protocol):
-    """A stage whose memory can be freed while its process goes on."""
+    """A stage whose memory can be freed while its process keeps running."""
 
     def close(self) -> None: ...
 
 
 @runtime_checkable
 class PooledStage(Protocol):
-    """A stage whose states lie in one pool. Resizing that stalls all of them."""
+    """A stage that stores all KV states in one pool. Resizing the pool stalls every session."""
 
-    before_growth: Callable[[], None]  # it calls this when `pool_bytes` has risen, before it takes the memory
-    before_pass: Callable[[], None]  # a step may have several, and each may add to `checkpoint_bytes`
+    # The stage calls this after raising `pool_bytes`, and before allocating the memory.
+    before_growth: Callable[[], None]
+    before_pass: Callable[[], None]  # A step may have several passes, and each may increase `checkpoint_bytes`.
     after_resize: Callable[[PoolResize], None]
 
     @property
@@ -170,39 +180,43 @@ class PooledStage(Protocol):
 
     @property
     def checkpoint_bytes(self) -> int:
-        """The bytes of the earlier sliding windows that states keep to go back to. Their own sizes leave these out."""
+        """The bytes of the sliding-window checkpoints that are kept for rollback. The states' own sizes exclude them."""
         ...
 
     @property
     def checkpoint_places(self) -> int | None:
-        """How many checkpoints of recurrent state fit beside the present states; None without such layers."""
+        """The number of recurrent checkpoints that fit in addition to the current states, or None without recurrent layers."""
         ...
 
     def drop_checkpoints(self, *, marks: bool) -> None:
-        """Free those windows that are at no mark. With ``marks``, free all but each state's last, or else those too."""
+        """Free the sliding-window checkpoints that are not at a cache breakpoint.
+
+        With ``marks``, free those at breakpoints too, except each state's last one. If only last ones remain, free
+        them.
+        """
 
     def limit_caches(self, limit_bytes: int, standby_bytes: int, memory_bytes: int) -> None:
-        """Limit the pool to states with a total charge of ``limit_bytes``. This resizes nothing.
+        """Limit the total size of the pool's states to ``limit_bytes``, without resizing the pool.
 
-        The pool grows into the last ``standby_bytes`` of the limit, or beyond it, only if its tokens need that. Weights from the
-        disk get what the pool leaves of ``memory_bytes``.
+        The pool grows into the last ``standby_bytes`` of the limit, or beyond it, only if its tokens require that.
+        Weights read from disk may use the part of ``memory_bytes`` that the pool does not.
         """
 
     def shrink_to_limit(self) -> None:
         """Shrink a pool that is over its limit, as far as its states allow. If that fails, the pool stays as it is."""
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
-        """Grow now for a session of ``tokens``. Raises Busy."""
+        """Grow the pool in advance for a session of ``tokens``. Raises Busy."""
 
     def shrink(self) -> None:
-        """Give back a pool that states hardly use. Raises Busy."""
+        """Shrink a pool that is mostly unused. Raises Busy."""
 
 
 class PairingStage(Protocol):
     """A stage that takes part in tensor parallelism."""
 
     def pair(self, message: Message) -> Message | None:
-        """The reply to a call of `messages.PAIRING_KINDS`."""
+        """Handle a tensor-parallelism call (`messages.PAIRING_KINDS`) and return its reply."""
         ...
 
 
@@ -232,35 +246,35 @@ class StreamingStage(Protocol):
 
 
 class Offloading(Protocol):
-    """The GPUs of a stage that divides its weights between them and RAM, and moves them as the space there changes."""
+    """The GPU status of a stage that splits its weights between GPUs and RAM, and moves them as free GPU memory changes."""
 
     @property
     def placement(self) -> tuple[DeviceShare, ...]: ...
     @property
     def warning(self) -> str:
-        """The reason that the stage takes less GPU memory than it may, or ""."""
+        """The reason why the stage uses less GPU memory than it is allowed, or an empty string."""
         ...
 
     @property
     def uploads_weights(self) -> bool:
-        """Whether a pass of a prompt copies weights to a GPU, so that a short one takes nearly as long as a long one."""
+        """Whether each prefill pass uploads weights to a GPU, which makes a short pass nearly as slow as a long one."""
         ...
 
 
 @runtime_checkable
 class OffloadingStage(Protocol):
-    """A stage that can divide its weights between GPUs and RAM. On them its results are not exact."""
+    """A stage that can split its weights between GPUs and RAM. Results on a GPU are not bit-exact."""
 
     @property
     def gpus(self) -> Offloading | None: ...
 
     def crowds_gpus(self) -> bool:
-        """Whether the KV of its states is about to move weights off a GPU."""
+        """Whether the KV cache is about to displace weights from a GPU."""
         ...
 
 
 class Drafter(Protocol):
-    """A model's own draft head. Its troubles never fail a run."""
+    """A model's built-in draft head. An error in the head never fails a run."""
 
     @property
     def size_bytes(self) -> int: ...
@@ -271,7 +285,7 @@ class Drafter(Protocol):
 
     @property
     def warning(self) -> str:
-        """The reason that the draft head does not speed answers up, or ""."""
+        """The reason why the draft head does not speed up generation, or an empty string."""
         ...
 
     def use(self, *, fits: bool) -> bool:
@@ -286,7 +300,7 @@ class Drafter(Protocol):
         ...
 
     def more_guesses(self, run: Run, state: Any) -> tuple[int, ...]:
-        """Extend the session's last `guesses` to ``run.drafts``, and return them all."""
+        """Extend the session's last draft to ``run.drafts`` tokens, and return the whole draft."""
         ...
 
     def drop(self, session: SessionId) -> None:
@@ -305,11 +319,11 @@ class RowCodec(Protocol):
     """Converts between bytes and a stage's rows. The loop itself only counts, slices and copies rows."""
 
     def ids_untrusted(self, body: bytes, n: int) -> Array:
-        """The rows of ``n`` int32 token ids. Raises BadTensor."""
+        """Decode ``n`` int32 token ids into input rows. Raises BadTensor."""
         ...
 
     def residual_untrusted(self, body: bytes, n: int) -> Array:
-        """``n`` residual rows. Raises BadTensor."""
+        """Decode ``n`` rows of hidden states. Raises BadTensor."""
         ...
 
     def to_bytes(self, rows: Array) -> bytes: ...
@@ -317,12 +331,12 @@ class RowCodec(Protocol):
 
 
 class Sampler(Protocol):
-    """Draws tokens from what a stage's head puts out."""
+    """Samples tokens from the output of a stage's head."""
 
     def choices(self, run: Run, logits: Array, position: int, earlier: Sequence[Choice]) -> list[Choice]:
-        """Sample one token from each row of ``logits``, the first for ``position``.
+        """Sample one token from each row of ``logits``, starting at ``position``.
 
-        ``earlier`` are those of the run's rows before.
+        ``earlier`` holds the tokens that were sampled from the run's preceding rows.
         """
         ...
 

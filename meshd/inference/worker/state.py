@@ -19,29 +19,31 @@ class State(Protocol):
     def nbytes(self) -> int: ...
 
     def truncate(self, n: int) -> None:
-        """Forget positions from ``n`` on, or more where a state cannot be cut there."""
+        """Drop the positions from ``n`` on, or more if the state cannot be truncated exactly there."""
         ...
 
     def reserve(self, tokens: int) -> None:
-        """Make the next buffers at least this long."""
+        """Make future buffer allocations hold at least ``tokens`` positions."""
         ...
 
     def bytes_for(self, tokens: int) -> int:
-        """Return the size in bytes at that length."""
+        """Return the state's size in bytes when it holds ``tokens`` positions."""
         ...
 
     def copy_from(self, source: Any, tokens: int) -> None:
-        """Copy the first ``tokens`` positions of a state of the same kind into this empty one, or fewer where a
-        state cannot be cut there. Raises Busy."""
+        """Copy the first ``tokens`` positions of a state of the same type into this empty state.
+
+        Fewer are copied if the source cannot be truncated exactly there. Raises Busy.
+        """
         ...
 
 
 @runtime_checkable
 class MarkableState(Protocol):
-    """A `State` that cannot go back to every position (`inference/marks.py`)."""
+    """A `State` that cannot roll back to every position, and so uses cache breakpoints (`inference/marks.py`)."""
 
     def mark(self, evict: Callable[[], bool] = bool, /) -> None:
-        """Keep a lasting checkpoint of the present position, if there is space. ``evict`` may make some."""
+        """Save a long-lived checkpoint at the current position if there is space. ``evict`` may be called to free space."""
         ...
 
 
@@ -50,7 +52,7 @@ class SharingState(Protocol):
     """A `State` whose copies (`State.copy_from`) use the same memory."""
 
     def bytes_beside(self, tokens: int, more: int) -> int:
-        """Return what it takes beside a copy of its first ``tokens`` that grows by ``more``."""
+        """Return the extra bytes that this state needs when another shares its first ``tokens`` and grows by ``more``."""
         ...
 
 
@@ -59,7 +61,7 @@ class ShrinkingState(Protocol):
     """A `State` with buffers of its own, which keep their size when it is truncated."""
 
     def shrink(self, tokens: int) -> None:
-        """Move the first ``tokens`` into smaller buffers, without holding both whole. Raises Busy."""
+        """Move the first ``tokens`` into smaller buffers, without keeping all old and new buffers at once. Raises Busy."""
         ...
 
 

@@ -1,10 +1,10 @@
-"""How many threads an engine computes with. Pure.
+"""Adapts an engine's thread count to CPU contention. Pure.
 
-An engine's threads wait for each other after every operator. If one of them has to wait for a core, because another node, model
-or program is using it, a step can take twenty times as long as with one thread less. So an engine takes all cores while it gets
-them, gives up as many threads as wait for a core, and tries one more from time to time.
+An engine's threads synchronise after every operator. If one thread must wait for a core that another node, model or
+program is using, a step can take twenty times as long as with one thread fewer. An engine therefore uses all cores
+while they are free, drops as many threads as are waiting for a core, and periodically tries to add one.
 
-No bit of a result depends on the number of threads. Times are seconds.
+Results are bit-identical for any thread count. Times are in seconds.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-WINDOW_S: Final = 0.2  # of computing, between decisions
-CROWDED: Final = 0.3  # threads that wait for a core, on average; the daemon alone causes less
-PATIENCE_S: Final = 0.6  # a shorter burst of another program costs less than a pause with fewer threads
+WINDOW_S: Final = 0.2  # The thread count is reconsidered after this much compute time.
+# The CPU counts as contended if this many threads wait for a core on average. The daemon alone causes less.
+CROWDED: Final = 0.3
+PATIENCE_S: Final = 0.6  # Tolerating a shorter burst of contention is cheaper than backing off to fewer threads.
 FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 30.0
-_PROVEN_S: Final = 3.0  # a try has not failed if it lasts so long
+_PROVEN_S: Final = 3.0  # Adding a thread counts as successful if it is kept for this long.
 
 
 class ThreadGovernor:
-    """Adapts the number of threads to how busy the cores are.
+    """Adapts the number of compute threads to CPU contention.
 
-    ``threads`` is at most ``most``. It begins with one less, because the machine may be busy.
-
-    ``waited_s`` tells how long the engine's threads have waited for a core so far.
+    ``threads`` never exceeds ``most``, and starts one below it in case the machine is busy. ``waited_s`` returns the
+    total time that the engine's threads have waited for a core.
     """
 
     def __init__(self, most: int, waited_s: Callable[[], float]) -> None:
@@ -34,17 +34,19 @@ class ThreadGovernor:
         self._most = most
         self._waited_s, self._waited_before_s = waited_s, waited_s()
         self._computed_s = self._crowded_s = 0.0
-        self._pause_s = FIRST_PAUSE_S  # after a retreat, before the next try; it doubles while tries fail
+        # This is the backoff before adding a thread again. It doubles after each failed attempt.
+        self._pause_s = FIRST_PAUSE_S
         self._tried_at = self._try_at = self._decided_at = -math.inf
 
     def record(self, now: float, computed_s: float) -> int:
-        """Count a step that took ``computed_s``. Returns ``threads``."""
+        """Record a step that took ``computed_s``, and return the thread count to use."""
         self._computed_s += computed_s
         if self._computed_s < WINDOW_S:
             return self.threads
         before_s, self._waited_before_s = self._waited_before_s, self._waited_s()
         waiting = (self._waited_before_s - before_s) / self._computed_s
-        is_crowded = waiting >= max(CROWDED, 1 / self.threads)  # else giving up a thread would cost more than the wait
+        # Below this level, dropping a thread would cost more than the waiting.
+        is_crowded = waiting >= max(CROWDED, 1 / self.threads)
         self._crowded_s = self._crowded_s + self._computed_s if is_crowded else 0.0
         just_tried, self._computed_s = self._tried_at >= self._decided_at, 0.0
         self._decided_at = now

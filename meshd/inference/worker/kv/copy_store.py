@@ -1,12 +1,13 @@
-"""KV cache replication inside an engine: the store of copies that a standby keeps. Pure.
+"""The store of replicated KV caches (copies) that a standby engine keeps. Pure.
 
-A copy is kept layer by layer, as its pieces are (`copy_pieces.py`). A snapshot counts once all layers have one.
+A copy is stored per layer, like the pieces that it arrives in (`copy_pieces.py`), as plain bytes outside the engine's
+own memory. A snapshot of recurrent state is usable once all recurrent layers have it.
 
-A layer with a sliding window needs only its latest positions. A piece has no planes for such layers if its sender has dropped
-those positions, and the store drops them too when memory is short. An engine that keeps every position refuses such a piece.
+A sliding-window layer needs only its latest positions. A piece omits such layers if the sender has already dropped
+those positions, and the store also drops them when memory is short. An engine that keeps every position rejects such a
+piece.
 
-Copies are plain bytes beside the engine's own memory.
-Errors: BadTensor for a piece that fails a check, Busy without space.
+Raises BadTensor for an invalid piece, and Busy when out of space.
 """
 
 from __future__ import annotations
@@ -29,18 +30,18 @@ from meshd.inference.worker.kv.ledger import Account, KvLedger, Loss, Use
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 from meshd.vocabulary import LayerRange, SessionId
 
-RESTORE_BYTES: Final = 2 << 20  # handed to the engine at once: stays in the processor's cache
+RESTORE_BYTES: Final = 2 << 20  # KV is restored in chunks of this size, which fit in the CPU cache.
 
 
 @dataclass(slots=True)
 class _Column:
-    """A copy's buffer for one layer's KV or a boundary log: ``width`` bytes for each position in ``[first, end)``."""
+    """A buffer of one layer's replicated KV or boundary log, with ``width`` bytes per position in ``[first, end)``."""
 
     width: int
     first: int
     end: int
     data: bytearray = field(default_factory=bytearray)
-    snapshots: dict[int, bytes] = field(default_factory=dict)  # by the position that follows
+    snapshots: dict[int, bytes] = field(default_factory=dict)  # Each snapshot is keyed by the position that follows it.
 
     def extend(self, start: int, end: int, data: Bytes) -> None:
         if end > self.end:
@@ -63,14 +64,17 @@ class _Column:
 
 @dataclass(slots=True)
 class _WindowPlane:
-    """The copied KV of a layer with a sliding window of ``span`` tokens, as ordered ``stretches`` of positions."""
+    """The replicated KV of a layer with a sliding window of ``span`` tokens.
+
+    ``stretches`` are its contiguous ranges, in order.
+    """
 
     width: int
     span: int
     stretches: list[_Column] = field(default_factory=list)
 
     def extend(self, start: int, end: int, data: Bytes) -> None:
-        """Add positions anywhere, and join the stretches that then touch."""
+        """Insert the KV of positions ``[start, end)``, and merge the ranges that become adjacent."""
         if not data:
             return
         before = [each for each in self.stretches if each.first <= start]
@@ -106,7 +110,7 @@ class _WindowPlane:
         return end if self.reach(first, end) == end else max(first, end - self.span + 1)
 
     def slide(self, marks: Marks) -> None:
-        """Keep only the latest window, and those at ``marks``."""
+        """Keep only the latest sliding window and the windows at the cache breakpoints ``marks``."""
         latest = self.stretches[-1].end if self.stretches else 0
         for start, end in pairwise((0, *marks_up_to(marks, latest), latest)):
             self._drop(start, end - self.span - REWIND_TOKENS)
@@ -123,15 +127,17 @@ class _WindowPlane:
 
 @dataclass(slots=True)
 class Copy:
-    """A standby's copy of one session's KV and boundary logs.
+    """One session's replicated KV cache and boundary logs on a standby.
 
-    For a layer in ``windows``, ``planes`` only counts the positions. The windows and snapshots at ``marks`` stay. Those
-    at ``dropped_marks`` had no space, and are not asked for again.
+    For a layer in ``windows``, ``planes`` only tracks the positions. Windows and snapshots are retained at the cache
+    breakpoints in ``marks``. The breakpoints in ``dropped_marks`` were evicted for lack of space, and are not requested
+    again.
     """
 
-    planes: dict[int, _Column] = field(default_factory=dict)  # by layer
+    planes: dict[int, _Column] = field(default_factory=dict)  # The KV buffers are keyed by layer.
     windows: dict[int, _WindowPlane] = field(default_factory=dict)
-    logs: dict[int, _Column] = field(default_factory=dict)  # by the layer that the rows enter
+    # Each boundary log is keyed by the layer that receives its rows.
+    logs: dict[int, _Column] = field(default_factory=dict)
     recurrent: set[int] = field(default_factory=set)
     marks: Marks = ()
     dropped_marks: Marks = ()
@@ -162,13 +168,13 @@ class Copy:
         self.marks = with_marks(self.marks, *(mark for mark in marks if mark not in self.dropped_marks))
 
     def lacking_marks(self, layers: LayerRange) -> Marks:
-        """Return the marks at which recurrent layers among ``layers`` have no snapshot."""
+        """Return the cache breakpoints at which the recurrent layers in ``layers`` have no complete snapshot."""
         if not any(layer in layers for layer in self.recurrent):
             return ()
         return tuple(sorted(set(self.marks) - self._whole_snapshots(layers)))
 
     def drop_marks(self) -> None:
-        """Free what is kept only for marks."""
+        """Free the snapshots and windows that are kept only for cache breakpoints."""
         self.dropped_marks = with_marks(self.dropped_marks, *self.marks)
         self.marks = ()
         for column in self.planes.values():
@@ -178,7 +184,8 @@ class Copy:
     def add_snapshots(self, layers: LayerRange, position: int, snapshots: Sequence[bytes]) -> None:
         """Store a piece of a snapshot of recurrent layers.
 
-        The last whole one stays too: this one may never be finished, or lie beyond the step that is sent again.
+        The last complete snapshot is kept too, because the new one may never be completed, or may be later than the
+        step that is resent on failover.
         """
         before = max(self._whole_snapshots(layers) - {position}, default=None)
         for layer, snapshot in enumerate(snapshots, layers.start):
@@ -188,9 +195,9 @@ class Copy:
                 column.snapshots[position] = snapshot
 
     def rows(self, layers: LayerRange, start: int, end: int) -> Iterator[StateRows]:
-        """Yield the copy's KV for positions ``[start, end)`` of ``layers``, in consecutive parts.
+        """Yield the replicated KV for positions ``[start, end)`` of ``layers``, in consecutive chunks.
 
-        Every part has the snapshots at ``end``. Raises Busy if those have given way since `reach`.
+        Every chunk includes the snapshots at ``end``. Raises Busy if they have been evicted since the call to `reach`.
         """
         columns, log = [self.planes[layer] for layer in range(layers.start, layers.end)], self.logs.get(layers.end)
         snapshots = [column.snapshots.get(end, b"") for column in columns]
@@ -207,7 +214,7 @@ class Copy:
                 yield StateRows(at, to - at, [plane.read(at, to) for plane in planes], logged, snapshots)
 
     def slide(self) -> None:
-        """Drop what has left the sliding windows."""
+        """Drop the KV that has moved out of the sliding windows."""
         for window in self.windows.values():
             window.slide(self.marks)
         self.measure()
@@ -228,7 +235,7 @@ StandingCopy = tuple[Copy, Use, float]
 
 
 class CopyStore:
-    """The copies in one engine. ``model`` names the model and the layout."""
+    """The replicated KV caches in one engine. ``model`` identifies the model and the layout."""
 
     def __init__(self, model: str, form: StateFormat, ledger: KvLedger) -> None:
         self.pieces = PieceFormat(model, form)
@@ -239,11 +246,11 @@ class CopyStore:
 
     @property
     def standing(self) -> dict[SessionId, StandingCopy]:
-        """The copies with what the ledger knows of them, for another store to `adopt`."""
+        """Each replicated KV cache with its ledger category and last use time, in the form that `adopt` takes."""
         return {session: (self.copies[session], each.use, each.used_at) for session, each in self._accounts.items()}
 
     def adopt(self, copies: dict[SessionId, StandingCopy]) -> None:
-        """Take the copies of another store out of ``copies``."""
+        """Move another store's replicated KV caches into this store, emptying ``copies``."""
         while copies:
             session, (self.copies[session], use, used_at) = copies.popitem()
             self._book(session, use).used_at = used_at
@@ -252,7 +259,7 @@ class CopyStore:
         return self.copies.get(session)
 
     def begin(self, ask: BeginCopy) -> int:
-        """Make or reopen a copy; return the position from which it lacks rows."""
+        """Create or reopen a replicated KV cache, and return the first position that it is missing."""
         if ask.base in self.copies and ask.session not in self.copies and self._takes_place_of(ask.base, ask):
             self.copies[ask.session] = self.copies[ask.base]
             self.end(ask.base, keep=False)
@@ -283,15 +290,16 @@ class CopyStore:
         return min([end, *(copy.windows[layer].lacks_from(copy.planes[layer].first, end) for layer in spans)])
 
     def mark(self, ask: MarkCopy) -> Marks:
-        """Add marks to a copy; return those whose snapshots it lacks."""
+        """Add cache breakpoints to a replicated KV cache, and return those that have no snapshot yet."""
         copy = self.copies.get(ask.session, Copy())
         copy.mark(ask.marks)
         return copy.lacking_marks(ask.layers)
 
     def _takes_place_of(self, session: SessionId, ask: BeginCopy) -> bool:
-        """Whether there is no space for both a new copy and its base. Memory must then not hold both even for a moment.
+        """Whether a new replicated KV cache must take over its base's memory, because both would not fit even briefly.
 
-        A next turn may come before the stream of the last one has ended. That raises Busy, and its sender tries again.
+        A chat's next turn may arrive before the previous turn's replication has ended. That can raise Busy, and the
+        sender retries.
         """
         base = self.copies[session]
         ledger = self._ledger
@@ -305,7 +313,7 @@ class CopyStore:
         return has_same_layers and ((ledger.borrows and is_next_turn) or shared_bytes > ledger.copy_space_bytes)
 
     def store_untrusted(self, ask: StorePiece) -> int:
-        """Check a piece and add it; return its end. Snapshots add no positions, so theirs is their own position."""
+        """Validate and store a piece, and return its end position. For a snapshot, this is the snapshot's position."""
         rows, numbers = self.pieces.read_untrusted(ask), range(ask.layers.start, ask.layers.end)
         fits = ask.session in self.copies and self._ledger.reserve_copy(len(ask.piece), self._accounts[ask.session])
         copy = self.copies.get(ask.session)
@@ -332,7 +340,7 @@ class CopyStore:
         return end
 
     def end(self, session: SessionId, *, keep: bool) -> None:
-        """Note that a copy gets no more pieces, or discard it."""
+        """End a session's replication, and either ``keep`` its KV as evictable or discard it."""
         if session in self.copies and keep:
             self._book(session, Use.ENDED_COPY).used_at = self._ledger.now
         elif session in self.copies:
@@ -340,13 +348,13 @@ class CopyStore:
             self._ledger.release(self._accounts.pop(session))
 
     def restored(self, session: SessionId, end: int, *, takeover: bool) -> None:
-        """Note that a session was restored from a copy up to ``end``, unless the copy gave way to it."""
+        """Record that a replicated KV cache was restored up to ``end``. Do nothing if the restore evicted it."""
         if copy := self.copies.get(session):
             copy.drop_before(end if copy.is_passing else 0)
             self._book(session, Use.RESTORED_COPY if takeover else None)
 
     def drop_restored(self) -> None:
-        """Discard the copies whose sessions were restored."""
+        """Discard the replicated KV caches whose sessions have been restored."""
         for session in [session for session, each in self._accounts.items() if each.use is Use.RESTORED_COPY]:
             self.end(session, keep=False)
 

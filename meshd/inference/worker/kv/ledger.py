@@ -1,12 +1,14 @@
-"""The ledger of a worker's KV memory: who has how much, who gives way, and how large the engine's pool may be. Pure.
+"""Accounting for a worker's KV memory: tracks usage, decides evictions, and limits the engine's KV pool. Pure.
 
-Sessions, cached prompts and copies each have an `Account`, and their earlier sliding windows share one.
-Only the ledger evicts, in one order (`_order`). After `settle`:
+Each session, cached prompt and copy (a KV cache replicated from another node) has an `Account`. All sliding-window
+checkpoints share one account. A *live chat* is a cached conversation that is likely to get another turn. Only the
+ledger evicts, always in the order of `_order`. These invariants hold after `settle`:
 
-1. All accounts fit the space, unless the sessions alone exceed it. Only the budget limits those.
-2. Cached prompts fit their own limit. Those that are no live chats also stay out of the part that is set aside for copies.
-3. Copies fit beside the pool, which holds sessions and cached prompts, and keeps its memory when they go.
-4. The largest running copy could become a session beside all running copies. Otherwise it would be of no use.
+1. All accounts fit in the available space, unless the sessions alone exceed it. Sessions are limited only by the
+   budget.
+2. Cached prompts fit their own limit. Except for live chats, they also stay out of the memory reserved for copies.
+3. Copies fit in addition to the pool, which holds sessions and cached prompts and does not shrink when they are freed.
+4. The largest active copy can be restored to a session while all active copies remain. Otherwise it would be useless.
 
 Units: bytes and seconds.
 """
@@ -29,18 +31,26 @@ from meshd.inference.worker.stage import PooledStage
 from meshd.planning.node_memory import LEAST_GROWTH, NO_RESERVE
 from meshd.vocabulary import LayerRange
 
-IDLE_S: Final = 10.0  # a session without a step for so long may be evicted
-LIVE_S: Final = 900.0  # a chat is live for so long, and so long memory stays set aside for copies
-LIVE_CHATS: Final = 8  # A first turn is live only while it is among this many latest chats.
-_TURN_CHECKPOINTS: Final = 3  # of recurrent state, around the end of a running prompt
-_ORPHAN_S: Final = 60.0  # a copy that has ended since may wait for its own takeover
-PASSING_BYTES: Final = 40 << 20  # in all; these are buffers, and no part of the space
-_PART: Final = 8  # copies get the space in such parts, and old prompts leave a pool so, which is then rarely compacted
-_POOL_SLACK: Final = (1.25, 1.5)  # the least that a pool gets beside copies, and what it gets anew, for each byte in it
+IDLE_S: Final = 10.0  # A session may be evicted after this long without a step.
+# A chat counts as live for this long after its last use. Memory stays reserved for KV replication for the same time.
+LIVE_S: Final = 900.0
+LIVE_CHATS: Final = 8  # A chat with only one turn counts as live only while it is among this many most recent chats.
+_TURN_CHECKPOINTS: Final = 3  # A running prompt needs this many checkpoints of recurrent state near its end.
+# If a session's replication ended within this time, its node may have failed, and its KV may still be needed for
+# failover.
+_ORPHAN_S: Final = 60.0
+# Migrating sessions may buffer this much KV in total, which is not charged to the budget.
+PASSING_BYTES: Final = 40 << 20
+# Memory is reserved for replication, and stale prompts are evicted, in eighths of the space, so the pool is rarely
+# compacted.
+_PART: Final = 8
+# A reservation for replication must leave the pool a multiple of its contents. The first factor applies to an existing
+# reservation, and the second to a new one.
+_POOL_SLACK: Final = (1.25, 1.5)
 
 
 class Use(Enum):
-    """What an account is for."""
+    """The category of the KV memory that an account tracks."""
 
     SESSION = "a running session"
     CACHED = "a cached prompt or conversation"
@@ -53,7 +63,7 @@ class Use(Enum):
 
 
 class Loss(Enum):
-    """What an account is asked to give up."""
+    """The part of an account's memory that an eviction frees."""
 
     SLACK = "what has left the sliding windows"
     MARKS = "what is kept for marks"
@@ -66,7 +76,11 @@ COPIES: Final = (Use.COPY, Use.ENDED_COPY, Use.RESTORED_COPY)
 
 @dataclass(eq=False, slots=True)
 class Account:
-    """The memory of one state. ``give_up(loss, missing_bytes, why)`` returns the bytes that stay, or None if it is gone."""
+    """The ledger entry for the memory of one KV state.
+
+    ``give_up(loss, missing_bytes, why)`` is the eviction callback. It returns the remaining size, or None if the whole
+    state was freed.
+    """
 
     use: Use
     give_up: Callable[[Loss, int, EvictionCause], int | None]
@@ -74,14 +88,16 @@ class Account:
     session: str = ""
     size_bytes: int = 0
     is_chat: bool = False  # A later request has continued or quoted this cached state, or an earlier turn of it.
-    is_side_request: bool = False  # It quotes a chat, for example to get a title for it, so it will have no next turn.
+    # The request quotes a chat, for example to generate its title, so it will have no next turn.
+    is_side_request: bool = False
 
 
 class KvLedger:
-    """The accounts of one worker. ``cache_limit`` is the most bytes of cached prompts; None leaves them all free memory.
+    """The KV memory accounts of one worker.
 
-    A spare ``borrows`` its space from another engine, and is too short of memory for the fourth rule. Of that space, the
-    other still has ``occupied_bytes``. ``limit_bytes`` and ``reserve`` are those of `Engine.limit_caches` too.
+    ``cache_limit`` limits the bytes of cached prompts, and None allows them all free memory. ``borrows`` is set for a
+    spare, which uses another engine's space and has too little memory for invariant 4. The other engine still uses
+    ``occupied_bytes`` of that space. That value, ``limit_bytes`` and ``reserve`` come from `Engine.limit_caches`.
     """
 
     def __init__(
@@ -101,23 +117,24 @@ class KvLedger:
         self.now = 0.0
         self._pool = pool
         self._accounts: dict[Use, dict[Account, None]] = {use: {} for use in Use}
-        self._cached: list[Account] | None = None  # sorted, since every step needs that
+        self._cached: list[Account] | None = None  # The list sorted by age is memoised, because every step needs it.
         self._sums: Counter[Use] = Counter()
         self._checkpoints = Account(Use.CHECKPOINTS, self._drop_checkpoints)
-        self._standby_bytes = 0  # set aside for copies
+        self._standby_bytes = 0  # This much is reserved for replicated KV caches.
         self._copied_at = -math.inf
-        self._one_off_at = -math.inf  # the last use of the latest evicted chat that never returned
-        self._one_off_bytes = 0  # Such chats have lost this much since a first turn was last continued.
+        # This is the last use of the most recent chat that was evicted after only one turn.
+        self._one_off_at = -math.inf
+        self._one_off_bytes = 0  # This much was evicted from single-turn chats since a chat last got a second turn.
         self._shrink_is_due = False
         self._pool_limit = PoolLimit(budget_bytes, LIVE_S) if pool and not borrows else None
         self._applied_limit_bytes = budget_bytes
         if pool is not None:
             pool.before_pass = self._fit_checkpoints
 
-    # --- the books ----------------------------------------------------------------------------------------------------
+    # --- accounting ---------------------------------------------------------------------------------------------------
 
     def book(self, account: Account, size_bytes: int, use: Use | None = None) -> None:
-        """Open an account, or note its new size, use or time. Nothing is evicted before `settle`."""
+        """Add an account, or update its size, category or age. Nothing is evicted until `settle`."""
         self._sums[account.use] -= account.size_bytes
         if use and use is not account.use:
             self._accounts[account.use].pop(account, None)
@@ -128,23 +145,23 @@ class KvLedger:
         self._cached = None if account.use in CACHED else self._cached
 
     def release(self, account: Account) -> None:
-        """Close an account."""
+        """Remove an account from the ledger."""
         self.book(account, 0)
         del self._accounts[account.use][account]
 
     def confirm_chat(self, account: Account) -> None:
-        """Note that a cached state belongs to a chat. If it is a first turn, other first turns may get a second one too."""
+        """Mark a cached state as a multi-turn chat. A newly confirmed chat resets the evidence of one-off requests."""
         if not account.is_chat:
             account.is_chat = True
             self._one_off_bytes = 0
 
     def total(self, *uses: Use) -> int:
-        """Return the bytes of all accounts of these uses."""
+        """Return the total bytes of the accounts in these categories."""
         return sum(self._sums[use] for use in uses)
 
     @property
     def space_bytes(self) -> int:
-        """The bytes up to which cached prompts and copies may fill the memory, with the sessions. A spare gets no live chat's."""
+        """The total bytes available to sessions, cached prompts and replicated KV. Live chats never lose memory to a spare."""
         space_bytes = self.budget_bytes if self.limit_bytes is None else self.limit_bytes
         if self._pool_limit:
             space_bytes = min(self.budget_bytes, self._pool_limit.limit_bytes)
@@ -156,17 +173,17 @@ class KvLedger:
 
     @property
     def free_bytes(self) -> int:
-        """The bytes of the space that no account has."""
+        """The available bytes that are not charged to any account."""
         return self.space_bytes - self._sums.total() + self.total(Use.PASSING)
 
     @property
     def held_bytes(self) -> int:
-        """The memory that the worker has taken for KV."""
+        """The bytes that the worker has allocated for KV."""
         return self._pool.pool_bytes + self.total(*COPIES) if self._pool else self._sums.total()
 
     @property
     def kept_bytes(self) -> int:
-        """The bytes of sessions and live chats, which no copy may take."""
+        """The bytes of sessions and live chats, which are never evicted for KV replication."""
         return self.total(Use.SESSION, Use.CONTINUED) + sum(each.size_bytes for each in self._live_chats())
 
     @property
@@ -178,23 +195,23 @@ class KvLedger:
 
     @property
     def copy_space_bytes(self) -> int:
-        """The bytes that copies may still take if nothing is evicted."""
+        """The bytes that are available for replicated KV without any eviction."""
         return min(self.free_bytes, self._beside_pool())
 
     @property
     def pool_crowds_copies(self) -> bool:
-        """Whether a spare's pool, which may grow to twice what its states need, would push copies out."""
+        """Whether a spare's KV pool, which may grow to twice its contents, would evict replicated KV caches."""
         pool_bytes = min(self.budget_bytes, 2 * self.total(Use.SESSION, *CACHED))
         is_short = pool_bytes + self.total(*COPIES) > self.space_bytes - self.occupied_bytes
         return self.borrows and self._pool is not None and is_short
 
     def _of(self, *uses: Use) -> list[Account]:
-        """Return the accounts of these uses, the longest unused first."""
+        """Return the accounts in these categories, least recently used first."""
         return sorted((each for use in uses for each in self._accounts[use]), key=lambda each: each.used_at)
 
     @property
     def oldest_cached(self) -> Account | None:
-        """The cached state that has been unused for longest."""
+        """The account of the least recently used cached state."""
         return next(iter(self._cached_by_age()), None)
 
     def _cached_by_age(self) -> list[Account]:
@@ -202,7 +219,10 @@ class KvLedger:
         return self._cached
 
     def _live_chats(self) -> list[Account]:
-        """Return the chats that are likely to go on. Where single requests flood the cache, a first turn is not."""
+        """Return the cached chats that are likely to continue.
+
+        First turns are excluded while one-off requests flood the cache.
+        """
         first_turns = 0 if self._is_flooded else LIVE_CHATS
         recent = takewhile(lambda each: self.now < each.used_at + LIVE_S, reversed(self._cached_by_age()))
         chats = (each for each in recent if not each.is_side_request)
@@ -229,23 +249,29 @@ class KvLedger:
         return protected
 
     def _beside_pool(self) -> int:
-        """Return the bytes that the pool and the copies leave. A spare's first, small pool is paid for with its runtime."""
+        """Return the bytes left after the KV pool and the replicated KV caches.
+
+        A spare's small initial pool counts as part of its runtime memory instead.
+        """
         is_paid = self.borrows and not self.total(Use.SESSION, *CACHED)
         pool_bytes = self._pool.pool_bytes if self._pool and not is_paid else 0
         occupied_bytes = self.occupied_bytes if self.borrows and pool_bytes and self.total(Use.SESSION) else 0
         return self.space_bytes - occupied_bytes - pool_bytes - self.total(*COPIES)
 
     def _beside_takeover(self) -> int:
-        """Return the bytes that would be left after the takeover of the largest running copy."""
+        """Return the bytes that would remain if the largest replicated session failed over to this worker."""
         largest_bytes = 0 if self.borrows else max((each.size_bytes for each in self._of(Use.COPY)), default=0)
         return self.space_bytes - self.total(Use.SESSION, Use.COPY) - largest_bytes
 
     # --- reservations -------------------------------------------------------------------------------------------------
 
     def reserve_session(self, account: Account, size_bytes: int, since: float, *, takeover: bool = False) -> bool:
-        """Give a session ``size_bytes`` in all. False, with nothing evicted, if the other running sessions leave less.
+        """Reserve a total of ``size_bytes`` for a session.
 
-        Its conversation had its last turn at ``since``. A ``takeover`` may be one of several, so their copies go last.
+        Return False, without evicting, if active sessions leave too little.
+
+        ``since`` is the time of the conversation's previous turn. ``takeover`` marks a failover. Other sessions may be
+        failing over too, so replicated KV is then evicted last.
         """
         sessions = self._of(Use.SESSION)
         idle = [each for each in sessions if each.session != account.session and self.now >= each.used_at + IDLE_S]
@@ -260,7 +286,10 @@ class KvLedger:
         return True
 
     def reserve_copy(self, more_bytes: int, account: Account | None = None) -> bool:
-        """Make space for ``more_bytes`` of a running copy; return whether they fit. No live chat goes, and no answer waits."""
+        """Free space for ``more_bytes`` of replicated KV, and return whether they fit.
+
+        This never evicts a live chat or stalls a running request.
+        """
         if account and account.use is Use.PASSING:
             if not self.borrows and self.total(Use.PASSING) + more_bytes <= PASSING_BYTES:
                 return True
@@ -286,32 +315,35 @@ class KvLedger:
         return more_bytes <= self.copy_space_bytes
 
     def expect(self, layers: LayerRange, tokens: int, *, in_spare_time: bool = False) -> None:
-        """Let the pool grow now for a session that will come. ``in_spare_time``: only if that harms no session or copy."""
+        """Grow the KV pool ahead of an expected session.
+
+        With ``in_spare_time``, the pool grows only if that stalls no session and evicts no active replicated KV cache.
+        """
         grown_bytes = _POOL_SLACK[1] * (self.total(*CACHED) + _POOL_SLACK[0] * self.total(Use.COPY))
         is_harmless = not self.total(Use.SESSION) and grown_bytes + self.total(Use.COPY) <= self.space_bytes
         if self._pool and (is_harmless or not in_spare_time):
-            with suppress(Busy):  # the session then finds out
+            with suppress(Busy):  # The session gets this error itself when it starts.
                 self._pool.expect(layers, tokens)
 
     def rest(self) -> None:
-        """Shrink a pool that is over its limit or was in the way of a copy, unless a session would wait for that."""
+        """Shrink the KV pool if it is over its limit or has blocked replication, but only while no session is running."""
         if self._pool is None or self.total(Use.SESSION):
             return
         self._pool.shrink_to_limit()
         if self._shrink_is_due:
             self._shrink_is_due = False
             self.settle(EvictionCause.COPY)
-            with suppress(Busy):  # the copy is then refused
+            with suppress(Busy):  # If the pool cannot shrink, the replicated KV is rejected.
                 self._pool.shrink()
 
     def _set_aside(self, running_bytes: int) -> None:
-        """Set more memory aside if running copies need it: enough for them to double, so that the pool's limit rarely moves."""
+        """Reserve more memory for replicated KV if needed. Allow it to double, so that the pool's limit rarely changes."""
         enough = [size for size in self._standby_sizes(_POOL_SLACK[1]) if size >= running_bytes]
         if enough and running_bytes > self._standby_bytes and not self.borrows:
             self._standby_bytes = next((size for size in enough if size >= 2 * running_bytes), enough[-1])
 
     def _standby_sizes(self, slack: float) -> list[int]:
-        """Return the sizes that may be set aside, smallest first. They leave the pool ``slack`` times what it must keep."""
+        """Return the possible reservations for replicated KV, smallest first. Each leaves ``slack`` times `kept_bytes`."""
         most_bytes = self.space_bytes - slack * self.kept_bytes
         return [size for part in (_PART, 4, 2) if (size := self.space_bytes // part) <= most_bytes]
 
@@ -325,9 +357,10 @@ class KvLedger:
         takeover: bool = False,
         before_prefill: bool = False,
     ) -> None:
-        """Evict until the rules hold, and tell the pool its limits.
+        """Evict until the ledger's invariants hold, and update the KV pool's limits.
 
-        While sessions run, the pool shrinks for a spare only ``before_prefill``, which stalls them anyway.
+        While sessions run, the pool shrinks for a spare only if ``before_prefill`` is set, because a prefill stalls
+        them anyway.
         """
         self._measure_checkpoints()
         if self._pool and self._pool_limit:
@@ -374,11 +407,14 @@ class KvLedger:
             pool.shrink_to_limit()
 
     def fit_copies(self) -> None:
-        """Evict the copies that do not fit beside the pool. This touches no state in it, so it may be called as that grows."""
+        """Evict the replicated KV caches that do not fit in addition to the pool.
+
+        This touches no state inside the pool, so it is safe to call while the pool grows.
+        """
         self._evict(lambda: -self._beside_pool(), self._order(*COPIES), EvictionCause.SESSION)
 
     def _fit_checkpoints(self) -> None:
-        """Make space for the earlier windows, and leave each live chat a place for a recurrent checkpoint."""
+        """Free space for sliding-window checkpoints, and keep a recurrent checkpoint slot available for each live chat."""
         self._measure_checkpoints()
         if self._checkpoints.size_bytes:
             self._evict(lambda: -self.free_bytes, self._order(), EvictionCause.SESSION)
@@ -388,7 +424,7 @@ class KvLedger:
                     self._take(account, loss, account.size_bytes, EvictionCause.LIMIT)
 
     def evict_cached(self) -> bool:
-        """Evict a cached state for something other than its bytes, such as its place in the engine. False if there is none."""
+        """Evict one cached state to free a resource other than memory, such as a slot. Return False if there is none."""
         for account, loss in self._order(*CACHED):
             self._take(account, loss, account.size_bytes, EvictionCause.SESSION)
             return True
@@ -400,11 +436,12 @@ class KvLedger:
     def _order(
         self, *uses: Use, since: float = math.inf, gently: bool = False, takeover: bool = False
     ) -> Iterator[tuple[Account, Loss]]:
-        """Yield what the accounts of ``uses``, or all but sessions, give up, the cheapest loss first.
+        """Yield eviction candidates in the categories ``uses`` (by default all except sessions), cheapest first.
 
-        ``gently`` ends before running copies and live chats. A state that was used after ``since`` takes turns with the chat
-        that asks. Of those the latest goes first, because the oldest is the next to speak. In a ``takeover``, copies that run or
-        have just ended go last, since other answers may need theirs.
+        ``gently`` stops before active replicated KV caches and live chats. Chats that were used after ``since`` are
+        assumed to take turns with the requesting chat. The most recent of them is evicted first, because the oldest
+        will be needed next. During a failover (``takeover``), active and recently ended replicated KV caches are
+        evicted last, because other requests may need them.
         """
         accounts = self._of(*(uses or (*CACHED, *COPIES, Use.CHECKPOINTS)))
         live = set(self._live_chats())
@@ -472,4 +509,4 @@ class KvLedger:
 
     def _drop_checkpoints(self, loss: Loss, _missing_bytes: int, _why: EvictionCause) -> int:
         cast(PooledStage, self._pool).drop_checkpoints(marks=loss is Loss.MARKS)
-        return 0  # they are measured again
+        return 0  # The caller measures the checkpoints again.

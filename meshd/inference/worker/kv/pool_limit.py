@@ -21,9 +21,10 @@ from typing import Final
 from meshd.planning.node_memory import CopyReserve
 
 _CHAT_HEADROOM: Final = 2
-# A new limit leaves space for copies of sessions that are longer than the recent ones by this factor.
+# A new limit leaves space to replicate sessions that are this many times as long as the recent ones.
 _COPY_HEADROOM: Final = 1.5
-# Unless a live chat or a running copy needs it, the limit rises by no smaller factor and falls by no smaller share of the budget.
+# The limit rises by at least this factor, and falls by at least this fraction of the budget, unless a live chat or
+# active replication needs a smaller change.
 _MIN_RISE: Final = 1.5
 _MIN_FALL: Final = 0.125
 
@@ -32,8 +33,8 @@ _MIN_FALL: Final = 0.125
 class PoolDemand:
     """The current demands on a KV budget.
 
-    ``kept_bytes`` is the charge of sessions and live chats. The copies that spares hold leave ``vacant_bytes`` of the budget.
-    ``fixed_bytes`` of the pool hold recurrent states, and do not shrink with it.
+    ``kept_bytes`` is charged to sessions and live chats. ``vacant_bytes`` is the budget that remains after the spares'
+    replicated KV. ``fixed_bytes`` of the pool hold recurrent states, and do not shrink with it.
     """
 
     budget_bytes: int
@@ -53,7 +54,7 @@ class PoolDemand:
         return self.fixed_bytes + charge_bytes * (self.budget_bytes - self.fixed_bytes) // max(1, self.budget_bytes)
 
     def beside_copies(self, sessions_bytes: float) -> int:
-        """Return the capacity that is left when the spares copy sessions of this size."""
+        """Return the pool capacity that remains when the spares replicate sessions of this size."""
         return self.capacity_of(self.budget_bytes - self.reserve.beside(int(sessions_bytes)))
 
 
@@ -72,9 +73,9 @@ class _Peak:
 
 
 class PoolLimit:
-    """The limit on the total charge of a pool's states (``limit_bytes``). A peak of demand counts for ``hold_s``.
+    """Tracks the size limit of a KV pool (``limit_bytes``). Each peak in demand is remembered for ``hold_s``.
 
-    ``claimed_bytes`` is the memory that the pool will not give up or may soon grow into. Spares must stay out of it.
+    ``claimed_bytes`` is the memory that the pool will not release or may soon need, and which spares must not use.
     """
 
     def __init__(self, budget_bytes: int, hold_s: float) -> None:
@@ -98,7 +99,7 @@ class PoolLimit:
         choices = (self._all_sessions.value, self._largest_session.value)
         copied_bytes = next((size for size in choices if demand.beside_copies(size) >= kept_bytes), 0)
         most_bytes = demand.beside_copies(copied_bytes)
-        # Where memory is too short for the copies' headroom, chats and copies get half of what is left each.
+        # If the replication headroom does not fit, chats and replicated KV each get half of the remaining memory.
         ceiling_bytes = max(demand.beside_copies(_COPY_HEADROOM * copied_bytes), (kept_bytes + most_bytes) // 2)
         ceiling_bytes = min(ceiling_bytes, demand.budget_bytes)
         floor_bytes = min(_CHAT_HEADROOM * kept_bytes, ceiling_bytes)

@@ -1,7 +1,7 @@
-"""Prefix cache: reuses the KV state of prompts and answers that were computed before. Pure.
+"""The prefix cache, which reuses the KV state of earlier prompts and responses. Pure.
 
-A chat's next turn replaces the one before. Of prompts with the same whole blocks, only the newest is kept. The ledger decides
-what is evicted, and the cache remembers why. Units: bytes, tokens, seconds.
+A chat's next turn replaces its previous one. If prompts have the same complete blocks, only the newest is kept. The
+ledger decides what to evict, and the cache records the reason. Units: bytes, tokens, seconds.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from meshd.inference.worker.kv.ledger import LIVE_S, Account, KvLedger, Loss, Us
 from meshd.inference.worker.kv.quotes import quotes
 from meshd.inference.worker.state import SharingState, ShrinkingState, StateT, most_tokens
 
-MAX_ENTRIES: Final = 1024  # a lookup compares with each
-_LEAST_PART: Final = 8  # of a state that moves when it is cut
-_MAX_EVICTED: Final = 64  # entries that are remembered without their state
+MAX_ENTRIES: Final = 1024  # The count is limited because a lookup scans all entries.
+_LEAST_PART: Final = 8  # A state that must be reallocated to shrink loses at least an eighth of its size at a time.
+_MAX_EVICTED: Final = 64  # This many evicted entries are remembered without their KV.
 _QUOTABLE_ENTRIES: Final = 16  # A prompt is searched for quotes of only the newest entries.
 
 
 @dataclass(frozen=True, slots=True)
 class LastRow:
-    """A prompt's last position: the row that came in and the one that went out (``drawn``: logits to draw from)."""
+    """The input and output rows of a prompt's last position. ``drawn`` means that the output is logits for sampling."""
 
     row: Any
     output: Any
@@ -38,9 +38,10 @@ class LastRow:
 
 @dataclass(eq=False, slots=True)
 class CachedState(Generic[StateT]):
-    """The ``state`` of ``prefix``, which is what is left of ``whole``. The rest is ``lost``.
+    """A prefix cache entry, which holds the KV ``state`` of ``prefix``.
 
-    ``last`` is of the prompt's last position. ``empty`` makes a state of the same layers.
+    ``whole`` is the prefix before any eviction, and ``lost`` is the reason why the rest was evicted. ``last`` holds the
+    rows of the prompt's last position. ``empty`` creates an empty state for the same layers.
     """
 
     whole: Prefix
@@ -58,12 +59,12 @@ class CachedState(Generic[StateT]):
 
 
 class PrefixCache(Generic[StateT]):
-    """The cached states of a worker, by prefix. One that is unused for ``ttl_s`` goes."""
+    """A worker's cached KV states, looked up by prefix. An entry expires after ``ttl_s`` without use."""
 
     def __init__(self, ledger: KvLedger, ttl_s: float) -> None:
         self._ledger = ledger
         self._ttl_s = ttl_s
-        self._entries: list[CachedState[StateT]] = []  # the newest first, like the next
+        self._entries: list[CachedState[StateT]] = []  # Both lists are ordered newest first.
         self._evicted: list[CachedState[StateT]] = []
 
     def __len__(self) -> int:
@@ -75,12 +76,12 @@ class PrefixCache(Generic[StateT]):
         return self._ledger.cache_limit != 0
 
     def find(self, prefix: Prefix) -> tuple[CachedState[StateT], int] | None:
-        """Return the entry that has the most positions of ``prefix``, and their number."""
+        """Return the entry with the longest match for ``prefix``, and the length of the match."""
         best = max(self._entries, key=lambda entry: prefix.shared(entry.prefix), default=None)
         return (best, tokens) if best and (tokens := prefix.shared(best.prefix)) else None
 
     def history(self, prefix: Prefix) -> tuple[float, str]:
-        """Return the time of the turn that ``prefix`` continues, infinite for a new chat, and why some of ``prefix`` is gone."""
+        """Return the time of the turn that ``prefix`` continues (infinity for a new chat), and any eviction reason."""
         best = max((*self._entries, *self._evicted), key=lambda entry: prefix.shared(entry.whole), default=None)
         if best is None:
             return math.inf, ""
@@ -98,7 +99,10 @@ class PrefixCache(Generic[StateT]):
         return [entry for entry in chats if quotes(prefix, entry.generated or entry.whole)]
 
     def share(self, entry: CachedState[StateT], tokens: int = 0, more: int = 0) -> None:
-        """Note that a session has the first ``tokens`` of an entry and grows by ``more``. Common memory is charged only to it."""
+        """Record that a session reuses the first ``tokens`` of an entry and will grow by ``more``.
+
+        Shared memory is charged only to the session.
+        """
         if entry.prefix.ids:
             state: object = entry.state
             size_bytes = entry.state.nbytes
@@ -107,14 +111,15 @@ class PrefixCache(Generic[StateT]):
             self._ledger.book(entry.account, size_bytes + entry.last_bytes, Use.CONTINUED if tokens else Use.CACHED)
 
     def keep(self, prefix: Prefix, state: StateT, last: LastRow | None, empty: Callable[[], StateT]) -> None:
-        """Cache an ended session's state in place of the entries that it replaces. The caller settles the ledger."""
+        """Cache a finished session's state, and remove the entries that it supersedes. The caller must settle the ledger."""
         if not (self.keeps and prefix.ids):
             return
         if held := next((entry for entry in self._entries if prefix.shared(entry.prefix) == prefix.tokens), None):
             self._date(held, self._ledger.now)
             return
         spare_bytes = self._ledger.free_bytes - state.nbytes - empty().bytes_for(prefix.tokens)
-        if spare_bytes >= 0:  # a session's own buffers are sized for its longest possible answer
+        # Compact the state, because a session's buffers are sized for its longest possible response.
+        if spare_bytes >= 0:
             state = _first(state, prefix.tokens, empty)
         else:
             state.truncate(prefix.tokens)
@@ -161,7 +166,7 @@ class PrefixCache(Generic[StateT]):
         self._ledger.book(entry.account, entry.account.size_bytes)
 
     def measure(self) -> None:
-        """Take the entries' sizes anew."""
+        """Measure the size of every entry again."""
         for entry in self._entries:
             self.share(entry)
 
@@ -171,7 +176,7 @@ class PrefixCache(Generic[StateT]):
             self._close(next(entry for entry in self._entries if entry.account is oldest), EvictionCause.AGE)
 
     def _give_up(self, entry: CachedState[StateT], _loss: Loss, missing_bytes: int, why: EvictionCause) -> int | None:
-        """Cut ``missing_bytes`` off an entry's end. One that a session continues goes whole."""
+        """Evict ``missing_bytes`` from the end of an entry. An entry that a running session continues is evicted entirely."""
         state: object = entry.state
         least_bytes = entry.account.size_bytes // _LEAST_PART if isinstance(state, ShrinkingState) else 0
         left_bytes = entry.account.size_bytes - max(missing_bytes, least_bytes)
@@ -202,7 +207,10 @@ class PrefixCache(Generic[StateT]):
 
 
 def _first(state: StateT, tokens: int, empty: Callable[[], StateT]) -> StateT:
-    """Return a state with the first ``tokens`` of one that is given up, or fewer where that cannot be cut. Raises Busy."""
+    """Consume ``state``, and return a compact state with its first ``tokens``.
+
+    The result is shorter if the state cannot be truncated at that position. Raises Busy.
+    """
     if isinstance(given := cast(object, state), ShrinkingState):
         given.shrink(tokens)
         return state

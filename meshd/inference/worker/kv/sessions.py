@@ -1,12 +1,16 @@
-"""A worker's session table. Independent of tensors and clocks: a given factory makes each state (KV and boundary log).
+"""A worker's session table. It uses no tensors or clocks, and a factory creates each state (KV and boundary log).
 
-* A session's first run reserves ``reserve_tokens`` in all. It then grows by `GROW_TOKENS`, or by what is left. A refusal
-  raises Busy ("full" for growth); the chain then decides which session gives way (`chain/relay/hops.py`).
-* The ledger may evict an idle session. This costs only time: the next step gets NeedRows, and the rows are re-sent.
-* A session ends on `drop`, or `SILENT_S` after its last run. `drop` caches a chat's prompt and answer, or else the prompt
-  given to `begin`, and later sessions start from a copy. An unfinished prompt's whole blocks are cached, so a retry goes on.
-* A complete prompt is cached with its last output. A repeat (a retry, another seed) with the same row computes nothing.
-* A session has one state for each range: a node may be two hops of a route. A run of overlapping layers replaces a state.
+* A session's first run reserves a total of ``reserve_tokens``. The session then grows by `GROW_TOKENS`, or by the space
+  that remains. A failed reservation raises Busy ("full" for growth), and `chain/relay/hops.py` then decides which
+  session to preempt.
+* The ledger may evict an idle session. This costs only time: the next step gets NeedRows, and the rows are resent.
+* A session ends on `drop`, or `SILENT_S` after its last run. `drop` caches a chat's prompt and response, or else the
+  prompt given to `begin`, and later sessions start from a copy of that state. The complete blocks of an unfinished
+  prompt are cached too, so a retry can resume.
+* A complete prompt is cached with its last output row, so repeating it (in a retry, or with another seed) computes
+  nothing.
+* A session has one state per layer range, because a node may appear twice in a route. A run with overlapping layers
+  replaces a state.
 
 A state that outgrows its reservation is charged its real size. Units: bytes, tokens, seconds.
 """
@@ -31,26 +35,29 @@ from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import LayerRange, SessionId
 
 GROW_TOKENS: Final = 256
-SILENT_S: Final = 600.0  # a stage behind a slow one waits for minutes between two chunks of a prompt
-MAX_PROMPTS: Final = 1024  # sessions whose prompt is remembered
+# The timeout is long because a stage that follows a slow stage may wait minutes between prefill chunks.
+SILENT_S: Final = 600.0
+MAX_PROMPTS: Final = 1024  # The prompts of at most this many sessions are remembered.
 
 _Key = tuple[SessionId, LayerRange]
 
 
 @dataclass(eq=False, slots=True)
 class WorkerSession(Generic[StateT]):
-    """One session's state over ``layers``; ``tokens`` is what is granted. Its chat had its last turn at ``since``."""
+    """One session's state in ``layers``. ``tokens`` is its reservation, and ``since`` is the time of its chat's previous turn."""
 
     layers: LayerRange
     state: StateT
     tokens: int
     since: float
     account: Account = field(init=False)
-    source: tuple[CachedState[StateT], int] | None = None  # what it continues, and their common positions
+    # This holds the cache entry that the session continues, and the number of positions that they share.
+    source: tuple[CachedState[StateT], int] | None = None
     last: LastRow | None = None
-    latest: tuple[int, LastRow] | None = None  # of a state that cannot be truncated: its last position
-    snapshots: dict[int, Sequence[bytes | memoryview]] = field(default_factory=dict)  # being exported, by position
-    final: int = MAX_POSITION  # positions from here on hold guesses
+    latest: tuple[int, LastRow] | None = None  # A state that cannot be truncated keeps its last position and rows here.
+    # These snapshots are being exported, and are keyed by position.
+    snapshots: dict[int, Sequence[bytes | memoryview]] = field(default_factory=dict)
+    final: int = MAX_POSITION  # Positions from this one on hold draft tokens.
 
     @property
     def nbytes(self) -> int:
@@ -67,7 +74,7 @@ class Sessions(Generic[StateT]):
         self.evicted = 0
         self._new = new
         self._prompts: OrderedDict[_Key, Prefix] = OrderedDict()
-        self._table: OrderedDict[_Key, WorkerSession[StateT]] = OrderedDict()  # in LRU order
+        self._table: OrderedDict[_Key, WorkerSession[StateT]] = OrderedDict()  # The table is kept in LRU order.
 
     def __len__(self) -> int:
         return len(self._table)
@@ -79,9 +86,10 @@ class Sessions(Generic[StateT]):
     def begin(
         self, session: SessionId, layers: LayerRange, prefix: Prefix, *, most: int, tokens: int, now: float
     ) -> Reuse:
-        """Start a session from the prefix cache; return the positions reused, at most ``most``.
+        """Start a session from the prefix cache, and return how many positions were reused, up to ``most``.
 
-        They are 0 if memory is short: only the first run can be refused. An identical prompt is restored in full, for `recall`.
+        If memory is short, the result is 0 instead of an error, because only the first run may be rejected. An
+        identical prompt is restored in full, for use by `recall`.
         """
         if (session, layers) in self._table:
             return Reuse(0)
@@ -102,7 +110,7 @@ class Sessions(Generic[StateT]):
             made = self._admit((session, layers), max(tokens, have), now)
             if entry.state is state:
                 made.state.copy_from(state, min(have, state.have))
-            else:  # it gave way to this session, so there is no space for both
+            else:  # The entry was evicted to admit this session, so take over its state instead of copying it.
                 made.state = state
                 state.truncate(have)
                 state.reserve(made.tokens)
@@ -117,7 +125,7 @@ class Sessions(Generic[StateT]):
         return Reuse(min(made.state.have, most), lost or (NO_CHECKPOINT if made.state.have < have else ""))
 
     def recall(self, session: SessionId, layers: LayerRange, position: int) -> LastRow | None:
-        """Return the cached output of ``position``, if that is the prompt's last and is computed."""
+        """Return the cached rows of ``position`` if it is the prompt's last position and has been computed."""
         found, prefix = self.get(session, layers), self._prompts.get((session, layers))
         if found is None or prefix is None or not position + 1 == prefix.tokens <= found.state.have:
             return None
@@ -173,9 +181,9 @@ class Sessions(Generic[StateT]):
     def drop(
         self, session: SessionId, computed: Mapping[LayerRange, Prefix] | None = None, *, moved: bool = False
     ) -> bool:
-        """Free an ended session, and put the KV of its ``computed`` prefixes, or else of its prompt, into the prefix cache.
+        """Free a finished session, and cache the KV of its ``computed`` prefixes, or else of its prompt.
 
-        False if it is unknown. ``moved``: its prompt goes on elsewhere.
+        Returns False for an unknown session. ``moved`` means that the request continues elsewhere.
         """
         prompts = {key[1]: self._prompts.pop(key) for key in list(self._prompts) if key[0] == session}
         ended = {key: found for key, found in self._table.items() if key[0] == session}
@@ -199,14 +207,14 @@ class Sessions(Generic[StateT]):
         found.account.give_up = partial(self._give_up, (new, layers))
 
     def measure(self) -> None:
-        """Ask every state for its size again: llama.cpp's sizes are shares of the budget."""
+        """Measure every state again, because the llama.cpp engine reports sizes as fractions of the budget."""
         for found in self._table.values():
             found.source = None
             self.ledger.book(found.account, max(found.state.bytes_for(found.tokens), found.nbytes))
         self.prefixes.measure()
 
     def never_cache(self, session: SessionId, layers: LayerRange) -> None:
-        """Keep nothing of this state when its session ends."""
+        """Exclude this state from the prefix cache when its session ends."""
         self._prompts.pop((session, layers), None)
 
     def expire(self, now: float, waiting: Collection[SessionId] = ()) -> list[SessionId]:

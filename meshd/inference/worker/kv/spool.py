@@ -1,4 +1,4 @@
-"""Passes a copy through a temporary file, where memory is too short for both it and the session that is made of it."""
+"""Spools a replicated KV cache through a temporary file when it and the restored session do not both fit in memory."""
 
 from __future__ import annotations
 
