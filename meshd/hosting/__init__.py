@@ -1,1 +1,4 @@
-"""The life of a model on this node: whether it is served, how its weights come, and when its layers are loaded."""
+"""Manages the models on this node: which are served, how their weights arrive, and when their layers are loaded.
+
+Start with `hosted_model.py`, the interface that requests use, and then read `lifecycle`, which starts and stops models.
+"""

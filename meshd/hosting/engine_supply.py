@@ -1,4 +1,4 @@
-"""Gets this node the engine that its models need while it runs, and passes llama.cpp's archives on to its neighbours.
+"""Installs missing engines while the node runs, and shares llama.cpp archives with peers.
 
 A neighbour is asked for a file by a hash that meshd or this device's owner has pinned, and nothing else is kept. So no member can
 make another run its code. The installation itself is `meshd install`, in a process of its own.
@@ -34,14 +34,14 @@ from meshd.vocabulary import NodeId, NodeStatus
 POLL_S: Final = 1.0
 PIECE_S: Final = 10.0
 FILE_S: Final = 1800.0
-RETRY_S: Final = 60.0  # doubled after each failure
+RETRY_S: Final = 60.0  # The delay doubles after each failure.
 MAX_RETRY_S: Final = 6 * 3600.0
 MAX_SENDING: Final = 2
 _PIECE_KIND: Final = "engine.piece"
 
 
 class ArchiveWanted(Packed, frozen=True):
-    """Asks for a file by its hash. The answer is its bytes, in the bodies of ``engine.piece`` messages."""
+    """A request for a file by its hash. The response is a stream of ``engine.piece`` messages with the file's bytes."""
 
     KIND: ClassVar[str] = "engine.archive"
 
@@ -62,11 +62,10 @@ def _downloads() -> Downloads:
 
 
 class EngineSupply:
-    """Installs the engines that this node's models lack, and shares archives with neighbours.
+    """Installs the engines that this node's models need, and shares archives with peers.
 
-    ``models`` returns the models that this node has found. ``warnings`` says what it does about a missing engine.
-
-    ``checked`` is emitted whenever an engine may have come.
+    ``models`` returns the models found on this node. ``warnings`` describes what is being done about a missing engine.
+    ``checked`` is emitted whenever an engine may have been installed.
     """
 
     def __init__(
@@ -83,11 +82,12 @@ class EngineSupply:
         self._sending = trio.CapacityLimiter(MAX_SENDING)
         self.warnings: tuple[str, ...] = ()
         self.checked: Signal[[]] = Signal()
-        self.is_installing = False  # this node, or another process such as an invite's line
-        self._failure = ""  # of the last installation
+        # This also covers an installation by another process, such as an invite's install command.
+        self.is_installing = False
+        self._failure = ""  # This is the error message of the last installation.
 
     def obstacle(self) -> str:
-        """Why a missing engine will not arrive by itself; "" if it may."""
+        """Return the reason why a missing engine will not be installed automatically, or "" if it may be."""
         return "" if self.is_installing else forbidden(self._config) or self._failure
 
     async def run(self) -> None:
@@ -101,7 +101,7 @@ class EngineSupply:
                     self.is_installing = True
                     self.warnings = ("an engine is being installed on this device",)
                     continue
-                forget_installed()  # somebody may have added it
+                forget_installed()  # Another process may have installed the engine.
             self.is_installing = False
             if (kind := self._lacking()) is None:
                 self.warnings, retry_at, pause_s = (), 0.0, RETRY_S
@@ -111,7 +111,7 @@ class EngineSupply:
                 retry_at, pause_s = trio.current_time() + pause_s, min(2 * pause_s, MAX_RETRY_S)
 
     def _lacking(self) -> EngineKind | None:
-        if self._config.capacity_mb == 0:  # it is to hold no layers
+        if self._config.capacity_mb == 0:  # A node that holds no layers needs no engine.
             return None
         kinds = (engine_of(model.spec.dtype) for model in self._models() if model and model.folder)
         return next((kind for kind in kinds if not kind.installed), None)
@@ -153,7 +153,7 @@ class EngineSupply:
         done = await run_job(command, variables=variables, on_line=on_line, says_on_stdout=True, kill=kill_tree)
         return done.last_words
 
-    # --- archives between neighbours ------------------------------------------------------------------------------------
+    # --- sharing archives with peers ---
 
     async def fetch_archive(self) -> None:
         """Put the best pinned archive that neighbours have where `meshd install` finds it."""
@@ -174,7 +174,8 @@ class EngineSupply:
                     await self._receive_untrusted(peer, sha256)
             except (InstallFailed, OSError) as error:
                 self._log.emit("install", level="warning", text=f"the archive of {name} is rejected: {error}")
-            except (MeshdError, trio.TooSlowError):  # it has none, is away, or is of a release that passes none on
+            except (MeshdError, trio.TooSlowError):
+                # The peer lacks the file, is unreachable, or is too old to share archives.
                 continue
             else:
                 self._log.emit("install", text=f"llama.cpp's archive came from {name}")

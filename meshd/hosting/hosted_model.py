@@ -23,11 +23,14 @@ from meshd.vocabulary import Health, ModelSpec, NodeId, Stride
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """This node's status beyond its advert. ``status``: that of one model.
-    ``mesh``: where gossip and links listen. ``mesh_ids``: the public names of the mesh keys in use, sending key
-    first; a rotation waits for them. ``quantisation``: of the GGUF that is served. ``owned``: requests that this node answers
-    itself; ``relayed``: sessions that run through its layers. A drained node has neither, though it may still forward
-    requests."""
+    """The status of this node that its advertisement does not include.
+
+    - ``status`` describes one model, and ``quantisation`` describes the GGUF file being served.
+    - ``mesh`` is the listen address for gossip and links.
+    - ``mesh_ids`` lists the public ids of the mesh keys in use, sending key first. Key rotation waits on these ids.
+    - ``owned`` counts the requests for which this is the entry node, and ``relayed`` counts the sessions that pass
+      through its layers. Both are zero on a drained node, although it may still forward requests.
+    """
 
     status: ModelStatus = field(default=ModelStatus(ModelState.STARTING))
     name: str = ""
@@ -38,27 +41,29 @@ class NodeFacts:
     relayed: int = 0
     reading: Sequence[ReadingRow] = ()
     last_read: Sequence[ReadPrompt] = ()
-    channels: Mapping[str, str] = field(default_factory=lambda: {"mdns": "off", "beacon": "off"})  # their states
+    # This maps each discovery channel to its state.
+    channels: Mapping[str, str] = field(default_factory=lambda: {"mdns": "off", "beacon": "off"})
     mesh: str = ""
     mesh_ids: tuple[str, ...] = ()
     quantisation: str | None = None
     stride: Stride = 1
     may_have_q8: bool = False
     deterministic: bool = True
-    draft: str = "auto"  # these two are its settings
+    draft: str = "auto"  # `draft` and `offline` mirror the node's settings.
     offline: bool = False
-    cache_disk_mb: int | None = 0  # None: auto
+    cache_disk_mb: int | None = 0  # None means that the size is chosen automatically.
     warnings: tuple[str, ...] = ()
-    damage: Sequence[Reason] = ()  # the warnings that are about damaged files of a model
+    damage: Sequence[Reason] = ()  # These are the warnings about damaged model files.
     home_unreachable: Finding | None = None
     counters: Mapping[str, int] = field(default_factory=dict)
     health: Health = field(default_factory=Health)
-    expires_s: float = math.inf  # until the model's keep-alive is over
-    pull: tuple[str, float] | None = None  # the stage and progress of a pull from the model's source
-    partner: NodeId | None = None  # in tensor parallelism
-    yields: bool = False  # --yield
-    yield_reason: str = ""  # why it steps back now
-    # For a digest on the room's list: why nodes take no part in it, by their names. None for other digests.
+    expires_s: float = math.inf  # The model's keep-alive expires in this many seconds.
+    pull: tuple[str, float] | None = None  # This is the phase and progress of a pull from the model's source.
+    partner: NodeId | None = None  # This is the other node of a tensor-parallel pair.
+    yields: bool = False  # This mirrors the --yield flag.
+    yield_reason: str = ""  # This explains why the node is currently yielding to other programs.
+    # Given a digest on the model list, this returns why nodes do not serve that model, by node name. It returns None
+    # for other digests.
     left_out: Callable[[str], Mapping[str, Reason] | None] = field(default=lambda _digest: None, compare=False)
 
     @property
@@ -68,7 +73,7 @@ class NodeFacts:
 
 
 class Embeddings(Protocol):
-    """Computes an embedder's inputs on the room's replicas."""
+    """Computes embeddings on the room's replicas of an embedding model."""
 
     async def pool(self, inputs: Sequence[TokenInput], tenant: str) -> list[bytes]:
         """Compute the inputs, and return each one's result as float32.
@@ -79,39 +84,39 @@ class Embeddings(Protocol):
 
 
 class HostedModel(Protocol):
-    """The node as the server of one model. Its directory is focused on that model."""
+    """This node's interface for serving one model. Its member directory shows only that model's offers."""
 
-    name: str  # "" on a node without a model
+    name: str  # The name is empty on a node without a model.
     chain: Chain
     embeddings: Embeddings
     vision: Vision | None
-    sticky: bool  # the default of a request's ``kv``
-    rng: random.Random  # draws the seeds of requests without one
+    sticky: bool  # This is the default for a request's ``kv`` option.
+    rng: random.Random  # This generates seeds for requests that specify none.
 
     def directory(self) -> Directory: ...
 
     def facts(self) -> NodeFacts: ...
 
     def text(self) -> Text | None:
-        """The tokenizer; None while this node cannot own requests (none yet, draining, failed) and forwards them."""
+        """Return the tokenizer, or None while this node must forward requests (no tokenizer yet, draining or failed)."""
         ...
 
     def spec(self) -> ModelSpec | None: ...
 
     def embedder(self) -> EmbedderSpec | None:
-        """Return the model's description as an embedder; None for a model that generates."""
+        """Return the embedding model's spec, or None for a generative model."""
         ...
 
     def engine(self) -> Engine | None: ...
 
     def deaf(self) -> bool:
-        """True while requests wait for other nodes, but this node hears from none of them."""
+        """Return whether requests are waiting for peers while this node receives nothing from any of them."""
         ...
 
     def using(self, keep_s: float | None, deadline_s: float | None) -> AbstractAsyncContextManager[None]:
-        """Keep the model loaded for a request and ``keep_s`` beyond. If it is idle, wait until the room has loaded it.
+        """Keep the model loaded during a request and for ``keep_s`` afterwards. If it is unloaded, wait for it to load.
 
-        With an infinite ``deadline_s``, wait for every load of its layers that advances.
-        Raises DeadlineExceeded, StageUnavailable, and NotReady if an operator unloads it meanwhile.
+        If ``deadline_s`` is infinite, the wait continues as long as loading makes progress. Raises DeadlineExceeded or
+        StageUnavailable, or NotReady if an operator unloads the model in the meantime.
         """
         ...

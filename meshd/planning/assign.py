@@ -1,19 +1,21 @@
-"""Layer assignment: the range that a free node takes. Deterministic for a given set of adverts.
+"""Assigns a layer range to each free node. The result is deterministic for a given set of advertisements.
 
-1. Devices that easily fit the whole model take it (a lane).
-2. Gaps are filled, largest budget first.
-3. Layers below the replica target are filled, level by level.
-4. The remaining devices take the slowest layers.
+1. A device with ample memory for the whole model takes all layers (it becomes a *lane*).
+2. Gaps in the coverage are filled, starting with the largest memory budget.
+3. Layers below the replica target are replicated, one level at a time.
+4. The remaining devices take the layers with the lowest throughput.
 
-A gap that needs several devices is split so that the longest conversation fits, and within that so that its slowest stage is as
-fast as possible. Devices that are too few for another replica join in, if that makes conversations longer. Rendezvous hashing
-breaks ties. Each node computes the choice of *all* free nodes, so two hundred that start together do not take the same layers.
+A gap that needs several devices is partitioned to maximise the context length, and then to make the slowest stage as
+fast as possible. Devices that are too few for another replica are included if they lengthen the context. Rendezvous
+hashing breaks ties. Each node computes the choices of *all* free nodes, so two hundred nodes that start together do not
+take the same layers.
 
-Where memories differ in speed (`speeds_matter`), the ranges that make one answer fastest are given out before step 2, if the room
-then has as many replicas as without them. Conversations stay as long, unless an `ample_context` makes answers a tenth faster.
+If memory bandwidths differ (`speeds_matter`), the ranges that minimise single-request latency are assigned before step
+2, provided that this costs no replica. The context length is preserved, unless reducing it to `ample_context` makes
+decoding 10% faster.
 
-In a room of several sites, a site whose free devices can complete a replica of its own does that before step 2, and a chain that
-must span sites keeps each site's stages together. Neither is done at the cost of a replica.
+In a room with several sites, a site whose free devices can complete a local replica does so before step 2, and a
+pipeline that must span sites keeps each site's stages adjacent. Neither rule applies if it would cost a replica.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts, runs_at_most
 from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId
 
-# --- how well layers are served ---------------------------------------------------------------------------------------
+# --- replica counts and throughput ---
 
 
 def deficit(replicas: Iterable[int], target: int) -> int:
@@ -47,9 +49,8 @@ def deficit(replicas: Iterable[int], target: int) -> int:
 def share(device: RoomDevice, layers: LayerRange) -> int:
     """Return the throughput that a device adds to each of its ``layers``, in passes per million seconds.
 
-    It spreads its time over all of them.
-
-    An integer, so that sums do not depend on the order in which devices were heard of.
+    The device divides its time among all of these layers. The result is an integer, so sums do not depend on the order
+    in which devices were discovered.
     """
     return round(1e9 / (device.layer_ms * len(layers)))
 
@@ -66,7 +67,7 @@ def throughput(devices: Iterable[RoomDevice], num_layers: int) -> list[int]:
 
 
 def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
-    """The longest conversation that fits into every layer, given the tokens that each range holds. 0 with a gap."""
+    """Return the longest context that all layers support, given each range's token capacity, or 0 if there is a gap."""
     best = [0] * num_layers
     for layers, tokens in parts:
         best[layers.start : layers.end] = [max(tokens, known) for known in best[layers.start : layers.end]]
@@ -75,10 +76,11 @@ def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
 
 # --- the assignment ---------------------------------------------------------------------------------------------------
 
-_ALIKE: Final = 1.05  # a cut that is faster by less is not worth uneven stages, which slow prompts down
-_WORTH_CONTEXT: Final = 1.1  # nor is one that is faster by less than this worth shorter conversations
-_AMPLE_TOKENS: Final = (32_768, 65_536)  # for a long chat, and for a coding agent
-_MOST_TRIED: Final = 6  # fast cuts of which the whole room is worked out
+_ALIKE: Final = 1.05  # A smaller decode speedup does not justify uneven stages, which slow down prefill.
+_WORTH_CONTEXT: Final = 1.1  # A smaller speedup does not justify a shorter context.
+# These context lengths suffice for a long chat and for a coding agent, respectively.
+_AMPLE_TOKENS: Final = (32_768, 65_536)
+_MOST_TRIED: Final = 6  # The full assignment is computed for only this many of the fastest partitions.
 
 WHY_WORDS: Final = {
     "gap": "the first replica",
@@ -96,10 +98,10 @@ WHY_WORDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A node's range and the reason for it.
+    """The layer range chosen for a node, and the reason for the choice.
 
-    ``why``: stay, gap, fast (for the fastest answer), thin (below the target), extra (all targets met) or small (no layer fits;
-    the smallest needs ``short_mb`` more).
+    ``why`` is "stay", "gap", "fast" (lowest latency), "thin" (below the replica target), "extra" (all targets are met)
+    or "small" (no layer fits, and the smallest layer needs ``short_mb`` more MB).
     """
 
     layers: LayerRange | None
@@ -108,12 +110,12 @@ class Decision:
 
 
 def elect(spec: ModelSpec, adverts: Iterable[Advert], me: NodeId, settings: ElectionSettings) -> LayerRange | None:
-    """The range that ``me`` should hold in this room; its own range if it has one; None if not one layer fits."""
+    """Return the range that ``me`` should hold, or None if no layer fits. A node that has a range keeps it."""
     return decide(spec, participants(adverts, spec.digest), me, settings).layers
 
 
 def participants(adverts: Iterable[Advert], digest: str) -> list[RoomDevice]:
-    """The devices that hold or may hold layers of this model. A range being loaded counts as held."""
+    """Return the devices that hold or may hold layers of this model. A range that is loading counts as held."""
     return [
         replace(RoomDevice.of(a), layers=a.offer.layers or (a.offer.loading.layers if a.offer.loading else None))
         for a in adverts
@@ -138,7 +140,7 @@ def assign(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSet
 
 
 def _usual(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> _Room:
-    """Give every free device its layers, without regard to memory speeds, and return the resulting room."""
+    """Assign layers to every free device, ignoring memory bandwidth, and return the result."""
 
     def cut(room: _Room, free: list[RoomDevice]) -> None:
         for device in filter(room.is_lane, free):
@@ -159,9 +161,8 @@ def one_replica(
 ) -> dict[NodeId, Decision]:
     """Choose ranges that give the least replicated layers one more replica, as the first step of `assign` does.
 
-    Empty if the free devices cannot.
-
-    ``generous``: it may use more devices than it needs, for longer conversations or faster answers.
+    The result is empty if the free devices are too small. If ``generous`` is true, extra devices may be used to
+    lengthen the context or to reduce latency.
     """
     level = min(counts((d.layers for d in devices if d.layers), spec.num_layers))
     sizes = Sizes(spec, settings.stride)
@@ -186,17 +187,14 @@ def ample_context(spec: ModelSpec) -> int:
 
 
 def _fast_ranges(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> dict[NodeId, Decision]:
-    """Return ranges for free devices that make an answer clearly faster than the usual assignment does.
-
-    Empty if there are none.
-    """
+    """Return ranges for free devices that decode clearly faster than the default assignment, if there are any."""
     if all(device.layers is not None for device in devices) or not speeds_matter(devices):
         return {}
     able = (device for device in devices if device.layers is not None or sane_mb(device.capacity_mb))
     return dict(_search(spec, tuple(sorted(able, key=lambda device: device.node_id)), settings))
 
 
-@lru_cache(maxsize=16)  # a plan asks several times, and so does each step of an election
+@lru_cache(maxsize=16)  # Each plan and each election step repeats the same search several times.
 def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: ElectionSettings) -> dict[NodeId, Decision]:
     usual = _usual(spec, devices, settings)
     replicas = min(*usual.replicas, settings.target_replicas)
@@ -214,7 +212,8 @@ def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: Election
     longest = usual.context()
     for context, gain in ((longest, _ALIKE), (min(longest, ample_context(spec)), _WORTH_CONTEXT)):
         limit_us = best_us / gain
-        for cut in (*cuts(0), *cuts(context)):  # the fastest route need not hold the context, if another one does
+        # The fastest route need not support the full context if another route does.
+        for cut in (*cuts(0), *cuts(context)):
             if cut.time_us >= limit_us:
                 continue
             fast = {node: Decision(LayerRange(start, end), "fast") for node, start, end in cut.ranges}
@@ -228,7 +227,7 @@ def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: Election
 
 
 def seated(devices: Iterable[RoomDevice], decisions: Mapping[NodeId, Decision]) -> list[RoomDevice]:
-    """The devices with the layers that were decided for them."""
+    """Return copies of the devices with their layers set from ``decisions``."""
     return [replace(d, layers=decisions[d.node_id].layers) if d.node_id in decisions else d for d in devices]
 
 
@@ -239,9 +238,9 @@ def as_before(
     stored: Mapping[NodeId, LayerRange],
     resuming: Container[NodeId],
 ) -> dict[NodeId, Decision]:
-    """Add a replica of the least replicated layers, using only ``stored`` ranges; empty if they do not suffice.
+    """Add a replica of the least replicated layers, using only ranges that are ``stored`` on disk.
 
-    Devices that are ``resuming`` go first.
+    Devices in ``resuming`` are preferred. The result is empty if the stored ranges do not suffice.
     """
     room, free = _begin(spec, devices, settings)
     level = min(room.replicas)
@@ -292,7 +291,7 @@ def _safest(
 
 
 def order(device: RoomDevice, settings: ElectionSettings) -> tuple[int, bytes]:
-    """The sort key for choosing: largest memory first, then rendezvous hash. Released nodes rank claims by it too."""
+    """Return a device's sort key: largest memory first, then rendezvous hash. Older releases also rank claims by this key."""
     return -weight_budget(device.capacity_mb, settings), rendezvous(device.node_id, "order")
 
 
@@ -308,7 +307,7 @@ def smallest_layer_mb(spec: ModelSpec, settings: ElectionSettings) -> int:
 
 
 def too_small(spec: ModelSpec, capacity_mb: float, settings: ElectionSettings) -> Decision:
-    """The decision for a device that no layer fits."""
+    """Return the decision for a device that is too small for any layer."""
     return Decision(None, "small", max(1, math.ceil(smallest_layer_mb(spec, settings) - sane_mb(capacity_mb))))
 
 
@@ -351,7 +350,7 @@ class _Room:
         return device.is_lane(self.sizes, self.settings)
 
     def reach(self, device: RoomDevice, start: int, limit: int, tokens: int) -> int:
-        """The furthest end, up to ``limit``, of a range that fits the device and leaves it memory for ``tokens``."""
+        """Return the largest end, up to ``limit``, of a range that fits the device with KV cache for ``tokens``."""
 
         def short(end: int) -> bool:
             return self.sizes.tokens(LayerRange(start, end), device.capacity_mb) < tokens
@@ -375,7 +374,7 @@ def _fill(room: _Room, free: list[RoomDevice], level: int, *, generous: bool) ->
         for device, layers in _divide(room, team, run):
             room.take(device, layers, why)
         free = [d for d in free if d.node_id not in room.decisions]
-    for device in free:  # the remaining runs exceed their joint capacity: each takes what fits
+    for device in free:  # The devices cannot cover the remaining ranges together, so each takes as much as fits.
         window = _window(room, device, runs_at_most(room.replicas, level), gap=level == 0)
         if window is not None:
             room.take(device, window, why)
@@ -401,9 +400,11 @@ def _team(room: _Room, free: Sequence[RoomDevice], run: LayerRange) -> list[Room
     """
     for size in range(1, min(len(free), len(run)) + 1):
         teams = [_lined_up(free[:size])]
-        if isinstance(room.sizes.stride, tuple):  # the longest piece of such a model may be its last
+        # With irregular shard boundaries, the largest indivisible group of layers may be the last.
+        if isinstance(room.sizes.stride, tuple):
             teams += [teams[0][::-1], list(reversed(free[:size]))]
-        if room.sizes.table_bytes(run.start):  # few disks may hold it
+        # The first stage stores the lookup table, which may fit on only a few disks.
+        if room.sizes.table_bytes(run.start):
             first = max(free[:size], key=lambda device: room.budget(device, run.start))
             teams += [[first, *(device for device in team if device is not first)] for team in teams]
         for team in teams:
@@ -467,7 +468,10 @@ def _longest(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> int:
 
 
 def _divide(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> Stages:
-    """Split the run for the longest conversation, then for speed. Prefer existing boundaries that cost less than the margin."""
+    """Partition the layers ``run`` among ``team``, maximising context length first and speed second.
+
+    Existing shard boundaries are preferred if they slow a stage by less than the margin.
+    """
     if len(team) < 2:
         return [(device, run) for device in team]
     tokens = _longest(room, team, run)
@@ -488,7 +492,7 @@ def _divide(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> Stages:
 
 
 def _recut(room: _Room, stages: Stages, i: int, cut: int, slack_ms: float) -> Stages:
-    """The same stages with the end of stage ``i`` at ``cut``; empty if a budget or the slack forbids it."""
+    """Return the stages with stage ``i`` ending at ``cut``, or [] if that exceeds a memory budget or ``slack_ms``."""
     (left, before), (right, after) = stages[i], stages[i + 1]
     if not before.start < cut < after.end:
         return []

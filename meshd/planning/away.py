@@ -1,6 +1,7 @@
-"""A travelling device: whether it is away from its room, and what that means for one model. Pure.
+"""Pure functions that detect whether this device is remote from its room, such as a laptop on a trip.
 
-One device of a second home looks just the same. So a device stands aside only for the models that the others hold without it.
+A single device at a second site looks the same as a travelling one. A remote device therefore withholds its layers only
+for models that the other nodes can hold without it.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ from meshd.vocabulary import CAPABILITY_VERSION
 
 
 def is_away(directory: Directory) -> bool:
-    """Whether this node is alone in its place, and the room is at home in another.
+    """Return whether this node has no nearby peer and the room's main site is elsewhere.
 
-    Home is where the open port is through which this node comes in. For a device with a battery, it is any far member without.
+    The main site is the one with the public port through which this node connects. For a battery-powered device, any
+    distant member without a battery also counts as the main site.
     """
     me = directory.me
     peers = [peer for peer in directory.peers if peer.is_here]
@@ -41,9 +43,9 @@ def _is_portable(member: Member) -> bool:
 
 
 def stands_aside(directory: Directory, model: Footprint, settings: ElectionSettings) -> bool:
-    """Whether this node should offer the room no layers of a model, because it is away and the others do not need it.
+    """Return whether this node should offer no layers of a model, because it is remote and not needed.
 
-    The layers of a member that has just died still count if the room's spares stand in for them.
+    The layers of a member that has just failed still count if spares serve them from disk.
     """
     if not is_away(directory):
         return False
@@ -56,7 +58,8 @@ def stands_aside(directory: Directory, model: Footprint, settings: ElectionSetti
     held = [offer.layers for offer in offers if offer.layers]
     if not missing(held, model.spec.whole):
         return True
-    may_complete = not held or any(offer.loading for offer in offers)  # else theirs may be set by hand
+    # If peers hold layers but none is loading, their ranges may be pinned manually, so the gap may never close.
+    may_complete = not held or any(offer.loading for offer in offers)
     return may_complete and isinstance(judge(Room.of_members(others, settings, digest), model), Fits)
 
 
@@ -70,7 +73,7 @@ def runs_far_away(directory: Directory, digest: str) -> bool:
 
 
 def has_current_entry(directory: Directory, digest: str) -> bool:
-    """Whether another node can own a request as this one would. An older one lacks routes, and ignores newer settings."""
+    """Return whether a peer can act as an up-to-date entry node. Older versions lack API routes and ignore newer settings."""
     offers = (peer.advert.offer for peer in directory.peers if peer.is_here and peer.advert.entry)
     return any(offer.digest == digest and offer.capability_version >= CAPABILITY_VERSION for offer in offers)
 

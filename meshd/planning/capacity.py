@@ -1,7 +1,7 @@
-"""Converts between a device's memory capacity and its budget for weights. Budgets are bytes, never rounded up.
+"""Converts between a device's memory capacity and its budget for weights. Budgets are in bytes and rounded down.
 
-A capacity is in MB (2**20 bytes), for weights and KV, without the engine's runtime. One that is not positive, or beyond any
-device, holds nothing: it is data from another device and must not stop an election.
+A capacity is in MB (2**20 bytes). It covers weights and KV cache, but not the engine's runtime. A non-positive or
+implausibly large capacity counts as zero, because the value comes from a peer and must not break an election.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from typing import Final
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB
 
-RUNTIME_MB: Final = 330  # an engine worker before its first layer (measured: torch and transformers, CPU)
-MOST_MB: Final = 1 << 40  # an exabyte: larger claims are bogus
-HEADROOM_MB: Final = 256  # what the rest of the device keeps
+# An engine worker uses this much before it loads a layer (measured with torch and transformers on a CPU).
+RUNTIME_MB: Final = 330
+MOST_MB: Final = 1 << 40  # An advertised capacity above one exabyte is invalid.
+HEADROOM_MB: Final = 256  # This much memory is left for the OS and other programs.
 _UNKNOWN_LAYER_MS: Final = 5.0
 
 
@@ -24,12 +25,12 @@ def measured_capacity_mb(available_mb: float, runtime_mb: int = RUNTIME_MB) -> i
 
 
 def weight_budget(capacity_mb: float, settings: ElectionSettings) -> int:
-    """Bytes of weights that this capacity allows: the rest is KV."""
+    """Return the bytes of weights that this capacity allows. The rest is reserved for the KV cache."""
     return math.floor(sane_mb(capacity_mb) * MB * min(max(1.0 - settings.kv_reserve, 0.0), 1.0))
 
 
 def usual_weights_mb(capacity_mb: float) -> float:
-    """The `weight_budget` in MB of a node whose settings are not known, by the defaults."""
+    """Return the `weight_budget` in MB under the default settings, for a node whose settings are unknown."""
     return weight_budget(capacity_mb, ElectionSettings()) / MB
 
 
@@ -39,7 +40,7 @@ def capacity_with(weight_bytes: int, settings: ElectionSettings) -> float:
 
 
 def lane_budget(capacity_mb: float, settings: ElectionSettings) -> int:
-    """The bytes of the largest model that a device of this capacity takes whole."""
+    """Return the size in bytes of the largest model that a device with this capacity loads unsharded."""
     return math.floor(sane_mb(capacity_mb) * MB * min(max(settings.lane_fraction, 0.0), 1.0))
 
 
@@ -47,7 +48,7 @@ def capacity_for(weight_bytes: int, settings: ElectionSettings) -> int:
     """Return the smallest capacity in whole MB whose weight budget holds ``weight_bytes``."""
     share = min(max(1.0 - settings.kv_reserve, 0.01), 1.0)
     capacity_mb = math.ceil(weight_bytes / share / MB)
-    while weight_budget(capacity_mb, settings) < weight_bytes:  # float division may have come out a hair low
+    while weight_budget(capacity_mb, settings) < weight_bytes:  # Floating-point division may have rounded down.
         capacity_mb += 1
     return capacity_mb
 
@@ -58,5 +59,5 @@ def sane_mb(capacity_mb: float) -> float:
 
 
 def sane_ms(layer_ms: float) -> float:
-    """Return a positive layer time; an unknown one counts as a slow laptop's."""
+    """Return ``layer_ms`` if it is positive and finite, or else a default that is typical of a slow laptop."""
     return layer_ms if math.isfinite(layer_ms) and layer_ms > 0.0 else _UNKNOWN_LAYER_MS

@@ -1,4 +1,4 @@
-"""The speed to expect of one answer in a planned room, and where its time goes. Pure. `token_time` has the arithmetic."""
+"""Estimates and breaks down the single-request decode latency of a plan, using the formulas in `token_time`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class ExpectedSpeed:
 
 
 def expected_speed(spec: ModelSpec, devices: Sequence[RoomDevice]) -> ExpectedSpeed | None:
-    """Return a token's time on the fastest route through the devices whose speed is known. None if they lack layers."""
+    """Return the per-token latency of the fastest route through devices of known speed, or None if they lack layers."""
     route = fastest_route(spec, [device for device in devices if device.ram_mb_per_s])
     if not route:
         return None

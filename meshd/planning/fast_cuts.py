@@ -1,8 +1,9 @@
-"""The search for the ranges with which free devices make one answer fastest. Pure.
+"""Searches for the partition of layers among free devices that minimises single-request latency.
 
-A token passes through all stages in turn, so their times add up. The search is a shortest path over the layers, for every team
-of the fastest devices in every order. Its steps are new ranges and hops through the ranges that are held. So once a device has
-claimed its part of a cut, the others still find theirs.
+A token passes through the stages in sequence, so their times add up. The search finds a shortest path over the layers,
+for every subset and order of the fastest devices. An edge is either a new range or a hop through a range that is
+already held. After one device has claimed its range, the others therefore still arrive at the same partition. The
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,21 +18,21 @@ from meshd.planning.room import RoomDevice
 from meshd.planning.token_time import TimedHop, fastest_hops, hop_times_us
 from meshd.vocabulary import GpuMemory, LayerRange, ModelSpec, NodeId
 
-_MOST_ORDERED: Final = 5  # devices of which every team and order is tried: the cost doubles with each
-_MOST_DEVICES: Final = 12  # the others of these take the first layers, in one order
+_MOST_ORDERED: Final = 5  # Every subset and order of this many devices is tried. Each extra device doubles the cost.
+_MOST_DEVICES: Final = 12  # Slower devices, up to this total, are tried only for the first layers and in a fixed order.
 
 
 class FastCut(NamedTuple):
-    """The new ranges of a route, as node, start and end. ``time_us`` is an estimate."""
+    """A candidate partition: its estimated per-token latency, and its new ranges as (node, start, end)."""
 
     time_us: int
     ranges: tuple[tuple[NodeId, int, int], ...]
 
 
 Reach = Callable[[RoomDevice, int], int]
-"""The furthest end of a range that a device can hold from a start."""
-_Reached = dict[int, FastCut]  # the best way to each layer
-_Steps = dict[int, list[tuple[int, int]]]  # from each start: the ends, with the time to each
+"""A function that returns the largest end of a range that a device can hold from a given start layer."""
+_Reached = dict[int, FastCut]  # This maps each layer to the fastest partial route that reaches it.
+_Steps = dict[int, list[tuple[int, int]]]  # This maps a start layer to its (end layer, microseconds) options.
 
 
 def fast_cuts(sizes: Sizes, devices: Sequence[RoomDevice], reach: Reach) -> list[FastCut]:
@@ -43,7 +44,7 @@ def fast_cuts(sizes: Sizes, devices: Sequence[RoomDevice], reach: Reach) -> list
     for device in free[_MOST_ORDERED:_MOST_DEVICES]:
         _extend(begun, dict(begun), device.node_id, _steps(sizes, device, reach))
         _through(begun, hops)
-    teams = [begun]  # by subset of the ordered devices, as a bit mask
+    teams = [begun]  # The list is indexed by a bit mask that selects a subset of `ordered`.
     for subset in range(1, 1 << len(ordered)):
         reached: _Reached = {}
         for index, (node, steps) in enumerate(ordered):
@@ -80,7 +81,8 @@ def _through(reached: _Reached, hops: Sequence[TimedHop]) -> _Reached:
 
 def _steps(sizes: Sizes, device: RoomDevice, reach: Reach) -> _Steps:
     cuts = sizes.spec.boundaries(sizes.stride)
-    width_us = cache(partial(_width_us, sizes.spec, device.gpus, device.ram_mb_per_s))  # a spec is slow to hash
+    # The local cache avoids hashing the spec on every call, which is slow.
+    width_us = cache(partial(_width_us, sizes.spec, device.gpus, device.ram_mb_per_s))
     steps: _Steps = {}
     for index, start in enumerate(cuts[:-1]):
         ends = cuts[index + 1 : bisect_right(cuts, reach(device, start))]
@@ -90,9 +92,10 @@ def _steps(sizes: Sizes, device: RoomDevice, reach: Reach) -> _Steps:
 
 @lru_cache(maxsize=4096)
 def _width_us(spec: ModelSpec, gpus: tuple[GpuMemory, ...], ram_mb_per_s: int, width: int, *, last: bool) -> int:
-    """Estimate a token's microseconds in a stage of ``width`` layers, with the head if they are the ``last``.
+    """Estimate the microseconds per token of a stage with ``width`` layers, including the output head if ``last``.
 
-    Layers differ little, and placing every possible range would take seconds. So one range stands for all of its width.
+    Layers differ little, and evaluating every possible range would take seconds, so one range represents all ranges of
+    the same width.
     """
     end = spec.num_layers if last else spec.num_layers - 1
     return hop_times_us(spec, gpus, ram_mb_per_s, LayerRange(end - width, end))[0]

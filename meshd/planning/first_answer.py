@@ -1,6 +1,6 @@
-"""Estimates the time until a model's first answer, over all phases on the way to it. Pure; times are in seconds.
+"""Estimates the seconds until a model can serve its first response, summed over all phases of pulling and loading.
 
-The phase that is under way counts at its measured pace. Later ones count at the speeds of a usual PC on a cable.
+The current phase uses its measured rate. Later phases assume a typical PC on a wired network. The module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from meshd.vocabulary import MB
 
 TRIAL_RUN: Final = "trial run"
-WINDOW_S: Final = 60.0  # over which a pace is measured
+WINDOW_S: Final = 60.0  # Progress rates are measured over a sliding window of this length.
 _LEAST_SPAN_S: Final = 2.0
 # A phase often starts slowly. A rate this many times slower than usual is reported only after it has been measured
 # for `_CONFIRM_S` seconds, or over `_CONFIRM_FRACTION` of the phase.
@@ -27,12 +27,12 @@ _USUAL_MB_PER_S: Final = {
     "loading": 500,
     "proving": 3000,
 }
-_OTHER_MB_PER_S: Final = 400  # such as of a copy
-_START_S: Final = 2.0  # for the election and the first prompt, whatever the model's size
+_OTHER_MB_PER_S: Final = 400  # This rate applies to all other phases, such as copying a file.
+_START_S: Final = 2.0  # This fixed overhead covers the election and the first prompt.
 
 
 class WaitPhase(NamedTuple):
-    """One phase of work on a model's weights, and the share of it that is done."""
+    """One phase of work on a model's weights. ``share`` is the completed fraction."""
 
     name: str
     size_bytes: int
@@ -40,12 +40,12 @@ class WaitPhase(NamedTuple):
 
     @property
     def usual_s(self) -> float:
-        """The time that the rest of it usually takes."""
+        """The seconds that the rest of this phase typically takes."""
         return (1 - self.share) * self.size_bytes / MB / _USUAL_MB_PER_S.get(self.name, _OTHER_MB_PER_S)
 
 
 def of_pull(stage: WaitPhase, capacity_mb: float) -> list[WaitPhase]:
-    """Return the phases from a pull's ``stage`` on, on a device that offers ``capacity_mb``."""
+    """Return the remaining phases of a pull, starting with ``stage``, on a device that offers ``capacity_mb``."""
     size_bytes = stage.size_bytes
     needs_others = size_bytes > capacity_mb * MB
     if not needs_others:
@@ -56,11 +56,11 @@ def of_pull(stage: WaitPhase, capacity_mb: float) -> list[WaitPhase]:
         stage,
         WaitPhase(TRIAL_RUN, size_bytes),
         WaitPhase("proving", size_bytes),
-    ]  # the others fetch and load meanwhile
+    ]  # The other nodes fetch and load their layers during the trial run.
 
 
 def of_load(stage: WaitPhase) -> list[WaitPhase]:
-    """Return the phases from a node's ``stage`` of loading its layers on."""
+    """Return the remaining phases of loading a node's layers, starting with ``stage``."""
     later = {"fetching": ("loading", "proving"), "proving": ()}.get(stage.name, ("proving",))
     return [stage, *(WaitPhase(name, stage.size_bytes) for name in later)]
 
@@ -71,7 +71,7 @@ class _Sample(NamedTuple):
 
 
 class Estimator:
-    """Measures the pace of any number of workers, and tells the time that each still needs."""
+    """Measures the progress rate of each worker and estimates its remaining time."""
 
     def __init__(self) -> None:
         self._samples: dict[Hashable, deque[_Sample]] = {}
@@ -97,12 +97,13 @@ class Estimator:
         return current_s + sum(phase.usual_s for phase in later) + _START_S
 
     def _note(self, worker: Hashable, sample: _Sample) -> _Sample:
-        """Add a sample, and return the one from which its pace is measured."""
+        """Record a sample, and return the oldest sample in the worker's measurement window."""
         self._samples = {each: kept for each, kept in self._samples.items() if sample.at - kept[-1].at < WINDOW_S}
         samples = self._samples.setdefault(worker, deque([sample]))
         last = samples[-1]
         is_new_phase = last.phase.name != sample.phase.name or last.phase.share > sample.phase.share
-        has_just_begun = last.phase.share == 0 < sample.phase.share  # until then, a process may only have started
+        # The time before the first progress may be only process start-up.
+        has_just_begun = last.phase.share == 0 < sample.phase.share
         if is_new_phase or has_just_begun:
             samples.clear()
         if not samples or sample.at - last.at >= 1.0:

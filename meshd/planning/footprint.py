@@ -1,6 +1,7 @@
-"""What a model's layers cost on one device: weights, KV, an engine's worker and disk, and where the model may be cut.
+"""Computes the memory and disk space that a model's layers need on one device, and the valid shard boundaries.
 
-The embedding counts with layer 0, norm and head with the last layer (`ModelSpec.weight_bytes`).
+The embedding counts towards layer 0. The final norm and the output head count towards the last layer
+(`ModelSpec.weight_bytes`).
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec, Stride
 
 @dataclass(frozen=True, slots=True)
 class Footprint:
-    """A model's memory needs on a node: its weights, where they may be cut, and its worker's overhead.
+    """A model's memory needs on a node: its weights, its valid shard boundaries and its worker's overhead.
 
-    Its worker runs only while the node holds layers.
+    The worker process runs only while the node holds layers.
     """
 
     spec: ModelSpec
@@ -35,7 +36,7 @@ class Footprint:
 
     @property
     def uncut_bytes(self) -> int:
-        """The bytes of the largest group of layers that cannot be split; 0 if the model may be cut anywhere."""
+        """The bytes of the largest indivisible group of layers, or 0 if the model can be sharded at any layer."""
         pieces = (LayerRange(*ends) for ends in pairwise(self.spec.boundaries(self.stride)))
         return max((self.spec.weight_bytes(piece) for piece in pieces if len(piece) > 1), default=0)
 
@@ -45,9 +46,10 @@ class Footprint:
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """A model of which only the size is known, as in a catalog. It counts as divisible anywhere, unless it runs ``only_whole``.
+    """A model of which only the total size is known, such as a catalogue entry.
 
-    So it errs towards fitting: real layers may leave a little of each device unused.
+    The model is assumed to be shardable at any point unless ``only_whole`` is set. The estimate is optimistic, because
+    real layers may leave some memory unused on each device.
     """
 
     weight_bytes: int
@@ -55,14 +57,14 @@ class Estimate:
 
     @property
     def uncut_bytes(self) -> int:
-        """The bytes of weights that must be on a single device: all if the model runs only whole, else 0."""
+        """The bytes of weights that must be on one device: all of them if the model cannot be sharded, or else 0."""
         return self.weight_bytes if self.only_whole else 0
 
 
 class Sizes:
     """Computes the weight bytes of any layer range in constant time, and how many layers fit a budget.
 
-    ``worker_bytes`` is what a further engine of the model takes before its first layer.
+    ``worker_bytes`` is the memory that an additional engine uses before it loads any layer.
     """
 
     def __init__(self, spec: ModelSpec, stride: Stride = 1, worker_bytes: int = RUNTIME_MB * MB) -> None:
@@ -79,7 +81,7 @@ class Sizes:
         return 0 if start else self._table_bytes
 
     def allows(self, layers: LayerRange) -> bool:
-        """True when the model may be cut at both ends of ``layers``."""
+        """Return whether both ends of ``layers`` are valid shard boundaries."""
         return layers.start in self._boundaries and layers.end in self._boundaries
 
     def bytes(self, start: int, end: int) -> int:
@@ -93,7 +95,7 @@ class Sizes:
         return total
 
     def tokens(self, layers: LayerRange, capacity_mb: float) -> int:
-        """The longest conversation that these layers hold in this capacity, up to the model's context."""
+        """Return how many tokens of KV cache fit beside these layers' weights, up to the model's context length."""
         left = math.floor(sane_mb(capacity_mb) * MB) - self.bytes(layers.start, layers.end)
         return min(tokens_held(self.spec, layers, left), self.spec.context)
 
@@ -101,10 +103,11 @@ class Sizes:
         """The largest boundary ``end <= limit`` such that ``start..end`` fits; ``start`` if not even one layer does."""
         left = budget - (self.spec.embed_bytes if start == 0 else 0)
         end = min(limit, bisect_right(self._sums, self._sums[start] + left) - 1)
-        while end > start and self.bytes(start, end) > budget:  # only the head can make this step, once
+        # This loop runs at most once, when the output head does not fit.
+        while end > start and self.bytes(start, end) > budget:
             end -= 1
         if end == self.num_layers - 1 and limit == self.num_layers and self.bytes(start, limit) <= budget:
-            return limit  # a tied head may cost less than the embedding it replaces
+            return limit  # A tied output head may cost less than the embedding that it replaces.
         return max(self._boundaries[bisect_right(self._boundaries, max(end, 0)) - 1], start)
 
     def reach_back(self, end: int, budget: int, limit: int) -> int:
@@ -116,7 +119,7 @@ class Sizes:
 
 
 def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: ElectionSettings) -> None:
-    """Check that a device may hold a pinned range. Raises DoesNotFit with the cause, and the MB that are short."""
+    """Check that a device can hold a pinned range. Raises DoesNotFit with the cause and the shortfall in MB."""
     if layers.end > spec.num_layers:
         raise DoesNotFit(f"layers {layers} are not a valid range: {spec.name} has {spec.num_layers} layers (--layers)")
     if not Sizes(spec, settings.stride).allows(layers):

@@ -1,7 +1,7 @@
 """Forecasts which device will hold which layers, by simulating the planner and then the moves that close gaps.
 
-A forecast is for devices that start together. One that comes later plans around the others, so that room may end up with another
-cut. Minutes later a room may also shift layers for speed or for a replica.
+A forecast assumes that all devices start together. A device that joins later plans around the others, which may give a
+different partition. Minutes later, rebalancing may also move layers to gain speed or a replica.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from meshd.planning.token_time import placed
 from meshd.status.coverage import counts, runs_at_most
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
-_MOVES_A_DEVICE: Final = 4  # bounds the cost of a forecast
+_MOVES_A_DEVICE: Final = 4  # This limit bounds the cost of a forecast.
 
 
 @dataclass(frozen=True, slots=True)
 class Seat:
     """One device's layers and memory use in a forecast.
 
-    ``index`` is its place in the list that was given, from 0. ``draft_mb`` is what the draft model would take there, or 0
-    if it does not fit. ``tokens`` is the longest conversation in its layers.
+    ``index`` is the device's zero-based position in the input. ``draft_mb`` is the memory that the draft model would
+    use there, or 0 if it does not fit. ``tokens`` is the longest context that the device's layers support.
     """
 
     index: int
@@ -50,9 +50,10 @@ class Seat:
 
 @dataclass(frozen=True, slots=True)
 class RoomPlan:
-    """The forecast for one model. ``context`` is the longest conversation, and ``single`` the layers with one holder.
+    """The forecast for one model.
 
-    ``short_mb`` is the capacity (weights and KV) that further devices would need for the ``missing`` layers.
+    ``context`` is the maximum context length, and ``single`` lists the layers with only one replica. ``short_mb`` is
+    the capacity (weights and KV cache) that additional devices would need for the ``missing`` layers.
     """
 
     seats: tuple[Seat, ...]
@@ -73,9 +74,9 @@ class RoomPlan:
 
 @dataclass(frozen=True, slots=True)
 class ModelPlan:
-    """The forecast for one of several models. ``layers`` are by device, counted from 0.
+    """The forecast for one of several models. ``layers`` is keyed by zero-based device index.
 
-    ``state``: loaded, idle (a request loads it in place of others) or too large.
+    ``state`` is "loaded", "idle" (a request would load the model by evicting others) or "too large".
     """
 
     name: str
@@ -88,8 +89,8 @@ class ModelPlan:
 def plan(room: Room, model: Footprint, *, without: int | None = None, draft: Footprint | None = None) -> RoomPlan:
     """Forecast each device's layers, the replicas and the context in a room that serves only this model.
 
-    ``without`` removes that device afterwards, before any rebalancing. The ``draft`` model counts on every device where it fits,
-    as each may come to guess.
+    ``without`` is the index of a device to remove afterwards, before any rebalancing. The ``draft`` model is counted on
+    every device where it fits, because any of them may generate draft tokens.
     """
     spec = model.spec
     decisions = _elected(room, model)
@@ -123,7 +124,7 @@ def _elected(room: Room, model: Footprint) -> dict[NodeId, Decision]:
 def _move_into_gap(
     model: Footprint, devices: Sequence[RoomDevice], settings: ElectionSettings
 ) -> dict[NodeId, Decision]:
-    """The next move that helps to close a gap which the planner has left. Empty if there is none."""
+    """Return the next move that helps to close a gap left by the planner, or {} if there is none."""
     holders = sorted((device for device in devices if device.layers), key=lambda device: order(device, settings))
     has_gap = 0 in counts((device.layers for device in holders if device.layers), model.spec.num_layers)
     if not has_gap or sum(device.budget(settings) for device in holders) < model.weight_bytes:
@@ -206,5 +207,5 @@ def _placement(spec: ModelSpec, device: RoomDevice, held: LayerRange) -> tuple[D
 
 
 def gpu_name(index: int) -> str:
-    """The name of a GPU in a plan, such as ``GPU 1``. Adverts do not carry the names that its driver gives."""
+    """Return a generic name such as ``GPU 1``, because advertisements do not include the driver's device names."""
     return f"GPU {index + 1}"

@@ -1,7 +1,8 @@
-"""The planner's input and output: the models with their demand, the parts that nodes hold, and free memory. Pure.
+"""The planner's input and output: the models and their demand, the shards that nodes hold, and free memory.
 
-A node either *shares* its memory, or is *exclusive* to its only model. One that shares advertises its free bytes, and gives parts
-up for other models. All the memory of an exclusive node is that model's anyway, so its capacity says enough.
+A node either *shares* its memory among models or is *exclusive* to one model. A sharing node advertises its free bytes
+and evicts shards for other models. An exclusive node gives all its memory to its model, so the planner needs only its
+capacity.
 """
 
 from __future__ import annotations
@@ -19,31 +20,32 @@ from meshd.vocabulary import Advert, Demand, LayerRange, NodeId, NodeStatus
 
 @dataclass(frozen=True, slots=True, order=True)
 class ModelPart:
-    """Layers of a model that are assigned to a node. ``serving``: loaded and reachable. The rest: see `Residence`."""
+    """A shard of a model: a layer range that is assigned to a node.
+
+    ``serving`` is true if the layers are loaded and reachable. `Residence` describes the other fields.
+    """
 
     node: NodeId
     digest: str
     layers: LayerRange
     size_bytes: int = 0
     movable: bool = True
-    pinned_by_turn: bool = True  # it is loading, or its model has its turn, so it may not leave yet
+    pinned_by_turn: bool = True  # A shard cannot be evicted while it is loading or during its model's time slice.
     serving: bool = False
-    why: str = field(default="stay", compare=False)  # see `Decision`
+    why: str = field(default="stay", compare=False)  # `Decision` lists the values.
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedModel:
     """One model as the planner sees it: its size, its demand and the devices that serve it.
 
-    ``footprint`` is None if this node lacks the model.
-
-    ``devices`` serve it, with their capacity and speed. Of them, ``nodes`` share their memory and may be assigned layers now, and
-    ``exclusive`` ones have no other model.
-
-    ``position`` is its earliest place among a node's models. ``dedicated``: a node serves it that cannot ask for it to be loaded
-    again (a released one), so it stays.
-
-    ``stored``: the layers that each node held last. ``resuming``: the nodes that served them until a restart just now.
+    - ``footprint`` is None if this node lacks the model.
+    - ``devices`` gives the capacity and speed of each node that serves the model. Among these, ``nodes`` share their
+      memory and may be assigned layers now, and ``exclusive`` nodes have no other model.
+    - ``position`` is the model's lowest index in any node's list of models.
+    - ``dedicated`` prevents eviction. It is set if the model is served by an older node that cannot request a reload.
+    - ``stored`` gives the layers that each node last held, and ``resuming`` lists the nodes that served those layers
+      until a recent restart.
     """
 
     digest: str
@@ -58,11 +60,11 @@ class PlannedModel:
     exclusive: frozenset[NodeId] = frozenset()
     stored: Mapping[NodeId, LayerRange] = field(default_factory=dict)
     resuming: frozenset[NodeId] = frozenset()
-    overflows: bool = False  # see `Offer`
+    overflows: bool = False  # Layers that do not fit in memory may run from disk (see `Offer`).
 
     @property
     def resumed_share(self) -> float:
-        """The share of its layers that were served until a restart just now."""
+        """The fraction of the model's layers that were being served before a recent restart."""
         ranges = [layers for node, layers in self.stored.items() if node in self.resuming]
         return sum(map(bool, counts(ranges, self.num_layers))) / max(self.num_layers, 1) if ranges else 0.0
 
@@ -71,7 +73,7 @@ class PlannedModel:
         return min(counts((part.layers for part in parts if part.digest == self.digest), self.num_layers), default=0)
 
     def is_placed(self, parts: Collection[ModelPart]) -> bool:
-        """Whether it can answer with these parts: they cover it, or their nodes run the rest from disks."""
+        """Return whether ``parts`` can serve the model, either by covering it or by running the rest from disk."""
         if self.overflows:
             return any(part.digest == self.digest for part in parts)
         return self.replicas(parts) > 0
@@ -79,9 +81,9 @@ class PlannedModel:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Which node holds which layers of which model, and the memory that is free.
+    """A snapshot of which node holds which layers of each model, and of the free memory.
 
-    ``free_bytes`` lists the nodes that share their memory, unless they are to stay as they are.
+    ``free_bytes`` has an entry for each node that shares its memory and that the planner may change.
     """
 
     models: tuple[PlannedModel, ...]
@@ -128,7 +130,7 @@ class Layout:
         return sorted(p for p in self.parts if p.digest == model.digest and p.movable and p.node in self.free_bytes)
 
     def of_node(self, node: NodeId) -> dict[str, LayerRange]:
-        """A node's layers by digest."""
+        """Return a node's layer ranges, keyed by model digest."""
         return {part.digest: part.layers for part in self.parts if part.node == node}
 
 
@@ -146,9 +148,10 @@ def working(directory: Directory) -> list[Member]:
 
 
 def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: Mapping[str, Footprint]) -> Layout:
-    """Build the room's layout from its members' adverts.
+    """Build the room's layout from its members' advertisements.
 
-    ``views`` and ``footprints`` are of this node's own models, by digest; the views hold the verdicts.
+    ``views`` and ``footprints`` describe this node's own models and are keyed by digest. The views include the
+    admission results.
     """
     members = working(directory)
     models, parts = [], set[ModelPart]()

@@ -1,11 +1,12 @@
-"""Divides a node's memory among its models, draft models and spares. A running node and every forecast follow these rules.
+"""Divides a node's memory among its models, draft models and spares. Running nodes and forecasts use the same rules.
 
-1. Weights and workers come first. A capacity leaves out one worker, and every further one is paid from the budget for weights.
-2. A draft model borrows from what they leave of that budget (`draft_size`).
-3. All the rest is the models' KV (`divide_memory`), so the KV reserve is only the least.
-4. A model's spares live on that model's KV (`divide_kv`).
+1. Weights and workers come first. The capacity already excludes one worker, and each additional worker is charged to
+   the weight budget.
+2. A draft model borrows from the rest of that budget (`draft_size`).
+3. All remaining memory is KV cache (`divide_memory`), so the KV reserve is only a minimum.
+4. A model's spares use part of that model's KV cache memory (`divide_kv`).
 
-The capacity includes the GPUs. `GpuLedger` says how much of them each engine may fill.
+The capacity includes GPU memory. `GpuLedger` decides how much of it each engine may use.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ class ModelUse:
 
 @dataclass(frozen=True, slots=True)
 class MemoryGrants:
-    """A node's memory once it is divided. ``kv_bytes`` has the KV of each model that has layers in memory, in their order.
+    """The result of dividing a node's memory. ``kv_bytes`` lists the KV cache size of each loaded model, in order.
 
-    Weights, workers and borrowers leave ``left_bytes`` of the `budget_bytes`, and ``unused_bytes`` of
-    those are not even needed for a whole context of each model.
+    ``left_bytes`` is the part of `budget_bytes` that remains after weights, workers and draft models. ``unused_bytes``
+    is the part of that which remains after a full context for each model.
     """
 
     left_bytes: int
@@ -59,7 +60,7 @@ class MemoryGrants:
 def divide_memory(
     capacity_mb: float, settings: ElectionSettings, models: Sequence[ModelUse], lent_bytes: int = 0
 ) -> MemoryGrants:
-    """Divide a capacity among these models, beside the ``lent_bytes`` of borrowers such as draft models."""
+    """Divide a capacity among ``models``, after subtracting the ``lent_bytes`` that borrowers such as draft models use."""
     budget = budget_bytes(capacity_mb, settings, [each.footprint for each in models])
     left_bytes = budget - lent_bytes - sum(each.occupied_bytes for each in models)
     parts = [(each.footprint.spec, each.in_memory[0]) for each in models if each.in_memory]
@@ -81,12 +82,14 @@ def _reserve_bytes(capacity_mb: float, settings: ElectionSettings) -> int:
 def kv_shares(
     capacity_mb: float, settings: ElectionSettings, free_bytes: int, parts: Sequence[tuple[ModelSpec, LayerRange]]
 ) -> list[int]:
-    """The KV bytes of each of a device's parts: they share the reserve, and the ``free_bytes`` left of `budget_bytes`.
+    """Return the KV cache bytes of each shard on a device.
 
-    Each gets space for equally many tokens, up to its model's context. What remains then goes to all, for parallel answers.
+    The shards share the KV reserve and the ``free_bytes`` left of `budget_bytes`. Each gets space for the same number
+    of tokens, up to its model's context length. Any remainder is divided among all of them for concurrent requests.
     """
     reserve_bytes = _reserve_bytes(capacity_mb, settings)
-    # Weights may overdraw their budget: during a move, or when a further model has lowered it. Then KV pays, up to a limit.
+    # Weights may exceed their budget during a move, or after a new model has lowered it. The KV cache then shrinks, but
+    # keeps at least a quarter of its reserve.
     pool_bytes = max(reserve_bytes + free_bytes, reserve_bytes // 4)
     costs = [token_bytes(spec, layers) for spec, layers in parts]
     needs = [kv_bytes_for(spec, layers, spec.context) for spec, layers in parts]
@@ -101,19 +104,20 @@ def kv_shares(
 
 
 def released_tokens(spec: ModelSpec, layers: LayerRange, capacity_mb: int, models: int) -> int:
-    """The longest session on a node too old to advertise it. Its ``models`` share a fifth of the capacity as KV."""
+    """Return the context limit of a node too old to advertise it. Its ``models`` share 20% of the capacity as KV cache."""
     kv_bytes = int(capacity_mb * MB * _RELEASED_RESERVE) // models
     tokens = tokens_held(as_stored(spec), layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes)
-    if spec.dtype in SAFETENSORS:  # their buffers are rounded up
+    if spec.dtype in SAFETENSORS:  # Older nodes round their buffer sizes up.
         tokens -= tokens % _RELEASED_GRAIN
-    if spec.dtype in GGUF or spec.dtype in SAFETENSORS:  # their sessions grow by whole steps
+    if spec.dtype in GGUF or spec.dtype in SAFETENSORS:  # Older nodes grow a session's KV cache in whole steps.
         tokens -= _RELEASED_GRAIN
     return max(1, tokens)
 
 
 # --- draft models -----------------------------------------------------------------------------------------------------
 
-_DRAFT_CONTEXTS: Final = (8192, 4096, 2048)  # the state for more would far outweigh the model itself
+# The KV cache of a longer context would be far larger than the draft model's weights.
+_DRAFT_CONTEXTS: Final = (8192, 4096, 2048)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,9 +130,9 @@ class DraftSize:
 
 
 def draft_size(small: Footprint, most_tokens: int, unused_bytes: int) -> DraftSize:
-    """Return the memory for a draft model beside a large one with a context of ``most_tokens``.
+    """Return the memory for a draft model whose target model has a context of ``most_tokens``.
 
-    That memory would otherwise hold conversations, so it has the shortest of its contexts unless a longer one fits into
+    This memory would otherwise be KV cache, so the draft model gets the shortest context unless a longer one fits into
     `MemoryGrants.unused_bytes`.
     """
     spec = small.spec
@@ -139,28 +143,30 @@ def draft_size(small: Footprint, most_tokens: int, unused_bytes: int) -> DraftSi
     return next((size for size in sizes if size.size_bytes <= unused_bytes), sizes[-1])
 
 
-# --- spares -----------------------------------------------------------------------------------------------------------
-# While the engines from the disk only stand by, the node's own keeps its whole context. They keep copies in what its ledger
-# does not claim for sessions and live chats, and its other cached prompts give way.
-# Once one of them serves, both get space for equally many tokens.
+# --- spares ---
+# While the disk-backed engines are on standby, the in-memory engine keeps its full context length. Replicated KV caches
+# use the memory that its ledger does not claim for sessions and active chats, and its other cached prompts are evicted
+# for them. Once a disk-backed engine serves requests, both engines get space for the same number of tokens.
 #
-# The node's own engine gives way only by and by. Copies may count on that, as they grow slowly. But weights and pools fill their
-# space at a stroke, so they leave out the ``occupied_bytes`` that this engine still has of it.
+# The in-memory engine frees memory only gradually. That is fast enough for replicated KV caches, which grow slowly.
+# Weights and KV pools are allocated all at once, so they must exclude the ``occupied_bytes`` that it has not yet freed.
 
-LEAST_GROWTH: Final = 1.125  # a pool keeps so much more than its sessions need, however short memory is
-WORKING_ROWS: Final = 40  # hidden states that a row's intermediate results weigh in a pass; 35 were measured
-RESERVED_ROWS: Final = 128  # weights from the disk leave space for such a pass; moving a pool takes as much
-_GROWTH: Final = 1.5  # of a pool that is enlarged
-_STEPS: Final = 64  # spaces change by so small a part of the memory at least
+LEAST_GROWTH: Final = 1.125  # A KV pool exceeds its sessions' needs by at least this factor, even when memory is short.
+# A token's activations in a forward pass take as much memory as this many hidden states (35 were measured).
+WORKING_ROWS: Final = 40
+# Disk-backed weights leave memory free for a pass of this many tokens. Reallocating a KV pool needs the same amount.
+RESERVED_ROWS: Final = 128
+_GROWTH: Final = 1.5
+_STEPS: Final = 64  # Grants change in steps of the total memory divided by this number.
 
 
 @dataclass(frozen=True, slots=True)
 class KvUse:
     """One engine's use of KV cache memory.
 
-    ``cost`` is what a conversation takes in it, in any unit. Its sessions were granted ``used_bytes``, and with all that it
-    keeps it occupies ``held_bytes``. One from the disk is ``needed`` while it does not stand by. Its ``state_bytes`` are
-    for recurrent layers, and are taken as soon as it wakes.
+    ``cost`` is the relative size of one conversation in this engine. ``used_bytes`` were granted to its sessions, and
+    ``held_bytes`` also includes its caches. ``needed`` is true for a disk-backed engine that is not on standby.
+    ``state_bytes`` is the recurrent state, which is allocated as soon as the engine wakes.
     """
 
     cost: int
@@ -168,7 +174,7 @@ class KvUse:
     held_bytes: int = 0
     needed: bool = False
     state_bytes: int = 0
-    claimed_bytes: int = 0  # Its ledger gives none of this memory to a spare.
+    claimed_bytes: int = 0  # The engine's KV ledger never lends this memory to a spare.
 
     @property
     def serves(self) -> bool:
@@ -177,13 +183,15 @@ class KvUse:
 
 @dataclass(frozen=True, slots=True)
 class CopyReserve:
-    """The memory that an engine's caches leave free, so that other engines can keep copies of its running sessions.
+    """The memory that an engine's caches leave free, so that other engines can replicate its running sessions' KV
+    caches.
 
-    The engine works it out itself, because its pool grows at a stroke when a prompt arrives, before anybody else knows of that.
+    The engine computes the amount itself, because its pool grows as soon as a prompt arrives, before any other
+    component is notified.
     """
 
     fixed_bytes: int = 0
-    ratio: float = 0.0  # to the bytes of its sessions
+    ratio: float = 0.0  # This many bytes are reserved per byte of session KV cache.
 
     def beside(self, sessions_bytes: int) -> int:
         return self.fixed_bytes + int(self.ratio * sessions_bytes) if sessions_bytes else 0
@@ -194,10 +202,11 @@ NO_RESERVE: Final = CopyReserve()
 
 @dataclass(frozen=True, slots=True)
 class KvGrant:
-    """An engine's part of its model's KV. Its sessions may take ``kv_bytes``, which sets its context.
+    """An engine's allocation of its model's KV cache memory.
 
-    Whatever it only keeps because memory is free (cached prompts, copies, weights from the disk) must fit into ``space_bytes``,
-    together with the sessions. Without that, ``kv_bytes`` is the only limit.
+    Sessions may use ``kv_bytes``, which determines the context length. If ``space_bytes`` is set, the sessions and all
+    evictable data (cached prompts, replicated KV caches and disk-backed weights) must fit into it together. Otherwise
+    ``kv_bytes`` is the only limit.
     """
 
     kv_bytes: int
@@ -209,11 +218,10 @@ class KvGrant:
 def divide_kv(
     kv_bytes: int, own: KvUse, from_disk: Sequence[KvUse], working_bytes: int, *, copies: bool
 ) -> tuple[KvGrant, list[KvGrant]]:
-    """Divide a model's KV cache memory between its in-memory engine (``own``) and its engines ``from_disk``.
+    """Divide a model's KV cache memory between its in-memory engine (``own``) and its disk-backed engines.
 
-    Each engine from the disk takes ``working_bytes`` more while it is awake.
-
-    ``copies``: whether the node keeps any.
+    Each disk-backed engine needs an extra ``working_bytes`` while it is awake. ``copies`` says whether the node stores
+    replicated KV caches.
     """
     serving = [use for use in from_disk if use.serves]
     shared_bytes = max(kv_bytes - working_bytes * max(1, len(serving)), kv_bytes // 2)
@@ -229,7 +237,8 @@ def divide_kv(
 
     if serving:
         own_bytes = shared_bytes * own.cost // serving_cost
-        # Weights fill whatever they are given, but not before a session has been restored from its copy.
+        # Disk-backed weights fill all the memory that they are granted, but only after a session has been restored from
+        # its replicated KV cache.
         growth = _GROWTH if any(use.used_bytes for use in serving) else 1
         claim_bytes = min(own_bytes, int(growth * own.held_bytes))
         own_grant = KvGrant(own_bytes)
@@ -256,21 +265,23 @@ def divide_kv(
 
 # --- GPUs -------------------------------------------------------------------------------------------------------------
 
-_LEAST_SHARE: Final = 0.5  # of what is left, for a model that needs less: it may have several conversations
-_METAL: Final = ("MTL", "Metal", "mps")  # how the engines' names for it begin
+# A model gets at least this fraction of the remaining GPU memory, because it may serve several conversations.
+_LEAST_SHARE: Final = 0.5
+_METAL: Final = ("MTL", "Metal", "mps")  # The engines' names for Metal devices start with these prefixes.
 
 
 class GpuLedger:
-    """Divides the GPUs among a node's engines, which each know only their own limit.
+    """Divides GPU memory among a node's engines, each of which knows only its own limit.
 
-    ``most_mb`` (``--gpu-mb``) is divided strictly. Without it an engine takes what it finds free. But Metal tells a process only
-    of its own memory, and grants more than there is. So there the ledger takes off what the other engines occupy.
+    ``most_mb`` (``--gpu-mb``) is a strict total. If it is None, an engine uses whatever memory is free. Metal reports
+    only the calling process's usage and overcommits, so on Metal the ledger subtracts the other engines' usage.
     """
 
     def __init__(self, most_mb: int | None) -> None:
         self._most_mb = most_mb
-        self.divided = "the GPU" if most_mb is None else "--gpu-mb"  # for messages
-        self._sizes_mb: dict[str, int] = {}  # before any model had to take less
+        self.divided = "the GPU" if most_mb is None else "--gpu-mb"  # Messages use this name for the limit.
+        # This is the largest size seen for each GPU, before any model's limit was reduced.
+        self._sizes_mb: dict[str, int] = {}
         self._granted: dict[object, dict[str, int]] = {}
         self._occupied: dict[object, dict[str, int]] = {}
 
@@ -303,11 +314,11 @@ class GpuLedger:
         return min(left_mb, wanted_mb)
 
     def occupied_mb(self, owner: object) -> Mapping[str, int]:
-        """Return the MB that the owner's engine is expected to use on each granted GPU, unless a text is very long."""
+        """Return the MB that the owner's engine is expected to use on each granted GPU, except for very long contexts."""
         return self._occupied[owner]
 
     def release(self, owner: object) -> None:
-        """Release the GPU memory that was granted to an owner whose engine has ended."""
+        """Release the GPU memory that was granted to an owner whose engine has exited."""
         self._granted.pop(owner, None)
         self._occupied.pop(owner, None)
 

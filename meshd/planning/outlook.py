@@ -1,7 +1,8 @@
-"""Keeps a node's plan for a room with several models, and which of them a request could load. Pure.
+"""Maintains a node's plan for a room with several models, and tracks which models a request could load.
 
-Views may differ for good (a verdict, a model that this node lacks, a node of another version), so a peer that does not take its
-step is planned around for a while.
+Nodes may disagree permanently, because of an admission result, a model that one of them lacks, or a version difference.
+If a peer does not make its planned change, the planner therefore treats that peer's layers as fixed for a while. The
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,10 +21,9 @@ PASSIVE_S: Final = 20.0
 class Outlook:
     """A node's latest plan for all models of its room.
 
-    ``layout`` is the room with its passive peers fixed, and ``goal`` the plan for it.
-
-    ``contexts`` has the models that are covered or can be, by digest, with the longest conversation that they would hold.
-    ``idle`` are those of them that stay unloaded for now.
+    ``layout`` is the current layout, in which peers that did not follow the plan are fixed. ``goal`` is the planned
+    layout. ``contexts`` maps the digest of each loaded or loadable model to its maximum context length. ``idle`` lists
+    those of them that stay unloaded for now.
     """
 
     def __init__(self, me: NodeId, settings: ElectionSettings) -> None:
@@ -31,8 +31,10 @@ class Outlook:
         self._seen = self.layout = self.goal = EMPTY
         self.contexts: dict[str, int] = {}
         self.idle = frozenset[str]()
-        self._steps: dict[NodeId, tuple[dict[str, LayerRange], float]] = {}  # the layers a node should have, since when
-        self._passive: dict[NodeId, float] = {}  # until when
+        # This maps each node to its planned layers and the time at which they were planned.
+        self._steps: dict[NodeId, tuple[dict[str, LayerRange], float]] = {}
+        # This maps each peer to the time until which the planner leaves its layers unchanged.
+        self._passive: dict[NodeId, float] = {}
 
     def see(self, layout: Layout, now: float) -> None:
         """Plan again if the layout has changed, or a peer has not taken its planned step in time."""

@@ -1,23 +1,22 @@
-"""The planner: decides which node holds which layers, given the members, the models and their demand.
+"""The planner decides which node holds which layers, given the members, the models and their demand.
 
-Pure and deterministic.
+It is pure and deterministic. Every node computes the plan from the same advertisements, and each model's election
+carries out the node's own part. A room with one model follows the same steps, but never has to evict anything.
 
-Every node computes the plan from the same adverts, and each model's election carries out the node's own part of it. A room of one
-model takes the same steps; there, nothing is ever in the way.
+1. Models whose keep-alive has expired are unloaded.
+2. Every other model is placed, in priority order. It takes free memory first, then the shards of incomplete models,
+   then surplus replicas. Until it can serve requests, it is repartitioned if that improves context length or speed.
+3. If that is not enough and a request is waiting, idle models are evicted, least recently used first. For an overdue
+   request, a busy model is also evicted once its running requests finish. A model that is still too large, and may
+   overflow to disk, fills the nodes that the other models vacate.
+4. Models get replicas up to the target, and may evict the surplus replicas of lower-priority models to do so.
+5. Devices that still hold nothing get extra replicas. Leftover memory on other devices becomes KV cache.
+6. The default model outranks models that are in no greater demand. It evicts their surplus replicas to gain a replica
+   or a longer context.
 
-1. Models whose keep-alive is over leave.
-2. Each other model is covered, the most wanted first. It takes free memory, then stranded parts, then surplus replicas. While it
-   cannot answer yet, it is divided anew if that makes conversations longer or answers faster.
-3. If that is too little and a request waits, idle models leave, the longest unused first (LRU). For an overdue request a busy
-   model leaves too, once its running answers have ended. A model that is still too large, and may overflow to disks, fills
-   the nodes that the others leave.
-4. Models get replicas up to the target, for which they may take the surplus replicas of a less wanted one.
-5. Devices that still hold nothing strengthen a model. Memory that is left beside other parts serves KV.
-6. The room's default model goes before those that are used no more than it: it takes their surplus replicas for one of its own,
-   or to make its conversations longer.
-
-`assign` cuts the layers in every step, but the ranges that the disks hold win unless a new cut is better by the margin.
-A part that is pinned by its turn never leaves: a model that needs its memory waits, so that no worse victim is chosen instead.
+`assign` partitions the layers in every step, but ranges that are already on disk are kept unless a new partition is
+better by the margin. A shard is never evicted during its time slice (``pinned_by_turn``). A model that needs its memory
+waits, so that a worse victim is not chosen instead.
 """
 
 from __future__ import annotations
@@ -39,11 +38,11 @@ from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import counts
 from meshd.vocabulary import MB, Demand, GpuMemory, NodeId
 
-MOST_ADDED: Final = 8  # replicas in one plan: bounds its cost in a large room
+MOST_ADDED: Final = 8  # Limiting the replicas added per plan bounds the planning time in a large room.
 
 
 def plan(layout: Layout, settings: ElectionSettings) -> Layout:
-    """Return the layout that the room should move to; an equal one if it is at rest."""
+    """Return the layout that the room should move to, which equals ``layout`` if no change is needed."""
     wanted = sorted((m for m in layout.models if m.demand > Demand.EXPIRED or m.dedicated), key=_priority)
     for model in layout.models:
         if model not in wanted and not any(part.pinned_by_turn for part in layout.movable(model)):
@@ -72,12 +71,12 @@ def _whole_if_asked(layout: Layout, model: PlannedModel, settings: ElectionSetti
 
 
 def _rivals(layout: Layout, model: PlannedModel) -> list[list[ModelPart]]:
-    """Return the evictable parts of the other models, grouped by model, the least wanted first."""
+    """Return the evictable shards of the other models, grouped by model, lowest priority first."""
     return [layout.movable(other) for other in _others(layout, model) if not other.dedicated]
 
 
 def context_in(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> int:
-    """The longest conversation that a model's parts hold together in an idle room; 0 if layers are missing."""
+    """Return the model's maximum context length in an idle room, or 0 if layers are missing."""
     parts = [part for part in layout.parts if part.digest == model.digest and part.node in model.devices]
     return context_of(((part.layers, _tokens(layout, model, part, settings)) for part in parts), model.num_layers)
 
@@ -90,23 +89,24 @@ def _tokens(layout: Layout, model: PlannedModel, part: ModelPart, settings: Elec
         return Sizes(spec).tokens(part.layers, capacity_mb)
     specs = {each.digest: each.footprint.spec for each in layout.models if each.footprint}
     beside = [other for other in layout.parts if other.node == part.node and other != part]
-    # A model that this node lacks is taken to need as much as this one.
+    # If this node lacks another model's spec, assume that it needs as much KV cache as this model.
     others = [(specs[p.digest], p.layers) if p.digest in specs else (spec, part.layers) for p in beside]
     kv_bytes, *_ = kv_shares(capacity_mb, settings, layout.free_bytes.get(part.node, 0), [(spec, part.layers), *others])
     return min(tokens_held(spec, part.layers, kv_bytes), spec.context)
 
 
 def _priority(model: PlannedModel) -> tuple[bool, int, int, float, int, str]:
-    """The sort key that puts the most wanted model first.
+    """Return a sort key that puts the highest-priority model first.
 
-    Among waiting models, the one served longest ago: none starves. After a restart, the loaded.
+    Among waiting models, the least recently served comes first, which prevents starvation. After a restart, previously
+    loaded models come first.
     """
     recency = model.used if model.demand >= Demand.WAITING else -model.used
     return not model.dedicated, -model.demand, recency, -model.resumed_share, model.position, model.digest
 
 
 def _others(layout: Layout, model: PlannedModel) -> list[PlannedModel]:
-    """The other models, the least wanted first."""
+    """Return the other models, lowest priority first."""
     return sorted((other for other in layout.models if other is not model), key=_priority, reverse=True)
 
 
@@ -121,14 +121,15 @@ def _cover(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> L
     if after is None:
         return layout
     if any(part.pinned_by_turn and part.digest != model.digest for part in layout.parts - after.parts):
-        # Keep the memory for a waiting request: whatever loaded there meanwhile would have a turn of its own.
+        # Reserve the memory for the waiting request. Any model loaded there in the meantime would get its own time
+        # slice and delay the request further.
         taken = {part.node for part in after.parts - layout.parts}
         return layout.fixing(taken) if model.demand >= Demand.WAITING else layout
     return after
 
 
 def _awaits_others(layout: Layout, model: PlannedModel) -> bool:
-    """Whether the model's nodes are coming back from a power cut, and the disks of those that are here lack some layers."""
+    """Return whether the model's nodes are restarting, as after a power cut, and those present lack some layers on disk."""
     held = (part.layers for part in layout.parts if part.digest == model.digest)
     return bool(model.resuming) and 0 in counts(chain(held, model.stored.values()), model.num_layers)
 
@@ -136,7 +137,7 @@ def _awaits_others(layout: Layout, model: PlannedModel) -> bool:
 def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], settings: ElectionSettings) -> Layout:
     """Reassign the layers of ``parts`` from scratch, if that improves context or speed by the margin.
 
-    Devices that came one by one took all they could.
+    This corrects the greedy choices of devices that joined one at a time.
     """
     rest = layout.changed(without=parts)
     if not model.replicas(layout.parts) or model.replicas(rest.parts) or not (anew := _filled(rest, model, settings)):
@@ -155,7 +156,7 @@ def _better(anew: Layout, usual: Layout, model: PlannedModel, settings: Election
 
 
 def _token_us(layout: Layout, model: PlannedModel) -> int:
-    """The time of a token on the model's fastest route; 0 if speeds do not matter, or layers are missing."""
+    """Return the microseconds per token on the fastest route, or 0 if bandwidth is ignored or layers are missing."""
     held = {part.node: part.layers for part in layout.parts if part.digest == model.digest}
     devices = [replace(device, layers=held.get(node)) for node, device in model.devices.items()]
     if model.footprint is None or not speeds_matter(devices):
@@ -170,7 +171,7 @@ def _longer(anew: Layout, usual: Layout, model: PlannedModel, settings: Election
 
 
 def _yields(other: PlannedModel, model: PlannedModel) -> bool:
-    """Whether ``other`` gives up its last replica for ``model``."""
+    """Return whether the last replica of ``other`` may be evicted for ``model``."""
     if other.dedicated or not (model.dedicated or model.demand >= Demand.WAITING):
         return False
     return other.demand <= (Demand.BUSY if model.demand is Demand.OVERDUE else Demand.RECENT)
@@ -230,7 +231,7 @@ def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel]
     surplus = [
         part for other in others for part in _dispensable(goal, other, replace(default, nodes=frozenset(nodes)), 1)
     ]
-    # A part that is only planned counts as pinned, but nothing is lost with it.
+    # A shard that is only planned is marked as pinned, but dropping it costs nothing.
     leaving = [part for part in surplus if not (part.pinned_by_turn and part in before.parts)]
     return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
 
@@ -241,11 +242,11 @@ def _gives_way(other: PlannedModel, model: PlannedModel) -> bool:
     return is_default and other.demand <= min(model.demand, Demand.RECENT)
 
 
-# --- victims ----------------------------------------------------------------------------------------------------------
+# --- eviction candidates ---
 
 
 def _unneeded(layout: Layout, model: PlannedModel) -> list[ModelPart]:
-    """Return the parts of other models that can be evicted without stopping their answers, in eviction order."""
+    """Return the shards of other models that can be evicted without interrupting service, in eviction order."""
     others = sorted(_others(layout, model), key=lambda other: other.replicas(layout.parts) > 0)
     return sorted(
         (part for other in others for part in _dispensable(layout, other, model, 1)),
@@ -261,9 +262,9 @@ def _surplus(layout: Layout, model: PlannedModel, target: int) -> Iterator[Model
 
 
 def _dispensable(layout: Layout, owner: PlannedModel, taker: PlannedModel, keep: int) -> Iterator[ModelPart]:
-    """Yield the parts of ``owner`` on the nodes of ``taker`` that can all be evicted while ``keep`` replicas serve.
+    """Yield the shards of ``owner`` on the nodes of ``taker`` that can all be evicted while ``keep`` replicas remain.
 
-    A model with a gap needs none.
+    If ``owner`` has a coverage gap, it cannot serve anyway, so any of its shards may be evicted.
     """
     stranded = not owner.is_placed(layout.parts)
     serving = {part for part in layout.parts if part.digest == owner.digest and part.serving}
@@ -284,7 +285,8 @@ def _with_replica(
 
     None if it never does.
     """
-    own = [] if model.replicas(layout.parts) else layout.movable(model)  # it cannot answer, so it may be divided anew
+    # A model without a full replica cannot serve, so it may be repartitioned.
+    own = [] if model.replicas(layout.parts) else layout.movable(model)
     removed: list[ModelPart] = []
     for group in chain([()], victims):
         more = sorted(layout.parts.intersection(group))
@@ -300,9 +302,10 @@ def _with_replica(
 def _overflowing(
     layout: Layout, model: PlannedModel, victims: Iterable[Collection[ModelPart]], settings: ElectionSettings
 ) -> Layout | None:
-    """Put as much of a model into memory as fits. None if it may not overflow, or gets nothing.
+    """Place as much of a model in memory as fits. Return None if it may not overflow to disk, or if nothing fits.
 
-    A node takes its part only once all other models can leave it. A small part beside them would stay, and be slow for good.
+    A node gets a shard only when all other models can be evicted from it. A small shard placed beside them would never
+    grow, which would make the model permanently slow.
     """
     footprint = model.footprint
     if footprint is None or not model.overflows:
@@ -331,7 +334,7 @@ def _filled(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> 
     if (footprint := model.footprint) is None:
         return None
     devices = _devices(layout, model, footprint, model.nodes, settings)
-    # Longer conversations come after the coverage of the models that are wanted as much.
+    # Use extra devices for a longer context only when all models in equal or greater demand are fully placed.
     rivals = [other for other in layout.models if other is not model and other.demand >= model.demand]
     generous = all(other.replicas(layout.parts) for other in rivals)
     cutting = replace(settings, stride=footprint.stride)

@@ -1,21 +1,23 @@
-"""Rebalancing: whether a node should move to another range. A pure function of adverts, like `elect`.
+"""Decides whether a node should move to another layer range. Like `elect`, this is a pure function of advertisements.
 
-A move must do one of these:
-1. Leave fewer layers uncovered, or take over layers from neighbours that can then do so. Where the devices together
-   cannot hold the model, a smaller gap answers no more than a larger one, and all stay ready for the node that is missing.
-2. Reduce the replica deficit, by moving elsewhere.
-3. Speed up the slowest layer it touches by the margin, without raising the deficit.
+A move must do one of the following:
 
-No move uncovers a layer: a last replica only grows or stays. Only a move into a gap may shorten the longest conversation. No
-move for speed takes layers from a site that has them all. Where memories differ in speed, even stages are not the fastest
-ones, so only a move that gives the thinnest layers a replica may slow one answer down.
+1. Reduce the number of uncovered layers, or take layers from adjacent nodes so that they can do so. If the devices
+   cannot hold the model together, a smaller gap is useless, so they keep their ranges for when the missing node
+   returns.
+2. Reduce the replica deficit by moving to different layers.
+3. Speed up the slowest affected layer by the margin, without raising the deficit.
 
-``others`` includes ranges still being taken; ``answers`` is whether the room can answer now. A moving node serves its old range
-until it has the new one, so a future gap is no reason to stop serving.
+No move uncovers a layer, so the range of a last replica can only grow. Only a move into a gap may shorten the context.
+A move for speed never breaks up a site's complete replica. If memory bandwidths differ, even stages are not the fastest
+partition, so a move may raise single-request latency only if it adds a replica of the least replicated layers.
 
-A boundary shifts in two moves. The less loaded node grows into its neighbour's range if the pair would be faster by the margin.
-The neighbour then shrinks, which alone makes it faster. Other growth does not pay: half a replica survives no failure and makes
-routes uneven.
+``others`` includes ranges that are still loading, and ``answers`` says whether the room can serve requests now. A
+moving node serves its old range until the new one is ready, so a future gap is no reason to stop serving.
+
+A shard boundary shifts in two moves. The less loaded node grows into the adjacent node's range if the pair would be
+faster by the margin. The adjacent node then shrinks, which is a speedup in itself. Other growth is not worthwhile,
+because a partial replica gives no fault tolerance and makes routes uneven.
 """
 
 from __future__ import annotations
@@ -35,14 +37,15 @@ from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts
 from meshd.vocabulary import MB, LayerRange
 
-_MOST_ORDERED: Final = 8  # devices of which every order is tried: the cost doubles with each
+_MOST_ORDERED: Final = 8  # Every order is tried for up to this many devices. Each extra device doubles the cost.
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A node's planned change from its current range to ``layers``. ``why`` is gap, thin or slow.
+    """A node's planned change from its current range to ``layers``.
 
-    ``leaves``: the layers given up, which need a hold. ``beside``: old and new fit at once.
+    ``why`` is "gap", "thin" (too few replicas) or "slow". ``leaves`` lists the layers that the node gives up, which
+    peers must first promise to hold. ``beside`` is true if the old and new ranges fit in memory together.
     """
 
     layers: LayerRange
@@ -74,9 +77,12 @@ def best_move(
     answers: bool = False,
     loaded: LayerRange | None = None,
 ) -> Move | None:
-    """The best move for ``mine`` (which holds layers) in this room, or None. ``cooled``: may move for anything but a gap.
-    ``stands_in``: it has left layers for a gap, and may add a missing replica before it has cooled.
-    ``loaded``: what its engine has in memory, where it offers less than that."""
+    """Return the best move for the device ``mine``, which must hold layers, or None.
+
+    ``cooled`` means that the cool-down has passed, so moves other than filling a gap are allowed. ``stands_in`` means
+    that the device left its layers to fill a gap, and may add a missing replica during the cool-down. ``loaded`` is the
+    range in the engine's memory, if the node advertises less than that.
+    """
     room = _View(sizes, mine, others, settings, answers=answers, loaded=loaded)
     judged = (room.judge(new, cooled=cooled or stands_in) for new in room.reachable())
     moves = [move for move in judged if move is not None and (cooled or move.why != "slow")]
@@ -93,7 +99,7 @@ def still_worth(
     answers: bool = False,
     loaded: LayerRange | None = None,
 ) -> Move | None:
-    """The move to ``layers`` if it still makes the room better."""
+    """Return the move to ``layers`` if it is still an improvement, or None."""
     return _View(sizes, mine, others, settings, answers=answers, loaded=loaded).judge(layers, cooled=True)
 
 
@@ -120,7 +126,8 @@ class _View:
         self.now = self.worth(self.old)
         self.answers = answers or self.now.uncovered == 0
         advertised = boundaries(d.layers for d in self.others if d.layers)
-        self.edges = {0, sizes.num_layers, *(edge for edge in advertised if edge < sizes.num_layers)}  # as advertised
+        # Advertised boundaries may be out of range.
+        self.edges = {0, sizes.num_layers, *(edge for edge in advertised if edge < sizes.num_layers)}
         held = [d for d in (mine, *self.others) if d.layers and d.layers.end <= sizes.num_layers]
         self.context = context_of(
             ((d.layers, sizes.tokens(d.layers, d.capacity_mb)) for d in held if d.layers), sizes.num_layers
@@ -129,10 +136,10 @@ class _View:
 
     @cached_property
     def coverable(self) -> bool:
-        """Whether the devices could hold the whole model, however they had to move for it."""
+        """Whether any arrangement of the devices could hold the whole model."""
         sizes, budgets = self.sizes, []
         for device in self.devices:
-            held = device.layers  # a peer with other settings may hold more than its budget here
+            held = device.layers  # A peer with different settings may hold more than the budget computed here.
             held_bytes = sizes.bytes(held.start, held.end) if held and held.end <= sizes.num_layers else 0
             budgets.append(max(device.budget(self.settings), held_bytes))
         return _could_cover(sizes, budgets)
@@ -168,7 +175,7 @@ class _View:
         return later | {LayerRange(start, self.old.end) for start in range(earliest, self.old.start)}
 
     def judge(self, new: LayerRange, *, cooled: bool) -> Move | None:
-        """The move to ``new`` if it is allowed and makes the room better."""
+        """Return the move to ``new`` if it is allowed and is an improvement, or None."""
         if not self.fits(new):
             return None
         why = self._why(new, cooled=cooled)
@@ -178,7 +185,7 @@ class _View:
 
     @cached_property
     def _token_us(self) -> int:
-        """The time of a token now; 0 if speeds do not matter, or layers are missing."""
+        """The current microseconds per token, or 0 if bandwidth is ignored or layers are missing."""
         return token_us(self.sizes.spec, self.devices) if speeds_matter(self.devices) else 0
 
     def _slows_answers(self, new: LayerRange) -> bool:
@@ -198,9 +205,9 @@ class _View:
         return within and not self._takes_away(_difference(self.old, new), beside=self._beside(new))
 
     def _beside(self, new: LayerRange) -> bool:
-        """Whether the old and the new range fit at once.
+        """Return whether the old and new ranges fit in memory together.
 
-        Offering less needs no second worker, nor does offering more of what is loaded.
+        No second worker is needed to shrink the range, or to extend it over layers that are already loaded.
         """
         has_bytes, new_bytes = (self.sizes.bytes(r.start, r.end) for r in (self.loaded, new))
         kv_bytes = kv_bytes_for(self.sizes.spec, self.old, self.context)
@@ -212,18 +219,18 @@ class _View:
         if any(self.replicas[i] == 0 for part in leaves for i in range(part.start, part.end)):
             return True
         sole = 0 in self.replicas[self.old.start : self.old.end]
-        # While a sole replica reloads, its layers are away. That costs nothing if the room cannot answer anyway.
+        # While the only replica reloads, its layers are unavailable. That is harmless if the room cannot serve anyway.
         return sole and not beside and self.answers
 
     def _relieves(self, new: LayerRange) -> bool:
-        """True if moving to ``new`` lets a row of neighbours shift into a gap, for which they have no memory now."""
+        """Return whether moving to ``new`` frees enough memory for a chain of adjacent nodes to shift into a gap."""
         old = self.old
         shifts_up = new.start <= old.end < new.end and self._shifts_up(old.end, new.end)
         return shifts_up or (new.start < old.start <= new.end and self._shifts_down(old.start, new.start))
 
     @cached_property
     def _budgets(self) -> list[tuple[LayerRange, int]]:
-        """The others' ranges, each with the bytes that its node may hold."""
+        """The other nodes' ranges, each with that node's weight budget in bytes."""
         last = self.sizes.num_layers
         return [(d.layers, d.budget(self.settings)) for d in self.others if d.layers and d.layers.end <= last]
 
@@ -292,7 +299,7 @@ class _View:
         return self._gain(new, self.passes, self.old)
 
     def _gain(self, new: LayerRange, after: Sequence[int], touched: LayerRange) -> float:
-        """How much faster the slowest layer gets among those that change."""
+        """Return the factor by which the slowest of the affected layers speeds up."""
         layers = {*range(touched.start, touched.end), *range(self.old.start, self.old.end), *range(new.start, new.end)}
         layers = {i for i in layers if i < self.sizes.num_layers}
         old_share, new_share = share(self.mine, self.old), share(self.mine, new)
@@ -301,7 +308,7 @@ class _View:
         return slowest_after / slowest_before if slowest_before else 0.0
 
     def _pair_gain(self, new: LayerRange, other: RoomDevice) -> float:
-        """The speed-up if this node grows into a neighbour, which then gives up what both hold."""
+        """Return the speedup if this node grows into the range of ``other``, which then drops the overlap."""
         shrunk = self._shrunk(other, new)
         if shrunk is None or other.layers is None:
             return 0.0
@@ -331,10 +338,13 @@ class _View:
 
 
 def _could_cover(sizes: Sizes, budgets: Sequence[int]) -> bool:
-    """Whether these budgets hold every layer, in some order. For many devices only their sum counts, which errs towards yes."""
+    """Return whether devices with these budgets can hold every layer in some order.
+
+    With many devices, only the sum of the budgets is checked, which is optimistic.
+    """
     if len(budgets) > _MOST_ORDERED:
         return sum(budgets) >= sizes.bytes(0, sizes.num_layers)
-    furthest = [0]  # by subset of the devices, as a bit mask
+    furthest = [0]  # The list is indexed by a bit mask that selects a subset of the devices.
     for subset in range(1, 1 << len(budgets)):
         lasts = (i for i in range(len(budgets)) if subset >> i & 1)
         furthest.append(max(sizes.reach(furthest[subset ^ 1 << i], budgets[i], sizes.num_layers) for i in lasts))

@@ -1,6 +1,7 @@
-"""The devices of a room as every plan sees them: from adverts, from ``/mesh/peers``, or from a list of sizes.
+"""Describes a room's devices for planning, from advertisements, from ``/mesh/peers`` or from a list of sizes.
 
-A node advertises its disk's limit only for the models that it serves. For any other, its free disk stands for that limit.
+A node advertises a disk limit only for the models that it serves. For other models, its free disk space is used as the
+limit.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from meshd.vocabulary import MB, Advert, Capability, GpuMemory, LayerRange, Node
 
 @dataclass(frozen=True, slots=True)
 class RoomDevice:
-    """A node's memories, disk, speed and site, for one model (see `Capability`).
+    """A node's memory, disk, speed and site, for one model (see `Capability`).
 
-    ``layers`` is what it holds or is taking; None: free.
+    ``layers`` is the range that the node holds or is loading, or None if the node is free.
     """
 
     node_id: NodeId
@@ -31,7 +32,7 @@ class RoomDevice:
     gpus: tuple[GpuMemory, ...] = ()
     ram_mb_per_s: int = 0
     disk_mb: int | None = None
-    shares: bool = False  # its memory among models, so it never loads beyond its `budget`
+    shares: bool = False  # A device that shares its memory among models never loads more than its `budget`.
 
     @classmethod
     def of(cls, advert: Advert) -> RoomDevice:
@@ -49,7 +50,7 @@ class RoomDevice:
 
     @classmethod
     def unloaded(cls, node_id: NodeId, can: Capability, site: str = "") -> RoomDevice:
-        """A device before it loads a model. It holds no layers, and has timed none."""
+        """Return a device that holds no layers and has no measured layer time yet."""
         return cls(node_id, can.capacity_mb, sane_ms(0), None, site, can.gpus, can.ram_mb_per_s, can.disk_mb)
 
     def budget(self, settings: ElectionSettings, table_bytes: int = 0) -> int:
@@ -71,7 +72,7 @@ class RoomDevice:
 
 
 def takes_work(node: Member | PeerEntry) -> bool:
-    """Whether a node counts in plans: it is here, stays, and speaks this node's protocol."""
+    """Return whether a node counts in plans: it is present, is not draining and has a compatible protocol."""
     if isinstance(node, Member):
         stays = node.is_here and node.state is not NodeStatus.DRAINING and not node.advert.draining
     else:
@@ -105,8 +106,8 @@ class Room:
 
     @classmethod
     def of_peers(cls, peers: Sequence[PeerEntry], settings: ElectionSettings, digest: str = "") -> Room:
-        """The room as ``/mesh/peers`` shows it. A disk of which an older node says nothing counts as large enough."""
-        ids = {peer.name: peer.node_id for peer in peers}  # a site goes by the name of one of its nodes
+        """Build a room from ``/mesh/peers``. If an older node reports no disk space, its disk counts as unlimited."""
+        ids = {peer.name: peer.node_id for peer in peers}  # A site is named after one of its nodes.
         devices = []
         for peer in filter(takes_part, peers):
             disks_mb = (model.disk_mb for model in peer.models if model.digest == digest)
@@ -117,18 +118,18 @@ class Room:
 
     @classmethod
     def of_sizes(cls, capacities_mb: Iterable[float], settings: ElectionSettings) -> Room:
-        """A room of processors with these capacities, and with disks that are large enough."""
+        """Build a room of CPU-only devices with these capacities and unlimited disks."""
         devices = (RoomDevice(_numbered(index), mb, sane_ms(0)) for index, mb in enumerate(capacities_mb))
         return cls(tuple(devices), settings)
 
     @property
     def budgets(self) -> list[int]:
-        """The bytes of weights that each device holds, in memory and on its disk."""
+        """The bytes of weights that each device can hold, limited by both memory and disk."""
         return [device.budget(self.settings) for device in self.devices]
 
     @property
     def weights_mb(self) -> int:
-        """The memory for weights of all devices together. A figure to show: only `judge` says what fits."""
+        """The total memory for weights on all devices. Use this for display only, and `judge` to decide what fits."""
         return sum(self.with_ample_disks().budgets) // MB
 
     def device(self, node_id: NodeId | None) -> RoomDevice | None:
@@ -150,7 +151,7 @@ class Room:
     def as_it_limits(self, model: Footprint) -> Room:
         """Return a copy of the room without the disk limits that are large enough for all of ``model``.
 
-        Those change all the time, and decide nothing.
+        Such limits change constantly but never affect the plan.
         """
         stored_mb = model.spec.stored_bytes(model.spec.whole) / MB
         return self.with_ample_disks({device.node_id for device in self.devices if (device.disk_mb or 0) >= stored_mb})
@@ -161,7 +162,7 @@ class Room:
         return replace(self, devices=(*timed, *self.devices[len(timed) :]))
 
     def with_one_more(self) -> Room:
-        """The room with one more device like its largest, but with a disk that is large enough."""
+        """Return a copy of the room with one more device, which matches the largest but has an unlimited disk."""
         largest = max(self.devices, key=lambda device: device.capacity_mb)
         new = replace(largest, node_id=_numbered(len(self.devices)), disk_mb=None)
         return replace(self, devices=(*self.devices, new))

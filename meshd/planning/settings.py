@@ -1,6 +1,6 @@
-"""The settings of planning and elections.
+"""Settings for planning and elections.
 
-All nodes of a room should agree on the first three; nothing breaks if they do not.
+All nodes should use the same ``target_replicas``, ``kv_reserve`` and ``lane_fraction``, but a mismatch breaks nothing.
 """
 
 from __future__ import annotations
@@ -10,16 +10,17 @@ from typing import Final, Protocol
 
 from meshd.vocabulary import Stride, slowest_s
 
-ELECTION_S: Final = 15.0  # several rounds of claims: so long, a node may still take the layers that nobody loads
+# For this long, which allows several rounds of claims, a node may still claim layers that no node is loading.
+ELECTION_S: Final = 15.0
 
 
 def load_step_s(size_bytes: int) -> float:
-    """Return the seconds for which a load of this size may show no progress, since adverts report whole percents."""
+    """Return the seconds for which a load of this size may show no progress, since nodes advertise whole percentages."""
     return slowest_s(size_bytes / 100)
 
 
 class NodeSettings(Protocol):
-    """The part of a node's `Config` that plans follow."""
+    """The fields of a node's `Config` that affect planning."""
 
     @property
     def target_replicas(self) -> int: ...
@@ -39,24 +40,25 @@ class ElectionSettings:
     """
 
     target_replicas: int = 2
-    kv_reserve: float = 0.2  # share of the capacity that weights may not use
-    lane_fraction: float = 0.6  # a model within this share of the capacity is taken whole
+    kv_reserve: float = 0.2  # This fraction of the capacity is reserved for the KV cache.
+    lane_fraction: float = 0.6  # A model that fits in this fraction of the capacity is loaded unsharded.
     stride: Stride = 1
-    margin: float = 0.2  # a move must improve the slowest stage it touches by this share
-    settle_s: float = 2.0  # listen this long before the first decision
-    claim_s: float = 2.0  # a claim stands this long before its owner loads
-    haste_s: float = 0.3  # so long while a request waits for the load
-    quiet_s: float = 1.0  # layers that make way leave after this long without an answer; half of it if nobody asks
+    margin: float = 0.2  # A move must speed up the slowest affected stage by this fraction.
+    settle_s: float = 2.0  # A node collects gossip for this long before its first decision.
+    claim_s: float = 2.0  # A node waits this long between claiming layers and loading them.
+    haste_s: float = 0.3  # This replaces `claim_s` while a request is waiting for the load.
+    # Evicted layers are unloaded after this long without a running request, or half as long if there is no demand.
+    quiet_s: float = 1.0
     claim_valid_s: float = 10.0
-    stalled_s: float = 30.0  # no progress for this long voids a claim
-    idle_s: float = 8.0  # a free node that has claimed nothing for this long is not waited for
+    stalled_s: float = 30.0  # A claim expires after this long without progress.
+    idle_s: float = 8.0  # Peers stop waiting for a free node that has claimed nothing for this long.
     move_every_s: float = 30.0
-    cool_down_s: float = 120.0  # after taking a range, before moving for speed
-    restart_s: float = 60.0  # after a peer has left on purpose, before moving for anything but a gap
-    resume_s: float = 15.0  # after a restart of all, how long the first nodes wait for the others of their replica
+    cool_down_s: float = 120.0  # After taking a range, a node waits this long before it moves for speed.
+    restart_s: float = 60.0  # After a peer leaves gracefully, nodes move only to fill gaps for this long.
+    resume_s: float = 15.0  # After all nodes restart, the first ones wait this long for the rest of their replica.
     hold_s: float = 60.0
     hold_answer_s: float = 5.0
-    retry_s: float = 15.0  # after a load that failed
+    retry_s: float = 15.0  # A failed load is retried after this delay.
 
     @classmethod
     def of(cls, config: NodeSettings, stride: Stride = 1) -> ElectionSettings:

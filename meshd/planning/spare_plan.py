@@ -1,13 +1,15 @@
-"""The plan of spares: which node keeps which layers on its disk, to run them from there if their only holder dies. Pure.
+"""Plans spares: layers that a node keeps on disk and runs from there if their only holder fails.
 
-Every node plans with the same adverts, and takes its own part. The plan follows what is in memory and never the reverse, so a
-spare takes the place of no replica.
+Every node computes the same plan from the same advertisements and carries out its own part. The plan depends on the
+layers in memory and never the reverse, so a spare never displaces a replica.
 
-1. A spare stays while it is the first one for some layer that needs one. Fetching costs more than a better place would gain.
-2. Layers that no node holds any more become spares where their files are, if the room's disks have all of them.
-3. The other layers that only one node holds go to a disk that has fetched them before, else to the one that would then have least
-   to read, for its speed. What that disk has no space for goes to the next.
-4. Layers that the room has never held get a spare only in a model that is to run from disks.
+1. A spare is kept while it is the first spare of some layer that needs one. Fetching it again would cost more than a
+   better placement would gain.
+2. Layers that no node holds any more become spares on the nodes that store their files, if the room's disks have all of
+   them.
+3. Other layers with only one holder go to a disk that has fetched them before, or else to the disk with the lowest
+   resulting read time. Layers that do not fit there go to the next disk.
+4. Layers that the room has never held get a spare only if the model is configured to run from disk.
 """
 
 from __future__ import annotations
@@ -23,18 +25,19 @@ from meshd.status.coverage import absent, counts, missing, runs_at_most, segment
 from meshd.vocabulary import MAX_SPARES, MB, LayerRange, ModelSpec, NodeId, NodeStatus, Spare, SpareDisk
 
 SLOWEST_TOKEN_S: Final = 10.0
-_MARGIN: Final = 1.05  # files are a little larger than their weights, and a spare that just fits would soon be given up
+# Files are slightly larger than their weights, and a spare that barely fits would soon be evicted.
+_MARGIN: Final = 1.05
 
 
 @dataclass(frozen=True, slots=True)
 class SpareNode:
-    """A node as the plan sees it. ``held`` is in its memory. Without a ``disk`` it fetches no further spare."""
+    """A node's state for spare planning. ``held`` is the range in memory. If ``disk`` is None, it fetches no new spares."""
 
     node_id: NodeId
     held: LayerRange | None
     spares: tuple[Spare, ...] = ()
     disk: SpareDisk | None = None
-    stored: tuple[LayerRange, ...] = ()  # see `Offer`
+    stored: tuple[LayerRange, ...] = ()  # These layers are on the node's disk (see `Offer`).
     loading: LayerRange | None = None
 
     def stores(self, layers: LayerRange) -> bool:
@@ -42,7 +45,7 @@ class SpareNode:
 
 
 def spare_nodes(directory: Directory, digest: str) -> list[SpareNode]:
-    """The members that count for a model's spares: those that are here to stay, and not refused."""
+    """Return the members that may keep spares of a model: present, not draining and not rejected by admission."""
     return [
         SpareNode(
             node,
@@ -80,7 +83,10 @@ def slowest_bytes_per_s(spec: ModelSpec, layers: LayerRange) -> float:
 
 
 def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = False) -> dict[NodeId, list[LayerRange]]:
-    """The spares that each node should have, its present ones first. ``fill_gaps``: layers that no node holds are fetched too."""
+    """Return the spares that each node should keep, existing ones first.
+
+    If ``fill_gaps`` is true, layers that no node holds are also fetched.
+    """
     plan = _kept(sizes, nodes)
     whole = sizes.spec.whole
     if disks_have_all(nodes, whole):
@@ -108,7 +114,8 @@ def unspared(
 def _take_up(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[NodeId, list[LayerRange]]) -> None:
     """Add spares of the layers that no node holds, at the nodes that have their files. The fastest disk comes first."""
     there = [node.held for node in nodes if node.held]
-    there += [node.loading for node in nodes if node.loading and node.stores(node.loading)]  # as soon there as a spare
+    # Layers that are loading from local files will be ready as soon as a spare would be.
+    there += [node.loading for node in nodes if node.loading and node.stores(node.loading)]
     there += [spare.layers for node in nodes for spare in node.spares if spare.proven or node.stores(spare.layers)]
     for node in sorted(nodes, key=lambda node: (-node.disk.mb_per_s if node.disk else 0, node.node_id)):
         its = plan[node.node_id]
@@ -119,9 +126,9 @@ def _take_up(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[NodeId, list[L
 
 
 def _kept(sizes: Sizes, nodes: Sequence[SpareNode]) -> dict[NodeId, list[LayerRange]]:
-    """The present spares that stay, by node.
+    """Return the existing spares to keep, by node.
 
-    Of spares that nodes have begun at the same time, a proven one stays, else a stored one, else that of the lowest id.
+    Among duplicates, a verified spare is preferred, then a fully stored one, then the one with the lowest node id.
     """
     plan: dict[NodeId, list[LayerRange]] = {node.node_id: [] for node in nodes}
     protected: list[LayerRange] = []
@@ -145,7 +152,7 @@ def _lateness(node: SpareNode, spare: Spare) -> int:
 def _unprotected(
     sizes: Sizes, nodes: Iterable[SpareNode], *, fill_gaps: bool
 ) -> Iterator[tuple[NodeId | None, LayerRange]]:
-    """The runs of layers that need a spare, each with its only holder. Those without any come first."""
+    """Yield each range that needs a spare, with its only holder. Ranges without a holder come first."""
     whole = sizes.spec.whole
     holders = [(node.node_id, held) for node in nodes if node.held and (held := node.held.within(whole))]
     ranges = [held for _, held in holders]
@@ -163,8 +170,8 @@ def _place(
     first: Collection[NodeId],
     plan: dict[NodeId, list[LayerRange]],
 ) -> None:
-    """Add spares of ``gap`` to the plan. If the disks cannot hold all of it they get none, as a part would save no answer."""
-    if sizes.table_bytes(gap.start):  # a spare would have to hold it in memory
+    """Add spares of ``gap`` to the plan, but only if the disks can hold all of it, since partial coverage is useless."""
+    if sizes.table_bytes(gap.start):  # A spare would have to keep the lookup table in memory.
         return
     added: dict[NodeId, LayerRange] = {}
     start = gap.start

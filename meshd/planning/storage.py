@@ -1,7 +1,8 @@
-"""Who stores which layers of a download that no single disk holds (`models/spread`). Pure.
+"""Decides which device stores which layers of a download that is too large for any one disk (`models/spread`).
 
-The devices get what the planner would give them, so they need not move weights afterwards. If their memory is too small for
-that, the disks alone decide. Layers that a device has begun stay with it.
+Each device gets the layers that the planner would assign to it, so no weights have to move afterwards. If memory is too
+small for that, only disk space is considered. A device keeps the layers that it has started to download. The module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 
 @dataclass(frozen=True, slots=True)
 class StoringDevice:
-    """A device with its free disk. ``begun_bytes``: how much it has of each layer."""
+    """A device with its free disk space. ``begun_bytes`` lists the bytes already downloaded for each layer."""
 
     participant: RoomDevice
     free_bytes: int
@@ -71,12 +72,10 @@ def shares_of(
 
 
 def _planned(spec: ModelSpec, devices: Sequence[StoringDevice], settings: ElectionSettings) -> dict[NodeId, LayerRange]:
-    """Each device's layers in one replica that fits memory and disks, else in one that fits the disks."""
+    """Return each device's layers in a replica that fits both memory and disks, or failing that, only the disks."""
     by_disk = []
     by_both = []
-    for (
-        device
-    ) in devices:  # as a capacity, and not as a limit of it: then no disk is filled while another stays half empty
+    for device in devices:  # Treating disk space as the capacity, rather than as a cap on it, fills the disks evenly.
         as_capacity_mb = capacity_with(device.free_bytes + device.begun(spec.whole), settings)
         by_disk.append(replace(device.participant, capacity_mb=as_capacity_mb))
         by_both.append(replace(device.participant, capacity_mb=min(as_capacity_mb, device.participant.capacity_mb)))

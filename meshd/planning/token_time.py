@@ -1,7 +1,7 @@
-"""Estimates a token's time from the bytes of weights that it reads and the bandwidth of their memories. Pure.
+"""Estimates per-token decode latency from the bytes of weights read and the memory bandwidth.
 
-The engine's own rule places the weights (`sizes.offload`). The KV that a token reads is left out, so the times are those of a
-short conversation. They are whole microseconds, so that every node gets the same sums.
+Weights are placed by the engine's own offload rule (`sizes.offload`). KV cache reads are ignored, so the estimates
+apply to short contexts. Times are whole microseconds, so that every node computes the same sums.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from meshd.planning.capacity import sane_mb
 from meshd.planning.room import RoomDevice
 from meshd.vocabulary import MB, GpuMemory, LayerRange, ModelSpec
 
-HOP_US: Final = 2000  # what a daemon and a LAN add to a stage
-_UNEQUAL: Final = 1.2  # measurements of one machine differ by less
-_UNEQUAL_PROCESSORS: Final = 2.0  # unless other programs had some of its cores meanwhile
+HOP_US: Final = 2000  # The daemon and the LAN add this much latency to each stage.
+_UNEQUAL: Final = 1.2  # Smaller differences in bandwidth are measurement noise.
+_UNEQUAL_PROCESSORS: Final = 2.0  # CPU measurements vary more, because other programs may have been using some cores.
 
 
 @dataclass(frozen=True, slots=True)
 class TimedHop:
-    """A stage of a route with its time: ``device`` computes ``layers``, which end its range."""
+    """A stage of a route and its latency. ``device`` computes ``layers``, which are a suffix of its range."""
 
     device: RoomDevice
     layers: LayerRange
@@ -34,11 +34,10 @@ class TimedHop:
 
 
 def speeds_matter(devices: Iterable[RoomDevice]) -> bool:
-    """Whether the planner should split the layers by the room's memory bandwidths.
+    """Return whether the planner should partition the layers by memory bandwidth.
 
-    If not, all its nodes plan exactly as released ones do.
-
-    That takes one site, memories that differ, and a speed from every device that can hold layers. A released node has none.
+    This requires a single site, bandwidths that differ, and a measurement from every device that can hold layers. Older
+    releases report no bandwidth. If the result is false, all nodes plan exactly as those releases do.
     """
     able = [device for device in devices if device.layers is not None or sane_mb(device.capacity_mb)]
     speeds = [device.ram_mb_per_s for device in able]
@@ -72,7 +71,7 @@ def placed(
 
 
 def reads(spec: ModelSpec, gpus: Sequence[GpuMemory], held: LayerRange) -> list[dict[int, int]]:
-    """For each layer of ``held``, the bytes that a token reads of each GPU and of `RAM`. The head counts with the last."""
+    """Return the bytes read per token from each GPU and `RAM`, for each layer of ``held``. The last includes the head."""
     used_shares = experts_of(spec).used_shares
     found: list[dict[int, int]] = [{} for _ in range(len(held))]
     for number, (layer, place) in enumerate(zip(*placed(spec, gpus, held), strict=True)):
@@ -100,7 +99,7 @@ def hop_times_us(spec: ModelSpec, gpus: tuple[GpuMemory, ...], ram_mb_per_s: int
 
 
 def fastest_hops(spec: ModelSpec, devices: Iterable[RoomDevice]) -> list[TimedHop]:
-    """The fastest hop for each start and end that the held ranges allow, in the order of their ends."""
+    """Return the fastest hop for each (start, end) pair that the held ranges allow, sorted by end."""
     hops: dict[tuple[int, int], TimedHop] = {}
     for device in devices:
         held = device.layers
@@ -114,7 +113,7 @@ def fastest_hops(spec: ModelSpec, devices: Iterable[RoomDevice]) -> list[TimedHo
 
 
 def fastest_route(spec: ModelSpec, devices: Iterable[RoomDevice]) -> tuple[TimedHop, ...]:
-    """The fastest way through the held ranges; empty if they have a gap. Every holder must have a speed."""
+    """Return the fastest route through the held ranges, or () if there is a gap. Every holder needs a known bandwidth."""
     routes: dict[int, tuple[int, tuple[TimedHop, ...]]] = {0: (0, ())}
     for hop in fastest_hops(spec, devices):
         if hop.layers.start not in routes:

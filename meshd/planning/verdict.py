@@ -1,4 +1,4 @@
-"""The verdict on whether a model fits a room, for every command and route that asks."""
+"""Decides whether a model fits a room. All commands and API routes share this check."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from meshd.planning.spare_plan import SpareNode, plan_spares
 from meshd.status.coverage import absent
 from meshd.vocabulary import MB, SpareDisk
 
-_MOST_ROOMS: Final = 2  # a download of more than so many times the room's memory is not suggested
+_MOST_ROOMS: Final = 2  # A model larger than this multiple of the room's memory is not suggested for download.
 
 
 class Shortage(StrEnum):
-    """What keeps a model from fitting."""
+    """The reason why a model does not fit."""
 
     MEMORY = auto()
-    DISK = auto()  # the memory would do
-    UNCUT = auto()  # no device holds its largest part
+    DISK = auto()  # There is enough memory, but not enough disk space.
+    UNCUT = auto()  # No device can hold the largest indivisible group of layers.
 
 
 _SHORT_OF: Final = {
@@ -38,9 +38,9 @@ _SHORT_OF: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Fits:
-    """The verdict that a model fits the room's memory. ``devices`` is the number of devices on an answer's route.
+    """The result for a model that fits the room's memory. ``devices`` is the number of devices on a request's route.
 
-    ``plan`` has the layers and the context. An `Estimate` has none.
+    ``plan`` gives the layers and the context length. It is None for an `Estimate`.
     """
 
     devices: int
@@ -59,7 +59,7 @@ class TooLarge:
     more_devices: int
 
     def words(self, size: str = "") -> str:
-        """The shortage and its cause, such as ``200 MB short of disk space``. ``size`` spells the MB another way."""
+        """Describe the shortage, such as ``200 MB short of disk space``. If given, ``size`` replaces the amount in MB."""
         return f"{size or f'{self.short_mb} MB'} {_SHORT_OF[self.cause]}"
 
 
@@ -81,7 +81,7 @@ def judge(room: Room, model: Footprint | Estimate) -> Fits | TooLarge:
     return _by_plan(room.as_it_limits(model), model)
 
 
-@lru_cache(maxsize=64)  # a node asks with each poll of its list, and with each word that is typed into a search
+@lru_cache(maxsize=64)  # This runs on every poll of the model list and for every word typed into a search.
 def _by_plan(room: Room, model: Footprint) -> Fits | TooLarge:
     plan = forecast.plan(room, model)
     if plan.covered:
@@ -128,7 +128,7 @@ def _from_disk(short: TooLarge, disk_bytes: int, token_bytes: int) -> FitsFromDi
 
 
 def _spares_fill_gaps(room: Room, model: Footprint, plan: RoomPlan) -> bool:
-    """Whether the holders' disks have space for the missing layers. Whether they are fast enough shows only on the devices."""
+    """Return whether the holders' disks have space for the missing layers. Disk speed is checked later, on each device."""
     nodes = []
     for device, seat in zip(room.devices, plan.seats, strict=True):
         if seat.layers is not None:

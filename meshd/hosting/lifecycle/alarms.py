@@ -22,7 +22,7 @@ class GapWatch:
         self._log: EventLog | None = log
         self._digest = ""
         self._version = -1
-        self.was_whole = False  # this model was fully covered at least once
+        self.was_whole = False  # This becomes true once the model has been fully covered.
         self._gaps: list[LayerRange] = []
 
     def stop(self) -> None:
@@ -30,9 +30,9 @@ class GapWatch:
         self._log = None
 
     def check(self, directory: Directory, spec: ModelSpec | None) -> None:
-        """Log the gaps in the coverage that have opened or closed. ``spec``: the model that this node serves, if any."""
+        """Log coverage gaps that have opened or closed. ``spec`` is the model that this node serves, if any."""
         if (me := directory.me) and (residence := me.advert.offer.residence) and residence.idle and not self._gaps:
-            self.was_whole = False  # it is unloaded on purpose
+            self.was_whole = False  # The model was unloaded deliberately.
             return
         if spec is None or (directory.version, spec.digest) == (self._version, self._digest):
             return
@@ -71,8 +71,10 @@ class GapWatch:
 
 
 class OverclaimWatch:
-    """Compares claimed and measured speed (`chain.routing.overclaim`). Stores each ratio in the roster and logs a drop below the
-    limit."""
+    """Compares each node's advertised speed with its measured speed (`chain.routing.overclaim`).
+
+    The ratio is stored in the roster, and a warning is logged when it drops below the limit.
+    """
 
     def __init__(self, roster: Roster, log: EventLog) -> None:
         self._roster = roster
@@ -80,7 +82,7 @@ class OverclaimWatch:
         self._measured = Overclaims()
 
     def answered(self, route: tuple[HopReport, ...], tokens: int) -> None:
-        """Record an answer's timings. Hops on jammed or departed nodes, and from a disk, are ignored."""
+        """Record a request's timings, ignoring hops that ran from disk or on overloaded or departed nodes."""
         for hop in route:
             member = self._roster.directory.get(hop.node_id)
             if member is not None and not (member.health.jammed or hop.from_disk):

@@ -1,14 +1,15 @@
-"""Decides which models a running node deletes. Pure; `store_writer.py` carries it out.
+"""Pure functions that decide which models a running node deletes. `store_writer.py` performs the deletions.
 
-A model's files go only for one of these reasons:
+A model's files are deleted only for one of these reasons:
 
-* the room has deleted their name, and the order means this device (`due_deletions`);
-* they are an unfinished download of a name that a peer has just deleted from the room (`deletion_by_peer`);
-* the room has given their name to other files, and the order means this device (`deletion_of_replaced`);
-* an operator has deleted or overwritten their name on this node (`deletion_of`, `deletion_by_copy`, `deletions_of_downloads`).
+* Their name was deleted from the room, and the command applies to this device (`due_deletions`).
+* They are an unfinished download of a name that a peer has just deleted from the room (`deletion_by_peer`).
+* Their name now refers to other files, and the command applies to this device (`deletion_of_replaced`).
+* An operator deleted or overwrote their name on this node (`deletion_of`, `deletion_by_copy`,
+  `deletions_of_downloads`).
 
-Replaced files, and layers that nobody has ordered deleted, must also pass the gate in `models/eviction`.
-A form's qspec goes only in `forms.py`.
+Replaced files, and layers whose deletion was not requested, must also pass the safety check in `models/eviction`. Only
+`forms.py` deletes the qspec of a model's form.
 """
 
 from __future__ import annotations
@@ -27,10 +28,11 @@ from meshd.vocabulary import stored_name
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Remove exactly this name from the store, if it still refers to ``files``. Files are deleted with their last name.
+    """An action that removes exactly this name from the store, if it still refers to ``files``.
 
-    ``model``: the name on the list, if that was deleted. ``keys``: the device's mesh keys when the room's order was heeded;
-    none for an operator's own word. ``replaced``: the name that the files have lost, if that is the reason.
+    Files are deleted together with their last name. ``model`` is the deleted entry of the model list, if any. ``keys``
+    holds the device's mesh keys at the time it accepted the room's command, and is empty for a local operator's
+    command. If the files were replaced, ``replaced`` is their former name.
     """
 
     name: str
@@ -48,9 +50,10 @@ class DeleteDownloads:
 
 
 def deletion_of_replaced(record: ListRecord, store: StoreSnapshot, situation: Situation) -> Delete | None:
-    """Return the deletion of a name's old files after the room's list has replaced them, or None.
+    """Return the deletion of a name's old files after the model list has replaced them, or None.
 
-    A device keeps a whole copy that the change did not know of, and everything if the order is not for it.
+    A device keeps a complete copy that differs from the files that the change replaced. It also keeps everything if the
+    command does not apply to it.
     """
     name = record.model.stored_name
     former = store.digests.get(name)
@@ -61,7 +64,7 @@ def deletion_of_replaced(record: ListRecord, store: StoreSnapshot, situation: Si
 
 
 def heeds_deletion(model: ListEntry, situation: Situation) -> bool:
-    """Whether a deletion that has just been heard of concerns this node: only if it took part in the model."""
+    """Return whether a newly received deletion applies to this node, which requires that it took part in the model."""
     has_slot = situation.slot_named(model.served_name) is not None
     return situation.config.follows_room or model.name in situation.joined or has_slot
 
@@ -69,7 +72,7 @@ def heeds_deletion(model: ListEntry, situation: Situation) -> bool:
 def still_pending(situation: Situation) -> set[str]:
     """Return the model names whose deletion is still valid and not yet done.
 
-    Files that are being fetched are deleted when they have come.
+    Files that are being fetched are deleted when the fetch completes.
     """
 
     def is_open(model: ListEntry) -> bool:
@@ -94,9 +97,9 @@ def _ordered_deletions(situation: Situation) -> Iterator[ListEntry]:
 
 
 def due_deletions(situation: Situation) -> Iterator[Delete]:
-    """The room's deletions that this node is to carry out now. Each waits until its model has ended.
+    """Yield the room-wide deletions that this node should perform now. Each waits until its model has stopped.
 
-    After a change of keys it waits for the first peer, who shows whether this is still its room.
+    After a key change, deletions wait for the first peer, which shows whether the node is still in the same room.
     """
     if situation.read_at is None or situation.rekeyed:
         return
@@ -107,7 +110,7 @@ def due_deletions(situation: Situation) -> Iterator[Delete]:
 
 
 def deletion_of(model: ListEntry, situation: Situation) -> Delete | None:
-    """Return the deletion of a stored model that the room's list marks as deleted, or None."""
+    """Return the deletion of a stored model that the model list marks as deleted, or None."""
     record = situation.table.get(model.name)
     if record is None or not record.deleted:
         return None
@@ -129,7 +132,7 @@ def deletions_of_downloads(
 ) -> list[DeleteDownloads]:
     """Return the deletions of the ``unfinished`` downloads of deleted models.
 
-    ``pulled_as``: the names, as typed, of the pulls that the deletion cancelled.
+    ``pulled_as`` lists the pulls that the deletion cancelled, by the names that the user typed.
     """
     meant = {*names, *(exact_model(typed, unfinished) for typed in pulled_as)}
     return [DeleteDownloads(name) for name in sorted(unfinished) if name in meant]
@@ -138,8 +141,8 @@ def deletions_of_downloads(
 def deletion_by_peer(name: str, situation: Situation) -> DeleteDownloads | None:
     """Return the deletion of the unfinished downloads of a model that a peer has deleted from the room, or None.
 
-    As with `_ordered_deletions`, nothing goes if the name is listed again, or if this node serves the model as its own.
-    The word needs no order on the list, which has never had a model whose first download is unfinished.
+    As in `_ordered_deletions`, nothing is deleted if the name is listed again or if this node serves the model
+    independently. No deletion record is required, because a model is not listed until its first download finishes.
     """
     own = (slot for slot in situation.slots if slot.origin is not Origin.LIST and not slot.is_adopting)
     is_own = any(find_model(stored_name(slot.name), [name]) for slot in own)
@@ -150,22 +153,20 @@ def deletion_by_peer(name: str, situation: Situation) -> DeleteDownloads | None:
 
 
 def still_holds(delete: Delete, table: ListTable) -> bool:
-    """Whether a deletion is still valid.
+    """Return whether a deletion is still valid.
 
-    A deletion may have waited for a host or for the store, so this is asked again at the last moment.
-
-    No name that is listed is deleted. The room's order is void once the keys have changed: the device may be in another room.
+    A deletion may have waited for a host or for the store, so this is checked again just before it runs. A listed name
+    is never deleted. A room-wide deletion is void after a key change, because the device may now be in another room.
     """
     is_rekeyed = bool(delete.keys) and delete.keys != table.keys
     return not is_rekeyed and table.files(delete.name) is None
 
 
 def heirs(delete: Delete, table: ListTable) -> list[str]:
-    """Return the names on the room's list that share the files of a deleted model.
+    """Return the names on the model list that share the files of a deleted model.
 
-    The store must have them before the deletion, or the files would go too.
-
-    Replaced files have none: the list may still name them by the very name that they have just lost.
+    These names must be added to the store before the deletion, or the files would be deleted too. The result is empty
+    for replaced files, because the list may still refer to them by the name that they have just lost.
     """
     if not delete.model:
         return []
