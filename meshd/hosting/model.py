@@ -1,6 +1,7 @@
-"""Model resolution: maps ``--model`` and ``--dtype`` to a spec and a local folder.
+"""Resolves ``--model`` and ``--dtype`` to a model spec and a local folder.
 
-Downloads run in a child process (`meshd pull`), because the hub and GGUF libraries are far larger than the daemon.
+Downloads run in a child process (`meshd pull`), because the Hugging Face Hub and GGUF libraries are far larger than the
+daemon.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def checked_name(typed: str, param: str = "model") -> str:
 
 
 def named(config: Config, store: ModelStore) -> LocalModel | None:
-    """The model of ``--model`` in the dtype asked for; None when it is not named, or not in the store."""
+    """Return the ``--model`` model in the requested dtype, or None if it is unset or not in the store."""
     if config.model is None:
         return None
     if is_hash_model(config.model):
@@ -53,13 +54,13 @@ def by_digest(digest: str, store: ModelStore) -> LocalModel | None:
 
 
 def stored_sibling(sibling: CatalogEntry, store: ModelStore) -> StoredModel | None:
-    """Return any stored GGUF of that row of the catalog, or None."""
+    """Return any stored GGUF model that matches the catalogue entry, or None."""
     found = (store.find(name) for name in store.names() if sibling.is_in(name))
     return next((each for each in found if each is not None and each.quantisation), None)
 
 
 def footprint_of(local: LocalModel) -> Footprint:
-    """Return the model's memory footprint: its weights and its processes. The rehearsal model has no processes."""
+    """Return the memory footprint of the model's weights and processes. The synthetic test model has no processes."""
     if local.folder is None:
         return Footprint(local.spec)
     return Footprint(local.spec, local.stride, runtime_mb_of(local.spec) * MB)
@@ -86,11 +87,13 @@ async def fetch(
     if_newer: bool = False,
     for_answer: bool = False,
 ) -> None:
-    """Run `meshd pull` as a job. ``layers`` limits the download. ``if_newer``: a stored model is left alone unless its source
-    has a newer one. ``for_answer``: this node serves it next, and sees to a long trial run itself.
+    """Run `meshd pull` in a child process.
 
-    Raises ModelRefused if a retry cannot help (no source has the model, or it cannot be served), else LocalError with the child's
-    last line.
+    ``layers`` limits the download. With ``if_newer``, a stored model is replaced only if its source has a newer
+    version. ``for_answer`` means that this node will serve the model next, and will perform a long trial run itself.
+
+    Raises ModelRefused if a retry cannot help (no source has the model, or it cannot be served). Otherwise a failure
+    raises LocalError with the child's last line.
     """
     asked = name if "@" in name or config.dtype not in SAFETENSORS else f"{name}@{config.dtype}"
     command = module_command("meshd", "pull", name_to_pull(asked), "--json")
@@ -103,7 +106,7 @@ async def fetch(
         command.append("--for-answer")
     try:
         done = await run_job(command, on_line=on_line)
-    except OSError as error:  # no memory or no descriptor is left
+    except OSError as error:  # The system has run out of memory or file descriptors.
         raise LocalError(f"meshd pull {name} cannot be started: {error.strerror or error}") from None
     if done.status == 0:
         return
@@ -112,9 +115,9 @@ async def fetch(
 
 
 class SourcePull:
-    """Runs `meshd pull` for one model, and logs its output.
+    """Runs `meshd pull` for one model and logs its output.
 
-    ``progress``: the running pull's stage and the fraction that is done. ``size_bytes``: what that stage works through.
+    ``progress`` holds the current phase and its completed fraction. ``size_bytes`` is the total size of that phase.
     """
 
     def __init__(self, config: Config, log: EventLog) -> None:
@@ -126,7 +129,7 @@ class SourcePull:
 
     @contextlib.contextmanager
     def reporting(self, listener: Callable[[float], None]) -> Iterator[None]:
-        """Inside this block, ``listener`` hears how much of a download is done."""
+        """Call ``listener`` with the completed fraction of any download that runs within this block."""
         self._listeners.append(listener)
         try:
             yield

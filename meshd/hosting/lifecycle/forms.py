@@ -1,8 +1,8 @@
-"""Handles a model that some nodes store whole and others divided (its two forms, `models/formats/forms.py`).
+"""Handles a model that some nodes store whole and others sharded (its two *forms*, see `models/formats/forms.py`).
 
-Nodes of different forms share weights and nothing else: each takes the other for an entry without memory. Released nodes know of
-no forms, so divided nodes conceal their layers from them while any node has the whole form. If none of those nodes can hold the
-model, the ones of this version take the divided form from a neighbour.
+Nodes with different forms share only weights: each treats the other as an entry node without memory. Older releases are
+unaware of forms, so sharded nodes hide their layers from them while any node has the whole form. If no node with the
+whole form can hold the model, the up-to-date ones fetch the sharded form from a peer.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ RETRY_S: Final = 30.0
 
 
 def with_form(view: Directory, digest: str, *, divided: bool) -> list[Member]:
-    """Return the present members that store the model in the given form, divided or whole."""
+    """Return the present members that store the model in the given form, sharded (``divided``) or whole."""
     here = (member for member in view.members.values() if member.is_here)
     return [each for each in here if each.advert.offer.digest == digest and each.advert.offer.divided == divided]
 
 
 def drops_whole_form(spec: ModelSpec, whole: Sequence[Advert], me: NodeId, settings: ElectionSettings) -> bool:
-    """Whether this node takes a neighbour's divided form, because none of the nodes with the ``whole`` one can hold it.
+    """Return whether this node should switch to the sharded form, because no node in ``whole`` can hold the model.
 
-    Not before it is among them: until it has chosen its device, its capacity is not known. The change is for good, so only
-    memory counts, and no disk that is full today.
+    The result is false until this node appears in ``whole``, because its capacity is unknown before it has chosen a
+    device. The switch is permanent, so it depends only on memory and not on free disk space.
     """
     if all(advert.node_id != me for advert in whole) or any(advert.offer.assigned for advert in whole):
         return False
@@ -53,7 +53,7 @@ def drops_whole_form(spec: ModelSpec, whole: Sequence[Advert], me: NodeId, setti
 
 
 class FormService:
-    """Handles a host's model when some nodes store it whole and others divided. ``roster`` is that host's view."""
+    """Handles a host's model when some nodes store it whole and others sharded. ``roster`` is that host's view."""
 
     def __init__(
         self, roster: Roster, links: Links, config: Config, local: LocalModel, advertise: Callable[[], None]
@@ -64,14 +64,14 @@ class FormService:
         self._store = ModelStore(config.store, config.state)
         self._settings = ElectionSettings.of(config)
         self._local = local
-        self._others: list[Member] = []  # those with the other form
+        self._others: list[Member] = []  # These members store the model in the other form.
         self._routes_changed = Wakeup()
         self._routes_changed.follow_routes(roster)
         roster.changed.subscribe(self._note_other_form)
 
     @property
     def conceals(self) -> bool:
-        """Whether the advert hides this node's divided layers from released nodes (`Offer.concealed`)."""
+        """Whether the advertisement hides this node's sharded layers from older releases (`Offer.concealed`)."""
         return self._local.divided and bool(self._others)
 
     @property
@@ -98,9 +98,9 @@ class FormService:
         return self._local.divided == (member is not None and member.advert.offer.divided)
 
     async def run(self) -> None:
-        """Conceal a divided model while the forms are mixed, or divide a whole one that is too large.
+        """Hide a sharded model while forms are mixed, or shard a whole model that is too large.
 
-        Run it in the host's nursery.
+        Run this in the host's nursery.
         """
         if self._local.divided:
             await self._conceal_while_mixed()
@@ -115,9 +115,9 @@ class FormService:
             self._advertise()
 
     async def _divide_if_too_large(self) -> None:
-        """Take a neighbour's divided form if the whole one is too large, and return once the store has it.
+        """Fetch the sharded form from a peer if the whole form is too large, and return once it is stored.
 
-        The reconciler then starts another host.
+        The reconciler then starts a new host.
         """
         while True:
             await self._routes_changed.until(lambda: bool(self._others))

@@ -1,6 +1,7 @@
-"""A model host: all services of one model on this node.
+"""Defines the model host, which groups all services of one model on this node.
 
-Each service knows of one model only. It gets a roster in which every advert is focused on that model, and links that name it.
+Each service sees only that model. It gets a roster whose advertisements are filtered to the model, and links that tag
+their streams with the model's digest.
 """
 
 from __future__ import annotations
@@ -58,10 +59,9 @@ StreamHandler = Callable[[NodeId, Message, Stream], Awaitable[None]]
 class ModelHost:
     """All services of one model on this node.
 
-    It keeps that model's digest for life. ``config`` is the node's, with this model alone in it.
-
-    ``room_roster`` is the one that gossip keeps. ``usage`` has the model's requests, from which the demand for it follows.
-    ``planned_context`` returns the tokens that the model's next placement would hold, or 0.
+    A host's model digest never changes. ``config`` is the node's configuration, restricted to this model.
+    ``room_roster`` is the roster that gossip maintains. ``usage`` tracks the model's requests, which determine its
+    demand. ``planned_context`` returns the context length of the model's next placement, or 0.
     """
 
     def __init__(
@@ -85,21 +85,22 @@ class ModelHost:
         self._room_roster = room_roster
         self._log = log
         self.config = config
-        self.name: Final = local.spec.name  # without the options of a rehearsal model
+        self.name: Final = local.spec.name  # The name excludes the options of a synthetic test model.
         self.digest: Final = local.spec.digest
         self._divided = local.divided
         self.kv_type: Final = kv_type_of(local.spec)
         self.retirement = Retirement.NONE
         self._outdated_at = 0.0
         self.usage = usage
-        self.residence: Residence | None = None  # what the advert says about loading on demand
-        self.hidden = False  # its layers are about to leave, so the advert attracts no work for them
-        self.closing = False  # it takes no more work
+        self.residence: Residence | None = None  # This is the advertised state for on-demand loading.
+        self.hidden = False  # Layers that are about to be unloaded are not advertised, so they get no new work.
+        self.closing = False  # A closing host accepts no new work.
         self._began = trio.current_time()
-        self._age_s: float | None = None  # see `Offer`
-        self._requests: list[trio.CancelScope] = []  # those of running requests and streams, which end with the host
+        self._age_s: float | None = None  # The age resolves name conflicts (see `Offer`).
+        # These scopes cancel the running requests and streams when the host stops.
+        self._requests: list[trio.CancelScope] = []
 
-        self.roster = Roster(room_roster.self_id)  # this model's view of the room
+        self.roster = Roster(room_roster.self_id)  # This roster is the model's own view of the room.
         self.routes_changed = Wakeup()
         self.routes_changed.follow_routes(self.roster)
         served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
@@ -110,7 +111,7 @@ class ModelHost:
         self.forms = FormService(self.roster, scoped_links, config, local, served.changed.emit)
         qspecs = Fetcher(*common, store, self.forms.suits)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=qspecs, enabled=config.admit)
-        aside = Fetcher(*common, store)  # so that layers never wait behind a draft model
+        aside = Fetcher(*common, store)  # A separate fetcher keeps layers from queueing behind a draft model.
         self.drafts = DraftService(config, self.roster, scoped_links, served=served, memory=memory, fetcher=aside)
         self.chain = ChainService(
             *common,
@@ -165,14 +166,14 @@ class ModelHost:
         }
 
     def _check_gaps(self, directory: Directory) -> None:
-        if self.retirement is Retirement.NONE:  # else the other layers leave on purpose
+        if self.retirement is Retirement.NONE:  # During a KV type change, peers unload their layers deliberately.
             self.gaps.check(directory, self.served.spec)
 
     def _reclaim(self, tokens: int) -> bool:
         return self.serving.replica is not None and self.serving.replica.reclaim(tokens)
 
     def offers(self, *, alone: bool) -> Iterator[Offer]:
-        """Yield the model's offer, once its device is chosen. ``alone``: the node has no other."""
+        """Yield the model's offer once its device is chosen. ``alone`` means that this is the node's only model."""
         for offer in self.served.offers():
             shown = replace(offer, residence=self.residence, age_s=self._age_s, concealed=self.forms.conceals)
             if self.serving.replica is not None and self.serving.replica.is_local_only:
@@ -183,7 +184,7 @@ class ModelHost:
 
     @property
     def entry(self) -> bool:
-        """Whether this host can be the entry of requests: it has a tokenizer and is not closing."""
+        """Whether this host can act as an entry node: it has a tokenizer and is not closing."""
         return self.served.text is not None and not self.closing and self.retirement < Retirement.RELAYING
 
     @property
@@ -197,7 +198,7 @@ class ModelHost:
         self.roster.follow(self._room_roster, self.digest, divided=self._divided, kv_type=self.kv_type)
 
     def follow_kv_type(self, kv_type: str, now: float) -> None:
-        """Take the next step of `Retirement` while the room's KV type is not this host's, and else serve on."""
+        """Advance this host's `Retirement` if its KV type differs from the room's. Otherwise keep serving."""
         before = self.retirement
         if before is Retirement.DONE:
             return
@@ -222,14 +223,14 @@ class ModelHost:
         )
 
     def reside(self, residence: Residence | None, *, hidden: bool) -> None:
-        """Set the model's `Residence` for the advert, and whether the advert hides its layers."""
+        """Set the model's advertised `Residence`, and whether its layers are hidden."""
         self.residence = residence
         self.hidden = hidden
 
     def note_contest(self, *, contested: bool) -> None:
         """Record whether another model in the room has the same name.
 
-        While another digest has its name too, the advert says how long it had been served when that began.
+        During such a conflict, the node advertises how long it had served the model when the conflict began.
         """
         if contested == (self._age_s is not None):
             return
@@ -252,7 +253,7 @@ class ModelHost:
             self._end_requests()
 
     async def drain(self) -> None:
-        """Take no more work, give running answers `DRAIN_S` to end, and end the rest."""
+        """Stop accepting work, wait up to `DRAIN_S` for running requests, and cancel the rest."""
         self.closing = True
         self.residence = self.residence and Residence()
         self.gaps.stop()
@@ -263,7 +264,7 @@ class ModelHost:
         self._end_requests()
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Hand a stream to the service of its kind."""
+        """Dispatch an incoming stream to the service that handles its message kind."""
         handler = self.stream_kinds.get(message.kind.partition(".")[0])
         if handler is None:
             raise BadFrame(f"unknown stream kind {message.kind[:40]!r}")
@@ -289,7 +290,7 @@ class ModelHost:
             scope.cancel()
 
     def _busy(self) -> bool:
-        """Whether this host's layers are computing answers, or accepted requests still need them."""
+        """Return whether this host's layers are computing, or accepted requests still need them."""
         computing = self.chain.running + self.embeddings.running
         return computing > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
 
@@ -308,7 +309,7 @@ class ModelHost:
             match event:
                 case Tokens():
                     tokens += len(event.choices)
-                case Started() if not request.pictures:  # a spot check sends only ids
+                case Started() if not request.pictures:  # A spot check sends only token ids, not images.
                     self.admission.consider(request.prompt, event.route)
                 case Finished():
                     self._overclaims.answered(event.route, tokens)

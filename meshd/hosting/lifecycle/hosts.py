@@ -1,4 +1,4 @@
-"""The table of this node's models: their order, what the advert says of them, and which one a name or a stream means."""
+"""The table of this node's models. It orders and advertises them, and resolves names and streams to a model."""
 
 from __future__ import annotations
 
@@ -26,21 +26,18 @@ from meshd.vocabulary import Advert, Capability, LayerRange, NodeId, Offer
 class HostTable:
     """The slots and hosts of this node's models.
 
-    Iterating gives the hosts, in the order of `shown`. ``changed`` is emitted when the advert may have changed.
-
-    ``processor`` is what a model has to compute on, until it has tried the GPUs.
+    Iteration yields the hosts in the order of `shown`. ``changed`` is emitted when the advertisement may have changed.
+    ``processor`` is the CPU placement that a model uses until the GPUs have been tested.
     """
 
     def __init__(self, roster: Roster, observer: Observer, processor: Placement) -> None:
         self._roster = roster
         self.observer = observer
         self.processor = processor
-        self.slots: list[Slot] = []  # the oldest first
-        self.unloaded = ""  # the name of the last model, while the node has none since
+        self.slots: list[Slot] = []  # Slots are in creation order.
+        self.unloaded = ""  # While the node has no model, this names the last one that it unloaded.
         self.changed: Signal[[]] = Signal()
-        self.news = (
-            Wakeup()
-        )  # for requests that wait: a route or the advert may have changed, or the node has decided anew
+        self.news = Wakeup()
         self.news.follow_routes(roster)
         self.changed.subscribe(self.news.set)
         self._places: dict[Slot, int] = {}
@@ -51,9 +48,10 @@ class HostTable:
         return (slot.host for slot in self.shown() if slot.host is not None)
 
     def shown(self) -> list[Slot]:
-        """The node's models. The first answers the requests that name none.
+        """Return the node's models. The first is the default for requests that name no model.
 
-        Those that are found come first, and of them those that can chat. Then `arrange` counts, and the order of their coming.
+        Resolved models come first, with chat models before embedding models. Ties are broken by `arrange` and then by
+        creation order.
         """
 
         def place(slot: Slot) -> tuple[bool, bool, int]:
@@ -81,16 +79,16 @@ class HostTable:
         return next((slot.reason for slot in self.slots), NO_REASON)
 
     def all_are_entries(self) -> bool:
-        """Whether the node has models, and can be the entry of requests for all of them."""
+        """Return whether the node has models and can act as the entry node for all of them."""
         return bool(self.slots) and all(slot.host is not None and slot.host.entry for slot in self.slots)
 
     def layers_in_use(self, folder: Path) -> list[LayerRange]:
-        """Return the layers that answers depend on, of all models whose files are in that folder."""
+        """Return the layers needed to serve requests, for all models whose files are in ``folder``."""
         hosts = (host for host in self if host.served.local and host.served.local.folder == folder)
         return [layers for host in hosts for layers in host.serving.layers_in_use]
 
     def rehearsals(self) -> list[HashModel]:
-        """Return this node's rehearsal models, which have no files."""
+        """Return this node's synthetic test models, which have no files."""
         return [slot.local.rehearsal for slot in self.slots if slot.local and slot.local.rehearsal]
 
     # --- changes ------------------------------------------------------------------------------------------------------
@@ -131,7 +129,7 @@ class HostTable:
         for host in self._hosts():
             host.serving.recheck_engine()
 
-    # --- the advert ---------------------------------------------------------------------------------------------------
+    # --- advertisement ---
 
     def offers(self) -> tuple[Offer, ...]:
         return tuple(
@@ -143,11 +141,10 @@ class HostTable:
 
     @property
     def capability(self) -> Capability:
-        """The capability to advertise, which is that for the first model.
+        """The capability to advertise, which is that of the first model.
 
-        A node that takes no part shows no memory, since an election would wait for it in vain.
-
-        After its last model was unloaded, it takes part again in the room's next.
+        A node that will take no layers advertises no memory, so that elections do not wait for it. A node that has
+        unloaded its last model advertises memory again once the room has no model.
         """
         first = next(iter(self.shown()), None)
         if first is not None and first.host is not None:
@@ -159,21 +156,21 @@ class HostTable:
         return Capability(self.processor.device, self.processor.capacity_mb)
 
     def verdict(self, advert: Advert) -> Verdict:
-        """Return any model's refusal of a member, for the node's own roster. An admission holds only in its model's view."""
+        """Return a member's rejection by any model, for the node-wide roster. Admissions apply only per model."""
         for host in self._hosts():
             verdict = host.roster.verdict(advert.focused(host.digest))
             if verdict[0] is False:
                 return verdict
         return None, ""
 
-    # --- which model is meant -----------------------------------------------------------------------------------------
+    # --- model lookup ---
 
     def named(self, name: str) -> Slot | None:
         """The slot with exactly this name."""
         return next((slot for slot in self.slots if slot.name == name and slot.is_shown), None)
 
     def find(self, typed: str) -> Slot | None:
-        """The slot that a typed name means."""
+        """Return the slot that matches a user-supplied model name, or None."""
         known = {text: slot for slot in self.slots if slot.is_shown for text in (slot.config.model, slot.name) if text}
         return known.get(find_model(typed, known) or "")
 
@@ -187,7 +184,7 @@ class HostTable:
         return slot.host if slot else None
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a model's stream. If it names none, it is for the peer's only model, else for this node's first."""
+        """Dispatch a stream to the model that it names, defaulting to the peer's only model, then to this node's first."""
         digest = self._digest_untrusted(peer, message)
         offered = [host for host in self if host.served.local is not None]
         meant = [host for host in offered if host.digest == digest]

@@ -1,4 +1,4 @@
-"""The node's own models. Those that it was told to load are kept in its state folder, and return after a restart."""
+"""Tracks the models that this node serves independently of the model list, and persists them across restarts."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from meshd.saver import Saver
 from meshd.system.state_folder import naming_the_folder, write_whole
 from meshd.vocabulary import MAX_MODELS, stored_name
 
-FILE: Final = "kept-models"  # a name on each line
-_HERE: Final = "--here"  # after a name: other nodes are not to adopt the model
+FILE: Final = "kept-models"  # The file has one model name per line.
+_HERE: Final = "--here"  # This suffix marks a model that other nodes must not adopt.
 
 
 def read(config: Config) -> dict[str, bool]:
@@ -56,13 +56,17 @@ def write(state: Path, names: Mapping[str, bool]) -> None:
 
 
 class OwnModels:
-    """The models that this node serves whatever the room's list says: those of its settings, then the kept ones. Run it."""
+    """The models that this node serves regardless of the model list: configured ones first, then saved ones.
+
+    Changes are saved while `run` is running.
+    """
 
     def __init__(self, config: Config, log: EventLog) -> None:
         self._config = config
         self._kept = read(config)
-        self._unconfirmed = {given for given in self._kept if not is_hash_model(given)}  # until the store is read
-        self._has_orders = bool(self._kept)  # until then the node follows its settings or its room, and keeps no file
+        # These names have not yet been checked against the store.
+        self._unconfirmed = {given for given in self._kept if not is_hash_model(given)}
+        self._has_orders = bool(self._kept)  # No file is written until an operator has loaded a model explicitly.
         self._models: list[OwnEntry] = []
         self._changed = Wakeup()
         self.saver = Saver(log, "which models it serves")
@@ -87,7 +91,7 @@ class OwnModels:
         self._set(list(by_name.values()))
 
     def rename(self, name: str, new_name: str) -> None:
-        """Give a model a new name. If there is a model of the new name, that one stays."""
+        """Rename a model. If the new name already exists, keep that entry and drop the old one."""
         if name != new_name and any(each.name == new_name for each in self._models):
             self.forget(name)
         else:

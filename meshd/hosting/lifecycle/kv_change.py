@@ -1,7 +1,8 @@
-"""The steps by which a room changes the KV type of a running model. Pure.
+"""The pure state machine that changes the KV cache type of a running model.
 
-An answer keeps its type, and may need any node of it. So new requests wait, and every host of the old type stays until
-all entries of that type have finished their answers. Then each starts again with the new type.
+A running request keeps its KV type and may need any node of that type. New requests therefore wait, and every host of
+the old type keeps running until all entry nodes of that type have finished their requests. Each host then restarts with
+the new type.
 """
 
 from __future__ import annotations
@@ -16,23 +17,25 @@ from meshd.planning.settings import ELECTION_S
 from meshd.status.coverage import missing
 from meshd.vocabulary import LayerRange
 
-FINISH_S: Final = 1800.0  # for the running answers: 2,000 tokens on a slow device
-UNCLAIMED_S: Final = 2 * ELECTION_S  # for a load to begin: the hosts start anew before they elect
-LOAD_S: Final = 900.0  # for a load that does not advance
+FINISH_S: Final = 1800.0  # Running requests get this long to finish, enough for 2,000 tokens on a slow device.
+# Loading must begin within this time, which allows for a host restart and an election.
+UNCLAIMED_S: Final = 2 * ELECTION_S
+LOAD_S: Final = 900.0  # A load that makes no progress for this long has stalled.
 
 
 class Retirement(IntEnum):
-    """How far a host with an outdated KV type is on its way out."""
+    """The shutdown phase of a host whose KV type is outdated."""
 
     NONE = auto()
-    FINISHING = auto()  # it finishes its own requests, and takes no new ones
-    RELAYING = auto()  # it is no entry, and computes for those that still are
-    WITHDRAWN = auto()  # it shows no layers. Only entries that know no KV types may still have answers here
+    FINISHING = auto()  # The host finishes its own requests and accepts no new ones.
+    RELAYING = auto()  # The host is no longer an entry node, but still computes for other entry nodes.
+    # The host advertises no layers. Only entry nodes that predate KV types may still have requests on it.
+    WITHDRAWN = auto()
     DONE = auto()
 
 
 def switching_members(view: Directory, digest: str) -> list[Member]:
-    """Return the present members that serve a model and can switch its KV type. ``view`` is focused on it."""
+    """Return the present members that serve a model and can switch its KV type. ``view`` is that model's directory."""
     return [
         member
         for member in view.members.values()
@@ -42,7 +45,7 @@ def switching_members(view: Directory, digest: str) -> list[Member]:
 
 
 def retirement(*, owned: int, relayed: int, other_entries: bool, waited_s: float) -> Retirement:
-    """Return the step of an outdated host, given its own requests, its sessions, and the other entries of its type."""
+    """Return an outdated host's phase, given its own requests, its relayed sessions and other entry nodes of its type."""
     if waited_s >= FINISH_S:
         return Retirement.DONE
     if owned:
@@ -53,7 +56,7 @@ def retirement(*, owned: int, relayed: int, other_entries: bool, waited_s: float
 
 
 def _cover_model(members: Iterable[Member], *, judged: bool) -> bool:
-    """Whether the proven layers and spares of these members are a whole model. ``judged``: see `Member.proven`."""
+    """Return whether the members' verified layers and spares cover the model. `Member.proven` explains ``judged``."""
     stages = (stage for member in members for stage in (member, *member.spares))
     offers = [stage.advert.offer for stage in stages if stage.proven(judged=judged)]
     whole = LayerRange(0, max([1, *(offer.num_layers for offer in offers)]))
@@ -66,7 +69,7 @@ class KvChange:
 
     was_loaded: bool
     progressed_at: float
-    names: set[str] = field(default_factory=set)  # by which requests mean the model
+    names: set[str] = field(default_factory=set)  # Requests may refer to the model by any of these names.
     holds_requests: bool = True
     _seen: set[object] = field(default_factory=set)
 
@@ -77,7 +80,7 @@ class KvChange:
         outdated = len(members) - len(changed)
         loads = {offer.loading for offer in offers if offer.loading}
         progress = {(kv_type, outdated), *loads, *(offer.layers for offer in offers)}
-        if not progress <= self._seen:  # a load that fails and begins again is no progress
+        if not progress <= self._seen:  # A load that fails and restarts does not count as progress.
             self._seen |= progress
             self.progressed_at = now
         patience_s = FINISH_S if outdated else LOAD_S if loads else UNCLAIMED_S

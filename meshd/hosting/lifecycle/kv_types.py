@@ -1,4 +1,4 @@
-"""Makes this node follow the room's KV type of each model, and tells the room of its own ``--kv-type``."""
+"""Applies the room's KV cache type to each model on this node, and publishes this node's ``--kv-type`` setting."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ class KvTypeSwitcher:
         self._config = config
         self._hosts = hosts
         self._table = model_list.table
-        self._changes: dict[str, KvChange] = {}  # by digest
+        self._changes: dict[str, KvChange] = {}  # The keys are model digests.
         given = self._table.new_setting(config.kv_type, wall_us()) if config.kv_type else None
         self._setting = model_list.own.note_kv_setting(given, config.model or "")
 
     def typed(self, slot: Slot, local: LocalModel) -> LocalModel:
-        """Return a slot's model with the room's KV type, once the room has this node's word on it.
+        """Merge this node's KV type choices into the model list, and return the model with the resulting type.
 
-        That word is its setting, and the type of the files that the model has replaced.
+        The choices are the ``--kv-type`` setting and the KV type of the model that this one replaced.
         """
         digest = local.spec.digest
         record = self._table.get(slot.name)
@@ -44,11 +44,11 @@ class KvTypeSwitcher:
         return local.with_kv_type(self._table.kv_type(digest))
 
     def _is_meant(self, slot: Slot) -> bool:
-        """Whether ``--kv-type`` is for this slot: it is for those of ``--model``, and without that for all."""
+        """Return whether ``--kv-type`` applies to this slot. It applies to the ``--model`` models, or to all if none is set."""
         return not self._config.models or slot.config.model in self._config.models
 
     def follow(self, now: float) -> None:
-        """Move each change of a KV type on."""
+        """Advance every KV type change that is in progress."""
         if not self._table.settings:
             return
         for host in list(self._hosts):
@@ -75,19 +75,19 @@ class KvTypeSwitcher:
         if slot is not None:
             change.names.add(slot.name)
         if host is self._hosts.first:
-            change.names.add("")  # or another model would answer in its place
+            change.names.add("")  # Also hold requests that name no model, or a different model would serve them.
         is_starting = slot is not None and (slot.phase is SlotPhase.SEARCHING or slot.is_opening)
         change.see(members, kv_type, now, judged=host is not None, is_ready_here=not (is_starting or _retires(slot)))
         return change if change.holds_requests or has_outdated else None
 
     def holds(self, model: str, served: Callable[[], Sequence[str]] = tuple) -> bool:
-        """Whether requests for a name or digest wait for a change. ``served`` returns the names of the room's models."""
+        """Return whether requests for a name or digest must wait for a KV type change. ``served`` lists the room's models."""
         held = {name for change in self._changes.values() if change.holds_requests for name in change.names}
         return bool(held) and (model in held or find_model(model, sorted({*served(), *held} - {""})) in held)
 
     @property
     def warnings(self) -> list[str]:
-        """A warning for each model that has another KV type than ``--kv-type`` asks for."""
+        """A warning for each model whose KV type differs from ``--kv-type``."""
         asked = self._config.kv_type
         found = []
         for slot in filter(self._is_meant, self._hosts.shown()):

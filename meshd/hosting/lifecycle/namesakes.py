@@ -1,12 +1,14 @@
-"""Conflict resolution for models that share a name and differ in their digest. Pure.
+"""Pure functions that resolve conflicts between models with the same name but different digests.
 
-The name goes to the digest that
-1. a released node serves, since that node never gives way; else
-2. more nodes hold layers of; else
-3. has been served longest; else
-4. sorts last.
+The winning digest is chosen by these criteria, in order:
 
-A node advertises its age once, when it sees the conflict. So all nodes compare the same numbers, and no clocks.
+1. An older release serves it, because such a node never switches.
+2. More nodes hold its layers.
+3. It has been served longest.
+4. It sorts last.
+
+A node advertises its model's age once, when it detects the conflict. All nodes therefore compare the same numbers,
+without synchronised clocks.
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ def namesakes(directory: Directory, name: str) -> dict[str, list[Offer]]:
 
 
 def prevailing(offers: dict[str, list[Offer]]) -> str | None:
-    """Return the digest that wins a name conflict; None until every side has advertised an age.
+    """Return the digest that wins a name conflict, or None until every side has advertised an age.
 
-    Released nodes advertise no ``guides``.
+    Older releases are recognised by not advertising ``guides``.
     """
     ranks = []
     for digest, side in offers.items():

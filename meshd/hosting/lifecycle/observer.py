@@ -1,4 +1,4 @@
-"""The stand-in for a host on a node without a model: it keeps a view of the room and answers peers' streams."""
+"""The placeholder host of a node without a model. It keeps a view of the room and responds to peers' streams."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import NodeId
 
-_NEED_A_MODEL: Final = ("copy", "draft", "election", "pair", "probe", "vision")  # kinds of stream
-HOST_COUNTERS: Final = (  # ``/status`` has the same counters with and without a model
+_NEED_A_MODEL: Final = ("copy", "draft", "election", "pair", "probe", "vision")  # These stream kinds require a model.
+HOST_COUNTERS: Final = (  # ``/status`` reports the same counters whether or not a model is loaded.
     *("probes_passed", "probes_failed", "probes_missed", "probes_answered", "quarantined"),
     *("spot_checks", "spot_disagreements", "shared_products"),
     *("copy_sent_bytes", "copy_received_bytes", "copy_pieces_rejected", "fetched_tokens", "kv_resizes"),
@@ -25,20 +25,21 @@ HOST_COUNTERS: Final = (  # ``/status`` has the same counters with and without a
 
 
 class Observer:
-    """Stands in for a host on a node without a model.
+    """A placeholder for the host on a node without a model.
 
-    It tells an entry that still routes through this node that it holds no layers. Run ``chain``.
+    If an entry node still routes through this node, the observer replies that it holds no layers. The caller must run
+    ``chain``.
     """
 
     def __init__(self, room_roster: Roster, log: EventLog, links: Links, *, config: Config, planner: Planner) -> None:
         self._room_roster = room_roster
-        self.served = ServedModel()  # stays empty
+        self.served = ServedModel()  # This always stays empty.
         self.roster = Roster(room_roster.self_id, VerdictBook(room_roster.self_id, enabled=config.admit).verdict)
         self.chain = ChainService(self.roster, log, links, served=self.served, planner=planner)
         self.embeddings = EmbeddingService(self.roster, log, links, served=self.served)
 
     def update_view(self) -> None:
-        """Bring its view of the room up to date. Every member is focused on its first model."""
+        """Refresh the observer's view of the room, which shows each member's first model."""
         self.roster.follow(self._room_roster, "")
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:

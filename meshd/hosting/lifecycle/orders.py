@@ -1,4 +1,4 @@
-"""What an operator tells this one node to do with its models: load, unload, keep alive."""
+"""Operator commands that apply only to this node: load a model, unload it, or set its keep-alive."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from meshd.vocabulary import MAX_MODELS
 
 
 class NodeOrders:
-    """Loads and unloads models on this node, by names as people type them. Changes for the whole room are `ListEditor`'s."""
+    """Loads and unloads models on this node by user-supplied name. `ListEditor` handles room-wide changes."""
 
     def __init__(self, config: Config, hosting: HostingService) -> None:
         self._config = config
@@ -26,7 +26,7 @@ class NodeOrders:
     async def load(self, typed: str, origin: Origin) -> str:
         """Let this node serve a model, and return its name. Raises CallerError, Conflict."""
         await self._hosting.poll_store()
-        with trio.move_on_after(2 * DRAIN_S):  # a pull may have just changed what the name means
+        with trio.move_on_after(2 * DRAIN_S):  # A pull may have just pointed the name at different files.
             await self._hosting.until_idle(typed)
         name = self.load_known(typed, origin, exact=typed in self._hosting.reader.snapshot.digests)
         if origin is Origin.HERE:
@@ -35,9 +35,9 @@ class NodeOrders:
         return name
 
     async def _until_shown(self, name: str) -> None:
-        """Wait until the node shows a model of this name.
+        """Wait until the node lists a model with this name.
 
-        A node that was about to adopt a model of this name from its neighbours first gives that search up.
+        If the node was about to adopt a model of the same name from its peers, it first cancels that search.
         """
         if self._hosts.named(name) is None:
             with trio.move_on_after(DRAIN_S):
@@ -45,7 +45,7 @@ class NodeOrders:
             self._hosting.turn()
 
     def load_known(self, typed: str, origin: Origin, *, exact: bool) -> str:
-        """Let this node serve a model as `load` does, but without reading the store first. ``exact``: the name is no alias."""
+        """Load a model as `load` does, but without rereading the store. If ``exact`` is true, aliases are not matched."""
         given = checked_name(typed)
         name = given.partition(",")[0]
         slot = self._hosts.find(parse_hash_model(given).name if is_hash_model(given) else given)

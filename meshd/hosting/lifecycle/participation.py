@@ -1,4 +1,4 @@
-"""Tracks which models of the room's list this node declines and why, which it must delete, and its default model."""
+"""Tracks which listed models this node declines and why, which it must delete, and which is its default."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from meshd.hosting.lifecycle.situation import Origin, SlotPhase
 from meshd.hosting.lifecycle.slot import Slot
 from meshd.status.model import NO_REASON, STOPPED, Reason, ReasonCode
 
-GRACE_S: Final = 6.0  # nodes that start together find each other within this time, so a failed fetch is no trouble yet
+# Failed fetches are not reported for this long, because nodes that start together need time to discover each other.
+GRACE_S: Final = 6.0
 
 
 @dataclass(frozen=True, slots=True)
 class _Refusal:
-    asked: int  # the ask of the room that failed
+    asked: int  # This identifies the room's load request that failed.
     reason: Reason
 
 
@@ -34,7 +35,7 @@ class _FailedFetch:
 
 
 class Participation:
-    """Tracks which listed models this node joins, declines or is to delete.
+    """Tracks which listed models this node joins, declines or must delete.
 
     Names are those of the list. What must outlast a restart is kept in the list's `LocalListState`.
     """
@@ -44,10 +45,13 @@ class Participation:
         self._table = model_list.table
         self._own = model_list.own
         self._hosts = hosts
-        # Only those that wait for the store outlast a restart: an earlier version may pull the same files again unnoticed.
+        # Only deletions that were deferred by a store failure survive a restart. Others are dropped, because an older
+        # version may have pulled the same files again in the meantime.
         self.pending_deletes = set(self._own.deferred)
-        self.contexts_when_stopped: dict[str, int] = {}  # by digest, of the models that were unloaded here
-        self._asked = {record.model.name: record.asked for record in self._table.records()}  # as last acted on
+        # This maps the digest of each model that was unloaded here to its last context length.
+        self.contexts_when_stopped: dict[str, int] = {}
+        # This records the last load request that was handled for each model.
+        self._asked = {record.model.name: record.asked for record in self._table.records()}
         self._refusals: dict[str, _Refusal] = {}
         self._failed_fetches: dict[str, _FailedFetch] = {}
 
@@ -70,7 +74,7 @@ class Participation:
             return NO_REASON
         return failed.reason
 
-    # --- what happens on this node ------------------------------------------------------------------------------------
+    # --- local events ---
 
     def join(self, name: str) -> None:
         """Take part in a model that is added on this node, unless ``--no-room-models`` forbids that."""
@@ -91,7 +95,7 @@ class Participation:
                 self.contexts_when_stopped[slot.digest] = slot.host.chain.context_length(slot.host.served.spec)
 
     def note_refusal(self, served_name: str, reason: Reason) -> None:
-        """Record that a model has failed here. It is retried if the room was asked for it again after it started."""
+        """Record that a model has failed here. It is retried if a new load request has arrived since it started."""
         for record in self._table.listed():
             if record.model.served_name != served_name:
                 continue
@@ -122,7 +126,7 @@ class Participation:
         self.pending_deletes -= names
         self._own.defer(set(self._own.deferred) - names)
 
-    # --- what happens on the list -------------------------------------------------------------------------------------
+    # --- model list events ---
 
     def forget_unlisted(self) -> None:
         listed = self._table.listed()
@@ -134,9 +138,9 @@ class Participation:
         self._failed_fetches = {name: each for name, each in self._failed_fetches.items() if name in names}
 
     def pass_on_asks(self) -> None:
-        """Mark the listed model that was requested last as waiting for memory, so that it gets loaded.
+        """Mark the most recently requested listed model as waiting for memory, so that it gets loaded.
 
-        What was asked before this node heard of it has had its turn.
+        Older load requests are treated as already handled.
         """
         listed = self._table.listed()
         newest = max((record.asked for record in listed), default=0)
@@ -145,16 +149,16 @@ class Participation:
             if slot is None:
                 continue
             if slot.origin is not Origin.LIST and slot.phase not in (SlotPhase.STOPPING, SlotPhase.FAILED):
-                self._own.resume(record.model.name)  # it was loaded here again
+                self._own.resume(record.model.name)  # The model was loaded on this node again.
             if self._asked.get(record.model.name) != record.asked:
                 self._asked[record.model.name] = record.asked
                 if record.asked == newest != 0:
                     slot.usage.ask()
 
     def choose_default(self, too_large: Callable[[ModelHost], bool]) -> None:
-        """Order the models by when they were run. Those of the settings stay first.
+        """Order the models so that the most recently run is the default. Configured models stay first.
 
-        A model that was just run waits until it has loaded, and one that is too large for ever.
+        A model becomes the default only once it has loaded, and a model that is too large stays at the end.
         """
         here = [slot for slot in self._hosts.shown() if slot.origin is Origin.HERE]
         self._own.forget_runs_but({slot.name for slot in here})

@@ -1,8 +1,8 @@
-"""Compares the wanted models with the node's current ones, and decides what to fetch, start, stop or delete. Pure.
+"""Pure functions that compare the desired models with the current ones and decide what to fetch, start, stop or delete.
 
-A listed model first comes into the store under its name, without weights (`Fetch`, `Rename`). Then it goes the way of every
-model: its name is looked up (`Find`), and the digest that turns up gets a host (`Start`), which fetches its own layers.
-`deletions.py` decides which files go.
+A listed model's metadata is first stored under its name, without weights (`Fetch`, `Rename`). Then, as for any model,
+its name is resolved (`Find`) and the resulting digest gets a host (`Start`), which fetches its own layers.
+`deletions.py` decides which files are deleted.
 """
 
 from __future__ import annotations
@@ -18,14 +18,16 @@ from meshd.hosting.lifecycle.wanted import Wanted, may_serve
 from meshd.hosting.stored.store_snapshot import StoreSnapshot
 from meshd.vocabulary import MAX_MODELS, stored_name
 
-CONFLICT_S: Final = 0.5  # so long another digest must have the right to a name, since adverts arrive one by one
+# Another digest must win a name conflict for this long before the node switches, because advertisements arrive one at a
+# time.
+CONFLICT_S: Final = 0.5
 UNLISTED: Final = "it has left the model list"
 DISPLACED: Final = "its place goes to another model of the model list"
 
 
 @dataclass(frozen=True, slots=True)
 class Find:
-    """Give a model a slot, and look its name up: in the store, among the neighbours, at its source."""
+    """Create a slot for a model and resolve its name: first in the store, then from peers, then at its source."""
 
     model: Wanted
 
@@ -39,7 +41,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """End a model, and free its slot. ``why`` is for the log; "" if the model was never the node's to unload."""
+    """Stop a model and free its slot. ``why`` is the reason to log, or "" if no unload should be logged."""
 
     name: str
     why: str = ""
@@ -47,23 +49,23 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """End a model, and look its name up again."""
+    """Stop a model and resolve its name again."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Bring a listed model's small files from the neighbours into the store."""
+    """Fetch a listed model's metadata files from peers into the store."""
 
     model: ListEntry
 
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """Point a listed name at the list's files, which are already stored. Its old files get a `second_name`.
+    """Point a listed name at the list's files, which are already stored. The old files get a `second_name`.
 
-    If it meant nothing else, the effects after this one are void. ``keeps_former``: no `Delete` follows.
+    If the name had no old files, the following effects are skipped. ``keeps_former`` is true if no `Delete` follows.
     """
 
     model: ListEntry
@@ -110,7 +112,7 @@ def _delete_pending(situation: Situation) -> Iterator[_Job]:
         yield delete.model, [delete]
 
 
-# --- the models that the node has -------------------------------------------------------------------------------------
+# --- models that have a slot ---
 
 
 def _tend_slots(models: Mapping[str, Wanted], situation: Situation) -> Iterator[_Job]:
@@ -124,9 +126,9 @@ def _tend_slots(models: Mapping[str, Wanted], situation: Situation) -> Iterator[
 
 
 def _unwanted(slot: SlotState, situation: Situation) -> list[Effect]:
-    """The effects for a model that is no longer wanted.
+    """Return the effects for a model that is no longer wanted.
 
-    A model that is still listed keeps its place for as long as it is in use, or has a failure to show.
+    A model that is still listed keeps its slot while it is in use or has a failure to report.
     """
     failed = slot.phase is SlotPhase.FAILED
     listed = situation.table.listed()
@@ -141,7 +143,7 @@ def _unwanted(slot: SlotState, situation: Situation) -> list[Effect]:
 
 
 def _kept(slot: SlotState, model: Wanted, situation: Situation) -> list[Effect]:
-    if slot.phase is SlotPhase.FAILED:  # it is tried again like a new one
+    if slot.phase is SlotPhase.FAILED:  # A failed model is retried as if it were new.
         return []
     if slot.is_adopting:
         is_other_model = bool(model.given) or model.digest != slot.wanted_digest
@@ -156,10 +158,10 @@ def _kept(slot: SlotState, model: Wanted, situation: Situation) -> list[Effect]:
 
 
 def _is_outdated(slot: SlotState, model: Wanted, situation: Situation) -> bool:
-    """Whether looking the name up again would give another model, or its other form."""
+    """Return whether the slot's name now resolves to a different model or storage form (whole or sharded)."""
     if slot.phase is SlotPhase.SEARCHING:
         return False
-    if not slot.files:  # a rehearsal model, which the list may have with other options
+    if not slot.files:  # This is a synthetic test model, which may be listed with different options.
         return model.origin is Origin.LIST and slot.given not in ("", model.given)
     if situation.store is None or situation.read_at is None or situation.read_at <= slot.found_at:
         return False
@@ -174,9 +176,9 @@ def _runs_elsewhere(slot: SlotState, situation: Situation) -> bool:
 
 
 def _has_lost_its_name(slot: SlotState, model: Wanted, situation: Situation) -> bool:
-    """Whether the room has given a running model's name to another digest.
+    """Return whether a running model has lost a name conflict to another digest.
 
-    Only an own model can. A listed one follows the list, whatever the majority serves.
+    This applies only to the node's own models. A listed model follows the model list, whatever the majority serves.
     """
     if slot.phase is not SlotPhase.RUNNING or model.origin is Origin.LIST or model.digest == slot.digest:
         return False
@@ -188,13 +190,13 @@ def _may_try(name: str, situation: Situation) -> bool:
     return situation.now >= situation.retry_at.get(name, situation.now)
 
 
-# --- the models that it lacks -----------------------------------------------------------------------------------------
+# --- models without a slot ---
 
 
 def _fill_places(models: Mapping[str, Wanted], situation: Situation) -> Iterator[_Job]:
-    """Yield a `Find` job for each wanted model that has no slot yet, within the limit of `MAX_MODELS`.
+    """Yield a `Find` job for each wanted model that has no slot yet, up to `MAX_MODELS`.
 
-    A model that leaves keeps its place until it has ended.
+    A model that is stopping counts towards the limit until it has stopped.
     """
     present = [slot for slot in situation.slots if slot.phase is not SlotPhase.FAILED]
     names = {slot.name for slot in present}
@@ -226,7 +228,7 @@ def _stock_listed(situation: Situation) -> Iterator[_Job]:
             continue
         if record.model.files not in store.digests.values():
             yield name, [Fetch(record.model)]
-        elif situation.read_at is not None:  # else a pull may have come meanwhile, which is the later word
+        elif situation.read_at is not None:  # A stale snapshot could miss a newer pull, which takes precedence.
             yield name, _replace(record, store, situation)
 
 

@@ -1,7 +1,7 @@
-"""The residency service: advertises demand, hands the plan to the elections, and tells requests whether to wait.
+"""The residency service advertises demand, passes the plan to the elections, and tells requests whether to wait.
 
-It decides nothing about layers. It sleeps while the room has one model that is always loaded: then there is no demand to tell,
-and the election's own view is all that the planner needs.
+It does not assign layers itself. It is inactive while the room has a single, permanently loaded model, because there is
+then no demand to advertise and the planner needs only the election's own view.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Demand, LayerRange, Residence
 
 POLL_S: Final = 0.25
-HURRY_S: Final = 0.1  # between plans while a request waits
-SETTLE_S: Final = 2.0  # listen this long before saying that a model cannot be had, as the election does
+HURRY_S: Final = 0.1  # This shorter replanning interval applies while a request is waiting.
+# Like the election, the service collects gossip for this long before it reports a model as unavailable.
+SETTLE_S: Final = 2.0
 
 
 @dataclass(slots=True)
@@ -49,11 +50,10 @@ class _Resident:
 
 
 class ResidencyService:
-    """Advertises each model's demand, and hands the room's plan to the elections.
+    """Advertises each model's demand, and passes the room's plan to the elections.
 
-    Run it in a nursery. ``free_bytes`` goes into the advert.
-
-    ``others_join`` says of a digest whether nodes that do not offer the model yet are about to.
+    Run it in a nursery. ``free_bytes`` is advertised to peers. ``others_join`` returns whether more nodes are about to
+    offer the model with a given digest.
     """
 
     def __init__(
@@ -69,11 +69,11 @@ class ResidencyService:
         self._outlook = Outlook(roster.self_id, memory.settings)
         self._residents: dict[ModelHost, _Resident] = {}
         self._needed = trio.Event()
-        self._asked_for = trio.Event()  # a request has begun to wait
+        self._asked_for = trio.Event()  # This is set when a request starts waiting.
         self._views: dict[str, Directory] = {}
-        self._layout = EMPTY  # as the adverts in these views show it
+        self._layout = EMPTY  # The layout is built from the advertisements in `_views`.
         self._shown: object = None
-        self._too_large: set[str] = set()  # digests
+        self._too_large: set[str] = set()  # These are the digests of models that do not fit the room.
         self.free_bytes: int | None = None
         self._others_join = others_join
         roster.changed.subscribe(self._on_directory)
@@ -90,7 +90,7 @@ class ResidencyService:
 
     @property
     def shares(self) -> bool:
-        """Whether the plan may take layers from this node: for another of its models, or because its only one is unsettled."""
+        """Whether the planner may evict this node's layers, because it has several models, a keep-alive or an unsettled model."""
         slots = [slot for slot in self._hosts.slots if slot.is_shown and not slot.refusal]
         return len(slots) > 1 or self._config.keep_alive is not None or any(map(_unsettled, slots))
 
@@ -99,15 +99,15 @@ class ResidencyService:
         return host.usage.left_s(self._keep_s, trio.current_time()) if self.shares else math.inf
 
     def planned_context(self, host: ModelHost) -> int:
-        """The longest conversation that the model would hold if it were loaded now; 0 if that is not known."""
+        """Return the context length that the model would have if it were loaded now, or 0 if that is unknown."""
         return self._outlook.contexts.get(host.digest, 0) if self._needed.is_set() else 0
 
     def too_large(self, host: ModelHost) -> bool:
-        """Whether the room cannot cover the model, even if all others make way. Known only while some node shares."""
+        """Return whether the model cannot fit even if all others are evicted. This is known only while a node shares memory."""
         return self._listened(host) and host.digest in self._too_large
 
     def why_empty(self, host: ModelHost) -> Reason:
-        """Why no layers of the model are assigned to this node; no reason if some are, or may be soon."""
+        """Return why no layers of the model are assigned to this node, or `NO_REASON` if some are or soon may be."""
         if not self.shares or not self._listened(host) or self._residents[host].replica.assigned is not None:
             return NO_REASON
         if self._outlook.goal.part(self._roster.self_id, host.digest) is not None:
@@ -121,7 +121,7 @@ class ResidencyService:
             )
             return Reason(ReasonCode.ROOM_TOO_SMALL, text)
         if host.digest not in self._outlook.contexts:
-            return NO_REASON  # the plan has yet to hear from some node
+            return NO_REASON  # Some node has not advertised its memory yet.
         return Reason(ReasonCode.HELD_ELSEWHERE, f"other nodes hold {host.name}")
 
     def _lacking(self, host: ModelHost) -> str:
@@ -139,7 +139,7 @@ class ResidencyService:
 
     @contextlib.contextmanager
     def demanding(self, host: ModelHost) -> Iterator[None]:
-        """Tell the room that a request waits for the model."""
+        """Advertise that a request is waiting for the model, for the duration of the block."""
         began = trio.current_time()
         host.usage.begin_wait(began)
         self._asked_for.set()
@@ -177,7 +177,7 @@ class ResidencyService:
     @property
     def _keep_s(self) -> float:
         if not self.shares:
-            return RECENT_S  # the nodes that would unload it decide
+            return RECENT_S  # The nodes that could unload the model decide its keep-alive.
         return math.inf if self._config.keep_alive is None else self._config.keep_alive
 
     def _in_use(self, directory: Directory) -> bool:
@@ -203,13 +203,13 @@ class ResidencyService:
         self._tend_tokenizers(residents, now)
         if not self._in_use(self._roster.directory):
             self._needed = trio.Event()
-            for resident in residents:  # a node with a single model takes what fits in any case
+            for resident in residents:  # A node with a single model always loads as much as fits.
                 resident.host.served.note_memory(lost=False)
 
     def _tend_tokenizers(self, residents: list[_Resident], now: float) -> None:
-        """Start the tokenizers that are needed, and end the others.
+        """Start the tokenizers that are needed and stop the others.
 
-        A request that waits for a load starts its tokenizer meanwhile.
+        If a request is waiting for a model to load, its tokenizer starts in parallel.
         """
         hosts = [resident.host for resident in residents]
         needed = tokenizers_needed({host.digest: host.usage for host in hosts}, self._outlook.idle, now)
@@ -266,7 +266,8 @@ class ResidencyService:
         lacks_memory = host.digest in self._too_large or (host.served.has_lost_memory and bool(_gaps(host)))
         host.served.note_memory(lost=lacks_memory and host.is_on_disks)
         planned = self._layout.model(host.digest)
-        if host.served.has_lost_memory and not (planned and planned.overflows):  # the next plan will tell
+        # The next plan will show whether the model fits with overflow to disk.
+        if host.served.has_lost_memory and not (planned and planned.overflows):
             self._too_large.discard(host.digest)
 
     def _has_heard_all(self, digest: str) -> bool:
@@ -274,7 +275,7 @@ class ResidencyService:
         members = working(self._roster.directory)
         switching = switching_members(self._roster.directory.focused(digest), digest)
         kv_types = {each.advert.offer.kv_type for each in switching}
-        if len(kv_types) > 1:  # some are about to change theirs
+        if len(kv_types) > 1:  # Some nodes are about to change their KV type.
             return False
         return not (self._others_join(digest) or any(_is_changing(member, digest) for member in members))
 
@@ -283,7 +284,8 @@ class ResidencyService:
         in_use = self._in_use(self._roster.directory)
         for resident in residents:
             host = resident.host
-            # Layers that leave attract no more work, once the advert has withdrawn them and other replicas can take it.
+            # Hide layers that are being unloaded, once their withdrawal is advertised and other replicas can take the
+            # work.
             withdrawn = host.residence is not None and host.residence.layers is None
             hidden = resident.replica.state is ReplicaState.LEAVING and withdrawn and not _gaps(host)
             host.reside(self._residence(resident, now) if in_use else None, hidden=hidden)
@@ -333,11 +335,11 @@ def _is_changing(member: Member, digest: str) -> bool:
     if advert.free_bytes is None or member.is_unheard:
         return True
     for offer in advert.offers:
-        if offer.residence is None:  # the node has only just found that model
+        if offer.residence is None:  # The node has only just resolved that model.
             return True
         can_hold = advert.focused(offer.digest).capability.capacity_mb > 0
         if offer.digest != digest and can_hold and offer.assigned is None and not offer.residence.movable:
-            return True  # that model is being unloaded
+            return True  # That model is being unloaded.
     return False
 
 
@@ -348,7 +350,7 @@ def _has_arrived(host: ModelHost) -> bool:
 
 
 def _gaps(host: ModelHost) -> list[LayerRange]:
-    """Return the layer ranges that no proven node holds and intends to keep."""
+    """Return the layer ranges that no verified node holds and intends to keep."""
     offers = [member.advert.offer for member in host.roster.directory.holders(host.digest)]
     staying = [offer.layers for offer in offers if offer.layers is not None and offer.layers == offer.assigned]
     return missing(staying, host.served.spec.whole) if host.served.spec else []

@@ -1,6 +1,6 @@
-"""The search for the model that a name means: in the store, then among the neighbours, and at last at its source.
+"""Resolves a model name: first in the local store, then from peers, and finally at the model's source.
 
-From a neighbour come only the small files. Its host fetches the weights of the layers that it is assigned.
+Only metadata files are fetched from peers here. The model's host later fetches the weights of its assigned layers.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 
-NEIGHBOURS_S: Final = 3.0  # delay before pulling from the source; discovery takes a second or two
+NEIGHBOURS_S: Final = 3.0  # A pull from the source waits this long, because peer discovery takes a second or two.
 RETRY_S: Final = 10.0
 
 
 class NameSearch:
-    """Looks for the model of ``config``. If that names none, it looks for the one that the neighbours have in common.
+    """Searches for the model named in ``config``, or for the peers' most common model if none is named.
 
-    It tries again whenever ``news`` is set.
+    The search is retried whenever ``news`` is set.
     """
 
     def __init__(
@@ -44,15 +44,15 @@ class NameSearch:
         self._writer = writer
         self._news = news
         self._store = ModelStore(config.store, config.state)
-        self._neighbours_from = 0.0  # when they may be asked again
+        self._neighbours_from = 0.0  # Peers are not queried again before this time.
         self._source_from = 0.0
-        self._refusals = 0  # by its source
+        self._refusals = 0  # This counts how often the source has refused the model.
         self.pull = model.SourcePull(config, log)
-        self.trouble = NO_REASON  # why the model is not found yet
+        self.trouble = NO_REASON  # This explains why the model has not been found yet.
         self.warning = ""
 
     async def run(self) -> LocalModel:
-        """Search until the model is found, and return it. Raises MeshdError if the model cannot come, such as ModelRefused."""
+        """Search until the model is found, and return it. Raises a MeshdError, such as ModelRefused, on permanent failure."""
         self._source_from = trio.current_time() + NEIGHBOURS_S
         while True:
             news = self._news.upcoming
@@ -69,7 +69,7 @@ class NameSearch:
 
     async def _from_store(self) -> LocalModel | None:
         name = self._config.model
-        if name is None or is_hash_model(name):  # neither reads the disk
+        if name is None or is_hash_model(name):  # Neither case reads the disk.
             return model.named(self._config, self._store)
         return await in_store_thread(model.named, self._config, self._store)
 
@@ -87,7 +87,8 @@ class NameSearch:
                 held = await self._stored(offer.digest) or held
         except MeshdError as error:
             self.trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
-            if isinstance(error, StoreFull | StateError):  # this disk's fault: fetching again at once is wasted
+            # The local disk failed, so an immediate retry would be pointless.
+            if isinstance(error, StoreFull | StateError):
                 self._neighbours_from = trio.current_time() + RETRY_S
             return None
         if self._config.model is None:
@@ -111,7 +112,7 @@ class NameSearch:
         except MeshdError as error:
             self.trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
             self._log.emit("failed", level="error", reason=error.message)
-            if isinstance(error, ModelRefused):  # other errors pass
+            if isinstance(error, ModelRefused):  # Other errors are transient.
                 self._refusals += 1
                 if not self._neighbour_may_come():
                     raise
@@ -119,7 +120,7 @@ class NameSearch:
         return await self._from_store()
 
     def _neighbour_may_come(self) -> bool:
-        """Whether a neighbour may still supply the model that its source has refused."""
+        """Return whether a peer may still supply a model that its source has refused."""
         if self._roster.directory.peers:
-            return self._refusals < 2  # a starting peer advertises its model before the next try
-        return bool(self._config.join or self._config.next)  # a configured peer may start later
+            return self._refusals < 2  # A peer that is starting will advertise its model before the next attempt.
+        return bool(self._config.join or self._config.next)  # A configured peer may start later.

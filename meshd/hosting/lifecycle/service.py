@@ -1,8 +1,8 @@
-"""The hosting service: the one loop that makes this node's models agree with what is wanted.
+"""The hosting service runs the loop that reconciles this node's models with the desired state.
 
-Each turn gathers a `Situation`, asks `wanted` and `reconcile`, and carries out their effects. A turn follows every change of
-the list, of the neighbours' offers and of this node's own orders. The store is read on a timer, since other processes change it
-without a word.
+Each round (`turn`) builds a `Situation`, calls `wanted` and `reconcile`, and applies the resulting effects. A round
+follows every change to the model list, to the peers' offers or to this node's own models. The store is polled, because
+other processes change it without notification.
 """
 
 from __future__ import annotations
@@ -45,18 +45,17 @@ from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.signals import Signal
 from meshd.status.model import Reason, ReasonCode
 
-POLL_S: Final = 0.5  # between two readings of the store
+POLL_S: Final = 0.5  # The store is polled at this interval.
 FETCH_RETRY_S: Final = 3.0
 ADOPT_RETRY_S: Final = 10.0
 
 
 class HostingService:
-    """Starts and stops this node's models, so that they agree with what is wanted.
+    """Starts and stops this node's models to match the desired state.
 
-    Run it in ``nursery``, which also owns its models. The node's own models have their slots from the beginning.
-
-    ``make_host`` builds the host of a slot whose model is found. ``too_large`` says whether the room cannot hold a model.
-    After each turn ``decided`` is emitted, and ``turned`` is set.
+    Run it in ``nursery``, which also owns the models' tasks. The constructor creates the slots of the node's own
+    models. ``make_host`` builds the host for a resolved slot. ``too_large`` returns whether a model exceeds the room's
+    capacity. After each round, ``decided`` is emitted and ``turned`` is set.
     """
 
     def __init__(
@@ -81,7 +80,7 @@ class HostingService:
         self._make_host = make_host
         self._too_large = too_large
         store = ModelStore(config.store, config.state)
-        self._new_fetcher = partial(Fetcher, roster, log, links, store)  # each fetches one model at a time
+        self._new_fetcher = partial(Fetcher, roster, log, links, store)  # Each fetcher handles one model at a time.
         self._pulls = PullWatch(model_list)
 
         self.hosts = hosts
@@ -96,24 +95,24 @@ class HostingService:
         self.turned = Wakeup()
 
         self._has_served = False
-        self._store_fault = ""  # as last logged
+        self._store_fault = ""  # This is the last store error that was logged.
         self._adopted: set[str] = set()
-        self._busy: dict[str, Effect] = {}  # the effect that is under way on a name
+        self._busy: dict[str, Effect] = {}  # This maps a model name to the effect in progress for it.
         self._retry_at: dict[str, float] = {}
-        self._offers: set[object] = set()  # those of the room, as far as a decision depends on them
+        self._offers: set[object] = set()  # This holds the fields of the members' offers that affect reconciliation.
         self._running = trio.Event()
-        self._due = Wakeup()  # a turn is due
+        self._due = Wakeup()  # Setting this triggers a reconciliation round.
         self._job_ended = Wakeup()
         self.turn()
         roster.changed.subscribe(self._on_directory)
-        # At once, or a model that the others unload would be reported as a gap.
+        # Reconcile immediately, or a model that peers are unloading would be reported as a coverage gap.
         model_list.heard.subscribe(self._due.set)
         model_list.deleted.subscribe(self._on_deleted)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Reconcile the node's models until cancelled.
 
-        It has started once the listed models of the last run have their slots.
+        ``task_status`` is signalled once the listed models from the previous run have slots.
         """
         self._running.set()
         self._nursery.start_soon(self.own_models.run)
@@ -141,7 +140,7 @@ class HostingService:
         self.turn(read_at=began)
 
     def _note_store_fault(self) -> None:
-        """Log that the store has failed or is back. Meanwhile the room learns why listed models are not served here."""
+        """Log when the store fails or recovers. While it is failing, report that as the reason for not serving listed models."""
         fault = self.reader.fault
         text = fault.message if fault else ""
         if fault is not None:
@@ -151,14 +150,14 @@ class HostingService:
             is_back = f"the model store {self._config.store} can be read again"
             self._log.emit("store", level="warning" if fault else "info", text=text or is_back)
 
-    # --- orders -------------------------------------------------------------------------------------------------------
+    # --- operator commands ---
 
     async def drop(self, slot: Slot, why: str) -> None:
-        """Stop a model on an operator's order, even if it is the node's own or in use."""
+        """Stop a model at an operator's request, even if it is in use or is one of the node's own models."""
         self.own_models.forget(slot.name)
-        self.decided.emit()  # the report says why, before the advert loses the layers
+        self.decided.emit()  # Publish the reason before the layers disappear from the advertisement.
         self._due.set()
-        with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half closed
+        with trio.CancelScope(shield=True):  # A client disconnect must not leave the slot half closed.
             await self._stop(slot, why)
 
     async def delete(self, model: ListEntry) -> None:
@@ -179,15 +178,15 @@ class HostingService:
     def choose_default(self) -> None:
         self.participation.choose_default(self._too_large)
 
-    # --- what others ask ----------------------------------------------------------------------------------------------
+    # --- queries ---
 
     def pulled(self) -> tuple[ListEntry, ...]:
-        """The models that the store has whole, and is not about to delete."""
+        """Return the models that are completely stored and not pending deletion."""
         pending = self.participation.pending_deletes
         return tuple(model for model in self.reader.snapshot.whole if model.name not in pending)
 
     def is_deleted(self, digest: str, is_rehearsal: bool) -> bool:
-        """Whether a model is gone from this device: from its store, or else from the room, if it has no files."""
+        """Return whether a model was deleted from the store or, if it has no files, from the model list."""
         if is_rehearsal:
             models = [record for record in self._list.table.records() if record.model.digest == digest]
             return bool(models) and all(record.deleted for record in models)
@@ -195,16 +194,17 @@ class HostingService:
         return is_known and digest not in digests_in_all_dtypes(self.reader.snapshot.digests.values())
 
     def is_changing(self, name: str) -> bool:
-        """Whether this node is about to switch a model name over to different files.
+        """Return whether this node is about to switch a model name to different files.
 
-        A neighbour may be out of reach for a moment, so one failed fetch ends no change.
+        A single failed fetch does not abort the switch, because a peer may be briefly unreachable.
         """
         slot = self.hosts.named(name)
         record = self._list.table.get(name)
         if slot is None or record is None or self.participation.why_unfetched(name):
             return False
         follows_list = record.listed and slot.origin is Origin.LIST
-        is_at_work = name in self._busy and not isinstance(self._busy[name], Delete)  # only former files are deleted
+        # A `Delete` affects only the old files.
+        is_at_work = name in self._busy and not isinstance(self._busy[name], Delete)
         return is_at_work or (follows_list and slot.digest not in ("", record.model.digest))
 
     async def until_idle(self, name: str) -> None:
@@ -236,12 +236,12 @@ class HostingService:
             retry_at=self._retry_at,
         )
 
-    # --- a turn -------------------------------------------------------------------------------------------------------
+    # --- reconciliation ---
 
     def turn(self, read_at: float | None = None) -> None:
-        """Run one round of reconciliation: work out the wanted models, and start the effects that are due.
+        """Run one round of reconciliation: compute the desired models and start the effects that are due.
 
-        ``read_at``: see `Situation`.
+        `Situation` explains ``read_at``.
         """
         self.participation.forget_unlisted()
         self.kv_types.follow(trio.current_time())
@@ -274,7 +274,7 @@ class HostingService:
             if slot.host is not None:
                 slot.host.note_contest(contested=is_contested(state, situation.directory))
                 slot.host.served.allow_overflow(allowed=situation.table.overflows(slot.host.digest))
-        if origins != [slot.origin for slot in self.hosts.slots]:  # the advert shows them
+        if origins != [slot.origin for slot in self.hosts.slots]:  # The origins affect the advertisement.
             self.hosts.changed.emit()
 
     def _begin(self, name: str, effects: Sequence[Effect]) -> None:
@@ -300,7 +300,8 @@ class HostingService:
                 break
         del self._busy[name]
         self._job_ended.set()
-        if self.reader.snapshot is not store_before:  # else the same effects may be due again, and the timer paces them
+        # If the store is unchanged, the same effects may be due again, so leave the retry to the poll timer.
+        if self.reader.snapshot is not store_before:
             self._due.set()
 
     async def _apply(self, effect: Effect) -> bool:
@@ -343,11 +344,12 @@ class HostingService:
         if model.origin is Origin.LIST and instead_of is None:
             try:
                 checked_name(model.given)
-            except CallerError as error:  # such as a dtype of a later version
+            except CallerError as error:  # For example, the name may use a dtype from a newer version.
                 self.participation.note_refusal(model.name, Reason(ReasonCode.GIVEN_UP, error.message))
                 return
         config = replace(self._config, model=model.given or None, dtype=model.dtype, layers=model.layers)
-        if self._config.models != (model.given,):  # one of several that cannot have the KV type is served without it
+        # With several models, one that does not support the KV type is served without it.
+        if self._config.models != (model.given,):
             config = replace(config, kv_type=None)
         search = NameSearch(
             self._roster, self._log, config=config, fetcher=self._new_fetcher(), writer=self.writer, news=self.turned
@@ -398,17 +400,15 @@ class HostingService:
         self._due.set()
 
     async def _delete(self, effect: Delete) -> None:
-        """Delete a model's files, and settle the pending deletion.
+        """Delete a model's files and clear the pending deletion.
 
-        A deletion that fails is not repeated, unless the disk was away, or too full to give the files their other name
-        first.
-
-        One that has become void stays pending, for `reconcile` to decide again.
+        A failed deletion is retried only if the disk was missing, or was too full to record the files' other name
+        first. A deletion that is no longer valid stays pending, so that `reconcile` can decide again.
         """
         try:
             if not await self.writer.delete(effect):
                 return
-        except StoreFull:  # the files stay in any case, so waiting costs no space
+        except StoreFull:  # The files are kept under another name anyway, so waiting costs no space.
             if not effect.model:
                 raise
             self.participation.note_deletion(effect.model)
@@ -451,7 +451,7 @@ class HostingService:
             namesake = None
         if (
             slot.origin is Origin.LIST and name != slot.name
-        ):  # not what is wanted, so it would be looked up again at once
+        ):  # The name resolved to a different model. Delay the retry to avoid a busy loop.
             self._retry_at[slot.name] = trio.current_time() + FETCH_RETRY_S
         self.own_models.rename(slot.name, name)
         if namesake is None:

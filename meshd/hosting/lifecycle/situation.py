@@ -1,4 +1,4 @@
-"""All that a node knows when it decides which models to serve: the input of `wanted` and `reconcile`. Pure."""
+"""Immutable snapshots of a node's state, from which `wanted` and `reconcile` decide which models to serve."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ from meshd.vocabulary import LayerRange
 class Origin(Enum):
     """Why this node serves a model."""
 
-    OWN = auto()  # its settings name it, it was told to load it, or it adopted it from its room
-    HERE = auto()  # it was told to load it, and other nodes are not to adopt it
-    LIST = auto()  # it is on the room's list
+    OWN = auto()  # The model was configured, loaded by an operator or adopted from peers.
+    HERE = auto()  # An operator loaded the model on this node only, so peers must not adopt it.
+    LIST = auto()  # The model is on the room's model list.
 
 
 @dataclass(frozen=True, slots=True)
 class OwnEntry:
-    """A model that this node serves whatever the room's list says."""
+    """A model that this node serves regardless of the model list."""
 
-    name: str  # as it was typed until the model is found, then as the store has it
-    given: str  # what ``--model`` takes for it
+    name: str  # This is the name as typed until the model is resolved, and then the stored name.
+    given: str  # This is the model's ``--model`` argument.
     dtype: str
     origin: Origin = Origin.OWN
-    adopted: bool = False  # nobody named it: the neighbours served it
+    adopted: bool = False  # An adopted model was not requested here, but taken from peers that serve it.
 
 
 class SlotPhase(Enum):
-    """The phase of a model's life on this node, from the search for its name to its end."""
+    """The lifecycle phase of a model on this node."""
 
-    SEARCHING = auto()  # its name is being looked up, so it has no digest
-    FOUND = auto()  # it has a digest, and no host yet
+    SEARCHING = auto()  # The name is being resolved, so there is no digest yet.
+    FOUND = auto()  # The digest is known, but the host has not started.
     RUNNING = auto()
-    STOPPING = auto()  # its last answers are ending
-    FAILED = auto()  # nothing runs, and the node shows why
+    STOPPING = auto()  # The last requests are draining.
+    FAILED = auto()  # The model has stopped, and the node reports the error.
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,24 +48,24 @@ class SlotState:
     """A snapshot of one model's slot, as input for `wanted` and `reconcile`."""
 
     name: str
-    given: str  # "" if it was adopted
+    given: str  # This is empty if the model was adopted from peers.
     origin: Origin
     phase: SlotPhase
     digest: str = ""
     files: str = ""
-    layers: LayerRange | None = None  # if ``--layers`` holds for it
-    in_use: bool = False  # an answer runs through it, or a request waits for it
+    layers: LayerRange | None = None  # This is set if ``--layers`` applies to the model.
+    in_use: bool = False  # A request is running on the model or waiting for it.
     found_at: float = 0.0
-    wanted_digest: str = ""  # `Wanted.digest` as of the last decision
-    wanted_since: float = 0.0  # when that changed
-    divided: bool = False  # see `Manifest`
-    retired: bool = False  # its KV type is outdated, and no answer needs it any more
+    wanted_digest: str = ""  # This is `Wanted.digest` from the last reconciliation.
+    wanted_since: float = 0.0  # This is the time at which `wanted_digest` last changed.
+    divided: bool = False  # The model is stored in its sharded form (see `Manifest`).
+    retired: bool = False  # The host's KV type is outdated, and no request needs the host any more.
 
     @property
     def is_adopting(self) -> bool:
-        """Whether the slot is still looking for a model that it adopts from the neighbours.
+        """Whether the slot is still searching for a model to adopt from peers.
 
-        The node counts the model as its own only once it is found.
+        The model counts as one of the node's own only once it is found.
         """
         return not self.given and not self.digest
 
@@ -79,23 +79,25 @@ class Situation:
     table: ListTable
     now: float = 0.0
     own_models: Sequence[OwnEntry] = ()
-    slots: Sequence[SlotState] = ()  # the oldest first
-    has_served: bool = False  # it has had a model in this run
-    adopted: Set[str] = frozenset()  # the digests that it has adopted in this run
+    slots: Sequence[SlotState] = ()  # Slots are in creation order.
+    has_served: bool = False  # The node has had a model since it started.
+    adopted: Set[str] = frozenset()  # The node has adopted these digests from peers since it started.
 
-    # This node's part in the list.
-    joined: Sequence[str] = ()  # names that were added here, if it does not follow the list otherwise
-    declined: Set[str] = frozenset()  # names that were unloaded or failed here, until the room is asked for them again
-    unavailable: Set[str] = frozenset()  # names whose files have not come, after several tries
-    to_give_up: Set[str] = frozenset()  # names whose deletion or replacement was ordered for this device
-    pending_deletes: Set[str] = frozenset()  # names whose deletion it has heard of in this run
-    rekeyed: bool = False  # its keys have changed, and it has met nobody since
+    # The next fields describe this node's participation in the model list.
+    joined: Sequence[str] = ()  # These models were added on this node, although it does not otherwise follow the list.
+    # These models were unloaded or failed here, and are skipped until they are requested again.
+    declined: Set[str] = frozenset()
+    unavailable: Set[str] = frozenset()  # These models' files could not be fetched in several attempts.
+    to_give_up: Set[str] = frozenset()  # A deletion or replacement of these models applies to this device.
+    pending_deletes: Set[str] = frozenset()  # The node has received deletions of these models since it started.
+    rekeyed: bool = False  # The mesh keys have changed, and the node has not met a peer since.
 
-    # The store.
-    store: StoreSnapshot | None = None  # None until it is read
-    read_at: float | None = None  # when the reading began, if it is fresh and its pulls are on the list
-    busy: Set[str] = frozenset()  # names on which effects are under way
-    retry_at: Mapping[str, float] = field(default_factory=dict)  # by name, after its files could not be had
+    store: StoreSnapshot | None = None  # This is None until the store has been read.
+    # This is when the store scan began. It is set only if the scan is fresh and its pulls are on the model list.
+    read_at: float | None = None
+    busy: Set[str] = frozenset()  # Effects are in progress for these model names.
+    # This maps a model name to its next attempt after a failed fetch.
+    retry_at: Mapping[str, float] = field(default_factory=dict)
 
     def slot_named(self, name: str) -> SlotState | None:
         return next((slot for slot in self.slots if slot.name == name and not slot.is_adopting), None)

@@ -1,4 +1,4 @@
-"""A slot: the place of one wanted model on this node, from the search for its name to the end of its host."""
+"""A slot tracks one desired model on this node, from name resolution until its host stops."""
 
 from __future__ import annotations
 
@@ -20,11 +20,10 @@ from meshd.status.model import NO_REASON, Reason, ReasonCode
 
 
 class Slot:
-    """Runs one wanted model on this node: first the search for its name, then its host.
+    """Runs one desired model on this node: it resolves the name and then runs the host.
 
-    It decides nothing: it reports by ``found`` and ``failed``, and is told to `start` and to `close`.
-
-    ``config`` is the node's, with this model alone in it. An error of a ``required`` model ends the daemon.
+    A slot makes no decisions. It emits ``found`` and ``failed``, and its owner calls `start` and `close`. ``config`` is
+    the node's configuration, restricted to this model. If a ``required`` model fails, the daemon exits.
     """
 
     def __init__(
@@ -41,11 +40,11 @@ class Slot:
         self.wanted = wanted
         self.config = config
         self.search = search
-        self.usage = usage or ModelUsage(now)  # its requests, from which the demand for it follows
-        self.local: LocalModel | None = None  # once it is found
-        self.host: ModelHost | None = None  # while it runs
-        self.refusal = NO_REASON  # why it has stopped for good
-        self.warning = warning  # that this device's copy was set aside
+        self.usage = usage or ModelUsage(now)  # The model's requests determine its demand.
+        self.local: LocalModel | None = None  # This is set once the model is found.
+        self.host: ModelHost | None = None  # This is set while the model runs.
+        self.refusal = NO_REASON  # This explains a permanent failure.
+        self.warning = warning  # This warns that the local copy was renamed in favour of the room's.
         self.found: Signal[[LocalModel]] = Signal()
         self.failed: Signal[[]] = Signal()
         self._required = required
@@ -86,14 +85,14 @@ class Slot:
 
     @property
     def is_opening(self) -> bool:
-        """Whether the model is found, and its device or its tokenizer is still being tried."""
+        """Whether the model is resolved, but its device selection or tokenizer start is still in progress."""
         if self.host is None:
             return self.phase is SlotPhase.FOUND
         return self.host.served.local is None or self.host.serving.starting
 
     @property
     def is_retired(self) -> bool:
-        """Whether the model is to start again with another KV type now."""
+        """Whether the model should now restart with a different KV type."""
         return self.host is not None and self.host.retirement is Retirement.DONE
 
     @property
@@ -158,7 +157,7 @@ class Slot:
             self._ended.set()
 
     async def close(self) -> None:
-        """Let running answers finish, stop the model, and wait until all its processes have ended."""
+        """Drain running requests, stop the model, and wait until all its processes have exited."""
         self._closing = True
         if self.host is not None:
             await self.host.drain()

@@ -1,4 +1,4 @@
-"""Carries out the effects that change the store. Which files go is decided in `reconcile`."""
+"""Applies the effects that change the model store. `reconcile` decides which files to delete."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from meshd.models.eviction.service import Evictor
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store_thread import in_store_thread
 
-RELEASE_S: Final = 5.0  # a store that hangs must not keep a node from stopping; the next sweep makes up for it
+RELEASE_S: Final = 5.0  # A hung store must not block shutdown. The next cleanup sweep does any work that was skipped.
 
 
 class StoreWriter:
-    """Changes the store as the reconciler's effects say.
+    """Applies the reconciler's effects to the store.
 
-    Its methods raise MeshdError. Who holds ``deleting`` keeps deletions waiting.
+    Methods raise MeshdError. Holding the ``deleting`` lock blocks deletions.
     """
 
     def __init__(
@@ -81,13 +81,13 @@ class StoreWriter:
         return text
 
     async def delete(self, effect: Delete) -> bool:
-        """Carry out a deletion; return False if it no longer holds."""
+        """Perform a deletion. Return False if it is no longer valid."""
         if effect.replaced:
             return await self._delete_replaced(effect)
         async with self.deleting:
             if not still_holds(effect, self._list.table):
                 return False
-            with suppress(ModelNotFound):  # a node that shares the store was first
+            with suppress(ModelNotFound):  # Another node that shares the store may have deleted the files already.
                 for name in heirs(effect, self._list.table):
                     await trio.to_thread.run_sync(self._store.prefer, name, effect.files)
             with suppress(ModelNotFound):
@@ -98,7 +98,7 @@ class StoreWriter:
         return True
 
     async def _delete_replaced(self, effect: Delete) -> bool:
-        """Delete the files that have lost their name, if the gate allows it. That may take minutes, and so holds no lock."""
+        """Delete replaced files if the evictor allows it. That check may take minutes, so it runs without the lock."""
         if not still_holds(effect, self._list.table):
             return False
         name = effect.replaced
@@ -121,13 +121,13 @@ class StoreWriter:
 
     @asynccontextmanager
     async def retaining(self, folder: Path | None) -> AsyncIterator[None]:
-        """Keep a model's files even if a pull takes its name: its engine may have to load them again."""
+        """Keep a model's files even if a pull replaces its name, because the engine may need to reload them."""
         if folder is None:
             yield
             return
         self._hosts_by_folder[folder] += 1
         try:
-            with suppress(LocalError):  # where nothing can be written, no pull replaces them either
+            with suppress(LocalError):  # If the store is read-only, no pull can replace the files either.
                 await trio.to_thread.run_sync(self._store.retain, folder)
             yield
         finally:

@@ -1,7 +1,7 @@
-"""Which of a node's tokenizer processes run. Pure.
+"""Decides which of a node's tokenizer processes should run.
 
-Each takes 70 MB or more, so a model that nobody uses must not keep one. A node keeps that of the model which it used last.
-Another runs only while requests for its model come through this node.
+Each takes at least 70 MB, so unused models must not keep one. A node keeps the tokenizer of its most recently used
+model. Other tokenizers run only while this node receives requests for their models.
 """
 
 from __future__ import annotations
@@ -12,10 +12,7 @@ from meshd.election.demand import RECENT_S, ModelUsage
 
 
 def tokenizers_needed(usages: Mapping[str, ModelUsage], idle: Container[str], now: float) -> set[str]:
-    """Return the digests of the models whose tokenizer processes should keep running.
-
-    ``idle``: the models that the room has not loaded.
-    """
+    """Return the digests of the models whose tokenizers should keep running. ``idle`` lists the unloaded models."""
 
     def wanted(digest: str) -> bool:
         return usages[digest].running > 0 or usages[digest].asked

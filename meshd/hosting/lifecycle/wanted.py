@@ -1,12 +1,12 @@
-"""Which models this node is to serve. Pure.
+"""Pure functions that compute which models this node should serve.
 
-Five sources decide that, in this order:
+There are five sources, in this order:
 
-1. its settings (``--model``);
-2. what it was told to load, which it keeps over a restart;
-3. the room, if it gives one of those names to another digest (`namesakes`);
-4. the room's list, for the places that are left;
-5. the model that its neighbours have in common, if it has none of its own.
+1. The node's settings (``--model``).
+2. Models that an operator loaded, which persist across restarts.
+3. Name conflicts, which may give one of those names to another digest (`namesakes`).
+4. The model list, which fills the remaining slots.
+5. The peers' most common model, if the node has none of its own.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from meshd.vocabulary import MAX_MODELS, LayerRange, Offer, stored_name
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """A model that this node is to serve."""
+    """A model that this node should serve."""
 
     name: str
-    given: str  # what ``--model`` takes for it; "" if only its digest is known
+    given: str  # This is the ``--model`` argument, or "" if only the digest is known.
     origin: Origin
-    digest: str = ""  # "" for whatever its name means
-    dtype: str = "auto"  # a listed name has its dtype in it
-    layers: LayerRange | None = None  # None: those that the election gives it
-    awaits_files: bool = False  # it is listed, and the store does not have it under its name yet
+    digest: str = ""  # An empty digest accepts whichever model the name resolves to.
+    dtype: str = "auto"  # A listed model's name already includes its dtype.
+    layers: LayerRange | None = None  # None lets the election choose the layers.
+    awaits_files: bool = False  # The model is listed, but not yet stored under its name.
 
 
 def wanted(situation: Situation) -> dict[str, Wanted]:
@@ -52,9 +52,9 @@ def wanted(situation: Situation) -> dict[str, Wanted]:
 
 
 def _stays(own: OwnEntry, situation: Situation) -> bool:
-    """Whether one of the node's own models is still wanted.
+    """Return whether one of the node's own models is still wanted.
 
-    An own model goes if it turns out to be one that the node has already, and an adopted one once it is listed.
+    A model is dropped if it duplicates another of the node's models. An adopted model is dropped once it is listed.
     """
     slot = situation.slot_named(own.name)
     if slot is None:
@@ -66,7 +66,7 @@ def _stays(own: OwnEntry, situation: Situation) -> bool:
 
 
 def _is_twin(slot: SlotState, situation: Situation) -> bool:
-    """Whether an earlier slot has the same model, and is not about to go."""
+    """Return whether an earlier slot has the same model and is not about to stop."""
     own_names = {own.name for own in situation.own_models}
     earlier = situation.slots[: situation.slots.index(slot)]
     lasting = (each for each in earlier if each.origin is Origin.LIST or each.name in own_names)
@@ -82,7 +82,10 @@ def _own(own: OwnEntry, situation: Situation) -> Wanted:
 
 
 def is_contested(slot: SlotState, directory: Directory) -> bool:
-    """Whether the room serves another model under a slot's name too. Rehearsal models may differ by their seeds."""
+    """Return whether the room serves a different model under this slot's name.
+
+    Synthetic test models are exempt, because they may differ by seed.
+    """
     if is_hash_model(slot.name):
         return False
     sides = namesakes(directory, slot.name)
@@ -90,9 +93,9 @@ def is_contested(slot: SlotState, directory: Directory) -> bool:
 
 
 def _rightful_digest(slot: SlotState, situation: Situation) -> str:
-    """Return the digest that a slot's name should mean.
+    """Return the digest that a slot's name should resolve to.
 
-    Of several models with one name, that which was pulled last keeps it. If that is not known, `prevailing` decides.
+    In a name conflict, the most recently pulled model wins. If that is unknown, `prevailing` decides.
     """
     if not is_contested(slot, situation.directory):
         return slot.digest
@@ -103,11 +106,11 @@ def _rightful_digest(slot: SlotState, situation: Situation) -> str:
     return prevailing(sides) or slot.digest
 
 
-# --- the room's list --------------------------------------------------------------------------------------------------
+# --- the model list ---
 
 
 def takes_part(record: ListRecord, situation: Situation) -> bool:
-    """Whether the settings let this node serve a listed model. With ``--layers`` alone it takes the room's first."""
+    """Return whether the settings allow serving a listed model. With only ``--layers`` set, just the first is allowed."""
     config = situation.config
     if config.room_models is not None or config.follows_room:
         return config.follows_room
@@ -139,13 +142,13 @@ def _listed(record: ListRecord, situation: Situation) -> Wanted:
     )
 
 
-# --- the neighbours' model --------------------------------------------------------------------------------------------
+# --- adopting the peers' model ---
 
 
 def _to_adopt(situation: Situation, models: list[Wanted]) -> Offer | None:
-    """Return the neighbours' model that this node should adopt, or None.
+    """Return the peers' model that this node should adopt, or None.
 
-    A node without models of its own helps those that name theirs.
+    A node without models of its own helps to serve the model that its peers were configured with.
     """
     config = situation.config
     has_own = config.model is not None or any(model.origin is not Origin.LIST for model in models)
@@ -155,20 +158,21 @@ def _to_adopt(situation: Situation, models: list[Wanted]) -> Offer | None:
     is_empty = all(model.awaits_files for model in models)
     if offer is None or (is_empty and not situation.has_served):
         return offer
-    if is_empty or config.layers is not None:  # its last model was unloaded, or has the pinned layers
+    # The node has unloaded its last model, or its pinned layers are already in use.
+    if is_empty or config.layers is not None:
         return None
     is_lists_business = any(record.model.digest == offer.digest for record in situation.table.records())
-    if is_lists_business or offer.digest in situation.adopted:  # each only once, so that an unloaded one stays away
+    # A model is adopted only once, so that it does not return after an unload.
+    if is_lists_business or offer.digest in situation.adopted:
         return None
     return offer
 
 
 def _is_free(listed: Wanted | None, offer: Offer, situation: Situation) -> bool:
-    """Whether this node may adopt its neighbours' model under the name that they use.
+    """Return whether this node may adopt its peers' model under the name that they use.
 
-    A listed model blocks the name, unless its files cannot be fetched.
-
-    The list stays as it is, so its files take the name when they come.
+    A listed model blocks the name unless its files cannot be fetched. The list is not changed, so the listed files take
+    the name back when they arrive.
     """
     if listed is None:
         return True
@@ -177,9 +181,9 @@ def _is_free(listed: Wanted | None, offer: Offer, situation: Situation) -> bool:
 
 
 def rooms_offer(directory: Directory, name: str | None = None) -> Offer | None:
-    """Return an offer of the model that most peers serve under ``name``, or as their first if no name is given.
+    """Return an offer of the model that most peers serve under ``name``, or as their first model if no name is given.
 
-    Dead and departed members do not count: after a change of model, their old adverts linger.
+    Dead and departed members are ignored, because their stale advertisements remain after a model change.
     """
     adverts = [peer.advert for peer in directory.peers if peer.is_here and peer.incompatible is None]
     if name is None:
@@ -201,7 +205,7 @@ def rooms_offer(directory: Directory, name: str | None = None) -> Offer | None:
 def _pinned_name(situation: Situation, models: list[Wanted]) -> str:
     """Return the name of the model that ``--layers`` applies to, or "".
 
-    That is the first to come to an empty node, unless the settings name another.
+    This is the first model loaded on an empty node, unless the settings name a different one.
     """
     if situation.config.layers is None:
         return ""

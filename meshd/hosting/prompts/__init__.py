@@ -1,1 +1,1 @@
-"""What people see of an entry's prompts: their progress, the time left, and why the cache held no more of them."""
+"""Reports prefill progress, the estimated time left and the causes of prefix cache misses. Start with `watch.py`."""

@@ -1,4 +1,4 @@
-"""The prompts that a node shows in its status: those of all its models, and those that it has forwarded. Pure."""
+"""Collects the prefills shown in a node's status, for all of its models and for forwarded requests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class PromptBoard:
     """The running prefills, and the latest finished ones."""
 
     def __init__(self) -> None:
-        self._sources: dict[_Rows, None] = {}  # an ordered set
+        self._sources: dict[_Rows, None] = {}  # The dict is used as an ordered set.
         self.last_read = deque[ReadPrompt](maxlen=LAST_READ)
 
     def show(self, rows: _Rows) -> None:

@@ -1,7 +1,8 @@
-"""An entry's latest long prompts, which explain why the prefix cache held no more of the next one. Pure.
+"""Remembers an entry node's recent long prompts, in order to explain prefix cache misses.
 
-The stages say how much they have, and why they lost the rest. What the room could have had follows from the earlier prompts of
-the same tenant. So a prompt that is new to this entry has missed nothing.
+The stages report how many tokens they have cached and why they lost the rest. The same tenant's earlier prompts show
+how many could have been cached. A prompt that is new to this entry node therefore does not count as a miss. The module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -19,15 +20,18 @@ from meshd.vocabulary import Hop, NodeStatus, Route
 
 MOST_PROMPTS: Final = 64
 MOST_BYTES: Final = 1 << 20
-_NEAR_TOKENS: Final = 64  # the cache may round down to a block, and unrelated chats share their template's beginning
-_OPENING_TOKENS: Final = 8  # a prompt's last ones open the answer, and the next turn may write them otherwise
+# Smaller differences are ignored, because the cache may round down to a block, and unrelated chats share the start of
+# their template.
+_NEAR_TOKENS: Final = 64
+# A prompt's last tokens open the assistant's turn, and the next request may render them differently.
+_OPENING_TOKENS: Final = 8
 _SAMPLES: Final = 8
 _SAMPLE_BYTES: Final = 16 * ID_BYTES
 _SUSPECTS: Final = 4
 
 
 class StateHolder(NamedTuple):
-    """A stage that has read a prompt, and the run of its node."""
+    """A stage that has prefilled a prompt, and its node's epoch, which changes on restart."""
 
     hop: Hop
     epoch: int
@@ -42,13 +46,13 @@ class StateHolder(NamedTuple):
 
 
 def holders_of(route: Route, directory: Directory) -> tuple[StateHolder, ...]:
-    """Return the stages of ``route`` as they run now."""
+    """Return the stages of ``route`` with their nodes' current epochs."""
     return tuple(StateHolder(hop, member.advert.epoch) for hop in route if (member := directory.get(hop.node_id)))
 
 
 @dataclass(frozen=True, slots=True)
 class PastPrompt:
-    """The ``ids`` that were read of a prompt whose request has ended. ``breaks`` is that of its `Likeness`."""
+    """The prefilled token ``ids`` of a finished request. ``breaks`` is copied from its `Likeness`."""
 
     tenant: str
     ids: bytes
@@ -57,15 +61,16 @@ class PastPrompt:
     breaks: int = 0
 
     def parts_at(self, same: int) -> bool:
-        """Whether a prompt whose first ``same`` tokens are these leaves this one, rather than continuing it."""
+        """Return whether a prompt that shares the first ``same`` tokens diverges from this prompt instead of extending it."""
         return same < len(self.ids) // ID_BYTES - _OPENING_TOKENS
 
 
 @dataclass(frozen=True, slots=True)
 class Likeness:
-    """A prompt's ``same`` first tokens are those of ``past``, which had been unused for ``idle_s``.
+    """A match between a new prompt and a ``past`` one, which share their first ``same`` tokens.
 
-    ``breaks`` counts the prompts in a row, up to this one, that repeated much of the one before behind a change.
+    ``idle_s`` is the time since the past prompt was used. ``breaks`` counts the consecutive prompts, including this
+    one, that changed the prefix but then repeated much of the previous prompt.
     """
 
     past: PastPrompt
@@ -75,15 +80,16 @@ class Likeness:
 
 
 class PromptHistory:
-    """The latest long prompts of one model.
+    """The recent long prompts of one model.
 
-    The cache keeps one for ``keep_s``. ``needs_checkpoints``: the model's state cannot be cut at every token.
+    The prefix cache keeps a prompt for ``keep_s``. ``needs_checkpoints`` is true if the model's state cannot be
+    truncated at an arbitrary token.
     """
 
     def __init__(self, keep_s: float, *, needs_checkpoints: bool) -> None:
         self._keep_s = keep_s
         self._needs_checkpoints = needs_checkpoints
-        self._prompts: list[PastPrompt] = []  # the newest first
+        self._prompts: list[PastPrompt] = []  # The newest prompt comes first.
 
     def keep(self, prompt: PastPrompt) -> None:
         """Remember a prompt in place of those that it continues, and forget the oldest beyond the limits."""
@@ -97,22 +103,26 @@ class PromptHistory:
             self._prompts.pop()
 
     def compare(self, tenant: str, ids: bytes, now: float) -> Likeness | None:
-        """Find the tenant's earlier prompt that begins most like ``ids``; None if all are unrelated."""
+        """Return the match with the tenant's earlier prompt that shares the longest prefix with ``ids``, or None if
+        none is related.
+        """
         own = [(past, same_ids(past.ids, ids)) for past in self._prompts if past.tenant == tenant]
         if not own:
             return None
         best, most = max(own, key=lambda pair: pair[1])
         breaks = 0
         if best.parts_at(most):
-            # An older prompt's clock may share more digits than the latest one's.
+            # Check several prompts, because a timestamp in an older one may happen to match more digits than in the
+            # latest.
             suspects = [past for past, same in own if same > most - _NEAR_TOKENS][:_SUSPECTS]
             breaks = next((past.breaks + 1 for past in suspects if _repeats(ids, past.ids, most)), 0)
         return Likeness(best, most, now - best.ended_at, breaks) if breaks or most >= _NEAR_TOKENS else None
 
     def miss(self, like: Likeness, cached: int, route: Route, directory: Directory, lost: str = "") -> CacheMiss | None:
-        """Explain why only ``cached`` tokens were reused on ``route``; None if nothing was missed.
+        """Explain why only ``cached`` tokens were reused on ``route``, or return None if there was no miss.
 
-        ``lost`` is what a stage says of that (`Reuse`). One that never had the prompt says nothing, nor does a released one.
+        ``lost`` is the cause that a stage reported (`Reuse`). It is empty if the stage never had the prompt or runs an
+        older release.
         """
         if cached < like.same - _NEAR_TOKENS:
             if lost == NO_CHECKPOINT:
@@ -138,7 +148,7 @@ class PromptHistory:
 
 
 def _repeats(ids: bytes, past: bytes, same: int) -> bool:
-    """Whether a large part of ``past`` lies behind its first ``same`` tokens, and most of that is in ``ids`` again."""
+    """Return whether ``past`` has a long suffix after its first ``same`` tokens, most of which reappears in ``ids``."""
     start = same * ID_BYTES
     rest = len(past) // ID_BYTES - same
     if rest < max(thresholds.EXPLAIN_TOKENS, same // 2):

@@ -1,8 +1,9 @@
-"""Estimates the time that a prefill has left. Pure. Times are seconds.
+"""Estimates the remaining time of a prefill, in seconds.
 
-A token attends to all before it, so its cost rises in a line with its position. The line is fitted to the chunks that have been
-read, by least squares. While they are few, its slope leans on the model's shape. Before any there is no estimate: the
-speed that a node advertises is that of one block at its start, when it is cold and busy, and may be wrong tenfold.
+A token attends to all earlier tokens, so its cost grows linearly with its position. The line is fitted to the completed
+chunks by least squares, with a prior slope from the model's architecture. There is no estimate before a chunk has been
+timed: a node's advertised speed comes from one block at start-up, when the node is cold and busy, and may be off by a
+factor of ten.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ from typing import Final
 from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.vocabulary import ModelSpec
 
-_DOUBLING_WIDTHS: Final = 4  # on a processor, a token costs double at a position of about so many times the hidden size
-_PRIOR_WEIGHT: Final = 1500**3 / 12  # the model's shape counts as much as 1,500 measured tokens
+_DOUBLING_WIDTHS: Final = 4  # On a CPU, a token's cost doubles at a position of about this many times the hidden size.
+_PRIOR_WEIGHT: Final = 1500**3 / 12  # The prior slope has the same weight as 1,500 measured tokens.
 _OVERDUE_CHUNKS: Final = 4
 _OVERDUE_S: Final = 10.0
 
 
 def slowing_of(spec: ModelSpec) -> float:
-    """Return the share of the first token's cost that each further position is expected to add."""
+    """Return the expected extra cost per position, as a fraction of the first token's cost."""
     if spec.dtype == "hash":
         return 0.0
     attending = spec.num_layers
@@ -31,14 +32,14 @@ def slowing_of(spec: ModelSpec) -> float:
 
 
 class PrefillPace:
-    """The speed of one prefill that begins at the position ``read``. ``slowing`` is that of `slowing_of`."""
+    """Tracks the speed of a prefill that starts at position ``read``. ``slowing`` is the result of `slowing_of`."""
 
     def __init__(self, read: int, now: float, *, slowing: float) -> None:
         self._read = read
         self._read_at = now
         self._slowing = slowing
-        self._chunk_tokens = 0  # the largest so far
-        # Sums over the measured tokens.
+        self._chunk_tokens = 0  # This is the size of the largest chunk so far.
+        # These running sums feed the least-squares fit.
         self._tokens = 0
         self._seconds = 0.0
         self._positions = 0.0
@@ -63,7 +64,9 @@ class PrefillPace:
         self._read_at = now
 
     def left_s(self, tokens: int, now: float) -> float | None:
-        """Return the time until ``tokens`` positions are done; None if no chunk is timed, or the prefill stands still."""
+        """Return the seconds until ``tokens`` positions are done, or None if no chunk has been timed or the prefill has
+        stalled.
+        """
         if not self._tokens:
             return None
         chunk_s = self._until_s(self._read + self._chunk_tokens)

@@ -1,4 +1,4 @@
-"""Follows the requests of one model's entry, and reports them on the `PromptBoard` and in the event log."""
+"""Observes one model's requests on the entry node, and reports them on the `PromptBoard` and in the event log."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from meshd.vocabulary import ModelSpec, SessionId
 
 FIRST_LINE_S: Final = 2.0
 LINE_EVERY_S: Final = 20.0
-BREAKS: Final = 3  # in a row; fewer may be a person's edits
+BREAKS: Final = 3  # Fewer consecutive prefix changes may just be a user's edits.
 
 
 class PromptWatch:
@@ -52,13 +52,11 @@ class _WatchedRequest:
         self._line_at = self._began + FIRST_LINE_S
         self._progress = Prefilled(SessionId(""))
         self._pace: PrefillPace | None = None
-        self._read: ReadPrompt | None = None  # from the first token on
+        self._read: ReadPrompt | None = None  # This is set when the first token arrives.
         self._tokens = 0
         self._finished = False
-        self._is_long = (
-            len(request.prompt) >= thresholds.EXPLAIN_TOKENS and not request.forced
-        )  # a resume repeats its prompt
-        self._ids = b""  # only of a prompt that is compared
+        self._is_long = len(request.prompt) >= thresholds.EXPLAIN_TOKENS and not request.forced
+        self._ids = b""  # Token ids are kept only if the prompt is compared with the history.
         self._like: Likeness | None = None
 
     def take(self, event: Observation) -> None:
@@ -113,7 +111,7 @@ class _WatchedRequest:
         return (row,)
 
     def _end_prefill(self, cached: int) -> ReadPrompt:
-        """Move the prompt to the board's finished ones, and return its row."""
+        """Record on the board that the prefill has finished, and return its summary."""
         watch = self._watch
         like = self._like
         progress = self._progress

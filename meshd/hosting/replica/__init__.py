@@ -1,1 +1,1 @@
-"""This node's layers of one model: where they compute, and how they are loaded."""
+"""Chooses the devices for this node's layers of one model, and loads the layers. Start with `serving.py`."""

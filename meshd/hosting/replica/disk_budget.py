@@ -1,7 +1,7 @@
-"""How much of one model this node's disk holds. The advert says so, and the planner gives the node no more.
+"""Tracks how much of a model fits on this node's disk. The budget is advertised, and the planner stays within it.
 
-The budget counts the layers that the node has served before as free, so they give way to those that it is to serve. If they
-turn out to be last copies, the node is confined to them for a while.
+Previously served layers count as free space, because they can be evicted for newly assigned ones. If they turn out to
+be the room's last copy, the node is temporarily restricted to serving them.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ from meshd.planning.room import Room
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import MB, LayerRange, NodeId
 
-POLLS_PER_MEASUREMENT: Final = 5  # on a small disk, each reads the headers of all files
-CONFINED_S: Final = 300.0  # by then a neighbour may have them too
+# Measurements are infrequent because, on a small disk, each one reads every file's header.
+POLLS_PER_MEASUREMENT: Final = 5
+CONFINED_S: Final = 300.0  # The restriction to stored layers expires after this long, when a peer may have a copy too.
 
 
 def store_free_mb(root: Path) -> int:
@@ -42,10 +43,10 @@ def store_free_mb(root: Path) -> int:
 
 def with_own_disk(room: Room, me: NodeId, local: LocalModel | None, root: Path) -> Room:
     """Return ``room`` with this device's disk budget measured afresh, for a stored model or one not yet pulled. Blocking."""
-    if local is not None and local.folder is None:  # the rehearsal model has no files
+    if local is not None and local.folder is None:  # The synthetic test model has no files.
         return room.with_ample_disks()
     if (own := room.device(me)) is not None:
-        with suppress(MeshdError):  # the node reports a store that is damaged or missing
+        with suppress(MeshdError):  # A damaged or missing store is reported elsewhere.
             return room.with_device(replace(own, disk_mb=_budget_mb(local) if local else store_free_mb(root)))
     return room
 
@@ -89,10 +90,10 @@ class DiskBudget:
         return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
 
     async def measure(self) -> None:
-        """Measure the budget anew. Free space changes all the time, so the advert follows small gains only once they add up."""
+        """Measure the budget again. Free space fluctuates, so small gains are advertised only once they accumulate."""
         if self._local.folder is None:
             return
-        with suppress(MeshdError):  # damaged files are repaired elsewhere, and a load reports the rest
+        with suppress(MeshdError):  # Damaged files are repaired elsewhere, and the next load reports other errors.
             mb = await in_store_thread(_budget_mb, self._local)
             is_small_gain = mb is not None and self.mb is not None and 0 < mb - self.mb < self._least_mb / 4
             if mb != self.mb and not is_small_gain:

@@ -1,11 +1,11 @@
-"""Provides the sources of draft tokens for ``--draft``, and loads and unloads the small draft model.
+"""Provides the sources of draft tokens for ``--draft``, and loads and unloads the draft model.
 
-The small model takes only memory that layers leave, and gives it back when they or the copy of a conversation need it.
-Without it, answers are merely slower, so each of its troubles is a warning and is tried again. A node with ``--draft auto`` that
-has no draft model of its own loads the one that another entry invites it to, and fetches it from its neighbours.
+The draft model uses only leftover memory, and is unloaded when layers or a replicated KV cache need it. Decoding is
+merely slower without it, so its failures are warnings and are retried. A node with ``--draft auto`` and no draft model
+of its own loads the one that another entry node requests, fetching it from peers.
 
-It takes turns with the node's own layers in their process (`inference/worker/colocated.py`), where both are GGUF models. Else it
-has a process of its own, with a low priority.
+If both models are GGUF, the draft model shares the worker process of the node's layers
+(`inference/worker/colocated.py`). Otherwise it runs in a separate low-priority process.
 """
 
 from __future__ import annotations
@@ -58,22 +58,24 @@ from meshd.vocabulary import MB, ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)
 
-MAX_LINES: Final = 32  # answers of other entries at once
-KEPT_S: Final = 300.0  # after the last request, on a node without layers or without a draft model of its own
+MAX_LINES: Final = 32  # The node drafts for at most this many concurrent requests from other entry nodes.
+# A node without layers, or without its own draft model, unloads the draft model this long after the last request.
+KEPT_S: Final = 300.0
 POLL_S: Final = 0.5
 STORE_POLL_S: Final = 3.0
 FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 120.0
-_PAUSE_BYTES_PER_S: Final = 2 * MB  # a larger draft model waits longer for a pause between answers
-_PADDING: Final = 128  # models of one family pad their vocabulary differently
-_USELESS: Final = 0.1  # a share of right guesses, once there were `_JUDGED`
+# A load waits for a pause between requests for at most the draft model's size divided by this rate.
+_PAUSE_BYTES_PER_S: Final = 2 * MB
+_PADDING: Final = 128  # Models of the same family pad their vocabularies differently.
+_USELESS: Final = 0.1  # A lower acceptance rate triggers a warning, after `_JUDGED` draft tokens.
 _JUDGED: Final = 50
 
 
 class DraftService:
     """Provides one model's sources of draft tokens, and keeps its draft model loaded.
 
-    ``sources`` is the table that the entry asks. Run it in a nursery.
+    The entry node gets its draft tokens from ``sources``. Run the service in a nursery.
     """
 
     def __init__(
@@ -88,21 +90,24 @@ class DraftService:
             fetcher,
             ModelStore(config.store, config.state),
         )
-        self._name = "" if config.draft in ("auto", "off") else config.draft  # of this node's own draft model
-        self._model_id = self._name if is_hash_model(self._name) else ""  # as in `DraftInvite`, once it is known
-        self._invited_to = ""  # another entry's, while this node has none
+        self._name = "" if config.draft in ("auto", "off") else config.draft  # This names the node's own draft model.
+        # This is the id used in `DraftInvite`, once it is known.
+        self._model_id = self._name if is_hash_model(self._name) else ""
+        self._invited_to = ""  # This is the draft model that a peer requested, if this node has none of its own.
         self._first_invited = trio.Event()
         self._loaded: LocalDrafter | None = None
-        self._guesses: tuple[DraftModel, DraftPeers] | None = None  # if some draft model may serve this entry
-        self._nursery: trio.Nursery | None = None  # while it runs
+        # This is set if a local or remote draft model may be available.
+        self._guesses: tuple[DraftModel, DraftPeers] | None = None
+        self._nursery: trio.Nursery | None = None  # This is set while `run` is active.
         self._asked_at = trio.current_time()
         self._lines = trio.CapacityLimiter(MAX_LINES)
         self._trouble = ""
         self._awaits_pause = False
-        self._off_gpu = ""  # a warning, while the small model lacks the GPU that it should have
-        self._host: WorkerEngine | None = None  # the engine that has it, or had it last
-        self._pause_s = FIRST_PAUSE_S  # before the next load; it grows until a loaded model has guessed
-        self._news = Wakeup()  # for all that decides whether the small model is wanted, and for the end of its load
+        self._off_gpu = ""  # This holds a warning while the draft model cannot use its GPU.
+        self._host: WorkerEngine | None = None  # This is the engine whose process most recently hosted the draft model.
+        # The delay before the next load grows until a loaded model has produced draft tokens.
+        self._pause_s = FIRST_PAUSE_S
+        self._news = Wakeup()  # This fires when `_wanted` may have changed, and when a load finishes.
         self._routes_changed = Wakeup()
         self._routes_changed.follow_routes(roster)
         roster.changed.subscribe(self._news.set)
@@ -202,12 +207,12 @@ class DraftService:
         return self._loaded
 
     async def _await_sibling(self, large: LocalModel, serving: ServingService) -> None:
-        """Make the model's small sibling this node's draft model, once it is stored and can speed answers up."""
+        """Use a small model of the same family as the draft model, once it is stored and can speed up decoding."""
         while not self._name and (sibling := sibling_of(large.spec.name)):
             has_idle_time = serving.placement.gpus or len(self._roster.directory.holders(large.spec.digest)) > 1
             kernels = self._served.engine.info.kernels if self._served.engine else ""
             if (has_idle_time or pays_on_one_processor(large.spec.name, kernels)) and not self._wanted:
-                with suppress(MeshdError):  # a store that cannot be read is the served model's to report
+                with suppress(MeshdError):  # The target model already reports an unreadable store.
                     found = await in_store_thread(model.stored_sibling, sibling, self._store)
                     self._name = found.name if found and not self._wanted else ""
                 self._news.set()
@@ -307,7 +312,7 @@ class DraftService:
             await self._offer(LocalDrafter(engine, large.spec.vocab_size), size.size_bytes, host)
 
     async def _await_pause(self, small: ModelSpec) -> None:
-        """Wait until no answer uses the process that the draft model would share, since its load holds their steps up."""
+        """Wait until the worker that the draft model would share is idle, because loading blocks its decode steps."""
         with trio.move_on_after(read_bytes(small, small.whole) / _PAUSE_BYTES_PER_S):
             while self._wanted and (host := self._host_for(small)) and host.health().sessions:
                 if not self._awaits_pause:
@@ -334,9 +339,9 @@ class DraftService:
         return granted
 
     def _host_for(self, small: ModelSpec) -> WorkerEngine | None:
-        """Return the engine whose process the draft model should share, or None for a process of its own.
+        """Return the engine whose process the draft model should share, or None to use a separate process.
 
-        After a crash of the shared process it runs apart, since it may be the cause.
+        After the shared process has crashed, the draft model runs separately, because it may have caused the crash.
         """
         engine = self._served.engine
         if not isinstance(engine, WorkerEngine) or (self._host is not None and self._host.has_crashed):
@@ -358,10 +363,7 @@ class DraftService:
         return found
 
     async def _offer(self, loaded: LocalDrafter, size_bytes: int, host: WorkerEngine | None = None) -> None:
-        """Keep the loaded draft model available.
-
-        Return when it is no longer wanted, or belongs into another process than that of ``host``.
-        """
+        """Keep the loaded draft model available until it is no longer wanted or should move to a different process."""
         self._loaded = loaded
         self._trouble = ""
         self._news.set()
@@ -381,7 +383,7 @@ class DraftService:
 
 
 def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
-    """Return a drafter that runs the rehearsal model itself, and makes some draft tokens wrong on purpose."""
+    """Return a drafter that runs the synthetic test model and deliberately gets some draft tokens wrong."""
     if large is None:
         raise ModelRefused("it drafts only for the synthetic test model")
     draft, spec = parse_hash_draft(name), large.spec

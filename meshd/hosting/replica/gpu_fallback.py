@@ -1,10 +1,12 @@
-"""GPU fallback: layers that fail on a GPU are retried with less GPU memory, or on the other devices.
+"""Retries layers that fail on a GPU, either with less GPU memory or on the other devices.
 
-A GPU has failed if a load or a self-check fails on it, or if its engine is lost twice in a short time. One loss proves little: a
-driver that has slept often works again in a new process. The GPU is tried again when the node or the model starts anew.
+A GPU counts as failed if a load or a self-check fails on it, or if its engine dies twice in a short time. A single
+crash is tolerated, because after system sleep a driver often works again in a new process. The GPU is tried again when
+the node or the model restarts.
 
-A failure does not say which of several GPUs it was. So they are left out from the last one on, and if the first fails alone, the
-others are tried again without it. An engine that dies for lack of a GPU's memory gets less of it, a few times.
+An error does not identify which of several GPUs failed. GPUs are therefore excluded starting from the last, and if the
+first fails on its own, the others are tried again without it. An engine that runs out of GPU memory is retried a few
+times with a lower limit.
 """
 
 from __future__ import annotations
@@ -42,9 +44,8 @@ class Placing(Protocol):
 class GpuFallback:
     """A `Loader` that starts with ``placement``, and after a GPU failure uses less GPU memory or other devices.
 
-    ``on_move`` is told of a new placement before it is used.
-
-    ``occupied_mb`` returns what the latest engine filled of each GPU. A limit above that would change nothing.
+    ``on_move`` is called with each new placement before it is used. ``occupied_mb`` returns the latest engine's usage
+    of each GPU. A reduced limit must be below that to have any effect.
     """
 
     def __init__(
@@ -62,13 +63,14 @@ class GpuFallback:
         self._on_move = on_move
         self._occupied_mb = occupied_mb
         self._faults: dict[str, str] = {}
-        self._suspects: dict[str, str] = {}  # faults of GPUs that failed beside others
+        # These GPUs were excluded after a multi-GPU failure, and may not be the cause.
+        self._suspects: dict[str, str] = {}
         self._retreats = 0
         self._lost_at = -math.inf
         self._repeated_loss = ""
 
     def lost(self, reason: str) -> None:
-        """Take note that the engine has died or hangs."""
+        """Record that the engine has crashed or hung."""
         if self._takes_less(reason):
             return
         now = trio.current_time()

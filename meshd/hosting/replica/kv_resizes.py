@@ -17,7 +17,7 @@ class KvResizes:
         self.counters: Counter[str] = Counter(kv_resizes=0)
         self._served = served
         self._log = log
-        self._seen: dict[Engine, float] = {}  # the time of each one's latest
+        self._seen: dict[Engine, float] = {}  # This maps each engine to the time of its last reported resize.
 
     def look(self) -> None:
         """Report the resizes that are new."""

@@ -1,6 +1,6 @@
-"""The range of each model that this node held last. Its weights are on this disk, so taking it again needs no fetch.
+"""Persists the layer range that this node last held of each model. Reloading that range needs no download.
 
-The top of the file names the range that was taken last of all. Released nodes and `mass-equip` know only that part.
+The top-level JSON fields describe the most recent range of any model. Older releases and `mass-equip` read only those.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from meshd.vocabulary import LayerRange
 
 RANGE_FILE: Final = "range.json"
 _MOST_MODELS: Final = 64
-_WRITING: Final = threading.Lock()  # each model's election writes from a thread of its own
+_WRITING: Final = threading.Lock()  # Each model's election writes the file from its own thread.
 
 
 def read_last_range(state: Path, digest: str) -> LastRange | None:

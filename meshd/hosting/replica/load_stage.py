@@ -1,7 +1,7 @@
-"""Stage loading: fetches a range's weights and starts its engine.
+"""Loads a stage by fetching the weights of its layer range and starting its engine.
 
-The rehearsal model runs in this process, others in a worker. The worker gets what the node's memory allows this model. A range
-that does not fit is rejected before any allocation.
+The synthetic test model runs in this process, and real models run in a worker process. The worker is limited to this
+model's part of the node's memory. A range that does not fit is rejected before any allocation.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, LayerRange, Loading, stored_name
 
-# --- weights ----------------------------------------------------------------------------------------------------------
-# Sources, in order: this disk, the neighbours, the model's own source (unless ``--offline``). Unavailable weights are reported by
-# file and layer. Errors: ModelRefused, StoreFull, StateError.
+# --- weights ---
+# Weights come from the local disk, then from peers, then from the model's source (unless ``--offline`` is set).
+# Unavailable weights are reported by file and layer. Failures raise ModelRefused, StoreFull or StateError.
 
 Pull = Callable[[str, LayerRange], Awaitable[None]]
 
@@ -85,7 +85,7 @@ class Weights:
             await self._from_source(served, layers, lacking, error)
 
     async def later_sidecar(self, served: LocalModel, sidecar: Sidecar) -> SidecarRecord | None:
-        """Return the record of a sidecar that was added after the model was stored, here or on a neighbour, or None."""
+        """Return the record of a sidecar file that was added, here or on a peer, after the model was stored, or None."""
         folder = served.folder
         if folder is None:
             return None
@@ -139,9 +139,11 @@ def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
 # --- the loader -------------------------------------------------------------------------------------------------------
 
 MOST_CUTS: Final = 3
-AHEAD_BYTES: Final = 1024 * MB  # a smaller range is stored in one piece, and loads in a moment
+# A smaller range is stored in one piece and loads too quickly to gain from overlapping with its download.
+AHEAD_BYTES: Final = 1024 * MB
 PROGRESS_S: Final = 5.0
-DRAFT_HEAD_LEAVES: Final = 32_768  # tokens of context that come before a draft head, unless --context names the number
+# A draft head must leave memory for this many tokens of context, unless --context sets the number.
+DRAFT_HEAD_LEAVES: Final = 32_768
 _NOT_ON_THE_GPU: Final = "layers that run from the disk are computed by the CPU, and not by this node's GPU"
 
 
@@ -221,13 +223,14 @@ class StageLoader:
             if await self._loads_ahead(layers):
                 return await spawn(await self._memory_options(layers), fetch=prepare)
             return await spawn(await prepare())
-        await self._integrity.check_layers(layers, partial(progress, "checking"))  # the engine stopped at the first
+        # The engine reported only the first damage that it found, so check all layers.
+        await self._integrity.check_layers(layers, partial(progress, "checking"))
         return await spawn(await prepare())
 
     async def from_disk(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
-        """A `Loader` of engines whose weights stay on the disk. They compute on the processor, and share the model's KV.
+        """Start an engine whose weights stay on disk. It computes on the CPU and shares the model's KV cache memory.
 
-        Such a worker checks every piece that it reads, and puts what it finds into the repair log.
+        This method is a `Loader`. The worker verifies every piece that it reads, and records damage in the repair log.
         """
         served = self._local
         if why_not := why_not_from_disk(served.spec):
@@ -273,7 +276,7 @@ class StageLoader:
     def _options(self, layers: LayerRange, kv_bytes: int) -> WorkerOptions:
         config, spec = self._config, self._local.spec
         return WorkerOptions(
-            dtype=spec.dtype,  # fixed by the digest; overrides the node's and the model's config
+            dtype=spec.dtype,  # The digest fixes the dtype, overriding the node's and the model's configuration.
             threads=config.threads or 0,
             cores=self._placement.cores,
             deterministic=config.deterministic,
@@ -335,7 +338,8 @@ class StageLoader:
                 fetch=fetch,
             )
         except (ModelRefused, DoesNotFit) as error:
-            if options.gpus and not isinstance(error, WeightsDamaged):  # another device may do (`gpu_fallback`)
+            # EngineFailed makes `gpu_fallback` try another device.
+            if options.gpus and not isinstance(error, WeightsDamaged):
                 raise EngineFailed(error.message) from None
             raise
 
@@ -351,7 +355,7 @@ class StageLoader:
                 cure = f"`meshd stop {spec.name} --room` and then `meshd run {spec.name}` fetch it"
                 return 0, (no_draft_head(f"no device has it; {cure}"),)
             await self._weights.ensure_sidecar(served, DRAFT_HEAD, record, progress)
-            if not spec.tied:  # the head looks tokens up, and the table comes with the first layer
+            if not spec.tied:  # The draft head needs the embedding table, which is stored with the first layer.
                 await self._weights.ensure(served, LayerRange(0, 1), progress)
         except MeshdError as error:
             return 0, (no_draft_head(f"this node lacks it ({error.message})"),)

@@ -1,8 +1,9 @@
-"""Pairing for tensor parallelism (``--tensor-parallel``): finds this node's engine a partner, and offers it as one to others.
+"""Pairs this node's engine with a peer's for tensor parallelism (``--tensor-parallel``).
 
-The daemons only introduce their workers, which then talk directly (`inference/llama_engine/tensor_parallel`). A pairing is
-one-way, so two replicas make two. It ends with either engine, and when the partner is no longer a proven, living replica. A peer
-that refuses, or whose link is too slow, is asked again ever more rarely.
+The daemons only set up the pairing, and their workers then communicate directly
+(`inference/llama_engine/tensor_parallel`). A pairing is one-way, so two replicas form two pairings. It ends when either
+engine stops, or when the partner is no longer a live, verified replica. A peer that refuses, or whose link is too slow,
+is retried with exponential backoff.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 
-POLL_S: Final = 1.0  # between two questions to the engine about its pairing
-ASK_S: Final = 10.0  # an engine answers between two steps
-RETRY_S: Final = (2.0, 300.0)  # doubles from the first to the second
+POLL_S: Final = 1.0  # The engine's pairing status is polled at this interval.
+ASK_S: Final = 10.0  # An engine can respond only between forward passes.
+RETRY_S: Final = (2.0, 300.0)  # These are the initial and maximum delays of the exponential backoff.
 
-_Engine = tuple[NodeId, int, int]  # a peer's, by epoch and generation
+_Engine = tuple[NodeId, int, int]  # A peer's engine is identified by node id, epoch and generation.
 
 
 class PairRequest(Packed, frozen=True):
-    """Asks a replica to be this node's partner. The answer is `PartnerPort`."""
+    """A request for a replica to become this node's partner. The response is `PartnerPort`."""
 
     KIND = "pair.request"
 
@@ -53,7 +54,7 @@ def partners(directory: Directory) -> list[tuple[Member, LayerRange]]:
         (member, LayerRange(max(own.layers.start, held.start), min(own.layers.end, held.end)))
         for member in directory.holders(own.digest)
         if member.node_id != directory.self_id and member.state is NodeStatus.ALIVE and not member.health.yielding
-        if member.gateway is None  # engines connect to each other by themselves
+        if member.gateway is None  # The engines need a direct connection.
         if member.advert.offer.arith == own.arith and (held := member.advert.offer.layers) and held.overlaps(own.layers)
     ]
     return sorted(found, key=lambda pair: (-len(pair[1]), pair[0].rtt_ms or math.inf))
@@ -73,7 +74,8 @@ class PairingService:
         self._roster, self._log, self._links, self._served, self._config = roster, log, links, served, config
         self.partner: NodeId | None = None
         self.counters: Counter[str] = Counter(shared_products=0)
-        self._refused: dict[_Engine, tuple[float, float]] = {}  # left alone until when, and for how long
+        # This maps a peer's engine to its next retry time and its current backoff.
+        self._refused: dict[_Engine, tuple[float, float]] = {}
         self._trouble = ""
         self._room_changed = Wakeup()
         self._routes_changed = Wakeup()
@@ -159,7 +161,7 @@ class PairingService:
         """Keep the pairing alive; return why it ends."""
         counted = 0
         while self._engine is engine and any(_engine_of(m) == partner for m, _ in partners(self._roster.directory)):
-            borrowed = await engine.borrowed()  # a worker that hangs is ended by its supervisor
+            borrowed = await engine.borrowed()  # No timeout is needed, because the supervisor terminates a hung worker.
             self.counters["shared_products"] += borrowed.products - counted
             counted = borrowed.products
             if borrowed.fault:

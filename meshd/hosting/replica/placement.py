@@ -1,8 +1,8 @@
-"""Device placement: which GPUs this node's layers may use beside its processor, and how much memory they may take.
+"""Chooses which GPUs this node's layers may use in addition to the CPU, and how much memory they may take.
 
-That depends on the engine, so it is final only once the model is known. A GPU is taken only after it has computed in a trial.
-The memories are timed for the planner. The engine then decides which weights lie where (`sizes.offload`).
-Errors: UsageError for a ``--device`` that is not there or does not work.
+The choice depends on the engine, so it is final only once the model is known. A GPU is used only after it passes a test
+computation. Memory bandwidths are measured for the planner. The engine then decides which weights go on which device
+(`sizes.offload`). A ``--device`` that is missing or broken raises UsageError.
 """
 
 from __future__ import annotations
@@ -34,28 +34,34 @@ from meshd.system.memory_offer import MemoryOffer, memory_offer
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, Capability, GpuMemory, ModelSpec
 
-CLEARLY_FASTER: Final = 1.5  # a built-in GPU must be worth the loss of exact answers
-_WORTH_ITS_MEMORY_MB: Final = 8192  # or bring more than this, which the processor cannot reach
-_WORTH_ALL_CORES: Final = 1.25  # times the speed; a model's threads wait for each other more often than the trial's
-_LEAST_SHARE: Final = 0.75  # of a GPU's free memory
-_WORTH_TIMING_BYTES: Final = 256 * MB  # no cut of a smaller model gains what the timing adds to a start
+CLEARLY_FASTER: Final = 1.5  # An integrated GPU must beat the CPU by this factor to justify losing bit-exact output.
+# An integrated GPU needs no speedup if it adds more than this much memory that the CPU cannot use.
+_WORTH_ITS_MEMORY_MB: Final = 8192
+# Efficiency cores must give this speedup in the benchmark, because a real model's threads synchronise more often.
+_WORTH_ALL_CORES: Final = 1.25
+_LEAST_SHARE: Final = 0.75  # Layers may use at least this fraction of a GPU's free memory.
+# For a smaller model, better partitioning would not repay the benchmark's start-up time.
+_WORTH_TIMING_BYTES: Final = 256 * MB
 _MOST_MB_PER_S: Final = 1 << 30
-_BUSY_VALID_S: Final = 600.0  # of a speed beside busy programs; so soon, they probably still run
+# A speed measured while other programs were busy is reused for this long, since they are probably still running.
+_BUSY_VALID_S: Final = 600.0
 _DRIVER_S: Final = 60.0
 _LOG: Final = logging.getLogger("meshd")
 _first_listed: Final[dict[str, list[device.Gpu]]] = {}
-_passed: Final[dict[tuple[str, str, int], int]] = {}  # the results of `tried`, by its arguments
+# This caches benchmark results by module, device and thread count.
+_passed: Final[dict[tuple[str, str, int], int]] = {}
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
     """The devices on which a node computes a model, and their memory.
 
-    ``capacity_mb`` is for weights and KV. It includes the ``gpus``. ``device`` is what peers see.
-
-    ``warning`` says why a GPU was passed over, if one was. ``offer`` is the memory that an automatic capacity was made of.
-    ``mb_per_s`` is how fast each device that was timed reads weights, by its name. ``cores`` is how many compute fastest; 0 if
-    that was not timed.
+    - ``capacity_mb`` covers weights and KV cache, and includes the ``gpus``.
+    - ``device`` is the device type advertised to peers.
+    - ``warning`` explains why a GPU was skipped, if one was.
+    - ``offer`` is the available memory from which an automatic capacity was derived.
+    - ``mb_per_s`` maps each benchmarked device's name to its bandwidth for reading weights.
+    - ``cores`` is the fastest thread count, or 0 if it was not measured.
     """
 
     capacity_mb: int
@@ -68,7 +74,7 @@ class Placement:
 
     @property
     def capability(self) -> Capability:
-        """The memories and their speeds, as the advert shows them to the planner."""
+        """The memory sizes and bandwidths to advertise for planning."""
         gpus = tuple(
             GpuMemory(gpu.size_mb - min(WORKING_MB, gpu.size_mb // 4), self.mb_per_s[gpu.name])
             for gpu in self.gpus
@@ -78,20 +84,21 @@ class Placement:
 
     @property
     def gpu(self) -> str:
-        """The GPUs' names; "" on the processor."""
+        """The GPUs' names, or "" for a CPU-only placement."""
         return " and ".join(gpu.name for gpu in self.gpus)
 
 
 def on_processor(config: Config, engine: str = "") -> Placement:
-    """CPU placement: the configured capacity, else the machine's offer minus an engine's runtime and a reserve.
+    """Return the CPU placement, with the configured capacity or else the available RAM minus runtime and headroom.
 
-    While the ``engine`` is not known, the lightest counts, so that no model is refused for the sake of another's engine.
+    If ``engine`` is unknown, the smallest runtime is assumed, so that no model is refused because of an engine that it
+    does not use.
     """
     if config.capacity_mb is not None:
         return Placement(config.capacity_mb)
     possible = [kind for kind in ENGINES.values() if kind.installed] or list(ENGINES.values())
     runtime_mb = ENGINES[engine].runtime_mb if engine in ENGINES else min(kind.runtime_mb for kind in possible)
-    offer = memory_offer(HEAD_START.held_bytes)  # they are part of the runtime
+    offer = memory_offer(HEAD_START.held_bytes)  # Memory held by pre-started processes counts as part of the runtime.
     return Placement(measured_capacity_mb(offer.ram / MB, runtime_mb), offer=offer)
 
 
@@ -103,22 +110,22 @@ def _beside_runtime(processor: Placement, served: LocalModel) -> Placement:
 
 
 def _own_mb(gpu: device.Gpu, processor: Placement) -> int:
-    """Return the MB of a GPU's free memory that the processor's capacity does not already count."""
+    """Return the MB of a GPU's free memory that the CPU capacity does not already include."""
     if not gpu.integrated:
         return gpu.free_bytes // MB
     return processor.offer.beyond_ram(gpu) // MB if processor.offer else 0
 
 
 def _must_be_faster(config: Config, gpu: device.Gpu, processor: Placement) -> bool:
-    """Whether ``--device auto`` uses this GPU only if it beats the processor, as with most small built-in GPUs."""
+    """Return whether ``--device auto`` requires this GPU to beat the CPU, as it does for most small integrated GPUs."""
     is_modest = gpu.integrated and gpu.backend != "mps" and _own_mb(gpu, processor) <= _WORTH_ITS_MEMORY_MB
     return config.device == "auto" and is_modest
 
 
 def gpu_limit_mb(config: Config, gpu: device.Gpu, processor: Placement) -> int:
-    """Return the most MB of a GPU's memory that layers may use.
+    """Return the maximum MB of a GPU's memory that layers may use.
 
-    Its driver keeps a reserve, which on a small one is at most a quarter.
+    A reserve is left for the driver, but never more than a quarter of the free memory.
     """
     free_mb = gpu.free_bytes / MB
     size_mb = max(measured_capacity_mb(free_mb), int(_LEAST_SHARE * free_mb))
@@ -142,9 +149,10 @@ def offloaded(config: Config, processor: Placement, gpus: Sequence[device.Gpu]) 
 
 
 def undivided(config: Config, processor: Placement, gpu: device.Gpu, needed_mb: int = 0) -> Placement | None:
-    """The placement wholly on one GPU, for torch and for embedders. None if it is too small.
+    """Return a placement entirely on one GPU, for torch and embedding models, or None if the GPU is too small.
 
-    ``auto`` passes over a GPU that holds less of ``needed_mb`` than the processor does: the room might then lack layers.
+    ``--device auto`` skips a GPU that holds less of ``needed_mb`` than the CPU would, because the room might then lack
+    layers.
     """
     capacity_mb = min(measured_capacity_mb(gpu.free_bytes / MB), gpu_limit_mb(config, gpu, processor))
     if config.device == "auto" and capacity_mb < min(needed_mb, processor.capacity_mb):
@@ -161,7 +169,8 @@ def undivided(config: Config, processor: Placement, gpu: device.Gpu, needed_mb: 
 def ranked(config: Config, gpus: Sequence[device.Gpu]) -> list[device.Gpu]:
     """The GPUs that ``--device`` allows: dedicated ones first, and those with more free memory before the others."""
     allowed = [gpu for gpu in gpus if config.device in ("auto", "gpu", gpu.backend)]
-    if config.device == "auto" and platform.machine() == "x86_64":  # Metal on Intel Macs is known for wrong results
+    # Metal on Intel Macs is known to give wrong results.
+    if config.device == "auto" and platform.machine() == "x86_64":
         allowed = [gpu for gpu in allowed if gpu.backend != "mps"]
     return sorted(allowed, key=lambda gpu: (gpu.integrated, -gpu.free_bytes))
 
@@ -172,8 +181,9 @@ async def expected_gpu_mb(config: Config, kind: EngineKind) -> int:
     if not (is_automatic and kind.may_have_gpus()):
         return 0
     try:
-        listed = await listed_by(str(kind.gpus))  # not kept: the first model may come much later
-    except EngineFailed:  # `place` reports it
+        # The list is not cached, because the first model may arrive much later.
+        listed = await listed_by(str(kind.gpus))
+    except EngineFailed:  # `place` reports this error later.
         return 0
     processor = on_processor(config)
     gpus = [gpu for gpu in ranked(config, listed) if not _must_be_faster(config, gpu, processor)]
@@ -184,9 +194,9 @@ async def expected_gpu_mb(config: Config, kind: EngineKind) -> int:
 async def place(
     config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str] | None = None
 ) -> Placement:
-    """Choose the devices that compute the layers of ``served``, and measure their speeds where that pays.
+    """Choose the devices that compute the layers of ``served``, and benchmark them if that is worthwhile.
 
-    ``faults`` names the GPUs that have failed with this model, and says how.
+    ``faults`` maps each GPU that has failed with this model to its error.
     """
     chosen = await _choose(config, served, _beside_runtime(processor, served), faults or {})
     is_large = served.spec.weight_bytes(served.spec.whole) >= _WORTH_TIMING_BYTES
@@ -195,14 +205,15 @@ async def place(
     if not ram_mb_per_s:
         return chosen
     trial = str(engine_of(served.spec.dtype).gpu_trial)
-    speeds = {gpu.name: await tried(trial, gpu.name, config) for gpu in chosen.gpus}  # each has passed it already
+    # Each GPU has already been benchmarked, so these results are cached.
+    speeds = {gpu.name: await tried(trial, gpu.name, config) for gpu in chosen.gpus}
     return replace(chosen, mb_per_s={PROCESSOR: ram_mb_per_s, **speeds}, cores=await _best_threads(trial, config))
 
 
 async def processor_speed(config: Config, served: LocalModel, *, remembers: bool = False) -> int:
-    """The MB of this model's weights that the processor reads in a second; 0 if that cannot be timed without loading it.
+    """Return the MB/s at which the CPU reads this model's weights, or 0 if measuring would require loading the model.
 
-    A node ``remembers`` it from one start to the next.
+    If ``remembers`` is true, the result is cached across restarts.
     """
     kind = engine_of(served.spec.dtype) if served.folder is not None and served.embedder is None else None
     if kind is None or kind.gpu_trial is None or not kind.installed:
@@ -273,9 +284,9 @@ async def _on_gpus(
 
 
 def _adds_to(first: device.Gpu, other: device.Gpu) -> bool:
-    """Whether a further GPU is worth using beside the ``first``.
+    """Return whether ``other`` is worth using in addition to the ``first`` GPU.
 
-    A built-in GPU would slow a card down, and another backend may list the same card again.
+    An integrated GPU would slow down a discrete one, and a different backend may list the same card again.
     """
     return not other.integrated and other.backend == first.backend
 
@@ -351,10 +362,10 @@ async def listed_by(module: str) -> list[device.Gpu]:
 
 
 async def tried(module: str, name: str, config: Config, folder: Path | None = None) -> int:
-    """Compute on a GPU or the `PROCESSOR`. Return the MB of weights that it reads in a second.
+    """Benchmark a GPU or the CPU (`PROCESSOR`), and return the MB of weights that it reads per second.
 
-    Raises EngineFailed. A trial that was passed is not repeated: this node's own models would disturb it.
-    With a model's ``folder``, its store keeps the processor's speed for later starts.
+    A successful benchmark is not repeated, because this node's own models would distort it. If ``folder`` is given, the
+    CPU's speed is saved in that model's store for later starts. Raises EngineFailed.
     """
     if name == PROCESSOR:
         return await _timed(module, name, await _best_threads(module, config, folder), config, folder)
@@ -362,7 +373,10 @@ async def tried(module: str, name: str, config: Config, folder: Path | None = No
 
 
 async def _best_threads(module: str, config: Config, folder: Path | None = None) -> int:
-    """Return ``--threads``, else the fast cores, or all if that is clearly faster. Raises EngineFailed."""
+    """Return ``--threads`` if set, or else the number of performance cores, or of all cores if that is clearly faster.
+
+    Raises EngineFailed.
+    """
     fast = device.cores(efficient=False)
     every = device.cores(efficient=True)
     if config.threads or every == fast:
@@ -373,7 +387,7 @@ async def _best_threads(module: str, config: Config, folder: Path | None = None)
 
 
 async def _timed(module: str, name: str, threads: int, config: Config, folder: Path | None = None) -> int:
-    """Return a device's speed: from this run, from an earlier one with the model in ``folder``, or by a trial."""
+    """Return a device's bandwidth, from the in-memory cache, from a result saved for ``folder``, or from a new benchmark."""
     key = module, name, threads
     if key in _passed:
         return _passed[key]
@@ -382,7 +396,7 @@ async def _timed(module: str, name: str, threads: int, config: Config, folder: P
     speed = await trio.to_thread.run_sync(checks.result_of, check) if checks else None
     if not speed:
         if name == PROCESSOR:
-            await HEAD_START.dismiss()  # they would disturb the timing
+            await HEAD_START.dismiss()  # Pre-started processes would distort the benchmark.
         limit = [] if name == PROCESSOR or config.gpu_mb is None else [str(config.gpu_mb)]
         printed, _ = await _run(module_command(module, name, str(threads), *limit), TRIAL_S)
         speed = max(round(float(printed.rpartition("mb_per_s=")[2].split()[0])), 1)

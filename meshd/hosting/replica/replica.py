@@ -1,7 +1,7 @@
-"""A replica: this node's part of one model, and the memory that the node's replicas share.
+"""Defines a replica (this node's part of one model) and the memory that a node's replicas share.
 
-A replica runs the model's election and the engines that it loads. Whenever an engine comes or goes, `NodeMemory` divides the KV
-anew, so that the weights and KV of all models together stay within the capacity.
+A replica runs the model's election and the engines that it loads. Whenever an engine starts or stops, `NodeMemory`
+redistributes the KV cache memory, so that all models' weights and KV caches stay within the capacity.
 """
 
 from __future__ import annotations
@@ -39,9 +39,10 @@ from meshd.planning.node_memory import GpuLedger, MemoryGrants, ModelUse, budget
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import Capability, LayerRange
 
-_RESIZE_S: Final = 10.0  # an engine that hangs takes no more memory, and must not keep other models from loading
-_RETURN_S: Final = 2.0  # the engines have the memory of a draft model so soon after it has left
-RECLAIMED_S: Final = 3600.0  # a conversation keeps draft models off its memory so long, as its next turn may come
+_RESIZE_S: Final = 10.0  # A hung engine allocates no more memory, and must not block other models from loading.
+_RETURN_S: Final = 2.0  # The engines regain a draft model's memory within this time after it is unloaded.
+# Draft models cannot borrow a conversation's memory for this long, because another turn may follow.
+RECLAIMED_S: Final = 3600.0
 _LOG: Final = logging.getLogger(__name__)
 
 
@@ -56,8 +57,9 @@ class NodeMemory:
         self.settings = ElectionSettings.of(config)
         self._replicas: list[Replica] = []
         self._lent_bytes = 0
-        self._returned_at = -math.inf  # when a draft model has last left
-        self._claims: dict[tuple[Replica, int], float] = {}  # until when a replica needs so many bytes of KV
+        self._returned_at = -math.inf  # This is when a draft model was last unloaded.
+        # This maps each (replica, KV bytes) reservation to its expiry time.
+        self._claims: dict[tuple[Replica, int], float] = {}
         self.gpus = GpuLedger(config.gpu_mb)
 
     @contextlib.contextmanager
@@ -170,7 +172,8 @@ class NodeMemory:
     def _capacity_mb(self) -> int:
         """The smallest capacity in MB among the replicas' placements.
 
-        Of the automatic ones only the lightest worker's counts: the budget pays for heavier ones.
+        Among automatic capacities, only the one with the smallest worker counts, because larger workers are charged to
+        the budget.
         """
         automatic = [each for each in self._replicas if each.placement.offer and each.footprint.worker_bytes]
         heavier = sorted(automatic, key=lambda each: each.footprint.worker_bytes)[1:]
@@ -182,9 +185,10 @@ class NodeMemory:
 
 
 class Replica:
-    """This node's part of one model: its election, and the engines that it loads.
+    """This node's part of one model: its election and the engines that it loads.
 
-    Shows its engine and its claim in ``served``. ``busy`` says whether answers run through its layers.
+    The current engine and layer claim are published in ``served``. ``busy`` returns whether requests are using the
+    layers.
     """
 
     def __init__(
@@ -204,14 +208,14 @@ class Replica:
         self._roster, self._log, self._links = roster, log, links
         self._config, self._local, self._served, self._memory, self._busy = config, local, served, memory, busy
         self.footprint, self.placement = footprint_of(local), placement
-        self.gpu_mb: Mapping[str, int] = {}  # `GpuLedger.occupied_mb` of its latest engine
-        self.election: ElectionService | None = None  # both from `run` on
+        self.gpu_mb: Mapping[str, int] = {}  # This is the latest engine's `GpuLedger.occupied_mb`.
+        self.election: ElectionService | None = None  # `run` sets `election` and `supervisor`.
         self.supervisor: EngineSupervisor | None = None
         self._last = read_last_range(config.state, local.spec.digest)
-        self._layout = EMPTY  # of a room with several models
+        self._layout = EMPTY  # The layout is needed only in a room with several models.
         self._disk = disk
         self._asked = False
-        self._speeds = 0.0, 0.0  # of its last engine: the next plan divides by them
+        self._speeds = 0.0, 0.0  # The next plan partitions layers by these timings from the last engine.
         self.kv = ModelKv(local.spec, served)
         self._progress = LoadingLog(log)
 
@@ -221,17 +225,17 @@ class Replica:
 
     @property
     def is_aside(self) -> bool:
-        """Whether it takes no layers, because the device is away."""
+        """Whether the replica takes no layers because this device is remote from the room."""
         return self._elector is not None and self._elector.decision.why == ASIDE
 
     @property
     def is_local_only(self) -> bool:
-        """Whether its layers serve only this node's requests, because the device is away."""
+        """Whether the layers serve only this node's requests because this device is remote from the room."""
         return self._elector is not None and self._elector.is_local_only
 
     @property
     def capability(self) -> Capability:
-        """Its device, without memory while it `is_aside`: no plan is to count on it."""
+        """The capability to advertise. It shows no memory while `is_aside` is true, so that no plan relies on this node."""
         if self.is_aside:
             return Capability(self.placement.device)
         row_ms, block_ms = self._speeds
@@ -239,7 +243,7 @@ class Replica:
 
     @property
     def assigned(self) -> LayerRange | None:
-        """The layers that it keeps, or is about to hold."""
+        """The layers that this replica is keeping or is about to load."""
         return self._elector.assigned if self._elector else None
 
     @property
@@ -270,7 +274,7 @@ class Replica:
 
     @property
     def interrupted(self) -> bool:
-        """Whether the node's former run ended while it served layers of this model, and it has not given them up since."""
+        """Whether the node was serving this model's layers when it last exited, and has not released them since."""
         lasts = self._last, self.election.last if self.election else self._last
         return all(last is not None and last.loaded for last in lasts)
 
@@ -286,14 +290,11 @@ class Replica:
         return self._elector.held is not None or now >= self._elector.retry_at
 
     def see(self, layout: Layout, *, asked: bool) -> None:
-        """Store the room's current layout of all models, for the election.
-
-        ``asked``: an operator has just told the room to serve this one.
-        """
+        """Store the room's current layout for the election. ``asked`` means that an operator has just requested this model."""
         self._layout, self._asked = layout, asked
 
     def move(self, placement: Placement) -> None:
-        """Set the devices on which its next engine computes."""
+        """Set the devices that the next engine will use."""
         self.placement = placement
 
     def granted(self, placement: Placement, layers: LayerRange) -> Placement:
@@ -362,7 +363,8 @@ class Replica:
 
     def _surroundings(self, settings: ElectionSettings) -> Surroundings:
         is_unneeded = self._config.layers is None and stands_aside(self._roster.directory, self.footprint, settings)
-        last = self.election.last if self.election else self._last  # It outlasts a restart and an engine's crash.
+        # The saved range survives a restart or an engine crash.
+        last = self.election.last if self.election else self._last
         has_whole_model = last is not None and last.loaded and last.layers == self.footprint.spec.whole
         return Surroundings(
             self._layout,
