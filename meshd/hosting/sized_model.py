@@ -1,4 +1,4 @@
-"""Turns a stored model, a search's hit or a name with a size into what `planning.verdict.judge` takes."""
+"""Converts a stored model, a search result, or a name and size into the input of `planning.verdict.judge`."""
 
 from __future__ import annotations
 
@@ -28,10 +28,7 @@ class SizedModel:
 
     @classmethod
     def stored(cls, model: StoredModel) -> SizedModel:
-        """Return the sizes of a stored model.
-
-        One whose config is damaged is estimated, so that a list of all still shows it.
-        """
+        """Return the sizes of a stored model. If its config is damaged, estimate them so that listings still include it."""
         spec = model.spec
         try:
             return cls.of(LocalModel.stored(model))
@@ -40,9 +37,9 @@ class SizedModel:
 
     @classmethod
     def estimated(cls, name: str, weight_bytes: int, engine: str) -> SizedModel:
-        """Return estimated sizes for a model of which only the name and the bytes of weights are known.
+        """Return estimated sizes for a model of which only the name and the total weight size are known.
 
-        The catalog says whether a GGUF of its family can be cut.
+        The catalogue says whether GGUF models of its family can be sharded.
         """
         row = row_of(name) if engine == "llama" else None
         return cls(Estimate(weight_bytes, only_whole=row is not None and row.only_whole), engine)

@@ -11,10 +11,10 @@ from meshd.directory import Directory, Roster
 
 
 class Wakeup:
-    """An event that can be set again and again. Subscribe `set` to the signals that matter.
+    """An event that can be set repeatedly. Subscribe `set` to the relevant signals.
 
-    It wakes the tasks that wait at that moment. A task that also awaits other things takes ``upcoming`` before them, and waits
-    for that afterwards, so that it misses nothing.
+    Setting it wakes only the tasks that are currently waiting. To avoid a lost wakeup, a task should save ``upcoming``
+    before it awaits anything else, and then wait on the saved event.
     """
 
     def __init__(self) -> None:

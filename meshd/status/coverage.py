@@ -1,6 +1,7 @@
-"""The arithmetic of coverage: which layers some ranges hold, how many times, and which are missing or on their way.
+"""Computes layer coverage: which layers a set of ranges holds, how many times, and which are missing or loading.
 
-Whose ranges count is the caller's decision: the election, a route, a document and a rolling restart each have their own rule.
+The caller decides which nodes' ranges count. Elections, routing, status reports and rolling restarts each have their
+own rule.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def counts(ranges: Iterable[LayerRange], num_layers: int) -> list[int]:
 
 
 def runs_at_most(replicas: Sequence[int], level: int) -> list[LayerRange]:
-    """Maximal ranges in which every layer has at most ``level`` replicas. Level 0: the gaps."""
+    """Return the maximal ranges in which every layer has at most ``level`` replicas. A level of 0 gives the gaps."""
     runs: list[LayerRange] = []
     start: int | None = None
     for layer, count in enumerate((*replicas, level + 1)):
@@ -55,7 +56,7 @@ def covered(ranges: Iterable[LayerRange]) -> list[LayerRange]:
 
 
 def boundaries(ranges: Iterable[LayerRange]) -> list[int]:
-    """Where ranges begin or end, in order: a new range that ends there can replace one of them hop for hop."""
+    """Return the sorted start and end points of the ranges. A new range aligned to them can replace a hop exactly."""
     return sorted({edge for layers in ranges for edge in (layers.start, layers.end)})
 
 
@@ -85,7 +86,7 @@ def segments(ranges: Sequence[LayerRange]) -> list[CoverageSegment]:
     return found
 
 
-# --- layers on their way ----------------------------------------------------------------------------------------------
+# --- layers that are loading ---
 
 
 class Arrival(Struct, frozen=True):
@@ -127,7 +128,7 @@ def absent(gaps: Iterable[LayerRange], coming: Sequence[LayerRange]) -> list[Lay
 
 
 def loaded_share(num_layers: int, gaps: Iterable[LayerRange], arrivals: Iterable[Arrival]) -> float:
-    """How much of a model is loaded, from 0 to 1. The ``arrivals`` lie within the ``gaps``."""
+    """Return the loaded fraction of a model, from 0 to 1. The ``arrivals`` must be within the ``gaps``."""
     if not num_layers:
         return 0.0
     lacking = sum(map(len, gaps)) - sum(arrival.progress * len(arrival.layers) for arrival in arrivals)

@@ -1,8 +1,11 @@
-"""The documents in which a node reports on itself and its room. docs/http-api.md describes their fields.
+"""The JSON documents in which a node reports on itself and its room. docs/http-api.md describes their fields.
 
-The API fills them, and `to_json` gives what it sends. The command line and the doctor get them from
-`meshd.status.reader.read`; `mass-equip` runs without msgspec, and reads its part in `meshd.fleet.documents.node`.
-A field has a default unless every version sends it and readers rely on it. A field that is ``UNSET`` is left out of the JSON.
+The API builds them and serialises them with `to_json`. The CLI and the doctor parse them with
+`meshd.status.reader.read`. `mass-equip` runs without msgspec, and parses the fields that it needs in
+`meshd.fleet.documents.node`.
+
+A field has a default unless every version sends it and readers rely on it. A field that is ``UNSET`` is omitted from
+the JSON.
 """
 
 from __future__ import annotations
@@ -20,14 +23,14 @@ from meshd.status.coverage import Arrival
 from meshd.status.model import ModelState, ModelStatus, Reason, ReasonCode
 from meshd.vocabulary import F16, Capability, Endpoint, GpuMemory, LayerRange, NodeId, NodeStatus
 
-_Number = int | float  # as other nodes claim it
+_Number = int | float  # Peers may report either numeric type.
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=sys.float_info.max)]
 _UNHEARD_S: Final = 30.0
 _HERE: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
 
 
 def to_json(document: Struct | Sequence[Struct]) -> Any:
-    """A document as dicts and lists."""
+    """Convert a document to plain dicts and lists."""
     return msgspec.to_builtins(document)
 
 
@@ -72,10 +75,11 @@ class ModelEntry(Struct, frozen=True, kw_only=True):
     state: ModelState
     loading: LoadReport | None = None
     num_layers: int = 0
-    disk_mb: int | None = None  # see `Capability`
+    disk_mb: int | None = None  # This is the node's disk budget for the model (see `Capability`).
     task: str | UnsetType = UNSET
-    kv_type: str | UnsetType = UNSET  # left out for a node whose version has only f16
-    admitted: bool | UnsetType | None = UNSET  # no node sends it: a reader that has asked for each model adds it
+    kv_type: str | UnsetType = UNSET  # This is omitted for older nodes that support only f16.
+    # Nodes never send this field. A client fills it in after querying each model.
+    admitted: bool | UnsetType | None = UNSET
 
 
 class SpareReport(Struct, frozen=True):
@@ -102,7 +106,7 @@ class TrialObstacle(Struct, frozen=True):
 
 
 class NodeRemark(Struct, frozen=True):
-    """Why a node is not admitted, or takes no part."""
+    """A node's name with an explanation, such as why it is not admitted or does not serve a model."""
 
     name: str
     reason: str
@@ -141,7 +145,8 @@ class OwnModel(ModelEntry, frozen=True, kw_only=True):
     reason_code: ReasonCode = ReasonCode.NONE
     weight_mb: int | None = None
     context_length: int | None = None
-    context_with_q8: int | UnsetType = UNSET  # only if the context is short, and that would be longer
+    # This is set only if the context is short and a q8 KV cache would lengthen it.
+    context_with_q8: int | UnsetType = UNSET
     pull: PullReport | None = None
     placement: list[PlacementRow] = []
 
@@ -161,9 +166,9 @@ class EngineReport(Struct, frozen=True, kw_only=True):
 
 
 class ReadingRow(Struct, frozen=True, kw_only=True):
-    """The progress of a prompt's prefill. ``read`` includes ``cached``.
+    """The progress of a prefill. ``read`` counts the processed tokens, including the ``cached`` ones.
 
-    ``eta_s`` is None until its pace is known, and while it waits.
+    ``eta_s`` is None until the speed is known, and while the prefill is waiting.
     """
 
     request: str
@@ -175,9 +180,9 @@ class ReadingRow(Struct, frozen=True, kw_only=True):
 
 
 class CacheMiss(Struct, frozen=True):
-    """The token at which a prompt's reuse ended, and a `MissReason` or a later version's word.
+    """The token position at which prefix cache reuse ended, and the reason.
 
-    ``cause`` is what an evicted state gave way to.
+    ``reason`` is a `MissReason`, or an unknown value from a newer version. ``cause`` says what triggered an eviction.
     """
 
     at: int
@@ -197,9 +202,10 @@ class ReadPrompt(Struct, frozen=True, kw_only=True):
 
 
 class OpenPort(Struct, frozen=True):
-    """The address at which a member takes others from the internet.
+    """The public address at which a member accepts connections from the internet.
 
-    ``last_reached`` is when one last connected from there: None for never, and unset if the member's version does not say.
+    ``last_reached`` is the time of the last such connection. It is None if there was none, and unset if the member's
+    version does not report it.
     """
 
     node: str
@@ -230,9 +236,9 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     owned: int = 0
     relayed: int = 0
     reading: list[ReadingRow] = []
-    last_read: list[ReadPrompt] = []  # the latest long prompts, oldest first
-    agent_requests: dict[str, int] | UnsetType = UNSET  # by launched agent; older nodes do not count them
-    ready_in_s: dict[str, int] | UnsetType = UNSET  # by model, the estimated time until it can answer
+    last_read: list[ReadPrompt] = []  # These are the most recent long prompts, oldest first.
+    agent_requests: dict[str, int] | UnsetType = UNSET  # This counts requests per launched agent. Older nodes omit it.
+    ready_in_s: dict[str, int] | UnsetType = UNSET  # This maps each model to the estimated seconds until it is ready.
     mdns: str = "off"
     beacon: str = "off"
     mesh: str = ""
@@ -240,7 +246,7 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     deterministic: bool = True
     draft: str = "off"
     offline: bool = False
-    cache_disk_mb: int | str = 0  # or "auto"
+    cache_disk_mb: int | str = 0  # The value is a number or "auto".
     partner: str | None = None
     yields: bool = field(default=False, name="yield")
     yield_reason: str = ""
@@ -297,13 +303,14 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     num_layers: int = 0
     layers: LayerRange | None
     spare: list[LayerRange] = []
-    spare_token_ms: list[float] = []  # what a token takes in each of these
+    spare_token_ms: list[float] = []  # This is the per-token latency of each range in `spare`.
     generation: int = 0
     loading: LoadReport | None
     models: list[ModelEntry] = []
     mesh: str | None
     http: str | None
-    http_direct: str | UnsetType = UNSET  # The URL by address, if ``http`` has a name from its certificate.
+    # This is the URL with an IP address, if ``http`` uses the host name from the node's certificate.
+    http_direct: str | UnsetType = UNSET
     epoch: int = 0
     incarnation: int = 0
     version: str = ""
@@ -312,11 +319,11 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     last_heard_s: float | None
     admitted: bool | None
     admission: str = ""
-    blocked: bool | UnsetType = UNSET  # only ever true
+    blocked: bool | UnsetType = UNSET  # This is either true or omitted.
     one_way: bool = False
-    reached_through: str | UnsetType = UNSET  # the gateway's name
-    behind_nat: bool | UnsetType = UNSET  # only ever true
-    black_holes: list[str] | UnsetType = UNSET  # The names of the peers that its large packets do not reach.
+    reached_through: str | UnsetType = UNSET  # This names the gateway that relays traffic to the node.
+    behind_nat: bool | UnsetType = UNSET  # This is either true or omitted.
+    black_holes: list[str] | UnsetType = UNSET  # These peers do not receive the node's large packets.
     beacon_only: bool = False
     rtt_ms: float | None
     site: str | None = None
@@ -342,7 +349,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
 
     @property
     def http_address(self) -> str:
-        """`direct_url` without its scheme. What needs no key is served there in plain HTTP by every node."""
+        """`direct_url` without its scheme. Every node serves its unauthenticated endpoints there over plain HTTP."""
         return self.direct_url.rpartition("://")[2]
 
     @property
@@ -362,7 +369,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
 
     @property
     def is_beyond_lan(self) -> bool:
-        """Whether a gateway, a NAT or the internet lies before the node, so that its ports need not be open from here."""
+        """Whether the node is behind a gateway, a NAT or the internet, so its ports need not be reachable from here."""
         try:
             is_public = Endpoint.parse(self.mesh or "").is_public
         except ValueError:
@@ -371,7 +378,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
 
     @property
     def is_unreached(self) -> bool:
-        """Whether only others vouch for the node: it has not answered this one in any way, or not for long."""
+        """Whether the node is known only through peers, and has not responded to the queried node recently or at all."""
         return self.is_present and self.one_way and (self.last_heard_s is None or self.last_heard_s > _UNHEARD_S)
 
 
@@ -383,12 +390,12 @@ class PeersDocument(Struct, frozen=True):
 
     @property
     def everybody(self) -> list[PeerEntry]:
-        """All nodes, the asked one first."""
+        """All nodes, starting with the queried node."""
         return [peer for peer in (self.me, *self.peers) if peer is not None]
 
     @property
     def present(self) -> list[PeerEntry]:
-        """The nodes that are in the room now, the asked one first."""
+        """The nodes that are in the room now, starting with the queried node."""
         return [peer for peer in self.everybody if peer.is_present]
 
     @property
@@ -405,7 +412,7 @@ class PeersDocument(Struct, frozen=True):
 
 
 class LoadingNode(Struct, frozen=True):
-    """A node that is loading layers. ``progress`` is that of all stages together."""
+    """A node that is loading layers. ``progress`` covers all phases of the load."""
 
     name: str
     layers: LayerRange
@@ -421,7 +428,7 @@ class OtherModel(Struct, frozen=True):
 
 
 class SoleHolder(Struct, frozen=True):
-    """A node, and the layers that no other has."""
+    """A node and the layers of which it holds the only replica."""
 
     name: str
     layers: list[LayerRange]
@@ -440,12 +447,14 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     digest: str | None
     num_layers: int
     nodes: int
-    stages: list[tuple[int, int, int]]  # start, end, replicas
-    spare_replicas: list[tuple[int, int, int]] = []  # the same for spares, of each stage and each of ``missing``
+    stages: list[tuple[int, int, int]]  # Each item is (start, end, replica count).
+    # There is one (start, end, spare count) item for each stage and each ``missing`` range.
+    spare_replicas: list[tuple[int, int, int]] = []
     covered: list[LayerRange] = []
     missing: list[LayerRange]
-    single: list[tuple[int, int, str]]  # start, end, the only holder
-    without: list[tuple[str, float | None]] = []  # a node, and how many times as slow answers are then; None: they end
+    single: list[tuple[int, int, str]]  # Each item is (start, end, name of the only holder).
+    # Each item is a node and the slowdown factor if it fails, or None if the model would become unavailable.
+    without: list[tuple[str, float | None]] = []
     min_replicas: int
     status: str
     idle: bool = False
@@ -459,16 +468,18 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     others: list[OtherModel] = []
     arriving: list[Arrival] = []
     summary: str = ""
-    from_disk: bool | UnsetType = UNSET  # `runs_from_disk` if true, for the dashboard
-    loaded: float | UnsetType = UNSET  # `loaded_share` while layers arrive, for the dashboard
-    trial: float | UnsetType = UNSET  # the share that is done, while a node records the model's qspec
+    from_disk: bool | UnsetType = UNSET  # This exposes `runs_from_disk` to the dashboard, and is omitted if false.
+    loaded: float | UnsetType = UNSET  # This exposes `loaded_share` to the dashboard while layers are loading.
+    # This is the completed fraction of a trial run, while a node records the model's qspec.
+    trial: float | UnsetType = UNSET
     no_trial: list[TrialObstacle] | UnsetType = UNSET
     gone: GoneReport | UnsetType = UNSET
     spares: list[SpareReport] | UnsetType = UNSET
     spare_pending: list[NodeRemark] | UnsetType = (
-        UNSET  # a node whose layers have no spare yet, and what its death means now
+        UNSET  # These nodes' layers have no spare yet. Each remark gives the effect of that node failing now.
     )
-    no_spare: list[NodeRemark] | UnsetType = UNSET  # a node that keeps no spare though one is needed, and why
+    # These nodes keep no spare although one is needed. Each remark gives the reason.
+    no_spare: list[NodeRemark] | UnsetType = UNSET
 
     @property
     def has_model(self) -> bool:
@@ -491,7 +502,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     @property
     def can_answer(self) -> bool:
-        """Whether the model can answer: its layers are all in memory or in spares, or a request would load it."""
+        """Whether the model can serve requests: all its layers are in memory or in spares, or it loads on demand."""
         return self.is_whole or self.runs_from_disk or self.idle
 
     @property
@@ -505,7 +516,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     @property
     def sole_holders(self) -> list[SoleHolder]:
-        """For each node, the layers that are gone when it dies; nodes without such layers are left out."""
+        """The nodes that hold the only replica of some layers, each with those layers."""
         held: dict[str, list[LayerRange]] = {}
         for start, end, name in self.single:
             held.setdefault(name, []).append(LayerRange(start, end))
@@ -513,14 +524,14 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     @property
     def slowdowns(self) -> dict[str, float | None]:
-        """The factor by which answers slow down if a node is lost, by node name; None if the model could not answer.
+        """The slowdown factor if a node fails, by node name. None means that the model would become unavailable.
 
-        This is ``without``, also for an older node, which knows no spares.
+        This equals ``without``, but also works for older nodes that do not support spares.
         """
         return {name: None for _, _, name in self.single} | dict(self.without)
 
     def loss_words(self, name: str) -> str | None:
-        """Describe how losing the node ``name``, a key of `slowdowns`, would affect answers; None if they would stop."""
+        """Describe the effect of losing the node ``name``, a key of `slowdowns`. Return None if serving would stop."""
         if (slowdown := self.slowdowns[name]) is not None:
             return slowdown_words(slowdown)
         return next((each.reason for each in self.spare_pending or () if each.name == name), None)
@@ -548,7 +559,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
 
 class ListedEntry(Struct, frozen=True, kw_only=True):
-    """A model on the room's list. One that is still being fetched for it has no ``digest``, but a ``stage``."""
+    """A model on the model list. While it is being pulled, it has a ``stage`` but no ``digest``."""
 
     name: str
     digest: str | None
@@ -584,7 +595,7 @@ class Finding(Struct, frozen=True):
     text: str
     remedy: str
     command: str
-    nodes: tuple[str, ...] = ()  # the affected ones
+    nodes: tuple[str, ...] = ()  # These are the names of the affected nodes.
 
 
 class RoomDocument(Struct, frozen=True, kw_only=True):
@@ -600,14 +611,18 @@ class RoomDocument(Struct, frozen=True, kw_only=True):
     other_hives: list[HiveDocument] = []
     room_models: list[ListedEntry] = []
     typed_names: dict[str, str] = {}
-    routing: Any = None  # as ``GET /v1/routing``
+    routing: Any = None  # This has the same format as ``GET /v1/routing``.
     findings: list[Finding] = []
     what_if: list[SoleHolder] = []
     events: list[Mapping[str, Any]] | UnsetType = UNSET
 
 
 class RemoteStatus(Struct, frozen=True):
-    """``GET /admin/remote``. ``by`` says who forwards ``address`` to ``forward_to``: upnp, hand, or none for the device's own."""
+    """The state of remote access: ``GET /admin/remote``.
+
+    ``by`` says how ``address`` is forwarded to ``forward_to``: upnp, hand (manually), or none if it is the device's own
+    address.
+    """
 
     on: bool
     address: str | None = None
@@ -616,4 +631,5 @@ class RemoteStatus(Struct, frozen=True):
     problem: str | None = None
     # Only the response to turning access off has these two lists of member names.
     disconnected: list[str] | UnsetType = UNSET
-    exposed: list[str] | UnsetType = UNSET  # They reach the room over the internet without this node's port.
+    # These members reach the room over the internet without using this node's port.
+    exposed: list[str] | UnsetType = UNSET

@@ -1,8 +1,8 @@
-"""The state of a model and the reason for it: on one node (`judge`), and in the whole room (`judge_listed`).
+"""Derives a model's state and the reason for it, on one node (`judge`) and in the whole room (`judge_listed`).
 
-Programs decide by a state and by a reason's code. A reason's text is only printed. Released versions still read some of the
-texts, so `meshd.status.translator` lists the ones that must keep their words. Both modules need only the standard
-library, because `meshd.fleet` uses them.
+Code should branch on states and reason codes. Reason texts are only for display, but older releases still parse some of
+them, so `meshd.status.translator` lists those that must not change. Both modules use only the standard library, because
+`meshd.fleet` imports them.
 """
 
 from __future__ import annotations
@@ -32,18 +32,17 @@ class _OpenEnum(StrEnum):
 class ModelState(_OpenEnum):
     """A model's lifecycle state, on one node or in the room.
 
-    In the whole room it is only ever loading, ready, idle or failed.
-
-    Requests, commands and the doctor go by the properties, so a new state gets its behaviour here.
+    The room-wide state is always loading, ready, idle or failed. Requests, commands and the doctor use the properties
+    below, so define a new state's behaviour there.
     """
 
-    STARTING = "starting"  # the node looks for the model, or is about to take layers
+    STARTING = "starting"  # The node is searching for the model, or is about to take layers.
     LOADING = "loading"
-    PROVING = "proving"  # the node checks that it computes its layers correctly
+    PROVING = "proving"  # The node is verifying that it computes its layers correctly.
     READY = "ready"
     DRAINING = "draining"
-    OBSERVER = "observer"  # the node holds no layers, and can still take requests
-    IDLE = "idle"  # unloaded on purpose; a request loads it
+    OBSERVER = "observer"  # The node holds no layers, but can still accept requests.
+    IDLE = "idle"  # The model was unloaded deliberately, and a request will load it.
     FAILED = "failed"
 
     @property
@@ -68,7 +67,7 @@ class ModelState(_OpenEnum):
 
     @property
     def of_node(self) -> ModelState:
-        """The state of a node whose first model is in this state. Only a model is unloaded; its node is an observer."""
+        """The state of a node whose first model is in this state. A node with an idle model is an observer."""
         if self.is_unloaded:
             return ModelState.OBSERVER
         return self
@@ -78,29 +77,29 @@ class ReasonCode(_OpenEnum):
     """The machine-readable code for why a model is in its state."""
 
     NONE = ""
-    DRAINED = "drained"  # by an order, a low battery or sleep
+    DRAINED = "drained"  # The node was drained by an operator, a low battery or system sleep.
     UNLOADING = "unloading"
-    SEARCHING = "searching"  # for the model's files, among the neighbours
-    FETCHING = "fetching"  # from the model's source
-    UNAVAILABLE = "unavailable"  # its files or its tokenizer cannot be had now; the node tries again
-    GIVEN_UP = "given_up"  # the node does not try again by itself
+    SEARCHING = "searching"  # The node is searching its peers for the model's files.
+    FETCHING = "fetching"  # The node is downloading the model from its source.
+    UNAVAILABLE = "unavailable"  # The model's files or tokenizer are unavailable, and the node will retry.
+    GIVEN_UP = "given_up"  # The node will not retry automatically.
     NO_ENGINE = "no_engine"
-    INSTALLING = "installing"  # the engine
+    INSTALLING = "installing"  # The node is installing the engine.
     ENGINE_FAILED = "engine_failed"
-    NO_MODEL = "no_model"  # the node takes the room's model, once there is one
-    ELECTING = "electing"  # the layers are not shared out yet
+    NO_MODEL = "no_model"  # The node will adopt the room's model once there is one.
+    ELECTING = "electing"  # The layers have not been assigned yet.
     DEVICE_TOO_SMALL = "device_too_small"
-    ENTRY_ONLY = "entry_only"  # the node is set to hold no layers
+    ENTRY_ONLY = "entry_only"  # The node is configured to hold no layers.
     ROOM_TOO_SMALL = "room_too_small"
     HELD_ELSEWHERE = "held_elsewhere"
-    YIELDED = "yielded"  # the owner's programs need the memory
-    AWAY = "away"  # the device travels, and the room holds the model at home
+    YIELDED = "yielded"  # The device owner's programs need the memory.
+    AWAY = "away"  # The device is remote, and the room's main site holds the model.
     IDLE = "idle"
-    STOPPED = "stopped"  # on this node only; a request brings it back
-    EXCLUDED = "excluded"  # the node's settings or version keep it out of the room's models
-    DAMAGED = "damaged"  # its files were, and have been repaired or discarded
-    UNREPAIRED = "unrepaired"  # its files are damaged, and nobody has sound ones
-    OTHER = "other"  # an older node has sent only a text
+    STOPPED = "stopped"  # The model was stopped on this node only, and a request will reload it.
+    EXCLUDED = "excluded"  # The node's settings or version prevent it from serving listed models.
+    DAMAGED = "damaged"  # Damaged model files were repaired or discarded.
+    UNREPAIRED = "unrepaired"  # Model files are damaged, and no valid copy is available.
+    OTHER = "other"  # An older node sent a text without a code.
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +114,7 @@ class Reason:
 
 
 NO_REASON: Final = Reason(ReasonCode.NONE, "")
-DRAINED: Final = Reason(ReasonCode.DRAINED, "it is drained")  # only the node itself knows why
+DRAINED: Final = Reason(ReasonCode.DRAINED, "it is drained")  # Only the drained node knows the specific cause.
 UNLOADING: Final = Reason(ReasonCode.UNLOADING, "being unloaded")
 SEARCHING: Final = Reason(ReasonCode.SEARCHING, "the model is not here: looking for it among the neighbours")
 ELECTING: Final = Reason(ReasonCode.ELECTING, "holds no layers yet")
@@ -171,19 +170,19 @@ class _Residence(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostFacts:
-    """The facts from which a model's state on one node is derived. For another node, they come only from its advert."""
+    """The inputs that determine a model's state on one node. For a peer, they come only from its advertisement."""
 
     draining: Reason = NO_REASON
-    serves: bool = False  # an engine holds layers
+    serves: bool = False  # An engine has layers loaded.
     loading: _Load | None = None
-    failure: str = ""  # why the last engine did not load, or died
-    named: bool = False  # the node was told to serve this model, and does not just take the room's
-    found: bool = True  # the node has the model's description
-    expects_layers: bool = False  # it is about to take layers, or it is too early to say that it will not
-    pinned: bool = False  # its layers are set by hand
-    planned: bool = False  # it shares its memory between models, and a plan says which layers it gets
+    failure: str = ""  # This explains why the last engine crashed or failed to load.
+    named: bool = False  # The node was explicitly given this model, rather than adopting the room's.
+    found: bool = True  # The node has the model's metadata.
+    expects_layers: bool = False  # The node is about to take layers, or still may.
+    pinned: bool = False  # The node's layers are set manually.
+    planned: bool = False  # The node shares its memory among models, so the planner assigns its layers.
     residence: _Residence | None = None
-    obstacle: Reason = NO_REASON  # what keeps it from holding layers, if that is known
+    obstacle: Reason = NO_REASON  # This explains why the node cannot hold layers, if that is known.
 
 
 def judge(host: HostFacts) -> ModelStatus:
@@ -224,19 +223,19 @@ def _without_layers(host: HostFacts) -> ModelStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedFacts:
-    """The facts from which a node derives the room-wide state of a model on the room's list."""
+    """The inputs that determine the room-wide state of a listed model."""
 
-    answers: bool = False  # every layer is held, and a node takes requests for it
-    idle: bool = False  # the nodes that offer it have unloaded it on purpose
-    awaited: bool = False  # a request or an operator waits for it
-    arrives: bool = False  # every layer is held or being loaded
-    hosted: bool = True  # a node offers it, or is about to
-    troubles: Collection[Reason] = ()  # why nodes take no part in it
-    shortage: str = ""  # why the other nodes cannot hold it
+    answers: bool = False  # Every layer is available, and a node accepts requests for the model.
+    idle: bool = False  # The nodes that offer the model have unloaded it deliberately.
+    awaited: bool = False  # A request or an operator is waiting for the model.
+    arrives: bool = False  # Every layer is loaded or loading.
+    hosted: bool = True  # A node offers the model, or is about to.
+    troubles: Collection[Reason] = ()  # These are the reasons why some nodes do not serve the model.
+    shortage: str = ""  # This explains why the remaining nodes cannot hold the model.
 
 
 def judge_listed(model: ListedFacts) -> ModelStatus:
-    """The state of a model in the room: by its coverage, else by what the nodes report."""
+    """Return a model's room-wide state, based first on its coverage and then on the nodes' reports."""
     codes = {trouble.code for trouble in model.troubles}
     if model.answers:
         return ModelStatus(ModelState.READY)

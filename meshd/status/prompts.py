@@ -1,4 +1,4 @@
-"""The words for a prompt's progress and for its reuse of the prefix cache, shared by the log and the commands. Pure."""
+"""Formats prefill progress and prefix cache reuse as text, for the log and the CLI."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
 
 
 class MissReason(StrEnum):
-    """Why no more of a prompt came from the prefix cache: the ``reason`` of a `CacheMiss`."""
+    """The reason why prefix cache reuse ended, as stored in `CacheMiss.reason`."""
 
     CHANGED = "changed"
     EVICTED = "evicted"
@@ -40,7 +40,7 @@ def reading_words(row: ReadingRow) -> str:
 
 
 def read_words(row: ReadPrompt) -> str:
-    """Describe a finished prefill: ``9322 tokens in 41 s, 8100 reused``, and why no more were."""
+    """Describe a finished prefill, such as ``9322 tokens in 41 s, 8100 reused``, and explain any cache miss."""
     took = f"{row.seconds:.1f} s" if row.seconds < 10 else duration_words(row.seconds)
     words = f"{row.prompt_tokens} tokens in {took}, {row.cached_tokens or 'none'} reused"
     if miss := row.cache_miss:

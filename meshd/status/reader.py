@@ -1,4 +1,4 @@
-"""Reads the JSON of a node of any version into today's documents. What an older node does not send is worked out here."""
+"""Parses JSON from any node version into the current document types, deriving the fields that older nodes omit."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _Reasoned = TypeVar("_Reasoned", StatusDocument, OwnModel, ListedEntry)
 
 
 def read(kind: type[_Document], found: Any) -> _Document:
-    """Return parsed JSON as a document of that kind. Raises PeerError if it is none."""
+    """Convert parsed JSON to the document type ``kind``. Raises PeerError if it does not match."""
     try:
         document: _Document = _completed(converted(found, kind))
     except ValidationError as error:
@@ -51,7 +51,7 @@ def _with_code(part: _Reasoned) -> _Reasoned:
 
 def _status(status: StatusDocument) -> StatusDocument:
     models = status.models
-    if status.model and not models:  # the first release has one model, in the document's own fields
+    if status.model and not models:  # The first release reports its single model in the top-level fields.
         models = [OwnModel(model=status.model, layers=status.layers, state=status.state, reason=status.reason)]
     damage = status.damage or translator.damage_in(status.warnings)
     return structs.replace(_with_code(status), models=[_with_code(model) for model in models], damage=damage)

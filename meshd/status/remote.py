@@ -11,7 +11,7 @@ from meshd.vocabulary import Advert
 
 
 def open_port(name: str, advert: Advert) -> OpenPort:
-    """Return the open port in the advert of the member ``name``."""
+    """Return the public port that the member ``name`` advertises."""
     reached = advert.outside_reached
     if reached is None:
         return OpenPort(name, str(advert.outside))

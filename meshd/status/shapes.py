@@ -97,7 +97,7 @@ class _Timings(Struct):
 
 
 class FinalAnswer(Struct):
-    """The answer object, which is also the last event of a stream."""
+    """The complete response object, which is also the last event of a stream."""
 
     tokens: list[_Int]
     text: str
@@ -161,7 +161,7 @@ def converted(found: Any, shape: Any) -> Any:
     """Return parsed JSON as that schema. Raises msgspec.ValidationError."""
     try:
         return msgspec.convert(found, shape)
-    except UnicodeEncodeError:  # JSON allows lone surrogates, which msgspec cannot encode
+    except UnicodeEncodeError:  # JSON allows lone surrogates, which msgspec cannot encode.
         return msgspec.convert(json.loads(json.dumps(found, ensure_ascii=False).encode(errors="replace")), shape)
 
 
@@ -175,7 +175,7 @@ def misfit(found: Any, shape: Any) -> str:
 
 
 def event_misfit(event: Any) -> str:
-    """Validate an event of a streamed answer. Return the first mismatch, or ""."""
+    """Validate an event of a streamed response. Return the first mismatch, or ""."""
     if isinstance(event, dict) and "finish_reason" in event:
         return misfit(event, FinalAnswer) or misfit(event, _Parsed)
     return misfit(event, _StreamEvent)

@@ -1,7 +1,7 @@
-"""Translates the sentences of older nodes into the codes that today's nodes send beside them.
+"""Maps the message texts of older nodes to the codes that current nodes send.
 
-Only this module reads a meaning from a sentence. Released versions read the same sentences from us, so these must keep their
-words. It needs only the standard library, because `meshd.fleet` uses it.
+This is the only module that interprets message text. Older releases parse the same texts from this version, so their
+wording must not change. The module uses only the standard library, because `meshd.fleet` imports it.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from meshd.status.model import (
     ReasonCode,
 )
 
-BARRED: Final = "on the block list"  # the ``admission`` of a blocked member
-ITSELF: Final = "that is this node itself"  # the refusal of a hello with the node's own id
+BARRED: Final = "on the block list"  # This is the ``admission`` text of a blocked member.
+ITSELF: Final = "that is this node itself"  # A node rejects a handshake from its own node id with this text.
 
 _CODES: Final = {reason.text: reason.code for reason in (ELECTING, SEARCHING, STOPPED, INSTALLING, ENTRY_ONLY)}
 
@@ -36,7 +36,7 @@ def code_of(text: str) -> ReasonCode:
         return _CODES[text]
     if text.startswith("fetching"):
         return ReasonCode.FETCHING
-    if text.endswith("yet"):  # each release has its own words for this
+    if text.endswith("yet"):  # The rest of this message differs between releases.
         return ReasonCode.NO_MODEL
     return ReasonCode.OTHER
 
@@ -73,7 +73,7 @@ def refuses_own_id(refusal: str) -> bool:
 
 
 def refuses_stream_kind(refusal: str) -> bool:
-    """Whether a peer has refused a kind of stream that is newer than it. Its code, ``bad_frame``, has other causes too."""
+    """Return whether a peer is too old for a stream kind. The error code, ``bad_frame``, is too general to show that."""
     return refusal.startswith("unknown stream kind")
 
 

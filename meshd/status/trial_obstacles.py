@@ -20,9 +20,9 @@ _REASONS_AND_REMEDIES: Final[Mapping[str, tuple[str, str]]] = {
 
 
 def trial_obstacles(codes: Mapping[str, str], *, is_running: bool) -> list[TrialObstacle]:
-    """Explain the nodes' `Offer.no_trial` codes, which are given by node name. ``is_running``: some node is recording.
+    """Explain the `Offer.no_trial` codes, given by node name. ``is_running`` is true while a trial run is in progress.
 
-    Nodes with only a part of the model are listed only if no other node could record it.
+    Nodes that store only part of the model are listed only if no other node could perform the trial run.
     """
     causes = {name: code for name, code in codes.items() if code != NoTrial.INCOMPLETE}
     shown = causes if causes or is_running else codes

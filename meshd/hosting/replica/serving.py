@@ -1,7 +1,7 @@
-"""The serving service: tries the device for a model, starts its tokenizer and runs its replica.
+"""The serving service chooses a model's devices, starts its tokenizer and runs its replica.
 
-A node is an entry even if it lacks the weights or cannot fit one layer. It fetches weights only for its assigned layers: from
-its neighbours, or else from the model's source. `reason` explains why a node serves nothing.
+A node can be an entry node even if it lacks the weights or cannot fit a single layer. It fetches only the weights of
+its assigned layers, from peers or else from the model's source. `reason` explains why a node serves nothing.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ RETRY_S: Final = 10.0
 class ServingService:
     """Runs the tokenizer and the replica of the model ``local``, and publishes their state in ``served``.
 
-    Run it in a nursery. ``busy`` says whether answers run through its layers.
+    Run it in a nursery. ``busy`` returns whether requests are using the layers.
     """
 
     def __init__(
@@ -87,16 +87,16 @@ class ServingService:
         self._memory = memory
         self._busy = busy
         self.served = served
-        self.placement = processor  # the device that computes, and its capacity
+        self.placement = processor  # The placement is the CPU until `run` has chosen the devices.
         self.integrity = IntegrityService(
             log, served, fetcher=fetcher, offline=config.offline, forget_qspec=admission.forget_qspec
         )
         self._disk = DiskBudget(self._local, evictor, served.changed.emit)
-        self.replica: Replica | None = None  # once the device is chosen
+        self.replica: Replica | None = None  # The replica is created once the devices are chosen.
         self._spares: SpareService | None = None
         self.pull = model.SourcePull(config, log)
-        self._trouble = NO_REASON  # why the tokenizer does not run
-        self._text_tried = trio.Event()  # the first start of the tokenizer has ended
+        self._trouble = NO_REASON  # This explains why the tokenizer is not running.
+        self._text_tried = trio.Event()  # This is set after the first attempt to start the tokenizer.
         self._engines_changed = Wakeup()
         self._order_tokenizer, self._tokenizer_orders = trio.open_memory_channel[bool](0)
 
@@ -130,7 +130,7 @@ class ServingService:
 
     @property
     def capability(self) -> Capability:
-        """This device's memory, speed and disk budget for the advert; empty while it lacks the engine."""
+        """This device's advertised memory, speed and disk budget. It is empty while the engine is not installed."""
         if self.lacking:
             return Capability()
         if self.replica is None:
@@ -139,7 +139,7 @@ class ServingService:
 
     @property
     def obstacle(self) -> Reason:
-        """Why this node cannot hold layers, if it cannot: its disk or its memory, or an engine that fails."""
+        """The reason why this node cannot hold layers, if any: too little disk space or memory, or a failing engine."""
         stage = self.served.stage
         if stage.reason:
             return Reason(ReasonCode.ENGINE_FAILED, stage.reason)
@@ -160,13 +160,13 @@ class ServingService:
 
     @property
     def layers_in_use(self) -> list[LayerRange]:
-        """The layers whose files answers depend on: those in memory, and the spares that the room runs on."""
+        """The layers whose files are needed to serve requests: those in memory, and spares that fill a coverage gap."""
         in_memory = self.replica.in_memory if self.replica else []
         return [*in_memory, *(self._spares.needed if self._spares else ())]
 
     @property
     def warnings(self) -> list[str]:
-        """Why this node's disk takes no spare that the room needs."""
+        """Warnings that explain why this node does not store a spare that the room needs."""
         return self._spares.warnings if self._spares else []
 
     def recheck_engine(self) -> None:
@@ -174,12 +174,12 @@ class ServingService:
         self._engines_changed.set()
 
     def run_tokenizer(self, *, wanted: bool) -> None:
-        """Start or end the tokenizer's process, unless that is under way. A prompt starts it in any case."""
+        """Start or stop the tokenizer process, unless a change is in progress. A prompt always starts it on demand."""
         with suppress(trio.WouldBlock):
             self._order_tokenizer.send_nowait(wanted)
 
     async def started(self) -> LocalModel:
-        """Wait for the end of the tokenizer's first start, and return the model."""
+        """Wait until the first attempt to start the tokenizer has finished, and return the model."""
         await self._text_tried.wait()
         return self._local
 
@@ -193,10 +193,10 @@ class ServingService:
         """Serve the model until cancelled. Raises DoesNotFit for a pinned range, and UsageError for a missing GPU."""
         async with trio.open_nursery() as nursery:
             served = self._local
-            placing = partial(place, self._config, served, self.placement)  # so far, that is the processor
+            placing = partial(place, self._config, served, self.placement)  # `self.placement` is still the CPU here.
             self.placement = await placing()
             await self._disk.measure()
-            with suppress(MeshdError):  # a load reports that the store fails
+            with suppress(MeshdError):  # The next load reports any store failure.
                 self.served.take_stored(self._spare_store.offered(await self._spare_store.measure()))
             self.served.take_model(served)
             nursery.start_soon(self._disk.run, self.integrity.polled)
@@ -223,7 +223,7 @@ class ServingService:
         """Start the tokenizer. Return False if its process failed and a retry may help; a refusal is final."""
         try:
             await self.integrity.check_small_files()
-        except MeshdError as error:  # a neighbour may yet come
+        except MeshdError as error:  # A peer with valid files may join later.
             self._failed(error)
             return False
         try:
@@ -319,11 +319,11 @@ class ServingService:
         self.served.changed.emit()
 
     async def _await_engine(self, nursery: trio.Nursery, served: LocalModel) -> None:
-        """Wait until the model's engine is installed (`engine_supply`). Meanwhile the node is only an entry."""
+        """Wait until the model's engine is installed (`engine_supply`). Until then, the node is only an entry node."""
         await self._text_tried.wait()
         self._log.emit("failed", level="warning", reason=self.lacking)
         await self._engines_changed.until(lambda: not self.lacking)
-        if self.served.text is None:  # a vocabulary that only the engine reads
+        if self.served.text is None:  # Some vocabularies can be read only by the engine.
             nursery.start_soon(self._keep_starting_text, nursery, served)
 
     async def _load(
@@ -343,7 +343,8 @@ class ServingService:
         if layers.start == 0:
             await self._load_projector(weights, lambda share: progress("fetching", share))
         async with self._disk.confining(), AsyncExitStack() as on_failure:
-            with self.pull.reporting(lambda share: progress("fetching", share)):  # or the room takes it for stalled
+            # Without progress reports, peers would treat the load as stalled.
+            with self.pull.reporting(lambda share: progress("fetching", share)):
                 engine = await load(layers, generation, progress)
             on_failure.push_async_callback(engine.aclose)
             if not self._text_tried.is_set():
@@ -352,9 +353,9 @@ class ServingService:
         return engine
 
     async def _load_projector(self, weights: Weights, progress: Callable[[float], None]) -> None:
-        """Load the model's projector for pictures.
+        """Load the model's vision projector.
 
-        Without its projector the node still serves text, and computes the pictures that others encode.
+        Without the projector, the node still serves text and can process images that other nodes have encoded.
         """
         served = self.served
         if served.local is None or served.local.projector is None or served.projector:

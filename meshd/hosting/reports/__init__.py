@@ -1,1 +1,1 @@
-"""What this node reports of its models and their holders: it fills the documents of `meshd.status`."""
+"""Builds the `meshd.status` documents that report this node's models and their holders. Start with `views.py`."""

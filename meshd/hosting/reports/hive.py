@@ -1,7 +1,7 @@
-"""Which members count as holders of a model, and what they cover together.
+"""Determines which members hold a model's layers, and computes their combined coverage.
 
-Coverage counts this node once it is ready, and alive, admitted, compatible peers with the same digest. This node cannot probe
-other models, so for those any peer not refused counts.
+Coverage counts this node once it is ready, plus live, admitted, compatible peers with the same digest. This node cannot
+verify models that it does not serve, so for those it counts every peer that has not been rejected.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from meshd.status.coverage import CoverageSegment, counts, covered, in_words, mi
 from meshd.status.model import ModelState
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
 
-_LEAST_LAYER_MS: Final = 0.05  # the rehearsal model may claim no time at all
+_LEAST_LAYER_MS: Final = 0.05  # The synthetic test model may advertise a layer time of zero.
 
 View = tuple[Directory, NodeFacts, ModelSpec | None]
 """The inputs of every room document."""
@@ -34,11 +34,11 @@ class Hive:
     stages: tuple[CoverageSegment, ...]
     covered: tuple[LayerRange, ...]
     missing: tuple[LayerRange, ...]
-    idle: bool = False  # unloaded on purpose; a request loads it
-    on_demand: bool = False  # some node may load it for a request
-    task: str = ""  # see `Offer.task`
-    sees: bool = False  # a node encodes pictures for it
-    spares: tuple[Member, ...] = ()  # see `Member.spares`
+    idle: bool = False  # The model was unloaded deliberately, and a request will load it.
+    on_demand: bool = False  # At least one node can load the model on demand.
+    task: str = ""  # `Offer.task` lists the values.
+    sees: bool = False  # At least one node can encode images for the model.
+    spares: tuple[Member, ...] = ()  # Each spare is represented as a member (see `Member.spares`).
 
     @property
     def whole(self) -> bool:
@@ -56,9 +56,9 @@ class Hive:
         return min(counts(filter(None, spares), layers.end)[layers.start :])
 
     def slowdowns(self) -> dict[NodeId, float | None]:
-        """Return the factor by which tokens would slow down if a node died, for each node without a replica.
+        """Return the decode slowdown factor if a node failed, for each node whose layers have no other replica.
 
-        None: the model would stop answering.
+        None means that the model would become unavailable.
         """
         now_ms = self._token_ms() if self.answers else None
         if now_ms is None:
@@ -69,9 +69,10 @@ class Hive:
         return {node: None if ms is None else max(1.0, round(ms / now_ms, 1)) for node, ms in without_ms.items()}
 
     def _token_ms(self, without: NodeId | None = None) -> float | None:
-        """Estimate a token's time, by the speeds that the nodes have measured at their start. None if some layer is nowhere."""
+        """Estimate the milliseconds per token from the nodes' start-up benchmarks, or return None if a layer is unavailable."""
         layer_ms: dict[int, float] = {}
-        for stages in (self.spares, self.holders):  # the last one counts
+        # Later entries overwrite earlier ones, so the fastest in-memory holder wins.
+        for stages in (self.spares, self.holders):
             for member in sorted(stages, key=lambda member: -member.advert.capability.layer_ms_1):
                 layers = member.advert.offer.layers
                 if layers and member.node_id != without:
@@ -145,13 +146,13 @@ def known_models(models: Sequence[HostedModel]) -> list[Hive]:
 
 
 def present_members(directory: Directory) -> list[Member]:
-    """Members that are here, in a stable order."""
+    """Return the members that are present, in a stable order."""
     here = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
     return [member for _, member in sorted(directory.members.items()) if member.state in here]
 
 
 def _here(directory: Directory) -> list[Member]:
-    """The `present_members` and those that are awaited: a model does not become unknown in a hiccup."""
+    """Return `present_members` plus the members expected back, so that a model stays known during a brief network outage."""
     return [member for _, member in sorted(directory.members.items()) if member.is_here]
 
 
@@ -166,9 +167,10 @@ def _stands_by(spare: Member, *, judged: bool) -> bool:
 
 
 def _counts(member: Member, directory: Directory, facts: NodeFacts, *, judged: bool) -> bool:
-    """Whether a member counts towards coverage.
+    """Return whether a member counts towards coverage.
 
-    ``judged``: this node can probe that model. Requests for other models are forwarded to an entry that can.
+    ``judged`` means that this node can verify the model. Requests for other models are forwarded to an entry node that
+    can.
     """
     if member.advert.offer.layers is None or member.advert.draining:
         return False

@@ -1,4 +1,4 @@
-"""What ``/mesh/hive`` says of spares: how far each is, what a death would mean until then, and why a node keeps none. Pure."""
+"""Builds the spare fields of ``/mesh/hive``: readiness, the impact of a node failure, and why a node keeps no spare."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def spares(directory: Directory, hive: Hive) -> Iterator[SpareReport]:
     for member in present_members(directory.focused(hive.digest)):
         offer = member.advert.offer
         for spare in offer.spares if offer.digest == hive.digest else ():
-            # Once a piece has come, a node says what it stores. One with the whole of an oversized model never does.
+            # A node advertises its stored layers once the first piece arrives. A node that stores all of an oversized
+            # model never advertises them.
             lacks_files = bool(offer.stored) and bool(missing(offer.stored, spare.layers))
             state = "ready" if spare.proven else "fetching" if lacks_files else "preparing"
             yield SpareReport(directory.label(member.node_id), spare.layers, state)
@@ -41,7 +42,7 @@ def no_spare(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
 
 
 def pending(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
-    """Yield the nodes whose layers are about to have a spare, with what their death would mean now."""
+    """Yield the nodes whose layers will soon have a spare, each with the effect that its failure would have now."""
     for node in (node for node, slowdown in hive.slowdowns().items() if slowdown is None):
         others = [member.advert.offer for member in hive.holders if member.node_id != node]
         unwilling = [member.node_id for member in hive.holders if member.advert.offer.no_spare == NoSpare.SLOW]

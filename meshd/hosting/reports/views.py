@@ -1,6 +1,6 @@
-"""Fills the documents of the hive, the peers and this node from the directory and this node's facts.
+"""Builds the hive, peers and status documents from the member directory and this node's state.
 
-Names are always labels, unique in the room. ``nodes`` counts live members, with or without layers.
+Node names are always labels, which are unique in the room. ``nodes`` counts live members, with or without layers.
 """
 
 from __future__ import annotations
@@ -123,13 +123,13 @@ def _spare_replicas(hive: Hive) -> list[tuple[int, int, int]]:
 
 
 def is_awaited(members: Iterable[Member]) -> bool:
-    """Whether a request or an operator waits for the model on which these members are focused."""
+    """Return whether a request or an operator is waiting for the model that these members offer."""
     residences = (member.advert.offer.residence for member in members)
     return any(residence is not None and residence.demand >= Demand.WAITING for residence in residences)
 
 
 def _coming(serving: Sequence[Member]) -> list[Arrival]:
-    """Layers that will soon be served: being loaded, or loaded and not yet proven."""
+    """Return the layers that will soon be served, because they are loading or awaiting verification."""
     found = []
     for member in serving:
         advert = member.advert
@@ -149,7 +149,7 @@ def _in_room(member: Member, directory: Directory, digest: str) -> bool:
 
 
 def _not_admitted(hive: Hive, serving: Sequence[Member]) -> list[Member]:
-    """The members whose layers do not count, because they are unproven or incompatible."""
+    """Return the members whose layers do not count, because they are unverified or incompatible."""
     counted = {member.node_id for member in hive.holders}
     uncounted = [each for each in serving if each.advert.offer.layers is not None and each.node_id not in counted]
     return [member for member in uncounted if member.admitted is not True or member.incompatible is not None]
@@ -259,7 +259,7 @@ def _model_entry(offer: Offer, state: ModelState, advert: Advert | None) -> Mode
 
 
 def _advertised_state(advert: Advert, offer: Offer) -> ModelState:
-    """Derive the state of a member's model from its advert. A load counts only while the member serves no layers."""
+    """Derive the state of a member's model from its advertisement. A load counts only if the member serves no layers."""
     serves = offer.layers is not None
     facts = HostFacts(
         draining=DRAINED if advert.draining else NO_REASON,
@@ -288,7 +288,7 @@ def _own_model(model: HostedModel) -> OwnModel:
 
 
 def _placement(engine: Engine | None) -> list[PlacementRow]:
-    """Return which weights are on each GPU and on the processor now. Weights may have moved since they were loaded."""
+    """Return which weights are currently on each GPU and on the CPU. Weights may have moved since they were loaded."""
     shares = (engine.health().placement or engine.info.placement) if engine else ()
     return [PlacementRow(share.device, share.weights_mb, share.holds) for share in shares]
 
@@ -368,7 +368,7 @@ def _engine_report(info: EngineInfo) -> EngineReport:
 
 
 def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocument:
-    """Build the document of ``GET /status``. ``in_flight``: requests that this node owns now."""
+    """Build the document of ``GET /status``. ``in_flight`` counts the running requests for which this is the entry node."""
     directory, facts, spec = view_of(models)
     me = directory.me
     health = replace(facts.health, in_flight=max(in_flight, facts.health.in_flight))

@@ -1,4 +1,4 @@
-"""The context that a pulled model would have in this room. No node serves it yet, so only one that has its files can tell."""
+"""Forecasts the context length of models that are pulled but not yet served. Only a node with the files can do this."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from meshd.planning.room import Room
 
 
 class ExpectedContexts:
-    """The forecasts for pulled models. ``tokens`` has the context by digest, for those that the room could hold."""
+    """Context forecasts for pulled models. ``tokens`` maps the digest of each model that fits to its context length."""
 
     def __init__(self) -> None:
-        self._planned: dict[str, tuple[object, int]] = {}  # with the room that it was planned for
+        self._planned: dict[str, tuple[object, int]] = {}  # Each forecast is stored with the inputs that produced it.
 
     @property
     def tokens(self) -> dict[str, int]:
@@ -32,6 +32,6 @@ class ExpectedContexts:
         for digest in [*(digest for digest in models if digest not in self._planned), *self._planned]:
             wanted = [*beside, (room_for(digest).as_it_limits(models[digest]), models[digest])]
             if digest not in self._planned or self._planned[digest][0] != wanted:
-                self._planned.pop(digest, None)  # it goes to the end, so that each has its turn
+                self._planned.pop(digest, None)  # Reinserting at the end updates the models in round-robin order.
                 self._planned[digest] = wanted, plan_models(wanted)[-1].context
                 return

@@ -1,4 +1,4 @@
-"""Estimates when the models that are on their way will answer, from what the room's nodes say of their work."""
+"""Estimates when models that are being pulled or loaded will be ready, from the progress that nodes report."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshd.vocabulary import LayerRange
 
 
 class FirstAnswers:
-    """Tells the time until each model's first answer. Each call also measures the pace of the work."""
+    """Estimates the time until each model can serve its first response. Each call also samples the progress rate."""
 
     def __init__(self, node: HostingNode, *, model_list: ListService, hosts: HostTable) -> None:
         self._node = node
@@ -24,7 +24,7 @@ class FirstAnswers:
         self._estimator = Estimator()
 
     def left_s(self, now: float) -> dict[str, int]:
-        """Return the seconds by the models' names. A model whose work has stalled is left out."""
+        """Return the estimated seconds remaining, by model name. Stalled models are omitted."""
         estimates = {hive.model: self._of_layers(hive, now) for hive in known_models(self._node.models())}
         for name, member, stage in self._pulls():
             phases = of_pull(stage, member.advert.capability.capacity_mb)
@@ -32,7 +32,7 @@ class FirstAnswers:
         return {name: round(seconds) for name, seconds in estimates.items() if seconds is not None}
 
     def _pulls(self) -> Iterator[tuple[str, Member, WaitPhase]]:
-        """Yield the pulls that know their size: those for the room's list, and those for this node's own models."""
+        """Yield the pulls of known size, both for the model list and for this node's own models."""
         for member, report in self._list.reports():
             for pull in report.pulls if report else ():
                 if pull.size_bytes and not pull.error and pull.stage != "waiting":
@@ -45,7 +45,7 @@ class FirstAnswers:
                 yield slot.name, me, WaitPhase(stage, own.size_bytes, share)
 
     def _of_layers(self, hive: Hive, now: float) -> float | None:
-        """Return the time until the last missing layer is served by the node that is first with it."""
+        """Return the seconds until every missing layer is served by at least one node, or None if that is unknown."""
         size_bytes = 0 if hive.answers else self._size_bytes(hive.digest)
         if not (size_bytes and hive.missing):
             return None
@@ -60,7 +60,7 @@ class FirstAnswers:
             answers_alone = member.advert.offer.trial is not None and len(layers) == hive.num_layers
             work: dict[Hashable, list[WaitPhase]] = {(member.node_id, hive.digest): of_load(stage)}
             if trial is not None and not answers_alone:
-                if stage.name == "proving":  # it only waits
+                if stage.name == "proving":  # The node is only waiting for the trial run.
                     work.clear()
                 work[hive.digest] = [WaitPhase(TRIAL_RUN, size_bytes, trial), WaitPhase("proving", stage.size_bytes)]
             times = [self._estimator.left_s(worker, phases, now) for worker, phases in work.items()]

@@ -1,4 +1,4 @@
-"""Which nodes take no part in a listed model, by what they report."""
+"""Determines from the nodes' reports which of them do not serve a listed model."""
 
 from __future__ import annotations
 
@@ -15,17 +15,14 @@ _OLDER: Final = Reason(
 
 
 class LeftOut:
-    """Tells from the nodes' reports which of them take no part in a listed model, and why.
-
-    Models are given by their digests.
-    """
+    """Reports which nodes do not serve a listed model, and why. Models are identified by digest."""
 
     def __init__(self, roster: Roster, model_list: ListService) -> None:
         self._roster = roster
         self._list = model_list
 
     def reasons(self, digest: str) -> dict[str, Reason] | None:
-        """Why nodes take no part in a listed model, by their names. None for a model that is not listed."""
+        """Return why nodes do not serve a listed model, by node name, or None if the model is not listed."""
         name = next((each.model.name for each in self._list.table.listed() if each.model.digest == digest), None)
         if name is None:
             return None
@@ -51,7 +48,7 @@ class LeftOut:
         }
 
     def others(self, digest: str) -> list[Member]:
-        """The nodes that take part in a listed model, or are about to, each focused on it."""
+        """Return the members that serve a listed model or are about to, each with its offer for that model selected."""
         left_out = self.reasons(digest) or {}
         label = self._roster.directory.label
         members = [member.focused(digest) for member, _ in self._list.reports()]

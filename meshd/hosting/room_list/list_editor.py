@@ -1,7 +1,7 @@
-"""Changes to the room's list that are made on this node: add, remove, copy.
+"""Adds, removes and copies entries of the room's model list from this node.
 
-A model comes onto the list only once its digest is known. So the node that is asked takes it from its store or its neighbours, or
-else pulls it, and no other node ever pulls it whole.
+A model is listed only once its digest is known. The node that receives the request therefore finds the model in its
+store or on a peer, or else pulls it. No other node ever pulls the whole model.
 """
 
 from __future__ import annotations
@@ -47,27 +47,27 @@ from meshd.vocabulary import MB
 
 _MAX_WARNINGS: Final = 32
 _PULL_ENDS_S: Final = 30.0
-_NAME_CHARS: Final = 190  # leaves space for a dtype
+_NAME_CHARS: Final = 190  # The limit leaves space for a dtype suffix.
 
 
 @dataclass(slots=True)
 class Addition:
-    """The job of adding a model to the room's list. Once ``done`` is set, it has a ``model`` or an ``error``."""
+    """A job that adds a model to the model list. Once ``done`` is set, it has a ``model`` or an ``error``."""
 
     state: PullState
-    ask: bool  # the room is to load it too
-    update: bool = False  # its source is asked for a newer one
-    from_disk: bool = False  # see `ListRecord`
-    kv_type: str = ""  # "" leaves it as it is
-    typed: str = ""  # the name as its caller spelled it
-    warnings: list[str] = field(default_factory=list)  # of its pull
+    ask: bool  # The room should also load the model.
+    update: bool = False  # Check the model's source for a newer version.
+    from_disk: bool = False  # Layers that do not fit in memory may run from disk (see `ListRecord`).
+    kv_type: str = ""  # An empty string leaves the KV type unchanged.
+    typed: str = ""  # This is the name as the user typed it.
+    warnings: list[str] = field(default_factory=list)  # These warnings come from the pull.
     model: ListEntry | None = None
     error: MeshdError | None = None
     done: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
     def join(self, *, ask: bool, from_disk: bool, kv_type: str) -> None:
-        """Merge in the wishes of another caller who adds the same model."""
+        """Merge the options of another request that adds the same model."""
         self.ask |= ask
         self.from_disk |= from_disk
         self.kv_type = kv_type or self.kv_type
@@ -98,11 +98,10 @@ class Addition:
 
 
 class ListEditor:
-    """Adds, removes and copies models on the room's list.
+    """Adds, removes and copies models on the model list.
 
-    Additions run in ``nursery``, so they go on when their caller hangs up. ``changed`` is emitted when one is forgotten.
-
-    ``deleted`` is emitted with each name that is deleted from the room here.
+    Additions run in ``nursery``, so they continue if the client disconnects. ``changed`` is emitted when an addition is
+    discarded. ``deleted`` is emitted with each name that this node deletes from the room.
     """
 
     def __init__(
@@ -116,8 +115,8 @@ class ListEditor:
         self._hosts = hosting.hosts
         self._reader = hosting.reader
         self._store = hosting.reader.store
-        self.orders = NodeOrders(config, hosting)  # for changes on this node alone
-        self._additions: dict[str, Addition] = {}  # running or failed
+        self.orders = NodeOrders(config, hosting)  # This handles changes that affect only this node.
+        self._additions: dict[str, Addition] = {}  # This holds running and failed additions.
         self.changed: Signal[[]] = Signal()
         self.deleted: Signal[[str]] = Signal()
 
@@ -136,7 +135,7 @@ class ListEditor:
         return found
 
     def offered(self) -> dict[str, str]:
-        """The digests that the nodes here serve, by name."""
+        """Return the digests of the models that present nodes serve, by name."""
         offers = [offer for member, _ in self._list.reports() for offer in member.advert.offers]
         return {offer.model: offer.digest for offer in reversed(offers)}
 
@@ -152,11 +151,13 @@ class ListEditor:
         from_disk: bool = False,
         kv_type: str = "",
     ) -> Addition:
-        """Begin to put a model on the list. Raises CallerError.
+        """Start adding a model to the model list. Raises CallerError.
 
-        ``ask``: the room loads it now, else at its first request. ``digest``: the model that the name is to mean from now on.
-        ``update``: a model that the room has already is replaced if its source has a newer one.
-        ``from_disk``: what no memory holds of it runs from disks. ``kv_type``: its KV type from now on.
+        - With ``ask``, the room loads the model now instead of on its first request.
+        - ``digest`` selects the model that the name will refer to.
+        - With ``update``, an existing model is replaced if its source has a newer version.
+        - With ``from_disk``, layers that do not fit in memory run from disk.
+        - ``kv_type`` sets the model's KV cache type.
         """
         given = _checked(typed, "model")
         name = given.partition(",")[0]
@@ -177,14 +178,14 @@ class ListEditor:
         return addition
 
     def forget(self, addition: Addition) -> None:
-        """End an addition, or stop showing its failure."""
+        """Cancel a running addition, or discard a failed one."""
         addition.scope.cancel()
         if self._additions.get(addition.state.name) is addition:
             del self._additions[addition.state.name]
             self.changed.emit()
 
     async def wake(self, known: ListEntry) -> None:
-        """Have a listed or pulled model served, because a request waits for it. Raises Conflict."""
+        """Ask the room to load a listed or pulled model that a request is waiting for. Raises Conflict."""
         record, here = self._list.table.get(known.name), known in self._reader.snapshot.whole
         if record is not None and record.listed:
             self._list.table.ask(known.name, wall_us())
@@ -198,7 +199,8 @@ class ListEditor:
     async def _add(self, given: str, digest: str, addition: Addition) -> None:
         try:
             with addition.scope:
-                async with self._hosting.writer.deleting:  # what is found must still be there when it is listed
+                # The lock prevents the model from being deleted between the lookup and the listing.
+                async with self._hosting.writer.deleting:
                     found = (
                         _under(given, describe(await self._fetch_metadata(digest)))
                         if digest
@@ -218,7 +220,7 @@ class ListEditor:
         addition.done.set()
 
     async def _take(self, known: ListEntry, addition: Addition) -> None:
-        """End an addition by listing its model."""
+        """Complete an addition by listing its model."""
         if addition.kv_type:
             await self._choose_kv_type(known, addition.kv_type)
         addition.arrive(known)
@@ -248,7 +250,7 @@ class ListEditor:
         return await self._list.publish()
 
     async def _find(self, given: str) -> ListEntry | None:
-        """The model that a name means in the room or in this store; None if it has to be pulled."""
+        """Resolve a name in the room or the local store. Return None if the model must be pulled."""
         await self._hosting.poll_store()
         if is_hash_model(given) and "," in given:
             return _rehearsal(given)
@@ -267,13 +269,13 @@ class ListEditor:
             try:
                 return _under(name, describe(await self._fetch_metadata(digest)))
             except ModelNotFound:
-                pass  # the device that had it has gone
+                pass  # The device that had the model has left.
         return await self._stored(name)
 
     async def _offered_rehearsal(self, name: str, digest: str | None) -> ListEntry:
-        """Return the rehearsal model that a name means.
+        """Resolve the name of a synthetic test model.
 
-        Without options a rehearsal model is the one that this node serves, else that of the room.
+        A name without options refers to the variant that this node serves, or else to the room's.
         """
         if (slot := self._hosts.find(name)) is not None and slot.config.model:
             return _rehearsal(slot.config.model)
@@ -326,7 +328,7 @@ class ListEditor:
         return known if pulled is None or pulled.files == known.files else _under(known.name, pulled)
 
     def _pulled_elsewhere(self, name: str) -> PullState | None:
-        """Another node's pull of this model. Of two that have not begun, that of the lower node id goes first."""
+        """Return another node's pull of this model, or None. If neither pull has started, the lower node id goes first."""
         for member, report in self._list.reports()[1:]:
             for pull in report.pulls if report else ():
                 first = pull.stage != "waiting" or member.node_id < self._roster.self_id
@@ -337,13 +339,14 @@ class ListEditor:
     # --- remove and copy ----------------------------------------------------------------------------------------------
 
     async def remove(self, typed: str, *, delete: bool) -> tuple[str, list[str]]:
-        """Take a model off the list, and unload it here. ``delete``: the devices delete its files too.
+        """Remove a model from the list and unload it here. With ``delete``, the devices also delete its files.
 
-        Returns its name, and the nodes that have not heard of it yet. Raises ModelNotFound, LocalError.
+        Return the model's name and the nodes that have not received the change yet. Raises ModelNotFound or LocalError.
         """
         await self._hosting.poll_store()
         if delete:
-            await self._list.publish()  # a deletion names only the members that this node has heard from
+            # Synchronise first, because a deletion applies only to the members that this node knows.
+            await self._list.publish()
         known = self._removable(delete=delete)
         candidates = [*known, *(slot.name for slot in self._hosts.shown()), *self._additions]
         wanted = typed.partition(",")[0]
@@ -356,7 +359,7 @@ class ListEditor:
             names = [nearest]
         if not names:
             raise ModelNotFound(f"{typed[:200]!r} is not on the model list{hint or self._hint(typed)}", param="model")
-        if names[0] not in candidates:  # it is only an unfinished download
+        if names[0] not in candidates:  # The name refers only to an unfinished download.
             for effect in deletions_of_downloads(names[:1], (), unfinished={names[0]}):
                 await self._hosting.writer.delete_downloads(effect)
             self.deleted.emit(names[0])
@@ -370,7 +373,7 @@ class ListEditor:
         for name in names:
             if name in known:
                 self._list.put(known[name], Listing.DELETED if delete else Listing.UNLISTED)
-        with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half done
+        with trio.CancelScope(shield=True):  # A client disconnect must not leave the removal half done.
             unreached = await self._list.publish()
             for name in names:
                 if (slot := self._hosts.named(name)) is not None:
@@ -389,7 +392,8 @@ class ListEditor:
                 await addition.done.wait()
         unfinished = await in_store_thread(self._store.download_names)
         for effect in deletions_of_downloads(names, [addition.state.name for addition in ended], unfinished):
-            with suppress(Conflict, ModelNotFound):  # it runs in another process, or went with another of its names
+            # The download may be running in another process, or may have been deleted under another name.
+            with suppress(Conflict, ModelNotFound):
                 await self._hosting.writer.delete_downloads(effect)
         for name in names:
             self.deleted.emit(name)
@@ -426,10 +430,10 @@ class ListEditor:
     async def copy(
         self, source: str, destination: str, revised: Callable[[Preset], Preset] = lambda same: same
     ) -> None:
-        """List a model under one more name, with the ``revised`` preset of the first.
+        """List a model under an additional name, with the source's preset as modified by ``revised``.
 
-        A digest as ``source`` means the weights without any preset. ``destination`` replaces a name that differs only in case.
-        Raises CallerError, ModelNotFound, LocalError.
+        If ``source`` is a digest, it refers to the weights without a preset. ``destination`` replaces a name that
+        differs only in case. Raises CallerError, ModelNotFound or LocalError.
         """
         name = _checked(destination.removesuffix(":latest"), "destination")
         if is_hash_model(name) or "@" in name:

@@ -1,4 +1,4 @@
-"""What this node reports about itself beside the room's list: why it takes no part in a model, and what its store has."""
+"""Builds the report that this node sends with the model list: its stored models, and why it does not serve others."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class ListReporter:
         self._expected.replan(pulled, [replica.footprint for replica in loaded if replica], self._room_for)
 
     def _room_for(self, digest: str) -> Room:
-        """The nodes that would take a model from the list: this one, and those without models of their own."""
+        """Return a room of the nodes that would serve a listed model: this node, and those without their own models."""
         me = self._roster.self_id
         reports = [(member, report) for member, report in self._list.reports() if report]
         willing = [
@@ -98,7 +98,7 @@ class ListReporter:
         return Room.of_members(willing, ElectionSettings.of(self._config), digest).with_ample_disks({me, *having})
 
     def _trouble(self, record: ListRecord, situation: Situation) -> Reason:
-        """Why this node takes no part in a listed model, with what would change that; no reason if it does or may."""
+        """Return why this node does not serve a listed model, including the remedy, or `NO_REASON` if it does or may."""
         if self._participation.is_stopped(record):
             return STOPPED
         slot = self._hosts.slot_of(record.model)

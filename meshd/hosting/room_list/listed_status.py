@@ -1,4 +1,4 @@
-"""Works out the state of each model on the room's list, with its replica count and load progress."""
+"""Computes the state, replica count and load progress of each model on the model list."""
 
 from __future__ import annotations
 
@@ -38,9 +38,10 @@ _NO_DISK: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ListedStatus:
-    """A listed model's state in the room, with its replica count and load progress. ``taken``: a node takes requests for it.
+    """A listed model's state in the room, with its replica count and load progress.
 
-    ``gone``: the devices that held the missing layers of a failed model. That they are gone for longer is no change.
+    ``taken`` is true if a node accepts requests for the model. ``gone`` lists the departed devices that held a failed
+    model's missing layers. It is excluded from comparisons, so that their growing absence does not count as a change.
     """
 
     state: ModelState
@@ -58,7 +59,7 @@ class ListedStatus:
 
 
 class HostingNode(Protocol):
-    """What the room's list needs of `node.status.ThisNode`."""
+    """The part of `node.status.ThisNode` that this package uses."""
 
     leaving: bool
     residency: ResidencyService
@@ -112,18 +113,19 @@ class ListedJudge:
         """Whether nodes are about to serve a model that none offers yet."""
         if self._hosts.slot_of(known) is not None:
             return True
-        chosen = self._list.table.chosen(MAX_MODELS, lambda _record: True)  # by a node without models of its own
+        # A node without its own models would choose these.
+        chosen = self._list.table.chosen(MAX_MODELS, lambda _record: True)
         return any(record.model.digest == known.digest for record in chosen)
 
     def _shortage(self, known: ListEntry, hive: HiveDocument, left_out: dict[str, Reason]) -> str:
-        """Why the nodes that take part cannot hold a model; "" if they may."""
+        """Return why the participating nodes cannot hold a model, or "" if they may be able to."""
         able = self._left_out.others(known.digest)
         if self._node.leaving or self._node.directory().me is None:
-            return ""  # it may only be restarting
+            return ""  # This node may only be restarting.
         if any(not each.advert.offer.digest and not each.advert.capability.capacity_mb for each in able):
-            return ""  # a node that has unloaded its last model shows its memory with the next one
+            return ""  # A node that has unloaded its last model advertises no memory until it gets the next one.
         room = Room.of_members(able, ElectionSettings.of(self._config), known.digest)
-        # A disk that is nearly full may have the model already. Its node says so once it offers the model.
+        # A nearly full disk may already store the model, which its node reports only once it offers the model.
         room = room.with_ample_disks({each.node_id for each in able if each.advert.offer.digest != known.digest})
         host = self._hosts.host_of(known)
         is_too_large = host is not None and self._node.residency.too_large(host)
@@ -140,7 +142,7 @@ class ListedJudge:
         return f"the room {short}: `meshd invite` adds a device, and `meshd run` offers models that fit{others}"
 
     def _may_be_on_disks(self, known: ListEntry, hive: HiveDocument) -> bool:
-        """Whether the disks will run the layers of devices that are gone, or this node has yet to look at its own."""
+        """Return whether departed devices' layers will run from disk, or still may because the local disk is unchecked."""
         host = self._hosts.host_of(known)
         if host is None or host.served.local is None:
             takes_part = any(

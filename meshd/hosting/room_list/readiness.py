@@ -1,11 +1,11 @@
 """Makes a request wait until its model is served and loaded.
 
-It waits in two steps, because they may happen on two nodes. First some node must take requests for the model: one of the room for
-a listed model (`Readiness.ready`), else this node once it has started (`StartWait`). The node that owns the request waits for
-the model's layers (`using`). Each wait ends at the request's deadline, or after `STALL_S` without progress. A large model
-gets longer.
+There are two waits, which may happen on different nodes. First, some node must accept requests for the model: any node
+for a listed model (`Readiness.ready`), or else this node once it has started (`StartWait`). Second, the request's entry
+node waits for the model's layers (`using`). Each wait ends at the request's deadline, or after `STALL_S` without
+progress. Large models get a longer timeout.
 
-What comes after that is no wait for a model but for a route, which belongs to the answer (`meshd.chain.entry.route_choice`).
+Any later wait is for a route, and is handled in `meshd.chain.entry.route_choice`.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ from meshd.status.coverage import absent
 from meshd.status.model import ModelState, ReasonCode
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 
-STALL_S: Final = 150.0  # without progress; another model may have its turn first
-SEARCH_S: Final = 15.0  # for a model that the node neither has nor fetches
-FAILED_S: Final = 5.0  # the reports of other nodes may be older than the request
-HURRY_S: Final = 0.1  # between looks at the plan, which depends on the time
-USE_S: Final = 60.0  # between two notes that a model is in use
+STALL_S: Final = 150.0  # A wait fails after this long without progress. This allows for another model's time slice.
+SEARCH_S: Final = 15.0  # A request waits this long for a model that the node neither has nor is fetching.
+FAILED_S: Final = 5.0  # A failure must persist this long, because other nodes' reports may predate the request.
+HURRY_S: Final = 0.1  # The plan is polled because it changes with time as well as with events.
+USE_S: Final = 60.0  # A model's use is recorded in the model list at most this often.
 
-_Load = tuple[NodeId, str, LayerRange | None, str]  # a node, a digest, layers, and the stage of their load
+_Load = tuple[NodeId, str, LayerRange | None, str]  # A load is identified by node, model digest, layers and phase.
 
 
 class _Wait:
@@ -84,14 +84,14 @@ def _size_bytes(spec: ModelSpec | None) -> int:
 
 @contextlib.contextmanager
 def _waiting(name: str, deadline_s: float | None) -> Iterator[_Wait]:
-    """Yield a request's wait for a model. Raises DeadlineExceeded if the block takes longer than the request has."""
+    """Yield a progress tracker for a wait. Raises DeadlineExceeded if the block outlasts ``deadline_s``."""
     with trio.move_on_after(math.inf if deadline_s is None else max(deadline_s, 0.0)) as limit:
         yield _Wait()
     if limit.cancelled_caught:
         raise DeadlineExceeded(f"the request's deadline expired while it waited for {name} to load")
 
 
-# --- for a node that takes requests -----------------------------------------------------------------------------------
+# --- waiting for an entry node ---
 
 
 class Readiness:
@@ -106,18 +106,20 @@ class Readiness:
         self._editor = editor
         self._judge = judge
         self._began = trio.current_time()
-        self._arrived: dict[str, tuple[str, int]] = {}  # the digest and the ``asked`` with which a name last answered
+        # This maps a model name to its digest and ``asked`` stamp from when it was last ready.
+        self._arrived: dict[str, tuple[str, int]] = {}
         self._used_at: dict[str, float] = {}
 
     async def ready(self, name: str, deadline_s: float | None, *, may_list: bool) -> str:
-        """Have a listed or pulled model served, wait for that, and return the name or digest that it is served under."""
+        """Ask the room to serve a listed or pulled model, wait until it does, and return the served name or digest."""
         if not name:
-            self._hosting.choose_default()  # it may have loaded a moment ago
+            self._hosting.choose_default()  # A new default model may have just finished loading.
         with _waiting(name or "the default model", deadline_s):
             await self._until_reloaded(name)
             if name:
                 await self._until_heard_of(name)
-            elif len(self._hosts.shown()) > 1:  # or another would answer in its place
+            elif len(self._hosts.shown()) > 1:
+                # Wait for the default model, or a different model would serve the request.
                 await self._until_open(name)
         known = self._meant(name)
         if known is None:
@@ -139,15 +141,15 @@ class Readiness:
             await self._hosting.turned.wait()
 
     async def until_known(self, name: str) -> None:
-        """Wait while a starting node cannot tell yet whether there is such a model, or what it can do."""
+        """Wait until a starting node knows whether the model exists and what its capabilities are."""
         await self._until_heard_of(name)
         await self._until_open(name)
 
     async def _until_heard_of(self, name: str) -> None:
-        """Wait while a node that has just started may yet find the name in its store, or at a neighbour."""
+        """Wait while a newly started node may still find the name in its store or on a peer."""
         if self._has_heard_of(name):
             return
-        await self._hosting.poll_store()  # it may have been pulled a moment ago
+        await self._hosting.poll_store()  # The model may have just been pulled.
         while not self._has_heard_of(name):
             patience_s = NEIGHBOURS_S if self._hosting.reader.has_read else SEARCH_S
             left_s = self._began + patience_s - trio.current_time()
@@ -178,14 +180,14 @@ class Readiness:
             return name
         if (slot := self._hosts.slot_of(known)) is not None:
             return slot.name
-        if self._hosting.kv_types.holds(known.digest):  # it is between two loads
+        if self._hosting.kv_types.holds(known.digest):  # The model is reloading with a different KV type.
             return name
         return next((served for served, digest in self._editor.offered().items() if digest == known.digest), None)
 
     def _meant(self, model: str) -> ListEntry | None:
         """Resolve a request's model name to a listed or pulled model.
 
-        None for one that nodes serve by their own settings, or that nobody knows.
+        Return None if the model is unknown, or is served only because of individual nodes' settings.
         """
         known = self._editor.known()
         served = self.names_served()
@@ -202,9 +204,9 @@ class Readiness:
         return known.digest, record.asked if record else 0
 
     def _has_arrived(self, known: ListEntry) -> bool:
-        """Whether a model has answered before, and is still served as it was then.
+        """Return whether a model has been ready before and has not changed since.
 
-        Once a model has answered, a gap in it is a failure like any other, which the chain deals with.
+        After that point, a coverage gap is an ordinary failure, which the `chain` package handles.
         """
         if self._arrived.get(known.name) != self._key(known) or self._hosting.is_changing(known.served_name):
             return False
@@ -240,9 +242,9 @@ class Readiness:
             await news.wait()
 
     def _note_use(self, name: str) -> None:
-        """Record in the room's list that a model was used.
+        """Record in the model list that a model was used.
 
-        Of more models than a node has places for, it serves those that were used last.
+        If there are more models than a node has slots, it serves the most recently used ones.
         """
         listed = self._list.table.listed()
         now = trio.current_time()
@@ -263,9 +265,9 @@ def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
 
 
 class StartWait:
-    """Makes a request wait while no node can take it yet, because this node is starting or another has a hiccup.
+    """Makes a request wait while this node is starting, or while a peer has a brief network outage.
 
-    It implements `RequestWait`. ``news`` is set when a try may go otherwise than the last.
+    This implements `RequestWait`. ``news`` is set whenever a retry might succeed.
     """
 
     def __init__(self, node: HostingNode, news: Wakeup) -> None:
@@ -286,7 +288,7 @@ class StartWait:
         return True
 
     def _hiccup_s(self, directory: Directory, meant: str, left_s: float | None) -> float:
-        """How long to wait before the next try for a model's holders that may have a hiccup; 0 if there are none."""
+        """Return the seconds to wait for model holders that may return from a brief network outage, or 0 if there are none."""
         holders = (
             peer
             for peer in directory.peers
@@ -311,16 +313,16 @@ class StartWait:
         return min(left_s, limit_s - self._wait.still_s)
 
 
-# --- for the layers ---------------------------------------------------------------------------------------------------
+# --- waiting for layers ---
 
 
 @contextlib.asynccontextmanager
 async def using(
     host: ModelHost, residency: ResidencyService, keep_s: float | None, deadline_s: float | None
 ) -> AsyncIterator[None]:
-    """Keep a model loaded for a request and ``keep_s`` beyond. If it is idle, wait until the room has loaded it."""
+    """Keep a model loaded during a request and for ``keep_s`` afterwards. If it is unloaded, wait for it to load."""
     if host.retirement is not Retirement.NONE:
-        await host.routes_changed.wait(HURRY_S)  # so that the caller's next try cannot spin
+        await host.routes_changed.wait(HURRY_S)  # The pause keeps the caller from retrying in a busy loop.
         raise _reloading(host)
     with host.working():
         host.usage.began(trio.current_time())
@@ -328,7 +330,7 @@ async def using(
             if _unspared(host, residency.awaited(host, deadline_s, may_elect=True)):
                 with _waiting(host.name, deadline_s) as wait, residency.demanding(host):
                     await _until_loaded(host, residency, wait, deadline_s)
-            # A request that runs from a disk asks for the memory as one that waits does.
+            # A request that runs from disk signals demand for memory, just as a waiting request does.
             from_disk = bool(residency.awaited(host, deadline_s, may_elect=False))
             with residency.demanding(host) if from_disk else contextlib.nullcontext():
                 yield

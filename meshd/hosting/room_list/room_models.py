@@ -1,4 +1,4 @@
-"""The room's list as apps see it: its models with their states, contexts and presets."""
+"""Presents the model list to the API, with each model's state, context length and preset."""
 
 from __future__ import annotations
 
@@ -67,8 +67,8 @@ class RoomModels:
         return hub_labels(names, self._typed_names())
 
     def _typed_names(self) -> dict[str, str]:
-        """Return what users have typed for the room's models. A name stays when the device on which it was typed has gone."""
-        for _, report in reversed(self._list.reports()):  # this node's own word comes last
+        """Return the names that users typed for the room's models. A name is kept after the device that reported it leaves."""
+        for _, report in reversed(self._list.reports()):  # This node's report is applied last, so it takes precedence.
             self._typed |= report.typed if report else {}
         self._typed = dict(list(self._typed.items())[-MAX_RECORDS:])
         return self._typed

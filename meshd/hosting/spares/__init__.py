@@ -1,1 +1,4 @@
-"""Spares: the layers that this node keeps on its disk, to run them from there if their only holder dies."""
+"""Manages spares: layers that this node keeps on disk and runs from there if their only holder fails.
+
+Start with `service.py`.
+"""

@@ -1,4 +1,4 @@
-"""How fast this node can run a model's layers from its disk."""
+"""Measures how fast this node can read a model's layers from its disk."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from meshd.models.storage.store import LocalModel
 from meshd.planning.spare_plan import slowest_bytes_per_s
 from meshd.system.disk import read_speed
 
-REHEARSAL_BYTES_PER_S: Final = 500e6  # that model has no files
-AGAIN_S: Final = (30.0, 3600.0)  # until a slow disk is measured again; the time doubles from the first to the second
+REHEARSAL_BYTES_PER_S: Final = 500e6  # The synthetic test model has no files to measure, so this speed is assumed.
+AGAIN_S: Final = (30.0, 3600.0)  # A slow disk is measured again with exponential backoff between these two delays.
 
 
 @dataclass(slots=True)
 class _Speed:
-    """The best speed that a disk has shown."""
+    """A disk's highest measured speed, and the time of its next measurement."""
 
     bytes_per_s: float = 0.0
     again_at: float = -math.inf
@@ -36,13 +36,13 @@ class _Speed:
             self.pause_s = min(2 * self.pause_s, AGAIN_S[1])
 
 
-_measured: Final[defaultdict[Path, _Speed]] = defaultdict(_Speed)  # by the model's folder
+_measured: Final[defaultdict[Path, _Speed]] = defaultdict(_Speed)  # The keys are model folders.
 
 
 async def disk_bytes_per_s(local: LocalModel) -> float:
-    """The speed at which the model's own weights are read. 0 if this node has none of them yet, or cannot run them from the disk.
+    """Return the read speed of the model's weights, or 0 if none are stored or they cannot run from disk.
 
-    A disk that seems too slow for the model is measured again now and then, as it may only have been busy.
+    A disk that seems too slow is measured again periodically, because it may only have been busy.
     """
     if local.rehearsal is not None:
         return REHEARSAL_BYTES_PER_S
@@ -52,7 +52,7 @@ async def disk_bytes_per_s(local: LocalModel) -> float:
     speed = _measured[folder]
     is_slow = speed.bytes_per_s < slowest_bytes_per_s(local.spec, local.spec.whole)
     if is_slow and trio.current_time() >= speed.again_at:
-        with contextlib.suppress(OSError):  # the next load from this disk reports that
+        with contextlib.suppress(OSError):  # The next load from this disk reports the error.
             speed.note(await trio.to_thread.run_sync(_measure, folder), trio.current_time())
     return speed.bytes_per_s
 

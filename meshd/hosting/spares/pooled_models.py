@@ -1,7 +1,8 @@
-"""The pooled models: those that this node has seen whole in the room's memory while it held only a part. Blocking.
+"""Records the *pooled* models, which this node has seen fully loaded in the room while it held only a shard.
 
-If such a model lacks memory later, a device is gone, and its layers run from the disks without a question, also after a restart.
-A model that the room has never held is simply too large, and runs from disks only if somebody agrees.
+If such a model later lacks memory, a device must have left, so its layers run from disk without confirmation, even
+after a restart. A model that the room has never held is simply too large, and runs from disk only if the user agrees.
+The functions do blocking I/O.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from meshd.system.state_folder import write_whole
 
 POOLED_FILE: Final = "pooled.json"
 _MOST_MODELS: Final = 64
-_WRITING: Final = threading.Lock()  # each model writes from a thread of its own
+_WRITING: Final = threading.Lock()  # Each model writes the file from its own thread.
 
 
 def pooled_models(state: Path) -> list[str]:

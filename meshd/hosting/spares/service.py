@@ -1,9 +1,11 @@
-"""The spare service: takes this node's part of the plan of spares (`planning/spare_plan.py`), and shows it in the advert.
+"""The spare service carries out and advertises this node's part of the spare plan (`planning/spare_plan.py`).
 
-A spare is announced, fetched, proven, and from then on an engine of the served model, which hops and copies use like the one in
-memory. Only a node that holds layers of the model has spares, since they share that engine's memory for conversations.
-In a room that is in use, fetching rests most of the time, unless the room cannot answer without that spare. A spare whose files
-are here is proven at once. Times are monotonic seconds.
+A spare is announced, fetched and verified. It then becomes an engine of the served model, which routes and KV
+replication use like the in-memory engine. Only a node that holds layers of the model keeps spares, because they share
+that engine's KV cache memory.
+
+While the room is busy, fetching is heavily throttled unless the room cannot serve without the spare. A spare whose
+files are already stored is verified immediately. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -44,27 +46,30 @@ from meshd.planning.spare_plan import (
 from meshd.status.coverage import absent, in_words, missing
 from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
 
-POLL_S: Final = 1.0  # between two checks of the disk and the plan, while the room needs spares
-REST_S: Final = 60.0  # and while it needs none
-SETTLE_S: Final = 3.0  # the plan stands so long before a spare is begun: a room that forms changes it several times
-UNNEEDED_S: Final = 30.0  # a spare outlasts its use by this, as the replica that has come may not stay
-BUSY_S: Final = 300.0  # a room that is never idle gets a piece of its spares at least this often
-_LEAST_REST_S: Final = 20.0  # before a piece in such a room
-_REST: Final = 9.0  # times as long as the last piece took
-_QUIET_S: Final = 2.0  # a shorter pause between two requests does not make a room idle
-RETRY_S: Final = (5.0, 1800.0)  # after a failure; the time doubles from the first to the second
-FORMER_S: Final = 600.0  # the files of former spares stay so long while the disk has space, as they may be needed again
-COVER_S: Final = 60.0  # a reload waits so long for its layers to become a spare
-_COVER_READS: Final = 8  # and as long as so many reads of them take: for their check, the timing and the probe
+POLL_S: Final = 1.0  # The disk and the plan are checked at this interval while the room needs spares.
+REST_S: Final = 60.0  # This interval applies while the room needs no spares.
+# The plan must be stable for this long before a spare is started, because it changes often while a room forms.
+SETTLE_S: Final = 3.0
+UNNEEDED_S: Final = 30.0  # An unneeded spare is kept for this long, in case the new replica leaves again.
+BUSY_S: Final = 300.0  # Even a room that is never idle fetches a piece of a spare at least this often.
+_LEAST_REST_S: Final = 20.0  # In a busy room, pieces are fetched at least this far apart.
+_REST: Final = 9.0  # In a busy room, fetching pauses this many times as long as the last piece took.
+_QUIET_S: Final = 2.0  # A shorter gap between requests does not count as idle.
+RETRY_S: Final = (5.0, 1800.0)  # These are the initial and maximum delays of the exponential backoff after a failure.
+# If the disk has space, the files of dropped spares are kept for this long in case they are needed again.
+FORMER_S: Final = 600.0
+COVER_S: Final = 60.0  # Before reloading, a node waits this long for a temporary spare of its own layers.
+# That wait is extended by the time to read the layers this many times, for checksums, benchmarking and verification.
+_COVER_READS: Final = 8
 
 
 class _Spare:
-    """One range of layers that this node keeps, or is taking, as a spare. It has an ``engine`` once it is proven."""
+    """A layer range that this node keeps or is preparing as a spare. ``engine`` is set once it is verified."""
 
     def __init__(self, layers: LayerRange) -> None:
         self.layers = layers
         self.engine: Engine | None = None
-        self.needed_at = trio.current_time()  # when the plan last had it
+        self.needed_at = trio.current_time()  # This is the last time that the plan included this spare.
         self.awake_until = -math.inf
         self._taking: trio.CancelScope | None = None
 
@@ -100,7 +105,7 @@ class _Spare:
 
 @dataclass(slots=True)
 class _Pause:
-    """A backoff after a failure: no spare is taken ``until`` then."""
+    """The exponential backoff after a failure. No spare is started before ``until``."""
 
     until: float = -math.inf
     next_s: float = RETRY_S[0]
@@ -111,10 +116,10 @@ class _Pause:
 
 
 class SpareService:
-    """Fetches, proves and advertises this node's spares of one model.
+    """Fetches, verifies and advertises this node's spares of one model.
 
-    Run it in a nursery. ``load`` starts and proves an engine on the disk. ``takes_part`` says whether this node has layers
-    of the model in memory, or is about to have them again.
+    Run it in a nursery. ``load`` starts and verifies a disk-backed engine. ``takes_part`` returns whether this node has
+    layers of the model in memory, or is about to reload them.
     """
 
     def __init__(
@@ -139,26 +144,27 @@ class SpareService:
         self._generations = itertools.count(FIRST_SPARE)
         self._spares: dict[LayerRange, _Spare] = {}
         self._disk: SpareDisk | None = None
-        self._bytes_per_s: float | None = None  # the disk's, once it is measured
-        self._pause = _Pause()  # after any failure
-        self._broken_until = -math.inf  # its end, if an engine has failed
-        self._unspared: list[LayerRange] = []  # see `unspared`
+        self._bytes_per_s: float | None = None  # This is the disk's read speed, once measured.
+        self._pause = _Pause()  # This backoff applies after any failure.
+        self._broken_until = -math.inf  # After an engine failure, stored layers are not offered until this time.
+        self._unspared: list[LayerRange] = []  # These layers need a spare but have none in the plan.
         self._stored = list(served.stored)
         self._no_spare = ""
         self.warnings: list[str] = []
-        self._evicted_at = -math.inf  # when an eviction last ended; infinite while one runs
-        self._planned: list[LayerRange] = []  # this node's part
-        self._planned_for: tuple[Sequence[SpareNode], bool] = (), False  # what that follows from
-        self._planned_at = trio.current_time()  # when that part last changed
-        self._changed_at = trio.current_time()  # when a spare last came or went
+        self._evicted_at = -math.inf  # This is when the last eviction finished, or infinity while one is running.
+        self._planned: list[LayerRange] = []  # These spares are planned for this node.
+        # These are the inputs that produced `_planned`.
+        self._planned_for: tuple[Sequence[SpareNode], bool] = (), False
+        self._planned_at = trio.current_time()  # This is when `_planned` last changed.
+        self._changed_at = trio.current_time()  # This is when a spare was last added or dropped.
         self._routes_changed = Wakeup()
         self._routes_changed.follow_routes(roster)
-        self._room_changed = Wakeup()  # also its health
+        self._room_changed = Wakeup()  # Unlike `_routes_changed`, this also fires on health updates.
         roster.changed.subscribe(self._room_changed.set)
 
     @property
     def needed(self) -> list[LayerRange]:
-        """The spares that the room cannot answer without."""
+        """The spares without which the room cannot serve requests."""
         return list(filter(self._is_last, self._spares))
 
     async def run(self) -> None:
@@ -168,7 +174,7 @@ class SpareService:
             async with trio.open_nursery() as nursery:
                 while True:
                     news = self._routes_changed.upcoming
-                    with contextlib.suppress(MeshdError):  # whoever else needs the store reports that it fails
+                    with contextlib.suppress(MeshdError):  # Other users of the store report its failures.
                         await self._turn(nursery)
                     with trio.move_on_after(POLL_S if self._spares or self._is_needed() else REST_S):
                         await news.wait()
@@ -182,7 +188,7 @@ class SpareService:
                     await engine.aclose()
 
     async def cover(self, layers: LayerRange) -> Engine | None:
-        """Before this node reloads: make a spare of its own ``layers``, if the room would stop answering without them."""
+        """Start a spare of this node's own ``layers`` before a reload, if the room could not serve without them."""
         directory, spec = self._roster.directory, self._local.spec
         others = [member for member in directory.holders(spec.digest) if member.node_id != directory.self_id]
         ranges = [*filter(None, (member.advert.offer.layers for member in others)), *spared(directory, spec.digest)]
@@ -194,7 +200,7 @@ class SpareService:
         await self._start_cover(spare)
         if spare.engine is None:
             return None
-        if layers in self._spares or len(self._spares) >= MAX_SPARES:  # the plan has taken its place meanwhile
+        if layers in self._spares or len(self._spares) >= MAX_SPARES:  # A planned spare took the slot in the meantime.
             await spare.engine.aclose()
             return None
         spare.stay_awake(SPARE_ANNOUNCE_S + HANDOVER_TIMEOUT_S)
@@ -203,7 +209,7 @@ class SpareService:
         self._show()
         return spare.engine
 
-    # --- deciding -----------------------------------------------------------------------------------------------------
+    # --- decisions ---
 
     async def _turn(self, nursery: trio.Nursery) -> None:
         await self._close_dead_engines()
@@ -239,10 +245,11 @@ class SpareService:
         return bool(lacking_a_replica(nodes, self._local.spec.num_layers, self._roster.self_id))
 
     async def _offer_disk(self, use: DiskUse) -> None:
-        """Measure the disk for the advert, but only in a room that needs spares."""
+        """Measure the disk for the advertisement, but only if the room needs spares."""
         if not self._is_needed() or trio.current_time() < self._pause.until:
             self._disk = None
-        elif not self._is_taking():  # what is half fetched counts neither as free nor as a spare's
+        elif not self._is_taking():
+            # Skip measuring during a fetch, because partial files count as neither free space nor spare data.
             self._bytes_per_s = await disk_bytes_per_s(self._local)
             mb_per_s = int(self._bytes_per_s / MB)
             self._disk = SpareDisk(self._store.space_mb(use), mb_per_s) if mb_per_s else None
@@ -258,7 +265,7 @@ class SpareService:
         self._show()
 
     def _obstacle(self, layers: LayerRange) -> NoSpare | None:
-        """Why ``layers`` would not run from this disk."""
+        """Return the reason why ``layers`` cannot run from this disk, or None."""
         if not self._store.enabled:
             return NoSpare.OFF
         if not self._store.can_run or self._sizes.table_bytes(layers.start):
@@ -316,9 +323,9 @@ class SpareService:
         return "it is no longer needed" if is_unneeded else ""
 
     def _begin(self, planned: Sequence[LayerRange], use: DiskUse, nursery: trio.Nursery) -> None:
-        """Announce the newly planned spares, and fetch and prove them one at a time.
+        """Announce newly planned spares, then fetch and verify them one at a time.
 
-        A spare that is already stored and fills a gap starts at once.
+        A spare that is already stored and fills a coverage gap starts immediately.
         """
         now = trio.current_time()
         is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S and not self._has_hiccup()
@@ -335,7 +342,7 @@ class SpareService:
                 spare.begin(nursery, self._take)
 
     def _has_hiccup(self) -> bool:
-        """Whether the plan may lack a node only for the moment."""
+        """Return whether a peer may be missing from the plan only because of a brief network outage."""
         return any(member.awaited for member in self._roster.directory.peers)
 
     def _is_taking(self) -> bool:
@@ -349,7 +356,7 @@ class SpareService:
         holders = self._roster.directory.holders(self._local.spec.digest)
         return [held for member in holders if (held := member.advert.offer.layers)]
 
-    # --- doing --------------------------------------------------------------------------------------------------------
+    # --- actions ---
 
     async def _take(self, spare: _Spare) -> None:
         try:
@@ -403,9 +410,9 @@ class SpareService:
         self._emit(spare.layers, "failed", f"have no spare while this node reloads: {why}", "warning")
 
     def _failed(self, spare: _Spare, why: str) -> None:
-        """Log that a spare could not be taken, and pause.
+        """Log that a spare could not be prepared, and back off.
 
-        Another node may take it meanwhile, unless no node is left to fetch it from.
+        The spare is released for another node to take, unless no holder remains to fetch it from.
         """
         self._pause.begin(trio.current_time())
         self._disk = None
@@ -420,7 +427,7 @@ class SpareService:
         self._stored = []
 
     async def _evict(self, but: Sequence[LayerRange]) -> None:
-        with contextlib.suppress(MeshdError):  # whoever else needs the store reports that it fails
+        with contextlib.suppress(MeshdError):  # Other users of the store report its failures.
             await self._store.evict(but)
         self._evicted_at = trio.current_time()
 
@@ -435,7 +442,7 @@ class SpareService:
     async def _drop(self, spare: _Spare, why: str) -> None:
         self._spares.pop(spare.layers, None)
         self._changed_at = trio.current_time()
-        self._planned_at = self._changed_at  # the plan may still have it, and it must not come back at once
+        self._planned_at = self._changed_at  # The plan may still include this spare, so delay starting it again.
         self._show()
         spare.cancel()
         if spare.engine is not None:

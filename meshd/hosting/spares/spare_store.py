@@ -1,7 +1,7 @@
-"""Manages the files of a model's spares, and the disk space that they may use. The rehearsal model has no files.
+"""Manages the files of a model's spares, and the disk space that they may use.
 
-Their files lie in the model's own folder, so neighbours can fetch them, and loading them into memory fetches nothing.
-Errors: ModelNotFound, ModelRefused, LinkLost, StoreFull, StateError.
+The files are stored in the model's own folder, so peers can fetch them, and loading them into memory needs no download.
+The synthetic test model has no files. Failures raise ModelNotFound, ModelRefused, LinkLost, StoreFull or StateError.
 """
 
 from __future__ import annotations
@@ -31,17 +31,19 @@ from meshd.models.storage.store import LocalModel
 from meshd.status.coverage import absent, covered, missing
 from meshd.vocabulary import MB, LayerRange, NoSpare
 
-KEPT_FREE: Final = 0.2  # of the disk
+KEPT_FREE: Final = 0.2  # By default, spares leave this fraction of the disk free, up to the limit below.
 MOST_KEPT_FREE_BYTES: Final = 10_240 * MB
-_PIECE_BYTES: Final = 256 * MB  # fetched in one go; a request or a load competes with no more than that
-_SPACE_DIGITS: Final = 5  # binary ones, so that the advert does not change with every file that anybody writes
+# Spares are fetched in pieces of this size, which bounds their interference with a request or a load.
+_PIECE_BYTES: Final = 256 * MB
+# Free space is rounded down to this many bits, so that the advertisement does not change with every disk write.
+_SPACE_DIGITS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
 class DiskUse:
-    """A measurement of a model's disk: the stored layers, the bytes of its spares, and the space left.
+    """A measurement of a model's disk usage.
 
-    ``stored``: the layers whose files are here. ``left_bytes``: what is free beyond `kept_free_bytes`, or below 0.
+    ``stored`` lists the layers on disk. ``left_bytes`` is the free space minus `kept_free_bytes`, and may be negative.
     """
 
     stored: tuple[LayerRange, ...]
@@ -62,7 +64,10 @@ def kept_free_bytes(total_bytes: int, most_mb: int | None) -> int:
 
 
 class SpareStore:
-    """The files of one model's spares. ``enabled``: the settings allow spares. ``can_run``: the model can have some."""
+    """The files of one model's spares.
+
+    ``enabled`` is true if the settings allow spares, and ``can_run`` is true if the model can run from disk.
+    """
 
     def __init__(self, local: LocalModel, fetcher: Fetcher, evictor: Evictor, config: Config) -> None:
         self._local = local
@@ -74,8 +79,10 @@ class SpareStore:
         self.can_run = local.embedder is None and not why_not_from_disk(local.spec)
         self._is_pooled = local.spec.digest in pooled_models(config.state)
         self._is_noted = self._is_pooled
-        self._gave_way = False  # to a pull that still runs, and needs what is free
-        self._stored: tuple[int, tuple[LayerRange, ...]] = 0, ()  # with the folder's time, as headers are slow to read
+        # This is true while a pull that evicted spares is still running and needs the free space.
+        self._gave_way = False
+        # The stored layers are cached by the folder's mtime, because file headers are slow to read.
+        self._stored: tuple[int, tuple[LayerRange, ...]] = 0, ()
 
     async def measure(self) -> DiskUse:
         if self._local.folder is None:
@@ -108,9 +115,9 @@ class SpareStore:
                 self._is_noted = True
 
     def offered(self, use: DiskUse) -> list[LayerRange]:
-        """Return the stored layers that may run as spares without a user's consent, aligned to the model's cut points.
+        """Return the stored layers that may run as spares without the user's consent, aligned to shard boundaries.
 
-        An earlier version has noted no pooled models, but its spares show one.
+        Older versions did not record pooled models, so existing spare files also mark a model as pooled.
         """
         if not (self.enabled and self.can_run and (self._is_pooled or use.spare_bytes)):
             return []
@@ -145,14 +152,14 @@ class SpareStore:
         return space_mb if self._most_mb is None else min(space_mb, self._most_mb)
 
     def is_overdrawn(self, use: DiskUse) -> bool:
-        """Whether the spares' files take more than they may."""
+        """Return whether the spares' files exceed their disk allowance."""
         beyond_limit = self._most_mb is not None and use.spare_bytes > self._most_mb * MB
         return use.spare_bytes > 0 and (use.left_bytes < 0 or beyond_limit)
 
     async def fetch(self, layers: LayerRange, rest: Callable[[float], Awaitable[None]]) -> None:
-        """Fetch what is missing of ``layers`` from the neighbours.
+        """Fetch the missing parts of ``layers`` from peers.
 
-        ``rest`` is awaited before each piece, with the seconds that the last one took.
+        ``rest`` is awaited before each piece, with the seconds that the previous piece took.
         """
         spec, folder = self._local.spec, self._local.folder
         if folder is None:

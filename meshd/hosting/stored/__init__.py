@@ -1,1 +1,4 @@
-"""What the daemon knows of this device's store: which models it holds, and whether their bytes are sound."""
+"""Tracks which models are in this device's store, and checks their integrity.
+
+Start with `store_reader.py`, which scans the store, and `integrity.py`, which repairs it.
+"""

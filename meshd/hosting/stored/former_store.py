@@ -1,6 +1,6 @@
 """Records the location of a model store that an earlier meshd version left unrecorded (`storage/store_folder.py`).
 
-Its disk may be away just now.
+The store's disk may currently be unmounted.
 """
 
 from __future__ import annotations

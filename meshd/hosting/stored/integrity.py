@@ -1,13 +1,13 @@
-"""The integrity service: finds and repairs damaged model files, so that no engine or tokenizer uses them.
+"""The integrity service finds and repairs damaged model files, so that no engine or tokenizer uses them.
 
-Small files are checked before the tokenizer starts. An engine checks the tensors of its range as it loads them, or else this
-service does before the load. In the background, a file is checked when another program has written to it, and all files every
-few hours (a *scrub*). The service also follows the model's repair
-log, where engines, ``meshd verify`` and the share server put what they find.
+Small files are checked before the tokenizer starts. Tensors are checked by the engine as it loads them, or else by this
+service before the load. In the background, a file is checked when another program modifies it, and all files are
+checked every few hours (a *scrub*). The service also follows the model's repair log, where engines, ``meshd verify``
+and the share server record damage.
 
-An engine that holds a damaged tensor is ended at once, so its answers move to a replica and no cached state survives. The tensor
-is written again from a neighbour, else from the model's source. Until then its layers do not load. Errors: ModelRefused naming
-the tensor, StoreFull, StateError.
+An engine that holds a damaged tensor is terminated immediately, so its requests fail over to a replica and no cached
+state survives. The tensor is restored from a peer, or else from the model's source, and its layers cannot load until
+then. Failures raise ModelRefused (naming the tensor), StoreFull or StateError.
 """
 
 from __future__ import annotations
@@ -44,19 +44,23 @@ from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, slowest_s, stored_name
 
 POLL_S: Final = 1.0
-FIRST_SCRUB_S: Final = 30.0  # of the files that no load has checked
+FIRST_SCRUB_S: Final = 30.0  # The first scrub starts after this delay, and covers the files that no load has checked.
 SCRUB_S: Final = 6 * 3600.0
 RETRY_S: Final = 30.0
-SHOWN_S: Final = 24 * 3600.0  # a disk that has lost a bit will lose more, so its owner should get to see the warning
+# A repair warning stays visible for this long, because a disk that has corrupted data once is likely to do so again.
+SHOWN_S: Final = 24 * 3600.0
 _SHOWN: Final = 3
-_SCRUB_REST: Final = 3.0  # a scrub rests this many times as long as it works
+_SCRUB_REST: Final = 3.0  # A scrub sleeps this many times as long as it works.
 _SCRUB_REST_BESIDE_ANSWERS: Final = 60.0
 _SOURCE_S: Final = 3600.0
 
 
 class IntegrityService:
-    """Guards the files of the served model. Run it in a nursery once that is found. ``forget_qspec`` is called when the qspec
-    was discarded. ``polled`` is set after each poll of the folder."""
+    """Checks and repairs the files of the served model.
+
+    Run it in a nursery once the model is found. ``forget_qspec`` is called when the qspec has been discarded.
+    ``polled`` is set after each poll of the folder.
+    """
 
     def __init__(
         self,
@@ -70,17 +74,18 @@ class IntegrityService:
         self._log, self._served, self._fetcher = log, served, fetcher
         self._offline, self._forget_qspec = offline, forget_qspec
         self._damaged: set[str] = set()
-        self._failure: repair_log.RepairEvent | None = None  # of the last try to repair them
+        self._failure: repair_log.RepairEvent | None = None  # This is set if the last repair attempt failed.
         self._repairing = trio.Lock()
         self._polling = trio.Lock()
         self._found = trio.Event()
         self._checking_small_files = trio.Lock()
-        self._small_checks = 0  # that have passed
-        self._checked: set[str] = set()  # tensors, since the last scrub
-        self._written: dict[str, int] = {}  # when each file was last written
+        self._small_checks = 0  # This counts the successful checks of the small files.
+        self._checked: set[str] = set()  # These tensors have been checked since the last scrub.
+        self._written: dict[str, int] = {}  # This maps each file name to its ctime.
         self._began = time.time()
-        self._entries: dict[repair_log.RepairEvent, None] = {}  # those of the log that were seen, in order
-        self.warnings: list[str] = []  # of the last `check_layers`
+        # This is an ordered set of the repair log entries seen so far.
+        self._entries: dict[repair_log.RepairEvent, None] = {}
+        self.warnings: list[str] = []  # These warnings come from the last `check_layers` call.
         self.polled = Wakeup()
 
     @property
@@ -97,7 +102,7 @@ class IntegrityService:
 
     @property
     def damage(self) -> list[Reason]:
-        """For ``/status``: what is damaged now, and the latest repairs."""
+        """The current damage and the latest repairs, for ``/status``."""
         past = (e for e in self._entries if e.outcome in ("repaired", "discarded") and time.time() - e.t < SHOWN_S)
         texts = list(dict.fromkeys(entry.text(self._name) for entry in past))[-_SHOWN:]
         found = [Reason(ReasonCode.DAMAGED, text) for text in texts]
@@ -108,7 +113,7 @@ class IntegrityService:
     async def check_small_files(self) -> None:
         """Verify the manifest, config, tokenizer, template, headers and qspec, and repair any damage.
 
-        The tokenizer and the engine start together, so a caller is content with a check that passes while it waits.
+        The tokenizer and the engine start together, so concurrent callers share one successful check.
         """
         passed_before = self._small_checks
         async with self._checking_small_files:
@@ -123,7 +128,7 @@ class IntegrityService:
             self._see(entry)
         try:
             await in_store_thread(_verify_small_files, folder)
-        except ModelRefused as error:  # damaged before there was a backup, or together with it
+        except ModelRefused as error:  # The backup is missing or also damaged.
             try:
                 names = await self._fetcher.repair_small_files(self._digest, folder)
             except StoreMissing:
@@ -139,9 +144,10 @@ class IntegrityService:
         """
         if (folder := self._folder) is None:
             return
-        await self._poll_folder(folder)  # an engine may just have logged damage
+        await self._poll_folder(folder)  # An engine may have just logged damage.
         tensors = (await in_store_thread(_open, folder)).tensors_of(layers)
-        await self._require_repaired(folder, tensors)  # first, so that a load that is tried again reads nothing else
+        # Handle known damage first, so that a retried load fails without rereading everything.
+        await self._require_repaired(folder, tensors)
         self.warnings = await self._check(folder, tensors, progress)
         await self._require_repaired(folder, tensors)
 
@@ -161,7 +167,8 @@ class IntegrityService:
             nursery.start_soon(self._scrub, folder)
             nursery.start_soon(self._keep_repairing, folder)
             while True:
-                with contextlib.suppress(MeshdError):  # the model may have been removed; a load reports the rest
+                # The model may have been removed. The next load reports other errors.
+                with contextlib.suppress(MeshdError):
                     await self._poll_folder(folder)
                 self.polled.set()
                 await trio.sleep(POLL_S)
@@ -174,7 +181,8 @@ class IntegrityService:
             await self._poll(folder)
 
     async def _poll(self, folder: Path) -> None:
-        if self._damaged and self._served.engine is not None:  # it may have been loading when the damage was found
+        # The engine may still have been loading when the damage was found.
+        if self._damaged and self._served.engine is not None:
             await self._end_damaged_engine(await in_store_thread(_open, folder))
         before, self._written = self._written, await in_store_thread(_written, folder)
         changed = {name for name, at in self._written.items() if before.get(name) != at}
@@ -183,7 +191,8 @@ class IntegrityService:
                 if self._see(entry, is_added=bool(before)) and entry.outcome == "damaged":
                     await self._condemn(folder, entry.names)
         if changed := (changed & set(before)) - {repair_log.LOG_FILE, CHECKSUMS_FILE}:
-            await self._check_small_files(qspec=QSPEC_FILE in changed)  # it is large, and each fetch renews the backup
+            # Skip an unchanged qspec, because it is large and this check runs whenever a fetch rewrites the backup.
+            await self._check_small_files(qspec=QSPEC_FILE in changed)
             tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
             await self._check(folder, [t for t in tensors if t.file in changed and t.name not in self._damaged])
 
@@ -195,11 +204,12 @@ class IntegrityService:
             self._checked.clear()
 
     async def _scrub_once(self, folder: Path) -> None:
-        """Check the tensors that nobody else has, one at a time with rests, and on the disk instead of in its cache."""
+        """Check the tensors that have not been checked yet, one at a time with pauses, bypassing the page cache."""
         await self._check_small_files()
         checks = await in_store_thread(_checks, folder)
         for tensor in (await in_store_thread(_open, folder)).checkpoint.tensors.values():
-            await self.polled.until(lambda: self._served.stage.loading is None)  # a load needs all of the disk
+            # Leave all disk bandwidth to a running load.
+            await self.polled.until(lambda: self._served.stage.loading is None)
             if tensor.name in self._checked:
                 continue
             began = trio.current_time()
@@ -232,11 +242,12 @@ class IntegrityService:
 
     async def _report(self, folder: Path, damaged: Collection[str]) -> None:
         if damaged:
-            await self._record(folder, "damaged", damaged)  # other nodes may use this store
+            # Record the damage on disk, because other nodes may share this store.
+            await self._record(folder, "damaged", damaged)
             await self._condemn(folder, damaged)
 
     async def _condemn(self, folder: Path, names: Iterable[str]) -> None:
-        """End the engine if it holds one of these tensors, and have them repaired."""
+        """Mark these tensors for repair, and terminate the engine if it holds any of them."""
         stored = await in_store_thread(_open, folder)
         damaged = set(names) & set(stored.checkpoint.tensors)
         self._damaged |= damaged
@@ -263,11 +274,10 @@ class IntegrityService:
         return entry
 
     def _see(self, entry: repair_log.RepairEvent, *, is_added: bool = False) -> bool:
-        """Mark an entry of the repair log as seen.
+        """Mark a repair log entry as seen, and return whether it is new.
 
-        True if it is news: not seen before, and not from before this service began.
-
-        One that ``is_added`` since the last look is news whatever its time, which may be that of another device's clock.
+        An entry is new if it has not been seen and does not predate this service. ``is_added`` marks an entry that
+        appeared since the last poll. Its timestamp is ignored, because it may come from another device's clock.
         """
         news = entry not in self._entries and (is_added or entry.t >= self._began)
         recent = entry not in self._entries and time.time() - entry.t < SHOWN_S and entry.outcome == "repaired"
@@ -302,7 +312,7 @@ class IntegrityService:
             raise self._refusal(self._failure)
 
     async def _repair(self, folder: Path) -> None:
-        """Try to repair all that is damaged. What is left stays in ``_damaged``, and ``_failure`` says why."""
+        """Try to repair all damaged tensors. Unrepaired ones stay in ``_damaged``, and ``_failure`` gives the reason."""
         async with self._repairing:
             reasons = []
             ways = (
@@ -357,7 +367,8 @@ def _checks(folder: Path) -> TensorChecks:
 
 def _is_sound_on_disk(folder: Path, checks: TensorChecks, tensor: TensorInfo) -> bool:
     with disk_errors(folder):
-        return checks.is_sound(tensor, partial(read_uncached, ahead_bytes=0))  # the daemon stays small
+        # Disabling read-ahead keeps the daemon's memory use low.
+        return checks.is_sound(tensor, partial(read_uncached, ahead_bytes=0))
 
 
 def _verify_small_files(folder: Path) -> None:

@@ -16,17 +16,15 @@ class PullWatch:
     def __init__(self, model_list: ListService) -> None:
         self._list = model_list
         self._table = model_list.table
-        self._members_before = self._table.members  # when the store was last read
+        self._members_before = self._table.members  # These were the members at the last store scan.
         self._changes_before = self._changes()
 
     def announce_pulls(self, store: StoreSnapshot, served: Iterable[str]) -> None:
-        """Tell the room's list of the models that were pulled since the last reading.
-
-        ``served``: the names of this node's models.
-        """
+        """Update the model list with the models pulled since the last scan. ``served`` names this node's models."""
         before = self._list.own.digests
         self._list.own.note_store(store.digests, store.nonces, self._stamps(store))
-        # A device that has joined since may have come after the pull, which then does not replace its copy.
+        # A device that joined since the last scan may have joined after the pull, so the pull must not replace its
+        # copy.
         members = {name: stamp for name, stamp in self._members_before.items() if name in self._table.members}
         self._members_before = self._table.members
         changes = self._changes()
@@ -36,7 +34,8 @@ class PullWatch:
         for name in sorted(in_use):
             files = store.digests.get(stored_name(name))
             if files is not None and before.get(stored_name(name), files) != files:
-                # So may a run of the former files, and then nobody gives them up.
+                # If the list entry changed since the last scan, the old files may have been run after the pull, so no
+                # device deletes them.
                 self._tell_room(name, files, store, {} if name in changed_since else members)
 
     def _changes(self) -> dict[str, int]:
@@ -45,7 +44,8 @@ class PullWatch:
     def _stamps(self, store: StoreSnapshot) -> dict[str, int]:
         """Return a new timestamp for each model name that was pulled since the last snapshot.
 
-        A deletion that does not know of a pull keeps its files. What is fetched for the list begins without layers.
+        The timestamp protects the files from deletions that were issued without knowledge of the pull. Metadata fetched
+        for the model list does not count as a pull, because it has no layers at first.
         """
         seen = self._list.own
         changed = {name for name, files in store.digests.items() if seen.digests.get(name) != files}
@@ -60,7 +60,8 @@ class PullWatch:
             return
         pulled = store.described(name)
         offered = {offer.digest for peer, _ in self._list.reports()[1:] for offer in peer.advert.offers}
-        if pulled is None or pulled.digest in offered:  # then this node has taken over its neighbours' model
+        # If peers already offer this digest, this node merely adopted their model.
+        if pulled is None or pulled.digest in offered:
             return
         is_listed = record is not None and record.listed
         self._list.put(pulled, Listing.LISTED if is_listed else Listing.UNLISTED, members)

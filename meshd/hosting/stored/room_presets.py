@@ -1,4 +1,4 @@
-"""The presets of the room: the system prompts and parameters that come with the names of models, on whichever node."""
+"""Shares presets across the room. A preset is the system prompt and parameters attached to a model name."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ from meshd.hosting.stored.store_reader import StoreReader
 from meshd.models.presets import Preset, PresetRecord, keep_presets, latest, preset_in
 from meshd.vocabulary import stored_name
 
-UNWRITTEN_S: Final = 60.0  # after a failed write; requests get the presets from the reports meanwhile
+# A failed write is retried after this delay. In the meantime, requests get presets from the peers' reports.
+UNWRITTEN_S: Final = 60.0
 _WHAT: Final = "the room's presets"
 
 
 class RoomPresets:
-    """Finds the presets of models on any node, and stores those of this node's. Writes run in ``nursery``."""
+    """Looks up presets on all nodes, and saves those of locally stored models. Writes run in ``nursery``."""
 
     def __init__(self, log: EventLog, nursery: trio.Nursery, *, model_list: ListService, reader: StoreReader) -> None:
         self._log = log
@@ -34,11 +35,11 @@ class RoomPresets:
     async def of(self, name: str, files: str) -> Preset:
         """Return the newest preset that any node has for this model name and these files."""
         if any(record.files == files for record in self._reader.presets):
-            await self._reader.refresh()  # a pull may have changed it a moment ago
+            await self._reader.refresh()  # A pull may have just changed the preset.
         return preset_in(self._records(), stored_name(name), files)
 
     def adopt(self) -> None:
-        """Keep the neighbours' presets for the models of this store, so that they outlast the device that imported them."""
+        """Save peers' presets for locally stored models, so that they remain after the importing device leaves."""
         if self._writing or trio.current_time() < self._retry_at:
             return
         stored = set(self._reader.snapshot.digests.values())

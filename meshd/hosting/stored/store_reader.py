@@ -23,28 +23,28 @@ log = logging.getLogger(__name__)
 
 READ_S: Final = 1.0
 SLOW_READ_S: Final = 15.0
-MISSES: Final = 10  # readings in a row that come too late, after which the store counts as hanging
+MISSES: Final = 10  # The store counts as hung after this many scans in a row time out.
 
 
 class StoreReader:
-    """Holds the last reading of a store. ``snapshot`` is replaced only when the store has changed."""
+    """Caches the latest scan of a store. ``snapshot`` is replaced only when the store has changed."""
 
     def __init__(self, store: ModelStore) -> None:
         self.store = store
         self.snapshot = StoreSnapshot()
         self.has_read = False
-        self.fault: MeshdError | None = None  # why it cannot be read
+        self.fault: MeshdError | None = None  # This is set while the store cannot be read.
         self._misses = 0
-        self._least_s = 0.0  # what it took to see whether anything has changed
-        self.typed: Mapping[str, str] = {}  # see `read_typed`
-        self.presets: tuple[PresetRecord, ...] = ()  # see `read_presets`
+        self._least_s = 0.0  # This is how long the last check for changes took.
+        self.typed: Mapping[str, str] = {}  # These are the model names as users typed them (see `read_typed`).
+        self.presets: tuple[PresetRecord, ...] = ()
         self._presets_fault = ""
-        self._last = self.snapshot  # a reading that comes too late is kept for the next call
+        self._last = self.snapshot  # A scan that finishes after its timeout is kept for the next call.
         self._changed_at: int | None = None
-        self._one_thread = trio.CapacityLimiter(1)  # a stalled disk must not use up the shared threads
+        self._one_thread = trio.CapacityLimiter(1)  # A stalled disk must not exhaust the shared thread pool.
 
     async def refresh(self) -> bool:
-        """Read what has changed. Returns False, and keeps what it knew, if the disk is slow or fails."""
+        """Rescan the store. If the disk is slow or fails, keep the previous snapshot and return False."""
         with trio.move_on_after(self._patience_s) as waiting:
             try:
                 with disk_errors(self.store.root):
@@ -53,7 +53,8 @@ class StoreReader:
                     )
             except MeshdError as error:
                 self.fault = error
-                self._changed_at = None  # the last reading may have seen the disk go
+                # Force a full rescan, because the disk may have disappeared during the last scan.
+                self._changed_at = None
                 return False
         self._misses = self._misses + 1 if waiting.cancelled_caught else 0
         if self._misses >= MISSES:
@@ -66,13 +67,13 @@ class StoreReader:
 
     @property
     def _patience_s(self) -> float:
-        """How long to wait for a reading. A store that is always slow gets the time that it needs."""
+        """The timeout for a scan, which grows for a store that is consistently slow."""
         return min(max(READ_S, 3 * self._least_s), SLOW_READ_S)
 
     def _read(self) -> StoreSnapshot:
-        """Return a snapshot of the store, which is made anew only after a change.
+        """Return a snapshot of the store, rebuilding it only after a change.
 
-        New layers of a model change only the root's time.
+        Newly fetched layers are detected only through the root folder's mtime.
         """
         root = self.store.root
         began = time.monotonic()
@@ -95,15 +96,15 @@ class StoreReader:
     def _whole_models(self, stored: list[StoredModel]) -> dict[str, LocalModel]:
         whole = {}
         for model in stored:
-            with suppress(MeshdError):  # a damaged model is offered to nobody
+            with suppress(MeshdError):  # A damaged model is not offered.
                 if model.open().held() == (model.spec.whole,):
                     whole[model.name] = LocalModel.stored(model)
         return whole
 
     def _read_presets(self) -> None:
-        """Read the store's presets, or log why that fails.
+        """Read the store's presets, and log any failure.
 
-        Without its presets a store still serves, and gets them again from the neighbours.
+        Models are still served without their presets, which are then restored from peers.
         """
         try:
             self.presets = read_presets(self.store)

@@ -1,4 +1,4 @@
-"""What this device's store held when the daemon last read it. Pure."""
+"""An immutable snapshot of the models in this device's store."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshd.models.storage.store import LocalModel
 
 
 def describe(local: LocalModel, given: str = "") -> ListEntry:
-    """Build the entry of the room's list for a local model. ``given``: the rehearsal model with its options."""
+    """Build the model list entry for a local model. ``given`` is a synthetic test model's name with its options."""
     spec = local.spec
     return ListEntry(
         spec.name,
@@ -31,7 +31,7 @@ def describe(local: LocalModel, given: str = "") -> ListEntry:
 
 
 def files_of(local: LocalModel) -> str:
-    """The digest of a model's stored files, which all its dtypes share. The rehearsal model has none."""
+    """Return the digest of a model's stored files, which all its dtypes share, or "" for the synthetic test model."""
     if local.folder is None:
         return ""
     return local.folder.name.removeprefix("m-")
@@ -44,11 +44,12 @@ class StoreSnapshot:
     Other processes change the store too: `meshd pull`, `meshd rm`.
     """
 
-    digests: Mapping[str, str] = field(default_factory=dict)  # the files that each name means
-    models: Mapping[str, LocalModel] = field(default_factory=dict)  # those that lack no layer, by name
-    whole: tuple[ListEntry, ...] = ()  # the same as the list describes them, as many as a report holds
-    nonces: Mapping[str, str] = field(default_factory=dict)  # see `RegistryEntry`
-    divided: Mapping[str, bool] = field(default_factory=dict)  # see `Manifest`, by the files that are readable
+    digests: Mapping[str, str] = field(default_factory=dict)  # This maps each name to the digest of its files.
+    models: Mapping[str, LocalModel] = field(default_factory=dict)  # These are the completely stored models, by name.
+    whole: tuple[ListEntry, ...] = ()  # These are the list entries of `models`, truncated to fit in a report.
+    nonces: Mapping[str, str] = field(default_factory=dict)  # This maps each name to its `RegistryEntry` nonce.
+    # This maps each readable model's digest to whether it is stored sharded (see `Manifest`).
+    divided: Mapping[str, bool] = field(default_factory=dict)
 
     def has(self, name: str, files: str) -> bool:
         """Whether the store maps ``name`` to the files with the digest ``files``."""

@@ -8,7 +8,7 @@ from meshd.status.doctor import https, layers, models, network, nodes, prompts, 
 from meshd.status.doctor.evidence import Documents
 from meshd.status.documents import Finding
 
-# While home is unreachable, these findings are only its effects, and their remedies would mislead.
+# While the room's home network is unreachable, these findings are only symptoms, and their remedies would mislead.
 _EFFECTS_OF_ISOLATION: Final = (
     "listed_model",
     "no_model",

@@ -1,4 +1,4 @@
-"""What the doctor looks at: a node's documents, and probes of its peers. Also the parts of a finding's command.
+"""The inputs of the diagnostics (a node's documents and peer probes), and helpers that build suggested commands.
 
 Names and addresses in commands come from other nodes, so they are shell-quoted.
 """
@@ -17,8 +17,8 @@ from meshd.status.documents import HiveDocument, ListedEntry, PeerEntry, RoomDoc
 class Probe:
     """The result of probing a peer's advertised addresses from this machine.
 
-    ``http`` and ``mesh``: ``ok``, ``refused``, ``timeout``, another error's text, or "" if not tried. ``clock_offset_s``: the
-    peer's clock minus ours.
+    ``http`` and ``mesh`` are each ``ok``, ``refused``, ``timeout``, another error's text, or "" if not tried.
+    ``clock_offset_s`` is the peer's clock minus the local clock.
     """
 
     name: str
@@ -39,11 +39,12 @@ class Documents:
     me: PeerEntry | None
     peers: Sequence[PeerEntry]
     hive: HiveDocument
-    weights_mb: Callable[[float], float]  # what a capacity holds; `planning` knows, and stands above this package
+    # This converts a capacity to its weight budget. It is passed in because this package must not import `planning`.
+    weights_mb: Callable[[float], float]
     events: Sequence[Mapping[str, Any]] = ()
     probes: Sequence[Probe] = ()
     t: float = 0.0
-    others: Sequence[HiveDocument] = ()  # the hives of the room's other models
+    others: Sequence[HiveDocument] = ()  # These describe the coverage of the room's other models.
     listed: Sequence[ListedEntry] = ()
 
     @classmethod
@@ -69,7 +70,7 @@ class Documents:
 
     @property
     def present(self) -> list[PeerEntry]:
-        """The nodes that are in the room now, and not heard by beacon only."""
+        """The nodes that are in the room now, excluding those detected only by beacon."""
         return [peer for peer in self.everybody if peer.is_present and not peer.beacon_only]
 
     @property

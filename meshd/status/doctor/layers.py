@@ -56,9 +56,9 @@ def _unused_node(documents: Documents, layers: LayerRange) -> str | None:
 def _add_replica(documents: Documents, layers: LayerRange) -> tuple[str, str, tuple[str, ...]]:
     """Return the advice, the command and the node names for adding a replica of these layers.
 
-    ``meshd start`` fails where a node runs.
+    ``meshd start`` is suggested only for a device without a running node, because it would fail elsewhere.
     """
-    if documents.hive.listed:  # every device that can take part does so by itself
+    if documents.hive.listed:  # Every eligible device serves a listed model automatically.
         return "add a device; it loads layers automatically", shell("meshd", "invite"), ()
     if (name := _unused_node(documents, layers)) is None:
         remedy = "add a device with `meshd invite`, or start a node for them on a device that runs none"
@@ -68,10 +68,7 @@ def _add_replica(documents: Documents, layers: LayerRange) -> tuple[str, str, tu
 
 
 def bring_back(code: str, text: str, gone: GoneReport) -> Finding:
-    """Return the finding for layers that are missing because their devices have left or died.
-
-    ``gone``: that field of a model's document.
-    """
+    """Return the finding for layers whose devices have left or failed. ``gone`` comes from the model's document."""
     command = shell("meshd", "restart")
     return Finding(code, "error", f"{text}. {gone.text}", gone.remedy, command, tuple(gone.names))
 
@@ -91,7 +88,7 @@ def _missing(documents: Documents) -> Iterator[Finding]:
         return
     listed_state = {model.digest: model.state for model in documents.listed}.get(hive.digest)
     is_explained = listed_state is not None and (listed_state.is_unloaded or listed_state.is_halted)
-    if hive.idle or is_explained:  # `room_list` has the cause
+    if hive.idle or is_explained:  # The `room_list` checks report the cause.
         return
     if hive.runs_from_disk:
         yield _from_disk(hive)
@@ -112,7 +109,7 @@ def _missing(documents: Documents) -> Iterator[Finding]:
         text = f"no node serves layers {gap}: no request can be answered"
         if drained := _drained(documents, [gap]):
             yield Finding("missing_layers", "error", text, *_resume(drained))
-        elif listed_state == ModelState.LOADING:  # the room has the memory
+        elif listed_state == ModelState.LOADING:  # The room has enough memory for the model.
             text = f"layers {gap} are not loaded yet: no request can be answered yet"
             remedy = "wait until the devices have assigned and loaded them"
             yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"))
@@ -146,11 +143,11 @@ def _resume(drained: Sequence[PeerEntry]) -> tuple[str, str, tuple[str, ...]]:
 
 
 def _single(documents: Documents) -> Iterator[Finding]:
-    if documents.hive.arriving:  # the layers are not shared out yet
+    if documents.hive.arriving:  # The layers are still being assigned.
         return
     for each in documents.hive.sole_holders:
         if not absent(each.layers, [load.layers for load in documents.hive.loading]):
-            continue  # a replica is on its way
+            continue  # Another replica is loading.
         loss = documents.hive.loss_words(each.name) or "cannot answer"
         text = f"only {each.name} holds layers {in_words(each.layers)}: if it fails, the room {loss}"
         drained = _drained(documents, each.layers)
@@ -169,7 +166,7 @@ def _not_admitted(documents: Documents) -> Iterator[Finding]:
     for each in documents.hive.not_admitted:
         peer = documents.node(each.name)
         if peer is None or peer.admitted is not False or peer.incompatible or peer.blocked:
-            continue  # not yet probed, incompatible, or barred on purpose
+            continue  # The peer is not yet probed, is incompatible, or was blocked deliberately.
         model = stored_name(peer.model or documents.hive.model or "")
         text = f"{each.name} computed wrong results for its layers and gets no traffic: {each.reason}"
         remedy = (

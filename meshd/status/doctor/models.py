@@ -51,7 +51,7 @@ def _focused(peer: PeerEntry, hive: HiveDocument) -> PeerEntry:
 
 
 def _failed(documents: Documents) -> Iterator[Finding]:
-    """Yield a finding for each failed model but the first. The first model's failure is the node's (`nodes`)."""
+    """Yield a finding for each failed model except the first, which `nodes` reports as a node failure."""
     for model in documents.status.models[1:]:
         if model.state == ModelState.FAILED:
             name = documents.status.name

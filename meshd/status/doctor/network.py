@@ -12,7 +12,8 @@ from meshd.status.translator import is_unavailable
 from meshd.vocabulary import NodeStatus
 
 CLOCK_S: Final = 60.0
-CONFLICT_S: Final = 300.0  # an ongoing identity conflict is logged once a minute
+# Older conflict events are ignored, because an ongoing identity conflict is logged once a minute.
+CONFLICT_S: Final = 300.0
 HTTP_PORT: Final = "8090"
 MESH_PORT: Final = "8091"
 
@@ -100,7 +101,7 @@ def _no_mdns(documents: Documents) -> Iterator[Finding]:
     if is_unavailable(state):
         remedy = "start this node with the address of another node, so that it needs no mDNS"
         yield Finding("no_mdns", "warning", f"mDNS does not work here: {state}", remedy, shell(*join))
-    elif documents.peers:  # they found each other once, so the network's set-up is not at fault
+    elif documents.peers:  # Discovery has worked before, so the network configuration is not at fault.
         names = tuple(peer.name for peer in documents.peers)
         text = f"this node is alone: all others have failed or left ({', '.join(names)})"
         remedy = "switch them on. If they are running, check this device's own connection"
@@ -137,7 +138,7 @@ def _advertised(documents: Documents) -> Iterator[Finding]:
 
 
 def is_worth_probing(peer: PeerEntry) -> bool:
-    """Whether a peer's ports should answer here. Beyond the LAN they need not, and its address may be a stranger's there."""
+    """Return whether to probe a peer's ports. Outside the LAN they may be closed, or the address may be another host's."""
     return not (peer.is_beyond_lan or peer.is_unreached)
 
 
@@ -172,7 +173,8 @@ def _clocks(documents: Documents) -> Iterator[Finding]:
     offsets = {probe.name: probe.clock_offset_s for probe in documents.probes if probe.clock_offset_s is not None}
     wrong = {name: offset for name, offset in offsets.items() if abs(offset) > CLOCK_S}
     if len(wrong) > 1 and len(wrong) == len(offsets):
-        wrong = {"this device": -next(iter(wrong.values()))}  # every peer differs, so blame the local clock
+        # Every peer disagrees, so the local clock is probably wrong.
+        wrong = {"this device": -next(iter(wrong.values()))}
     for name, offset in wrong.items():
         text = (
             f"the clock of {name} is {abs(offset):.0f} s {'ahead' if offset > 0 else 'behind'}: logs cannot be compared"

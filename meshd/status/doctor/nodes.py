@@ -11,9 +11,10 @@ from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.documents import Finding, PeerEntry
 from meshd.status.model import ModelState
 
-SLOW_RATIO: Final = 3.0  # a hop this many times slower than the median limits every route through it
-SLOW_RTT_MS: Final = 150.0  # a token crosses every link once; occasional spikes of busy Wi-Fi stay below this
-LOW_FREE_MB: Final = 256  # the memory that the election reserves for the device
+SLOW_RATIO: Final = 3.0  # A hop this many times slower than the median is a bottleneck for every route through it.
+# Each token crosses every link once. Occasional latency spikes on busy Wi-Fi stay below this threshold.
+SLOW_RTT_MS: Final = 150.0
+LOW_FREE_MB: Final = 256  # This matches the headroom that the planner leaves for the rest of the device.
 OVERCLAIM: Final = 1 / 3
 UPGRADE: Final = "git pull && pip install '.[engine]'"
 UPGRADED_IN: Final = "in the checkout that it was installed from (a fleet: deploy/mass-equip upgrade)"
@@ -150,7 +151,7 @@ def _slow_hops(documents: Documents) -> Iterator[Finding]:
     hops = [peer for peer in documents.serving if peer.layer_ms > 0]
     for peer in hops:
         others = [other.layer_ms for other in hops if other is not peer]
-        own = peer.layer_ms  # the claimed speed; an overclaim is a separate finding
+        own = peer.layer_ms  # This is the advertised speed. A separate finding covers nodes that fall short of it.
         usual = median(others) if others else own
         if peer.layers and own > SLOW_RATIO * usual:
             start = peer.layers.start

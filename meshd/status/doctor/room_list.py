@@ -1,4 +1,4 @@
-"""Findings about the room's list of models: a model that cannot be served, and devices that take no part in one."""
+"""Findings about the model list: models that cannot be served, and devices that do not serve a listed model."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def findings(documents: Documents) -> Iterator[Finding]:
             text = f"{model.name} cannot be served: {model.reason}"
             remedy = "if you no longer want the model, take it off the model list"
             yield Finding("listed_model", "error", text, remedy, shell("meshd", "stop", model.name, "--room"))
-            continue  # its reason names the devices
+            continue  # The model's reason already names the devices.
         if model.state.is_unloaded or model.replicas >= 2:
             continue
         for node in model.left_out:
-            if code_of(node.reason) == ReasonCode.ENTRY_ONLY:  # its owner wants that
+            if code_of(node.reason) == ReasonCode.ENTRY_ONLY:  # The node is deliberately configured to hold no layers.
                 continue
             text = f"{node.name} does not serve {model.name}: {node.reason}"
             command = shell("meshd", "status", *at(documents.node(node.name)))
