@@ -41,7 +41,6 @@ from meshd.hosting.replica.serving import ServingService
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
 from meshd.inference.engines import ENGINES, engine_of
-from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.links.interface import Links, Message, Stream
@@ -387,5 +386,7 @@ def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
     if large is None:
         raise ModelRefused("it drafts only for the synthetic test model")
     draft, spec = parse_hash_draft(name), large.spec
+    from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - It loads the whole worker loop.
+
     engine = HashEngine(spec, spec.whole, seed=large.seed, step_ms=draft.step_ms)
     return LocalDrafter(engine, spec.vocab_size, lambda choice: draft.guess(choice.position, choice.token))

@@ -36,7 +36,6 @@ from meshd.hosting.spares.disk_speed import disk_bytes_per_s
 from meshd.hosting.stored.integrity import IntegrityService
 from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of, why_not_from_disk
-from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.model_kv import ModelKv
 from meshd.inference.worker.calls.messages import no_draft_head
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
@@ -301,6 +300,8 @@ class StageLoader:
         return replace(options, disk_bytes_per_s=speed, missed_share=self._kv.missed_share(layers), warnings=warnings)
 
     def _rehearse(self, model: HashModel, layers: LayerRange, generation: int, options: WorkerOptions) -> Engine:
+        from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - It loads the whole worker loop.
+
         return HashEngine(
             self._local.spec,
             layers,
