@@ -1,7 +1,7 @@
 """Installs missing engines while the node runs, and shares llama.cpp archives with peers.
 
-A neighbour is asked for a file by a hash that meshd or this device's owner has pinned, and nothing else is kept. So no member can
-make another run its code. The installation itself is `meshd install`, in a process of its own.
+Files are requested from peers by a hash that meshd or the device's owner has pinned, and anything else is discarded, so
+no member can make another run its code. The installation runs `meshd install` in a subprocess.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class ArchiveWanted(Packed, frozen=True):
 
 
 def forbidden(config: Config) -> str:
-    """Return why this device may not add an engine by itself, or ""."""
+    """Return the reason why this device may not install an engine automatically, or "" if it may."""
     if config.install_engine is False:
         return "its settings forbid that (install_engine)"
     if config.install_engine is None and config.offline:
@@ -153,10 +153,10 @@ class EngineSupply:
         done = await run_job(command, variables=variables, on_line=on_line, says_on_stdout=True, kill=kill_tree)
         return done.last_words
 
-    # --- sharing archives with peers ---
+    # --- sharing archives with peers ----------------------------------------------------------------------------------
 
     async def fetch_archive(self) -> None:
-        """Put the best pinned archive that neighbours have where `meshd install` finds it."""
+        """Fetch the best pinned archive that peers have into the download folder of `meshd install`."""
         for archive in await trio.to_thread.run_sync(engines.LlamaSources.of(self._config).candidates):
             obstacle = await trio.to_thread.run_sync(engines.known_obstacle, archive)
             if obstacle or not archive.is_pinned:

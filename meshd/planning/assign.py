@@ -38,7 +38,7 @@ from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts, runs_at_most
 from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId
 
-# --- replica counts and throughput ---
+# --- replica counts and throughput ------------------------------------------------------------------------------------
 
 
 def deficit(replicas: Iterable[int], target: int) -> int:

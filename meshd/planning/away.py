@@ -31,7 +31,7 @@ def is_away(directory: Directory) -> bool:
 
 
 def _is_neighbour(peer: Member) -> bool:
-    """Whether a member is near, or at least answers on the LAN, as one on slow Wi-Fi does."""
+    """Return whether a peer has low latency, or at least responds on the LAN, as a peer on slow Wi-Fi does."""
     is_near = peer.rtt_ms is not None and peer.rtt_ms < REMOTE_RTT_MS and not peer.far_ms
     is_on_lan = peer.source is not None and peer.source in peer.advert.addresses[:1] and not peer.source.is_public
     is_this_device = peer.source is not None and peer.source.is_loopback

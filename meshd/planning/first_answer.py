@@ -52,11 +52,8 @@ def of_pull(stage: WaitPhase, capacity_mb: float) -> list[WaitPhase]:
         return [stage, WaitPhase("loading", size_bytes)]
     if stage.name == TRIAL_RUN:
         return [stage, *of_load(WaitPhase("fetching", size_bytes - int(capacity_mb * MB)))]
-    return [
-        stage,
-        WaitPhase(TRIAL_RUN, size_bytes),
-        WaitPhase("proving", size_bytes),
-    ]  # The other nodes fetch and load their layers during the trial run.
+    # The other nodes fetch and load their layers in the meantime.
+    return [stage, WaitPhase(TRIAL_RUN, size_bytes), WaitPhase("proving", size_bytes)]
 
 
 def of_load(stage: WaitPhase) -> list[WaitPhase]:

@@ -143,7 +143,7 @@ def draft_size(small: Footprint, most_tokens: int, unused_bytes: int) -> DraftSi
     return next((size for size in sizes if size.size_bytes <= unused_bytes), sizes[-1])
 
 
-# --- spares ---
+# --- spares -----------------------------------------------------------------------------------------------------------
 # While the disk-backed engines are on standby, the in-memory engine keeps its full context length. Replicated KV caches
 # use the memory that its ledger does not claim for sessions and active chats, and its other cached prompts are evicted
 # for them. Once a disk-backed engine serves requests, both engines get space for the same number of tokens.

@@ -242,7 +242,7 @@ def _gives_way(other: PlannedModel, model: PlannedModel) -> bool:
     return is_default and other.demand <= min(model.demand, Demand.RECENT)
 
 
-# --- eviction candidates ---
+# --- eviction candidates ----------------------------------------------------------------------------------------------
 
 
 def _unneeded(layout: Layout, model: PlannedModel) -> list[ModelPart]:

@@ -86,7 +86,7 @@ def segments(ranges: Sequence[LayerRange]) -> list[CoverageSegment]:
     return found
 
 
-# --- layers that are loading ---
+# --- layers that are loading ------------------------------------------------------------------------------------------
 
 
 class Arrival(Struct, frozen=True):

@@ -37,6 +37,7 @@ class HostTable:
         self.slots: list[Slot] = []  # Slots are in creation order.
         self.unloaded = ""  # While the node has no model, this names the last one that it unloaded.
         self.changed: Signal[[]] = Signal()
+        # This wakes waiting requests after a reconciliation, or when a route or the advertisement may have changed.
         self.news = Wakeup()
         self.news.follow_routes(roster)
         self.changed.subscribe(self.news.set)
@@ -129,7 +130,7 @@ class HostTable:
         for host in self._hosts():
             host.serving.recheck_engine()
 
-    # --- advertisement ---
+    # --- advertisement ------------------------------------------------------------------------------------------------
 
     def offers(self) -> tuple[Offer, ...]:
         return tuple(
@@ -163,7 +164,7 @@ class HostTable:
                 return verdict
         return None, ""
 
-    # --- model lookup ---
+    # --- model lookup -------------------------------------------------------------------------------------------------
 
     def named(self, name: str) -> Slot | None:
         """The slot with exactly this name."""

@@ -74,7 +74,7 @@ class Participation:
             return NO_REASON
         return failed.reason
 
-    # --- local events ---
+    # --- local events -------------------------------------------------------------------------------------------------
 
     def join(self, name: str) -> None:
         """Take part in a model that is added on this node, unless ``--no-room-models`` forbids that."""
@@ -126,7 +126,7 @@ class Participation:
         self.pending_deletes -= names
         self._own.defer(set(self._own.deferred) - names)
 
-    # --- model list events ---
+    # --- model list events --------------------------------------------------------------------------------------------
 
     def forget_unlisted(self) -> None:
         listed = self._table.listed()

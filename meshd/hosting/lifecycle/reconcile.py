@@ -112,7 +112,7 @@ def _delete_pending(situation: Situation) -> Iterator[_Job]:
         yield delete.model, [delete]
 
 
-# --- models that have a slot ---
+# --- models that have a slot ------------------------------------------------------------------------------------------
 
 
 def _tend_slots(models: Mapping[str, Wanted], situation: Situation) -> Iterator[_Job]:
@@ -190,7 +190,7 @@ def _may_try(name: str, situation: Situation) -> bool:
     return situation.now >= situation.retry_at.get(name, situation.now)
 
 
-# --- models without a slot ---
+# --- models without a slot --------------------------------------------------------------------------------------------
 
 
 def _fill_places(models: Mapping[str, Wanted], situation: Situation) -> Iterator[_Job]:

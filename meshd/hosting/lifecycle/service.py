@@ -150,7 +150,7 @@ class HostingService:
             is_back = f"the model store {self._config.store} can be read again"
             self._log.emit("store", level="warning" if fault else "info", text=text or is_back)
 
-    # --- operator commands ---
+    # --- operator commands --------------------------------------------------------------------------------------------
 
     async def drop(self, slot: Slot, why: str) -> None:
         """Stop a model at an operator's request, even if it is in use or is one of the node's own models."""
@@ -178,7 +178,7 @@ class HostingService:
     def choose_default(self) -> None:
         self.participation.choose_default(self._too_large)
 
-    # --- queries ---
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     def pulled(self) -> tuple[ListEntry, ...]:
         """Return the models that are completely stored and not pending deletion."""
@@ -236,7 +236,7 @@ class HostingService:
             retry_at=self._retry_at,
         )
 
-    # --- reconciliation ---
+    # --- reconciliation -----------------------------------------------------------------------------------------------
 
     def turn(self, read_at: float | None = None) -> None:
         """Run one round of reconciliation: compute the desired models and start the effects that are due.
@@ -449,9 +449,8 @@ class HostingService:
         if namesake is not None and namesake.phase is SlotPhase.FAILED:
             self.hosts.remove(namesake)
             namesake = None
-        if (
-            slot.origin is Origin.LIST and name != slot.name
-        ):  # The name resolved to a different model. Delay the retry to avoid a busy loop.
+        if slot.origin is Origin.LIST and name != slot.name:
+            # The name resolved to a different model. Delay the retry to avoid a busy loop.
             self._retry_at[slot.name] = trio.current_time() + FETCH_RETRY_S
         self.own_models.rename(slot.name, name)
         if namesake is None:

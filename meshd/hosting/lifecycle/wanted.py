@@ -106,7 +106,7 @@ def _rightful_digest(slot: SlotState, situation: Situation) -> str:
     return prevailing(sides) or slot.digest
 
 
-# --- the model list ---
+# --- the model list ---------------------------------------------------------------------------------------------------
 
 
 def takes_part(record: ListRecord, situation: Situation) -> bool:
@@ -142,7 +142,7 @@ def _listed(record: ListRecord, situation: Situation) -> Wanted:
     )
 
 
-# --- adopting the peers' model ---
+# --- adopting the peers' model ----------------------------------------------------------------------------------------
 
 
 def _to_adopt(situation: Situation, models: list[Wanted]) -> Offer | None:

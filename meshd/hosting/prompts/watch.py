@@ -55,6 +55,7 @@ class _WatchedRequest:
         self._read: ReadPrompt | None = None  # This is set when the first token arrives.
         self._tokens = 0
         self._finished = False
+        # A resumed request is excluded, because it repeats its prompt.
         self._is_long = len(request.prompt) >= thresholds.EXPLAIN_TOKENS and not request.forced
         self._ids = b""  # Token ids are kept only if the prompt is compared with the history.
         self._like: Likeness | None = None

@@ -50,7 +50,7 @@ from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, LayerRange, Loading, stored_name
 
-# --- weights ---
+# --- weights ----------------------------------------------------------------------------------------------------------
 # Weights come from the local disk, then from peers, then from the model's source (unless ``--offline`` is set).
 # Unavailable weights are reported by file and layer. Failures raise ModelRefused, StoreFull or StateError.
 

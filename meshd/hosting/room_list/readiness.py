@@ -91,7 +91,7 @@ def _waiting(name: str, deadline_s: float | None) -> Iterator[_Wait]:
         raise DeadlineExceeded(f"the request's deadline expired while it waited for {name} to load")
 
 
-# --- waiting for an entry node ---
+# --- waiting for an entry node ----------------------------------------------------------------------------------------
 
 
 class Readiness:
@@ -313,7 +313,7 @@ class StartWait:
         return min(left_s, limit_s - self._wait.still_s)
 
 
-# --- waiting for layers ---
+# --- waiting for layers -----------------------------------------------------------------------------------------------
 
 
 @contextlib.asynccontextmanager

@@ -209,7 +209,7 @@ class SpareService:
         self._show()
         return spare.engine
 
-    # --- decisions ---
+    # --- decisions ----------------------------------------------------------------------------------------------------
 
     async def _turn(self, nursery: trio.Nursery) -> None:
         await self._close_dead_engines()
@@ -356,7 +356,7 @@ class SpareService:
         holders = self._roster.directory.holders(self._local.spec.digest)
         return [held for member in holders if (held := member.advert.offer.layers)]
 
-    # --- actions ---
+    # --- actions ------------------------------------------------------------------------------------------------------
 
     async def _take(self, spare: _Spare) -> None:
         try:
