@@ -9,7 +9,7 @@ import trio
 from msgspec import Meta
 
 from meshd.errors import BadFrame
-from meshd.hosting.prompts.board import LAST_READ, PromptBoard
+from meshd.hosting.prompts.board import MAX_FINISHED_PREFILLS, PromptBoard
 from meshd.links.codec import Packed
 from meshd.links.interface import Message, Stream
 from meshd.status.documents import ReadingRow, ReadPrompt
@@ -23,8 +23,8 @@ class PromptNews(Packed, frozen=True):
 
     KIND = "prompts"
 
-    reading: Annotated[tuple[ReadingRow, ...], Meta(max_length=LAST_READ)] = ()
-    read: Annotated[tuple[ReadPrompt, ...], Meta(max_length=LAST_READ)] = ()
+    reading: Annotated[tuple[ReadingRow, ...], Meta(max_length=MAX_FINISHED_PREFILLS)] = ()
+    read: Annotated[tuple[ReadPrompt, ...], Meta(max_length=MAX_FINISHED_PREFILLS)] = ()
 
 
 class ProgressSender:
@@ -45,7 +45,7 @@ class ProgressSender:
 
     def send(self) -> None:
         """Send what has changed, unless the stream is full: the answer goes first."""
-        reading = tuple(row for row in self._board.reading() if row.request in self._sessions)[:LAST_READ]
+        reading = tuple(row for row in self._board.reading() if row.request in self._sessions)[:MAX_FINISHED_PREFILLS]
         read = tuple(row for row in self._board.last_read if row.request in self._sessions and row not in self._told)
         if (read or reading != self._reading) and self._stream.offer(PromptNews(reading, read).message()):
             self._reading = reading

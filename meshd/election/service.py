@@ -26,7 +26,7 @@ from meshd.eventlog import EventLog
 from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
-from meshd.planning.assign import WHY_WORDS, smallest_layer_mb
+from meshd.planning.assign import REASON_LABELS, smallest_layer_mb
 from meshd.planning.footprint import uncut_note
 from meshd.planning.settings import ElectionSettings
 from meshd.signals import Signal
@@ -205,7 +205,7 @@ class ElectionService:
                 case Load(layers, beside, why):
                     if self.elector.shares and not beside:
                         self._log_residency("load", layers, "request" if self.requested else "room")
-                    text = f"takes layers {layers} ({WHY_WORDS.get(why, why)})"
+                    text = f"takes layers {layers} ({REASON_LABELS.get(why, why)})"
                     self._log.emit(
                         "stage", text=text, model=self._spec.name, layers=layers.json(), beside=beside, why=why
                     )

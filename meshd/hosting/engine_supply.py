@@ -32,11 +32,11 @@ from meshd.system.python import module_command
 from meshd.vocabulary import NodeId, NodeStatus
 
 POLL_S: Final = 1.0
-PIECE_S: Final = 10.0
-FILE_S: Final = 1800.0
+PIECE_TIMEOUT_S: Final = 10.0
+FILE_TIMEOUT_S: Final = 1800.0
 RETRY_S: Final = 60.0  # The delay doubles after each failure.
 MAX_RETRY_S: Final = 6 * 3600.0
-MAX_SENDING: Final = 2
+MAX_CONCURRENT_UPLOADS: Final = 2
 _PIECE_KIND: Final = "engine.piece"
 
 
@@ -79,7 +79,7 @@ class EngineSupply:
     ) -> None:
         self._roster, self._log, self._links = roster, log, links
         self._config, self._models = config, models
-        self._sending = trio.CapacityLimiter(MAX_SENDING)
+        self._sending = trio.CapacityLimiter(MAX_CONCURRENT_UPLOADS)
         self.warnings: tuple[str, ...] = ()
         self.checked: Signal[[]] = Signal()
         # This also covers an installation by another process, such as an invite's install command.
@@ -170,7 +170,7 @@ class EngineSupply:
         for peer in [peer.node_id for peer in self._roster.directory.peers if peer.state is NodeStatus.ALIVE]:
             name = self._roster.directory.label(peer)
             try:
-                with trio.fail_after(FILE_S):
+                with trio.fail_after(FILE_TIMEOUT_S):
                     await self._receive_untrusted(peer, sha256)
             except (InstallFailed, OSError) as error:
                 self._log.emit("install", level="warning", text=f"the archive of {name} is rejected: {error}")
@@ -183,12 +183,12 @@ class EngineSupply:
         return False
 
     async def _receive_untrusted(self, peer: NodeId, sha256: str) -> None:
-        with trio.fail_after(PIECE_S):
+        with trio.fail_after(PIECE_TIMEOUT_S):
             stream = await (await self._links.get(peer)).open(ArchiveWanted(sha256).message(), bulk=True)
         try:
             with _downloads().receiving(sha256) as incoming:
                 while True:
-                    with trio.fail_after(PIECE_S):
+                    with trio.fail_after(PIECE_TIMEOUT_S):
                         piece = await stream.receive()
                     if piece is None:
                         return
@@ -207,7 +207,7 @@ class EngineSupply:
             async with self._sending, await path.open("rb") as file:
                 with contextlib.suppress(trio.TooSlowError):
                     while data := await file.read(PIECE):
-                        with trio.fail_after(PIECE_S):
+                        with trio.fail_after(PIECE_TIMEOUT_S):
                             await stream.send(Message(_PIECE_KIND, {}, data))
                     await stream.end()
                     return

@@ -26,7 +26,7 @@ from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
-_FINAL: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
+_PERMANENT_ERROR_CODES: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
 
 
 def checked_name(typed: str, param: str = "model") -> str:
@@ -111,7 +111,7 @@ async def fetch(
     if done.status == 0:
         return
     cause = done.last_words.removeprefix("meshd: ") or f"meshd pull {name} failed ({done.status})"
-    raise ModelRefused(cause) if _code_of(done.output) in _FINAL else LocalError(cause)
+    raise ModelRefused(cause) if _code_of(done.output) in _PERMANENT_ERROR_CODES else LocalError(cause)
 
 
 class SourcePull:

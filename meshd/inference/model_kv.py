@@ -12,7 +12,7 @@ from meshd.inference.engines import disk_working_bytes
 from meshd.inference.served import ServedModel
 from meshd.models.sizes.experts import missed_share
 from meshd.models.sizes.kv_budget import kv_bytes_for, states_bytes
-from meshd.planning.node_memory import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
+from meshd.planning.node_memory import MIN_POOL_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
 from meshd.vocabulary import LayerRange, ModelSpec
 
 LOOK_S: Final = 0.5
@@ -55,7 +55,7 @@ class ModelKv:
         tokens = min(self._spec.context, tokens + -tokens % _TURN_TOKENS + _TURN_TOKENS)
         once_bytes = sum(kv_bytes_for(self._spec, engine.info.layers, tokens) for engine in self._served.engines)
         more_bytes = disk_working_bytes(self._spec) if self._served.spares else once_bytes
-        return int(LEAST_GROWTH * once_bytes) + more_bytes
+        return int(MIN_POOL_GROWTH * once_bytes) + more_bytes
 
     def missed_share(self, layers: LayerRange) -> float:
         """Return the fraction of the weights read per token in ``layers`` that will not fit beside a typical conversation."""

@@ -76,13 +76,13 @@ def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
 
 # --- the assignment ---------------------------------------------------------------------------------------------------
 
-_ALIKE: Final = 1.05  # A smaller decode speedup does not justify uneven stages, which slow down prefill.
-_WORTH_CONTEXT: Final = 1.1  # A smaller speedup does not justify a shorter context.
+_MIN_SPEEDUP: Final = 1.05  # A smaller decode speedup does not justify uneven stages, which slow down prefill.
+_MIN_SPEEDUP_FOR_SHORTER_CONTEXT: Final = 1.1  # A smaller speedup does not justify a shorter context.
 # These context lengths suffice for a long chat and for a coding agent, respectively.
 _AMPLE_TOKENS: Final = (32_768, 65_536)
-_MOST_TRIED: Final = 6  # The full assignment is computed for only this many of the fastest partitions.
+_MAX_PARTITIONS_EVALUATED: Final = 6  # The full assignment is computed for only this many of the fastest partitions.
 
-WHY_WORDS: Final = {
+REASON_LABELS: Final = {
     "gap": "the first replica",
     "thin": "too few replicas",
     "extra": "one more replica",
@@ -136,13 +136,13 @@ def decide(spec: ModelSpec, devices: Sequence[RoomDevice], me: NodeId, settings:
 def assign(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> dict[NodeId, Decision]:
     """Choose a layer range for every free device, given the ranges that the others hold."""
     fast = _fast_ranges(spec, devices, settings)
-    return fast | _usual(spec, seated(devices, fast), settings).decisions
+    return fast | _default_assignment(spec, with_decisions(devices, fast), settings).decisions
 
 
-def _usual(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> _Room:
+def _default_assignment(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> _Assignment:
     """Assign layers to every free device, ignoring memory bandwidth, and return the result."""
 
-    def cut(room: _Room, free: list[RoomDevice]) -> None:
+    def cut(room: _Assignment, free: list[RoomDevice]) -> None:
         for device in filter(room.is_lane, free):
             room.take(device, spec.whole, room.why())
         for site in room.sites:
@@ -153,7 +153,7 @@ def _usual(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSet
         for device in rest:
             _strengthen(room, device)
 
-    return _safest(spec, devices, settings, cut)
+    return _most_replicated(spec, devices, settings, cut)
 
 
 def one_replica(
@@ -169,7 +169,7 @@ def one_replica(
     has_free_lane = any(d.layers is None and d.is_lane(sizes, settings) for d in devices)
     fast = _fast_ranges(spec, devices, settings) if generous and not has_free_lane else {}
 
-    def cut(room: _Room, free: list[RoomDevice]) -> None:
+    def cut(room: _Assignment, free: list[RoomDevice]) -> None:
         if lane := next(filter(room.is_lane, free), None):
             room.take(lane, spec.whole, room.why())
         for site in room.sites:
@@ -177,7 +177,7 @@ def one_replica(
                 _complete(room, site, free, generous=generous)
         _fill(room, [d for d in free if d.node_id not in room.decisions], level, generous=generous)
 
-    room = _safest(spec, seated(devices, fast), settings, cut)
+    room = _most_replicated(spec, with_decisions(devices, fast), settings, cut)
     return fast | room.decisions if min(room.replicas) > level else {}
 
 
@@ -196,7 +196,7 @@ def _fast_ranges(spec: ModelSpec, devices: Sequence[RoomDevice], settings: Elect
 
 @lru_cache(maxsize=16)  # Each plan and each election step repeats the same search several times.
 def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: ElectionSettings) -> dict[NodeId, Decision]:
-    usual = _usual(spec, devices, settings)
+    usual = _default_assignment(spec, devices, settings)
     replicas = min(*usual.replicas, settings.target_replicas)
     if not replicas:
         return {}
@@ -205,19 +205,22 @@ def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: Election
     @cache
     def cuts(tokens: int) -> list[FastCut]:
         reach = partial(usual.reach, limit=spec.num_layers, tokens=tokens)
-        return fast_cuts(usual.sizes, with_lanes, reach)[:_MOST_TRIED]
+        return fast_cuts(usual.sizes, with_lanes, reach)[:_MAX_PARTITIONS_EVALUATED]
 
     best: dict[NodeId, Decision] = {}
     best_us = token_us(spec, usual.holders)
     longest = usual.context()
-    for context, gain in ((longest, _ALIKE), (min(longest, ample_context(spec)), _WORTH_CONTEXT)):
+    for context, gain in (
+        (longest, _MIN_SPEEDUP),
+        (min(longest, ample_context(spec)), _MIN_SPEEDUP_FOR_SHORTER_CONTEXT),
+    ):
         limit_us = best_us / gain
         # The fastest route need not support the full context if another route does.
         for cut in (*cuts(0), *cuts(context)):
             if cut.time_us >= limit_us:
                 continue
             fast = {node: Decision(LayerRange(start, end), "fast") for node, start, end in cut.ranges}
-            room = _usual(spec, seated(devices, fast), settings)
+            room = _default_assignment(spec, with_decisions(devices, fast), settings)
             time_us = token_us(spec, room.holders)
             if time_us < limit_us and min(room.replicas) >= replicas and room.context() >= context:
                 best = fast
@@ -226,7 +229,7 @@ def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: Election
     return best
 
 
-def seated(devices: Iterable[RoomDevice], decisions: Mapping[NodeId, Decision]) -> list[RoomDevice]:
+def with_decisions(devices: Iterable[RoomDevice], decisions: Mapping[NodeId, Decision]) -> list[RoomDevice]:
     """Return copies of the devices with their layers set from ``decisions``."""
     return [replace(d, layers=decisions[d.node_id].layers) if d.node_id in decisions else d for d in devices]
 
@@ -264,18 +267,18 @@ def fits(sizes: Sizes, device: RoomDevice, layers: LayerRange, settings: Electio
 
 def _begin(
     spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings
-) -> tuple[_Room, list[RoomDevice]]:
+) -> tuple[_Assignment, list[RoomDevice]]:
     """Return the initial state of an assignment, and the free devices in the order in which they choose."""
-    room = _Room(Sizes(spec, settings.stride), settings, devices)
+    room = _Assignment(Sizes(spec, settings.stride), settings, devices)
     return room, sorted((d for d in devices if d.layers is None), key=lambda d: order(d, settings))
 
 
-def _safest(
+def _most_replicated(
     spec: ModelSpec,
     devices: Sequence[RoomDevice],
     settings: ElectionSettings,
-    cut: Callable[[_Room, list[RoomDevice]], None],
-) -> _Room:
+    cut: Callable[[_Assignment, list[RoomDevice]], None],
+) -> _Assignment:
     """Run the assignment ``cut`` with and without regard to sites, and return the result with more replicas.
 
     A tie goes to the assignment by sites.
@@ -311,7 +314,7 @@ def too_small(spec: ModelSpec, capacity_mb: float, settings: ElectionSettings) -
     return Decision(None, "small", max(1, math.ceil(smallest_layer_mb(spec, settings) - sane_mb(capacity_mb))))
 
 
-class _Room:
+class _Assignment:
     """The state of an assignment in progress: the decisions so far, and each layer's replicas and throughput."""
 
     def __init__(self, sizes: Sizes, settings: ElectionSettings, devices: Sequence[RoomDevice]) -> None:
@@ -362,7 +365,7 @@ class _Room:
         return end
 
 
-def _fill(room: _Room, free: list[RoomDevice], level: int, *, generous: bool) -> list[RoomDevice]:
+def _fill(room: _Assignment, free: list[RoomDevice], level: int, *, generous: bool) -> list[RoomDevice]:
     """Raise layers above ``level`` replicas as far as possible; return the devices left over."""
     why = "gap" if level == 0 else "thin"
     for run in sorted(runs_at_most(room.replicas, level), key=lambda run: (-len(run), run.start)):
@@ -381,10 +384,10 @@ def _fill(room: _Room, free: list[RoomDevice], level: int, *, generous: bool) ->
     return [d for d in free if d.node_id not in room.decisions]
 
 
-def _complete(room: _Room, site: str, free: Iterable[RoomDevice], *, generous: bool) -> None:
+def _complete(room: _Assignment, site: str, free: Iterable[RoomDevice], *, generous: bool) -> None:
     """Give a site the layers that it lacks, if its own free devices can hold them all."""
     local = {d.node_id: d for d in free if d.site == site and d.node_id not in room.decisions}
-    alone = _Room(room.sizes, room.settings, [d for d in room.holders if d.site == site])
+    alone = _Assignment(room.sizes, room.settings, [d for d in room.holders if d.site == site])
     _fill(alone, list(local.values()), 0, generous=generous)
     if min(alone.replicas) > 0:
         why = room.why()
@@ -393,7 +396,7 @@ def _complete(room: _Room, site: str, free: Iterable[RoomDevice], *, generous: b
                 room.take(local[node_id], decision.layers, why)
 
 
-def _team(room: _Room, free: Sequence[RoomDevice], run: LayerRange) -> list[RoomDevice]:
+def _team(room: _Assignment, free: Sequence[RoomDevice], run: LayerRange) -> list[RoomDevice]:
     """Return the fewest free devices that together hold the layers ``run``, in layer order; empty if none do.
 
     The largest are chosen first.
@@ -424,7 +427,9 @@ def _lined_up(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
     return [*chain(*others), *reversed(last)]
 
 
-def _reinforced(room: _Room, free: Sequence[RoomDevice], team: list[RoomDevice], run: LayerRange) -> list[RoomDevice]:
+def _reinforced(
+    room: _Assignment, free: Sequence[RoomDevice], team: list[RoomDevice], run: LayerRange
+) -> list[RoomDevice]:
     """Add free devices to ``team`` where that lengthens the context by the margin.
 
     None is added if they could form another replica instead.
@@ -443,7 +448,7 @@ Stages = list[tuple[RoomDevice, LayerRange]]
 
 
 def _stages(
-    room: _Room, team: Sequence[RoomDevice], run: LayerRange, tokens: int = 0, limit_ms: float | None = None
+    room: _Assignment, team: Sequence[RoomDevice], run: LayerRange, tokens: int = 0, limit_ms: float | None = None
 ) -> Stages:
     """Split the layers ``run`` among ``team`` in order; empty if the devices cannot cover them.
 
@@ -459,7 +464,7 @@ def _stages(
     return stages if at == run.end else []
 
 
-def _longest(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> int:
+def _longest(room: _Assignment, team: Sequence[RoomDevice], run: LayerRange) -> int:
     """Return the longest context in tokens that any split of the layers ``run`` among ``team`` can hold."""
     context = room.sizes.spec.context
     if _stages(room, team, run, context):
@@ -467,7 +472,7 @@ def _longest(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> int:
     return bisect_left(range(1, context), True, key=lambda tokens: not _stages(room, team, run, tokens))
 
 
-def _divide(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> Stages:
+def _divide(room: _Assignment, team: Sequence[RoomDevice], run: LayerRange) -> Stages:
     """Partition the layers ``run`` among ``team``, maximising context length first and speed second.
 
     Existing shard boundaries are preferred if they slow a stage by less than the margin.
@@ -491,7 +496,7 @@ def _divide(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> Stages:
     return stages
 
 
-def _recut(room: _Room, stages: Stages, i: int, cut: int, slack_ms: float) -> Stages:
+def _recut(room: _Assignment, stages: Stages, i: int, cut: int, slack_ms: float) -> Stages:
     """Return the stages with stage ``i`` ending at ``cut``, or [] if that exceeds a memory budget or ``slack_ms``."""
     (left, before), (right, after) = stages[i], stages[i + 1]
     if not before.start < cut < after.end:
@@ -505,7 +510,7 @@ def _recut(room: _Room, stages: Stages, i: int, cut: int, slack_ms: float) -> St
     return [*stages[:i], *pair, *stages[i + 2 :]]
 
 
-def _window(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, gap: bool) -> LayerRange | None:
+def _window(room: _Assignment, device: RoomDevice, runs: Iterable[LayerRange], *, gap: bool) -> LayerRange | None:
     """Return the best part of the runs that fits the device; None if no layer fits.
 
     1. In a gap, prefer the model's ends: embedding and head need the large budgets, which choose first.
@@ -531,7 +536,7 @@ def _window(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, gap:
     )
 
 
-def _windows(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, everywhere: bool) -> set[LayerRange]:
+def _windows(room: _Assignment, device: RoomDevice, runs: Iterable[LayerRange], *, everywhere: bool) -> set[LayerRange]:
     """Return candidate ranges within ``runs`` that fit the device.
 
     They are aligned to the runs' ends and to other nodes' boundaries, or with ``everywhere`` start at any layer.
@@ -546,7 +551,7 @@ def _windows(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, eve
     return set(filter(room.sizes.allows, windows))
 
 
-def _strengthen(room: _Room, device: RoomDevice) -> None:
+def _strengthen(room: _Assignment, device: RoomDevice) -> None:
     """Assign a leftover device to the slowest layers, once all layers have their target of replicas."""
     slowest = min(room.passes)
     whole = LayerRange(0, room.sizes.num_layers)

@@ -14,7 +14,7 @@ from meshd.vocabulary import MB
 
 # An engine worker uses this much before it loads a layer (measured with torch and transformers on a CPU).
 RUNTIME_MB: Final = 330
-MOST_MB: Final = 1 << 40  # An advertised capacity above one exabyte is invalid.
+MAX_CAPACITY_MB: Final = 1 << 40  # An advertised capacity above one exabyte is invalid.
 HEADROOM_MB: Final = 256  # This much memory is left for the OS and other programs.
 _UNKNOWN_LAYER_MS: Final = 5.0
 
@@ -55,7 +55,7 @@ def capacity_for(weight_bytes: int, settings: ElectionSettings) -> int:
 
 def sane_mb(capacity_mb: float) -> float:
     """Return a claimed capacity, or 0 if it is implausible."""
-    return capacity_mb if 0 < capacity_mb <= MOST_MB else 0.0
+    return capacity_mb if 0 < capacity_mb <= MAX_CAPACITY_MB else 0.0
 
 
 def sane_ms(layer_ms: float) -> float:

@@ -18,8 +18,10 @@ from meshd.planning.room import RoomDevice
 from meshd.planning.token_time import TimedHop, fastest_hops, hop_times_us
 from meshd.vocabulary import GpuMemory, LayerRange, ModelSpec, NodeId
 
-_MOST_ORDERED: Final = 5  # Every subset and order of this many devices is tried. Each extra device doubles the cost.
-_MOST_DEVICES: Final = 12  # Slower devices, up to this total, are tried only for the first layers and in a fixed order.
+_MAX_PERMUTED_DEVICES: Final = (
+    5  # Every subset and order of this many devices is tried. Each extra device doubles the cost.
+)
+_MAX_DEVICES: Final = 12  # Slower devices, up to this total, are tried only for the first layers and in a fixed order.
 
 
 class FastCut(NamedTuple):
@@ -39,9 +41,9 @@ def fast_cuts(sizes: Sizes, devices: Sequence[RoomDevice], reach: Reach) -> list
     """Return the best split of the layers for each subset of free devices that is tried, the fastest first."""
     free = sorted((device for device in devices if device.layers is None), key=_fastest_first)
     hops = fastest_hops(sizes.spec, devices)
-    ordered = [(device.node_id, _steps(sizes, device, reach)) for device in free[:_MOST_ORDERED]]
+    ordered = [(device.node_id, _steps(sizes, device, reach)) for device in free[:_MAX_PERMUTED_DEVICES]]
     begun = _through({0: FastCut(0, ())}, hops)
-    for device in free[_MOST_ORDERED:_MOST_DEVICES]:
+    for device in free[_MAX_PERMUTED_DEVICES:_MAX_DEVICES]:
         _extend(begun, dict(begun), device.node_id, _steps(sizes, device, reach))
         _through(begun, hops)
     teams = [begun]  # The list is indexed by a bit mask that selects a subset of `ordered`.

@@ -13,13 +13,13 @@ from meshd.vocabulary import MB
 
 TRIAL_RUN: Final = "trial run"
 WINDOW_S: Final = 60.0  # Progress rates are measured over a sliding window of this length.
-_LEAST_SPAN_S: Final = 2.0
+_MIN_MEASUREMENT_S: Final = 2.0
 # A phase often starts slowly. A rate this many times slower than usual is reported only after it has been measured
 # for `_CONFIRM_S` seconds, or over `_CONFIRM_FRACTION` of the phase.
 _SUSPECT_SLOWDOWN: Final = 3
 _CONFIRM_S: Final = 30.0
 _CONFIRM_FRACTION: Final = 0.05
-_USUAL_MB_PER_S: Final = {
+_TYPICAL_MB_PER_S: Final = {
     "download": 30,
     "check": 10_000,
     TRIAL_RUN: 80,
@@ -41,7 +41,7 @@ class WaitPhase(NamedTuple):
     @property
     def usual_s(self) -> float:
         """The seconds that the rest of this phase typically takes."""
-        return (1 - self.share) * self.size_bytes / MB / _USUAL_MB_PER_S.get(self.name, _OTHER_MB_PER_S)
+        return (1 - self.share) * self.size_bytes / MB / _TYPICAL_MB_PER_S.get(self.name, _OTHER_MB_PER_S)
 
 
 def of_pull(stage: WaitPhase, capacity_mb: float) -> list[WaitPhase]:
@@ -82,7 +82,7 @@ class Estimator:
         oldest = self._note(worker, _Sample(now, current))
         span_s = now - oldest.at
         gained = current.share - oldest.phase.share
-        if gained > 0 and span_s >= _LEAST_SPAN_S:
+        if gained > 0 and span_s >= _MIN_MEASUREMENT_S:
             current_s = (1 - current.share) / gained * span_s
             is_confirmed = span_s >= _CONFIRM_S or gained >= _CONFIRM_FRACTION
             if not is_confirmed and current_s > max(_SUSPECT_SLOWDOWN * current.usual_s, WINDOW_S):

@@ -14,7 +14,7 @@ from typing import Final
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.models.sizes.offload import DeviceShare, shares_of, undivided_shares
 from meshd.planning import planner
-from meshd.planning.assign import Decision, context_of, order, seated, too_small
+from meshd.planning.assign import Decision, context_of, order, too_small, with_decisions
 from meshd.planning.capacity import capacity_for
 from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.layout import EMPTY, Layout, PlannedModel
@@ -26,11 +26,11 @@ from meshd.planning.token_time import placed
 from meshd.status.coverage import counts, runs_at_most
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
-_MOVES_A_DEVICE: Final = 4  # This limit bounds the cost of a forecast.
+_MAX_MOVES_PER_DEVICE: Final = 4  # This limit bounds the cost of a forecast.
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class DeviceForecast:
     """One device's layers and memory use in a forecast.
 
     ``index`` is the device's zero-based position in the input. ``draft_mb`` is the memory that the draft model would
@@ -56,7 +56,7 @@ class RoomPlan:
     the capacity (weights and KV cache) that additional devices would need for the ``missing`` layers.
     """
 
-    seats: tuple[Seat, ...]
+    seats: tuple[DeviceForecast, ...]
     missing: tuple[LayerRange, ...]
     single: tuple[LayerRange, ...]
     short_mb: int
@@ -95,7 +95,7 @@ def plan(room: Room, model: Footprint, *, without: int | None = None, draft: Foo
     spec = model.spec
     decisions = _elected(room, model)
     seats = [
-        _seat(room, index, model, decisions[device.node_id], draft)
+        _device_forecast(room, index, model, decisions[device.node_id], draft)
         for index, device in enumerate(room.devices)
         if index != without
     ]
@@ -113,8 +113,8 @@ def _elected(room: Room, model: Footprint) -> dict[NodeId, Decision]:
     decisions = {device.node_id: too_small(model.spec, device.capacity_mb, settings) for device in room.devices}
     goal = planner.plan(EMPTY.resolved(model, room.devices, frozenset(decisions)), settings)
     decisions |= {part.node: Decision(part.layers, part.why) for part in goal.parts}
-    for _ in range(_MOVES_A_DEVICE * len(decisions)):
-        moved = _move_into_gap(model, seated(room.devices, decisions), settings)
+    for _ in range(_MAX_MOVES_PER_DEVICE * len(decisions)):
+        moved = _move_into_gap(model, with_decisions(room.devices, decisions), settings)
         if not moved:
             break
         decisions |= moved
@@ -173,7 +173,9 @@ def _planned_model(room: Room, model: Footprint, position: int) -> PlannedModel:
     return PlannedModel(spec.digest, spec.num_layers, frozenset(devices), model, position=position, devices=devices)
 
 
-def _seat(room: Room, index: int, model: Footprint, decision: Decision, draft: Footprint | None) -> Seat:
+def _device_forecast(
+    room: Room, index: int, model: Footprint, decision: Decision, draft: Footprint | None
+) -> DeviceForecast:
     """Build one device's forecast, dividing its memory as the running node would."""
     device = room.devices[index]
     spec = model.spec
@@ -181,7 +183,7 @@ def _seat(room: Room, index: int, model: Footprint, decision: Decision, draft: F
     divided = partial(divide_memory, device.capacity_mb, room.settings, [ModelUse(model, [layers] if layers else [])])
     draft_bytes = _draft_bytes(draft, spec, divided()) if draft else 0
     grants = divided(lent_bytes=draft_bytes)
-    return Seat(
+    return DeviceForecast(
         index,
         device.capacity_mb,
         layers,

@@ -25,8 +25,8 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 # --- models -----------------------------------------------------------------------------------------------------------
 
-_RELEASED_RESERVE: Final = 0.2
-_RELEASED_GRAIN: Final = 256
+_LEGACY_KV_RESERVE_FRACTION: Final = 0.2
+_LEGACY_KV_STEP_TOKENS: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,12 +105,12 @@ def kv_shares(
 
 def released_tokens(spec: ModelSpec, layers: LayerRange, capacity_mb: int, models: int) -> int:
     """Return the context limit of a node too old to advertise it. Its ``models`` share 20% of the capacity as KV cache."""
-    kv_bytes = int(capacity_mb * MB * _RELEASED_RESERVE) // models
+    kv_bytes = int(capacity_mb * MB * _LEGACY_KV_RESERVE_FRACTION) // models
     tokens = tokens_held(as_stored(spec), layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes)
     if spec.dtype in SAFETENSORS:  # Older nodes round their buffer sizes up.
-        tokens -= tokens % _RELEASED_GRAIN
+        tokens -= tokens % _LEGACY_KV_STEP_TOKENS
     if spec.dtype in GGUF or spec.dtype in SAFETENSORS:  # Older nodes grow a session's KV cache in whole steps.
-        tokens -= _RELEASED_GRAIN
+        tokens -= _LEGACY_KV_STEP_TOKENS
     return max(1, tokens)
 
 
@@ -151,13 +151,15 @@ def draft_size(small: Footprint, most_tokens: int, unused_bytes: int) -> DraftSi
 # The in-memory engine frees memory only gradually. That is fast enough for replicated KV caches, which grow slowly.
 # Weights and KV pools are allocated all at once, so they must exclude the ``occupied_bytes`` that it has not yet freed.
 
-LEAST_GROWTH: Final = 1.125  # A KV pool exceeds its sessions' needs by at least this factor, even when memory is short.
+MIN_POOL_GROWTH: Final = (
+    1.125  # A KV pool exceeds its sessions' needs by at least this factor, even when memory is short.
+)
 # A token's activations in a forward pass take as much memory as this many hidden states (35 were measured).
 WORKING_ROWS: Final = 40
 # Disk-backed weights leave memory free for a pass of this many tokens. Reallocating a KV pool needs the same amount.
 RESERVED_ROWS: Final = 128
-_GROWTH: Final = 1.5
-_STEPS: Final = 64  # Grants change in steps of the total memory divided by this number.
+_POOL_GROWTH_FACTOR: Final = 1.5
+_MEMORY_STEPS: Final = 64  # Grants change in steps of the total memory divided by this number.
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +229,7 @@ def divide_kv(
     shared_bytes = max(kv_bytes - working_bytes * max(1, len(serving)), kv_bytes // 2)
     serving_cost = own.cost + sum(use.cost for use in serving)
     total_cost = sum(use.cost for use in from_disk)
-    step_bytes = max(1, kv_bytes // _STEPS)
+    step_bytes = max(1, kv_bytes // _MEMORY_STEPS)
 
     def share_of(use: KvUse) -> int:
         return shared_bytes * use.cost // (serving_cost if use.serves else serving_cost + use.cost)
@@ -239,7 +241,7 @@ def divide_kv(
         own_bytes = shared_bytes * own.cost // serving_cost
         # Disk-backed weights fill all the memory that they are granted, but only after a session has been restored from
         # its replicated KV cache.
-        growth = _GROWTH if any(use.used_bytes for use in serving) else 1
+        growth = _POOL_GROWTH_FACTOR if any(use.used_bytes for use in serving) else 1
         claim_bytes = min(own_bytes, int(growth * own.held_bytes))
         own_grant = KvGrant(own_bytes)
     else:
@@ -266,8 +268,8 @@ def divide_kv(
 # --- GPUs -------------------------------------------------------------------------------------------------------------
 
 # A model gets at least this fraction of the remaining GPU memory, because it may serve several conversations.
-_LEAST_SHARE: Final = 0.5
-_METAL: Final = ("MTL", "Metal", "mps")  # The engines' names for Metal devices start with these prefixes.
+_MIN_GPU_FRACTION: Final = 0.5
+_METAL_PREFIXES: Final = ("MTL", "Metal", "mps")  # The engines' names for Metal devices start with these prefixes.
 
 
 class GpuLedger:
@@ -303,14 +305,14 @@ class GpuLedger:
 
     def _part_mb(self, gpu: GpuLimit, spec: ModelSpec, layers: LayerRange) -> int:
         left_mb = gpu.size_mb
-        if gpu.name.startswith(_METAL):
+        if gpu.name.startswith(_METAL_PREFIXES):
             occupied_mb = sum(its.get(gpu.name, 0) for its in self._occupied.values())
             left_mb = min(left_mb, self._sizes_mb[gpu.name] - occupied_mb)
         if self._most_mb is None:
             return left_mb
         granted_mb = sum(its.get(gpu.name, 0) for its in self._granted.values())
         left_mb = min(left_mb, self._most_mb - granted_mb)
-        wanted_mb = max(_needed_mb(spec, layers, spec.context), int(_LEAST_SHARE * left_mb))
+        wanted_mb = max(_needed_mb(spec, layers, spec.context), int(_MIN_GPU_FRACTION * left_mb))
         return min(left_mb, wanted_mb)
 
     def occupied_mb(self, owner: object) -> Mapping[str, int]:

@@ -14,8 +14,8 @@ from meshd.planning.planner import context_in, if_asked, plan
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange, NodeId
 
-PATIENCE_S: Final = 10.0
-PASSIVE_S: Final = 20.0
+PEER_STEP_TIMEOUT_S: Final = 10.0
+PEER_EXCLUSION_S: Final = 20.0
 
 
 class Outlook:
@@ -40,8 +40,8 @@ class Outlook:
         """Plan again if the layout has changed, or a peer has not taken its planned step in time."""
         passive = {node: until for node, until in self._passive.items() if now < until}
         for node, (_, since) in self._steps.items():
-            if node != self._me and now - since >= PATIENCE_S:
-                passive[node] = now + PASSIVE_S
+            if node != self._me and now - since >= PEER_STEP_TIMEOUT_S:
+                passive[node] = now + PEER_EXCLUSION_S
         if (layout, passive) != (self._seen, self._passive):
             self._seen, self._passive, self.layout = layout, passive, layout.fixing(passive)
             self._plan(now)

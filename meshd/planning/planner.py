@@ -38,7 +38,7 @@ from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import counts
 from meshd.vocabulary import MB, Demand, GpuMemory, NodeId
 
-MOST_ADDED: Final = 8  # Limiting the replicas added per plan bounds the planning time in a large room.
+MAX_REPLICAS_ADDED: Final = 8  # Limiting the replicas added per plan bounds the planning time in a large room.
 
 
 def plan(layout: Layout, settings: ElectionSettings) -> Layout:
@@ -180,7 +180,9 @@ def _yields(other: PlannedModel, model: PlannedModel) -> bool:
 def _replicate(layout: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
     """Add replicas up to the target, first for models in use."""
     models, target, added = list(covered), settings.target_replicas, 0
-    while added < MOST_ADDED and (models := [model for model in models if model.replicas(layout.parts) < target]):
+    while added < MAX_REPLICAS_ADDED and (
+        models := [model for model in models if model.replicas(layout.parts) < target]
+    ):
         _, _, at = min((m.demand < Demand.RECENT, m.replicas(layout.parts), at) for at, m in enumerate(models))
         victims = ([part] for part in _surplus(layout, models[at], target) if not part.pinned_by_turn)
         if (after := _with_replica(layout, models[at], victims, settings)) is None:

@@ -37,7 +37,9 @@ from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts
 from meshd.vocabulary import MB, LayerRange
 
-_MOST_ORDERED: Final = 8  # Every order is tried for up to this many devices. Each extra device doubles the cost.
+_MAX_PERMUTED_DEVICES: Final = (
+    8  # Every order is tried for up to this many devices. Each extra device doubles the cost.
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +57,7 @@ class Move:
 
 
 @dataclass(frozen=True, slots=True)
-class _Worth:
+class _Coverage:
     """The room's coverage if this node held a given range: uncovered layers and missing replicas.
 
     ``thinnest`` is the lowest replica count of any layer, capped at the target.
@@ -144,10 +146,10 @@ class _View:
             budgets.append(max(device.budget(self.settings), held_bytes))
         return _could_cover(sizes, budgets)
 
-    def worth(self, layers: LayerRange) -> _Worth:
+    def worth(self, layers: LayerRange) -> _Coverage:
         held = [count + (i in layers) for i, count in enumerate(self.replicas)]
         target = self.settings.target_replicas
-        return _Worth(held.count(0), deficit(held, target), min(target, *held))
+        return _Coverage(held.count(0), deficit(held, target), min(target, *held))
 
     def reachable(self) -> Iterable[LayerRange]:
         """Return ranges within budget that start at a boundary, at a gap or inside the old range, or that extend it."""
@@ -281,7 +283,7 @@ class _View:
         before, after = (0 in counts([*local, mine], self.sizes.num_layers) for mine in (self.old, new))
         return after and not before
 
-    def _thickens(self, new: LayerRange, after: _Worth) -> bool:
+    def _thickens(self, new: LayerRange, after: _Coverage) -> bool:
         """True if moving elsewhere adds enough missing replicas. Growing or shrinking is judged by speed instead."""
         elsewhere = not self.old.covers(new) and (self.lane or not new.covers(self.old))
         return elsewhere and self.now.deficit - after.deficit >= max(1, len(new) // 5)
@@ -342,7 +344,7 @@ def _could_cover(sizes: Sizes, budgets: Sequence[int]) -> bool:
 
     With many devices, only the sum of the budgets is checked, which is optimistic.
     """
-    if len(budgets) > _MOST_ORDERED:
+    if len(budgets) > _MAX_PERMUTED_DEVICES:
         return sum(budgets) >= sizes.bytes(0, sizes.num_layers)
     furthest = [0]  # The list is indexed by a bit mask that selects a subset of the devices.
     for subset in range(1, 1 << len(budgets)):

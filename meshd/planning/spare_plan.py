@@ -24,9 +24,9 @@ from meshd.planning.footprint import Sizes
 from meshd.status.coverage import absent, counts, missing, runs_at_most, segments
 from meshd.vocabulary import MAX_SPARES, MB, LayerRange, ModelSpec, NodeId, NodeStatus, Spare, SpareDisk
 
-SLOWEST_TOKEN_S: Final = 10.0
+MAX_TOKEN_LATENCY_S: Final = 10.0
 # Files are slightly larger than their weights, and a spare that barely fits would soon be evicted.
-_MARGIN: Final = 1.05
+_DISK_MARGIN: Final = 1.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ def lacking_a_replica(nodes: Sequence[SpareNode], num_layers: int, keeper: NodeI
 
 def slowest_bytes_per_s(spec: ModelSpec, layers: LayerRange) -> float:
     """Return the minimum read speed in bytes per second that a disk needs to keep ``layers`` as a spare."""
-    return read_bytes(spec, layers) / SLOWEST_TOKEN_S
+    return read_bytes(spec, layers) / MAX_TOKEN_LATENCY_S
 
 
 def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = False) -> dict[NodeId, list[LayerRange]]:
@@ -181,7 +181,7 @@ def _place(
 
     for node in sorted(disks, key=lambda node: (node not in first, seconds(node))):
         used_bytes = sum(sizes.bytes(spare.start, spare.end) for spare in plan[node])
-        end = sizes.reach(start, int(disks[node].room_mb * MB / _MARGIN) - used_bytes, gap.end)
+        end = sizes.reach(start, int(disks[node].room_mb * MB / _DISK_MARGIN) - used_bytes, gap.end)
         if end > start and len(plan[node]) < MAX_SPARES:
             added[node] = LayerRange(start, end)
             start = end

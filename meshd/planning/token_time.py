@@ -20,8 +20,10 @@ from meshd.planning.room import RoomDevice
 from meshd.vocabulary import MB, GpuMemory, LayerRange, ModelSpec
 
 HOP_US: Final = 2000  # The daemon and the LAN add this much latency to each stage.
-_UNEQUAL: Final = 1.2  # Smaller differences in bandwidth are measurement noise.
-_UNEQUAL_PROCESSORS: Final = 2.0  # CPU measurements vary more, because other programs may have been using some cores.
+_MIN_BANDWIDTH_RATIO: Final = 1.2  # Smaller differences in bandwidth are measurement noise.
+_MIN_CPU_BANDWIDTH_RATIO: Final = (
+    2.0  # CPU measurements vary more, because other programs may have been using some cores.
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +47,7 @@ def speeds_matter(devices: Iterable[RoomDevice]) -> bool:
         return False
     of_gpus = [gpu.mb_per_s for device in able for gpu in device.gpus]
     speeds += of_gpus
-    factor = _UNEQUAL if of_gpus else _UNEQUAL_PROCESSORS
+    factor = _MIN_BANDWIDTH_RATIO if of_gpus else _MIN_CPU_BANDWIDTH_RATIO
     return max(speeds) > factor * min(speeds)
 
 

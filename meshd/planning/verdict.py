@@ -10,7 +10,7 @@ from typing import Final
 
 from meshd.models.sizes.experts import read_bytes
 from meshd.planning import forecast
-from meshd.planning.capacity import MOST_MB
+from meshd.planning.capacity import MAX_CAPACITY_MB
 from meshd.planning.footprint import Estimate, Footprint, Sizes
 from meshd.planning.forecast import RoomPlan
 from meshd.planning.room import Room
@@ -18,7 +18,9 @@ from meshd.planning.spare_plan import SpareNode, plan_spares
 from meshd.status.coverage import absent
 from meshd.vocabulary import MB, SpareDisk
 
-_MOST_ROOMS: Final = 2  # A model larger than this multiple of the room's memory is not suggested for download.
+_MAX_SIZE_TO_MEMORY_RATIO: Final = (
+    2  # A model larger than this multiple of the room's memory is not suggested for download.
+)
 
 
 class Shortage(StrEnum):
@@ -29,7 +31,7 @@ class Shortage(StrEnum):
     UNCUT = auto()  # No device can hold the largest indivisible group of layers.
 
 
-_SHORT_OF: Final = {
+_SHORTAGE_LABELS: Final = {
     Shortage.MEMORY: "short",
     Shortage.DISK: "short of disk space",
     Shortage.UNCUT: "short on one device (cannot be cut)",
@@ -60,7 +62,7 @@ class TooLarge:
 
     def words(self, size: str = "") -> str:
         """Describe the shortage, such as ``200 MB short of disk space``. If given, ``size`` replaces the amount in MB."""
-        return f"{size or f'{self.short_mb} MB'} {_SHORT_OF[self.cause]}"
+        return f"{size or f'{self.short_mb} MB'} {_SHORTAGE_LABELS[self.cause]}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +103,9 @@ def _by_size(room: Room, model: Estimate) -> Fits | TooLarge:
             return Fits(devices)
     missing_bytes = model.weight_bytes - sum(budgets)
     short = _too_large(room, model, missing_bytes)
-    if model.only_whole or model.weight_bytes > _MOST_ROOMS * sum(budgets):
+    if model.only_whole or model.weight_bytes > _MAX_SIZE_TO_MEMORY_RATIO * sum(budgets):
         return short
-    disks_mb = sum(MOST_MB if device.disk_mb is None else device.disk_mb for device in room.devices)
+    disks_mb = sum(MAX_CAPACITY_MB if device.disk_mb is None else device.disk_mb for device in room.devices)
     return _from_disk(short, missing_bytes, missing_bytes) if disks_mb * MB >= model.weight_bytes else short
 
 
@@ -132,9 +134,9 @@ def _spares_fill_gaps(room: Room, model: Footprint, plan: RoomPlan) -> bool:
     nodes = []
     for device, seat in zip(room.devices, plan.seats, strict=True):
         if seat.layers is not None:
-            disk_mb = MOST_MB if device.disk_mb is None else device.disk_mb
+            disk_mb = MAX_CAPACITY_MB if device.disk_mb is None else device.disk_mb
             free_mb = disk_mb - model.spec.stored_bytes(seat.layers) // MB
-            nodes.append(SpareNode(device.node_id, seat.layers, disk=SpareDisk(free_mb, mb_per_s=MOST_MB)))
+            nodes.append(SpareNode(device.node_id, seat.layers, disk=SpareDisk(free_mb, mb_per_s=MAX_CAPACITY_MB)))
     spares = plan_spares(Sizes(model.spec, model.stride), nodes, fill_gaps=True)
     return not absent(plan.missing, [layers for ranges in spares.values() for layers in ranges])
 

@@ -25,8 +25,8 @@ from meshd.vocabulary import F16, Capability, Endpoint, GpuMemory, LayerRange, N
 
 _Number = int | float  # Peers may report either numeric type.
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=sys.float_info.max)]
-_UNHEARD_S: Final = 30.0
-_HERE: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
+_UNREACHABLE_AFTER_S: Final = 30.0
+_PRESENT_STATES: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
 
 
 def to_json(document: Struct | Sequence[Struct]) -> Any:
@@ -365,7 +365,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     @property
     def is_present(self) -> bool:
         """Whether the node is in the room now: it has neither died nor left."""
-        return self.state in _HERE
+        return self.state in _PRESENT_STATES
 
     @property
     def is_beyond_lan(self) -> bool:
@@ -379,7 +379,9 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     @property
     def is_unreached(self) -> bool:
         """Whether the node is known only through peers, and has not responded to the queried node recently or at all."""
-        return self.is_present and self.one_way and (self.last_heard_s is None or self.last_heard_s > _UNHEARD_S)
+        return (
+            self.is_present and self.one_way and (self.last_heard_s is None or self.last_heard_s > _UNREACHABLE_AFTER_S)
+        )
 
 
 class PeersDocument(Struct, frozen=True):

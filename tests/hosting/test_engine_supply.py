@@ -50,7 +50,7 @@ def supply(*peers):
 
 def test_only_bytes_with_the_pinned_hash_are_kept(tmp_path, monkeypatch):
     keep_engines_in(tmp_path, monkeypatch)
-    monkeypatch.setattr("meshd.hosting.engine_supply.PIECE_S", 0.2)
+    monkeypatch.setattr("meshd.hosting.engine_supply.PIECE_TIMEOUT_S", 0.2)
     bad = Neighbour(b"its own code"), Neighbour(b"the "), Neighbour(b"the ", freezes=True), Neighbour(b"", b"")
     trio.run(supply(*bad).fetch_archive)
     assert not any(llama.downloads().folder.iterdir())

@@ -67,7 +67,7 @@ def test_the_node_starts_and_names_the_store(tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("hanging")
 def test_readings_that_never_end_become_a_fault_for_the_room_to_see(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.hosting.stored.store_reader.READ_S", 0.001)
+    monkeypatch.setattr("meshd.hosting.stored.store_reader.MIN_READ_TIMEOUT_S", 0.001)
     reader = StoreReader(ModelStore.under(tmp_path))
 
     async def keep_reading():

@@ -14,7 +14,7 @@ from meshd.planning.footprint import Footprint
 from meshd.planning.forecast import plan_models
 from meshd.planning.layout import EMPTY, Layout, ModelPart, PlannedModel
 from meshd.planning.node_memory import budget_bytes, kv_shares
-from meshd.planning.outlook import PATIENCE_S, Outlook
+from meshd.planning.outlook import PEER_STEP_TIMEOUT_S, Outlook
 from meshd.planning.planner import if_asked, plan
 from meshd.planning.room import Room, RoomDevice
 from meshd.planning.settings import ElectionSettings
@@ -179,7 +179,7 @@ def test_a_peer_that_does_not_take_its_step_is_planned_around():
     layout, outlook = room([9, 8], [model(8, Demand.WAITING), model(7)]), Outlook("b", S)
     outlook.see(layout, 0.0)
     assert outlook.goal.of_node("b") == {"7": LayerRange(0, 7)}
-    outlook.see(layout, PATIENCE_S)
+    outlook.see(layout, PEER_STEP_TIMEOUT_S)
     assert outlook.goal.of_node("b") == {"8": LayerRange(0, 8)}
 
 

@@ -33,8 +33,8 @@ from meshd.hosting.replica.placement import on_processor
 from meshd.models.dtypes import DTYPES
 from meshd.models.sizes.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec, kv_type_of, with_kv_type
 from meshd.models.storage.store import LocalModel, ModelStore
-from meshd.planning.assign import WHY_WORDS, assign, smallest_layer_mb
-from meshd.planning.capacity import MOST_MB, sane_ms
+from meshd.planning.assign import REASON_LABELS, assign, smallest_layer_mb
+from meshd.planning.capacity import MAX_CAPACITY_MB, sane_ms
 from meshd.planning.footprint import Footprint, cut_note
 from meshd.planning.forecast import ModelPlan, RoomPlan, plan_models
 from meshd.planning.forecast import plan as plan_room
@@ -55,8 +55,8 @@ def _capacity(given: object) -> int:
         found = user_text.parse_mb(str(given))
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
-    if found > MOST_MB:
-        raise typer.BadParameter(f"{found} MB exceeds the maximum of {MOST_MB}")
+    if found > MAX_CAPACITY_MB:
+        raise typer.BadParameter(f"{found} MB exceeds the maximum of {MAX_CAPACITY_MB}")
     return found
 
 
@@ -142,7 +142,7 @@ def plan(
 
     Without MODEL, it plans the room's models that are stored on this device."""
     seen = seen_room(url, state) if nodes is None else None
-    capacities = _numbers("--nodes", nodes or "", 0.0, MOST_MB, user_text.parse_mb)
+    capacities = _numbers("--nodes", nodes or "", 0.0, MAX_CAPACITY_MB, user_text.parse_mb)
     relative = _numbers("--speeds", speeds, 1e-9, 1e9)
     if seen is None:  # before any download
         _check_nodes(len(capacities), relative, without)
@@ -446,7 +446,7 @@ def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str], with_q8: int |
             f"{seat.capacity_mb:g}",
             str(seat.layers or "-"),
             f"{seat.weight_mb:.0f} MB",
-            WHY_WORDS.get(seat.why, seat.why),
+            REASON_LABELS.get(seat.why, seat.why),
             bar,
         )
     console.print(table)

@@ -15,7 +15,7 @@ from meshd.errors import DoesNotFit, MeshdError
 from meshd.hosting.spares.disk_speed import disk_bytes_per_s
 from meshd.models.files import disk_errors
 from meshd.models.storage.store import LocalModel
-from meshd.planning.spare_plan import SLOWEST_TOKEN_S
+from meshd.planning.spare_plan import MAX_TOKEN_LATENCY_S
 from meshd.planning.verdict import Fits, FitsFromDisk, TooLarge
 from meshd.system.disk import folder_speed
 from meshd.vocabulary import MB
@@ -63,7 +63,7 @@ def require_consent(name: str, overflow: Overflow | None, refusal: MeshdError) -
 
     Without a terminal, the error suggests ``--from-disk``.
     """
-    if overflow is None or overflow.token_s > SLOWEST_TOKEN_S:
+    if overflow is None or overflow.token_s > MAX_TOKEN_LATENCY_S:
         raise refusal
     if sys.stdin is None or not sys.stdin.isatty():
         raise DoesNotFit(f"{refusal.message}. With --from-disk, {overflow.words()}")

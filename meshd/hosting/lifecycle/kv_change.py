@@ -17,10 +17,10 @@ from meshd.planning.settings import ELECTION_S
 from meshd.status.coverage import missing
 from meshd.vocabulary import LayerRange
 
-FINISH_S: Final = 1800.0  # Running requests get this long to finish, enough for 2,000 tokens on a slow device.
+FINISH_TIMEOUT_S: Final = 1800.0  # Running requests get this long to finish, enough for 2,000 tokens on a slow device.
 # Loading must begin within this time, which allows for a host restart and an election.
-UNCLAIMED_S: Final = 2 * ELECTION_S
-LOAD_S: Final = 900.0  # A load that makes no progress for this long has stalled.
+LOAD_START_TIMEOUT_S: Final = 2 * ELECTION_S
+LOAD_STALL_TIMEOUT_S: Final = 900.0  # A load that makes no progress for this long has stalled.
 
 
 class Retirement(IntEnum):
@@ -46,7 +46,7 @@ def switching_members(view: Directory, digest: str) -> list[Member]:
 
 def retirement(*, owned: int, relayed: int, other_entries: bool, waited_s: float) -> Retirement:
     """Return an outdated host's phase, given its own requests, its relayed sessions and other entry nodes of its type."""
-    if waited_s >= FINISH_S:
+    if waited_s >= FINISH_TIMEOUT_S:
         return Retirement.DONE
     if owned:
         return Retirement.FINISHING
@@ -83,7 +83,7 @@ class KvChange:
         if not progress <= self._seen:  # A load that fails and restarts does not count as progress.
             self._seen |= progress
             self.progressed_at = now
-        patience_s = FINISH_S if outdated else LOAD_S if loads else UNCLAIMED_S
+        patience_s = FINISH_TIMEOUT_S if outdated else LOAD_STALL_TIMEOUT_S if loads else LOAD_START_TIMEOUT_S
         has_stalled = now >= self.progressed_at + patience_s
         is_idle = any(offer.residence and offer.residence.idle for offer in offers)
         expects_layers = outdated > 0 or (self.was_loaded and not is_idle)

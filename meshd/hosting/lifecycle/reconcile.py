@@ -14,7 +14,7 @@ from typing import Final
 from meshd.gossip.room_list.messages import ListEntry, ListRecord
 from meshd.hosting.lifecycle.deletions import Delete, deletion_of_replaced, due_deletions
 from meshd.hosting.lifecycle.situation import Origin, Situation, SlotPhase, SlotState
-from meshd.hosting.lifecycle.wanted import Wanted, may_serve
+from meshd.hosting.lifecycle.wanted import DesiredModel, may_serve
 from meshd.hosting.stored.store_snapshot import StoreSnapshot
 from meshd.vocabulary import MAX_MODELS, stored_name
 
@@ -29,7 +29,7 @@ DISPLACED: Final = "its place goes to another model of the model list"
 class Find:
     """Create a slot for a model and resolve its name: first in the store, then from peers, then at its source."""
 
-    model: Wanted
+    model: DesiredModel
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ Effect = Find | Start | Stop | Restart | Fetch | Rename | Adopt | Delete
 _Job = tuple[str, list[Effect]]
 
 
-def reconcile(models: Mapping[str, Wanted], situation: Situation) -> dict[str, list[Effect]]:
+def reconcile(models: Mapping[str, DesiredModel], situation: Situation) -> dict[str, list[Effect]]:
     """Return the effects that are due, by model name.
 
     A name's effects run in order, and it gets no new ones until they are done.
@@ -115,7 +115,7 @@ def _delete_pending(situation: Situation) -> Iterator[_Job]:
 # --- models that have a slot ------------------------------------------------------------------------------------------
 
 
-def _tend_slots(models: Mapping[str, Wanted], situation: Situation) -> Iterator[_Job]:
+def _tend_slots(models: Mapping[str, DesiredModel], situation: Situation) -> Iterator[_Job]:
     for slot in situation.slots:
         if slot.phase is SlotPhase.STOPPING:
             continue
@@ -142,7 +142,7 @@ def _unwanted(slot: SlotState, situation: Situation) -> list[Effect]:
     return [Stop(slot.name, DISPLACED)]
 
 
-def _kept(slot: SlotState, model: Wanted, situation: Situation) -> list[Effect]:
+def _kept(slot: SlotState, model: DesiredModel, situation: Situation) -> list[Effect]:
     if slot.phase is SlotPhase.FAILED:  # A failed model is retried as if it were new.
         return []
     if slot.is_adopting:
@@ -157,7 +157,7 @@ def _kept(slot: SlotState, model: Wanted, situation: Situation) -> list[Effect]:
     return []
 
 
-def _is_outdated(slot: SlotState, model: Wanted, situation: Situation) -> bool:
+def _is_outdated(slot: SlotState, model: DesiredModel, situation: Situation) -> bool:
     """Return whether the slot's name now resolves to a different model or storage form (whole or sharded)."""
     if slot.phase is SlotPhase.SEARCHING:
         return False
@@ -175,7 +175,7 @@ def _runs_elsewhere(slot: SlotState, situation: Situation) -> bool:
     return any(each.digest == slot.digest for each in with_host)
 
 
-def _has_lost_its_name(slot: SlotState, model: Wanted, situation: Situation) -> bool:
+def _has_lost_its_name(slot: SlotState, model: DesiredModel, situation: Situation) -> bool:
     """Return whether a running model has lost a name conflict to another digest.
 
     This applies only to the node's own models. A listed model follows the model list, whatever the majority serves.
@@ -193,7 +193,7 @@ def _may_try(name: str, situation: Situation) -> bool:
 # --- models without a slot --------------------------------------------------------------------------------------------
 
 
-def _fill_places(models: Mapping[str, Wanted], situation: Situation) -> Iterator[_Job]:
+def _fill_places(models: Mapping[str, DesiredModel], situation: Situation) -> Iterator[_Job]:
     """Yield a `Find` job for each wanted model that has no slot yet, up to `MAX_MODELS`.
 
     A model that is stopping counts towards the limit until it has stopped.
@@ -208,7 +208,7 @@ def _fill_places(models: Mapping[str, Wanted], situation: Situation) -> Iterator
         yield model.name, [Find(model)]
 
 
-def _may_find(model: Wanted, situation: Situation) -> bool:
+def _may_find(model: DesiredModel, situation: Situation) -> bool:
     if model.awaits_files or model.name in situation.busy:
         return False
     return model.origin is not Origin.LIST or _may_try(model.name, situation)

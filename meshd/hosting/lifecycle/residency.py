@@ -34,7 +34,7 @@ from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Demand, LayerRange, Residence
 
 POLL_S: Final = 0.25
-HURRY_S: Final = 0.1  # This shorter replanning interval applies while a request is waiting.
+FAST_POLL_S: Final = 0.1  # This shorter replanning interval applies while a request is waiting.
 # Like the election, the service collects gossip for this long before it reports a model as unavailable.
 SETTLE_S: Final = 2.0
 
@@ -84,7 +84,7 @@ class ResidencyService:
         while True:
             await self._needed.wait()
             self._tick(trio.current_time())
-            with trio.move_on_after(HURRY_S if self._waiting() else POLL_S):
+            with trio.move_on_after(FAST_POLL_S if self._waiting() else POLL_S):
                 self._asked_for = trio.Event()
                 await self._asked_for.wait()
 

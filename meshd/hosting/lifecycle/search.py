@@ -24,7 +24,9 @@ from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 
-NEIGHBOURS_S: Final = 3.0  # A pull from the source waits this long, because peer discovery takes a second or two.
+PEER_DISCOVERY_WAIT_S: Final = (
+    3.0  # A pull from the source waits this long, because peer discovery takes a second or two.
+)
 RETRY_S: Final = 10.0
 
 
@@ -53,7 +55,7 @@ class NameSearch:
 
     async def run(self) -> LocalModel:
         """Search until the model is found, and return it. Raises a MeshdError, such as ModelRefused, on permanent failure."""
-        self._source_from = trio.current_time() + NEIGHBOURS_S
+        self._source_from = trio.current_time() + PEER_DISCOVERY_WAIT_S
         while True:
             news = self._news.upcoming
             try:
@@ -61,7 +63,7 @@ class NameSearch:
             except StoreMissing as error:
                 found = None
                 self.trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
-                self._source_from = trio.current_time() + NEIGHBOURS_S
+                self._source_from = trio.current_time() + PEER_DISCOVERY_WAIT_S
             if found is not None:
                 self.trouble = NO_REASON
                 return found

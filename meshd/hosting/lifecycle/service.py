@@ -31,7 +31,7 @@ from meshd.hosting.lifecycle.search import NameSearch
 from meshd.hosting.lifecycle.situation import Origin, OwnEntry, Situation, SlotPhase
 from meshd.hosting.lifecycle.slot import Slot
 from meshd.hosting.lifecycle.store_writer import StoreWriter
-from meshd.hosting.lifecycle.wanted import Wanted, is_contested, wanted
+from meshd.hosting.lifecycle.wanted import DesiredModel, is_contested, wanted
 from meshd.hosting.model import checked_name
 from meshd.hosting.stored.pull_watch import PullWatch
 from meshd.hosting.stored.room_presets import RoomPresets
@@ -258,7 +258,7 @@ class HostingService:
         self.turned.set()
         self.hosts.news.set()
 
-    def _remember(self, models: Mapping[str, Wanted], situation: Situation) -> None:
+    def _remember(self, models: Mapping[str, DesiredModel], situation: Situation) -> None:
         """Update the node's own models, retry times, pending deletions and slots from this round's decisions."""
         self.own_models.forget_all_but({model.name for model in models.values() if model.origin is not Origin.LIST})
         self._retry_at = {name: at for name, at in self._retry_at.items() if at > situation.now}
@@ -340,7 +340,7 @@ class HostingService:
     def _slot(self, name: str) -> Slot | None:
         return next((slot for slot in self.hosts.slots if slot.name == name), None)
 
-    def _find(self, model: Wanted, instead_of: Slot | None = None) -> None:
+    def _find(self, model: DesiredModel, instead_of: Slot | None = None) -> None:
         if model.origin is Origin.LIST and instead_of is None:
             try:
                 checked_name(model.given)

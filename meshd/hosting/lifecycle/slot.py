@@ -12,7 +12,7 @@ from meshd.hosting.lifecycle.kv_change import Retirement
 from meshd.hosting.lifecycle.search import NameSearch
 from meshd.hosting.lifecycle.situation import Origin, SlotPhase, SlotState
 from meshd.hosting.lifecycle.store_writer import StoreWriter
-from meshd.hosting.lifecycle.wanted import Wanted
+from meshd.hosting.lifecycle.wanted import DesiredModel
 from meshd.hosting.stored.store_snapshot import files_of
 from meshd.models.storage.store import LocalModel
 from meshd.signals import Signal
@@ -28,7 +28,7 @@ class Slot:
 
     def __init__(
         self,
-        wanted: Wanted,
+        wanted: DesiredModel,
         config: Config,
         search: NameSearch,
         *,
@@ -127,8 +127,8 @@ class Slot:
             retired=self.is_retired,
         )
 
-    def follow(self, wanted: Wanted) -> None:
-        """Update the slot's `Wanted` entry, and note the time if the wanted digest has changed."""
+    def follow(self, wanted: DesiredModel) -> None:
+        """Update the slot's `DesiredModel` entry, and note the time if the wanted digest has changed."""
         if wanted.digest != self.wanted.digest:
             self._wanted_since = trio.current_time()
         self.wanted = wanted

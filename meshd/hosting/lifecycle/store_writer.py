@@ -23,7 +23,9 @@ from meshd.models.eviction.service import Evictor
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store_thread import in_store_thread
 
-RELEASE_S: Final = 5.0  # A hung store must not block shutdown. The next cleanup sweep does any work that was skipped.
+RELEASE_TIMEOUT_S: Final = (
+    5.0  # A hung store must not block shutdown. The next cleanup sweep does any work that was skipped.
+)
 
 
 class StoreWriter:
@@ -133,5 +135,5 @@ class StoreWriter:
         finally:
             self._hosts_by_folder -= Counter([folder])
             if folder not in self._hosts_by_folder:
-                with trio.move_on_after(RELEASE_S, shield=True), suppress(LocalError):
+                with trio.move_on_after(RELEASE_TIMEOUT_S, shield=True), suppress(LocalError):
                     await in_store_thread(self._store.release, folder)

@@ -23,7 +23,7 @@ from meshd.vocabulary import MAX_MODELS, LayerRange, Offer, stored_name
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class DesiredModel:
     """A model that this node should serve."""
 
     name: str
@@ -35,14 +35,14 @@ class Wanted:
     awaits_files: bool = False  # The model is listed, but not yet stored under its name.
 
 
-def wanted(situation: Situation) -> dict[str, Wanted]:
+def wanted(situation: Situation) -> dict[str, DesiredModel]:
     """The models to serve, by name."""
     models = {own.name: _own(own, situation) for own in situation.own_models if _stays(own, situation)}
     for record in _chosen(situation, own_names=list(models)):
         models.setdefault(record.model.served_name, _listed(record, situation))
     offer = _to_adopt(situation, list(models.values()))
     if offer is not None and _is_free(models.get(offer.model), offer, situation):
-        models[offer.model] = Wanted(offer.model, "", Origin.OWN, offer.digest, situation.config.dtype)
+        models[offer.model] = DesiredModel(offer.model, "", Origin.OWN, offer.digest, situation.config.dtype)
     if name := _pinned_name(situation, list(models.values())):
         models[name] = replace(models[name], layers=situation.config.layers)
     return models
@@ -59,13 +59,13 @@ def _stays(own: OwnEntry, situation: Situation) -> bool:
     slot = situation.slot_named(own.name)
     if slot is None:
         return True
-    if _is_twin(slot, situation):
+    if _is_duplicate(slot, situation):
         return False
     list_takes_over = own.adopted and situation.config.follows_room
     return not (list_takes_over and any(situation.slot_of(each.model) is slot for each in situation.table.listed()))
 
 
-def _is_twin(slot: SlotState, situation: Situation) -> bool:
+def _is_duplicate(slot: SlotState, situation: Situation) -> bool:
     """Return whether an earlier slot has the same model and is not about to stop."""
     own_names = {own.name for own in situation.own_models}
     earlier = situation.slots[: situation.slots.index(slot)]
@@ -75,10 +75,10 @@ def _is_twin(slot: SlotState, situation: Situation) -> bool:
     )
 
 
-def _own(own: OwnEntry, situation: Situation) -> Wanted:
+def _own(own: OwnEntry, situation: Situation) -> DesiredModel:
     slot = situation.slot_named(own.name)
     digest = _rightful_digest(slot, situation) if slot else ""
-    return Wanted(own.name, own.given, own.origin, digest, own.dtype)
+    return DesiredModel(own.name, own.given, own.origin, digest, own.dtype)
 
 
 def is_contested(slot: SlotState, directory: Directory) -> bool:
@@ -135,9 +135,9 @@ def _chosen(situation: Situation, own_names: list[str]) -> list[ListRecord]:
     return situation.table.chosen(MAX_MODELS - len(own_names), is_candidate)
 
 
-def _listed(record: ListRecord, situation: Situation) -> Wanted:
+def _listed(record: ListRecord, situation: Situation) -> DesiredModel:
     model = record.model
-    return Wanted(
+    return DesiredModel(
         model.served_name, model.given, Origin.LIST, model.digest, awaits_files=not situation.is_stored(record)
     )
 
@@ -145,7 +145,7 @@ def _listed(record: ListRecord, situation: Situation) -> Wanted:
 # --- adopting the peers' model ----------------------------------------------------------------------------------------
 
 
-def _to_adopt(situation: Situation, models: list[Wanted]) -> Offer | None:
+def _to_adopt(situation: Situation, models: list[DesiredModel]) -> Offer | None:
     """Return the peers' model that this node should adopt, or None.
 
     A node without models of its own helps to serve the model that its peers were configured with.
@@ -168,7 +168,7 @@ def _to_adopt(situation: Situation, models: list[Wanted]) -> Offer | None:
     return offer
 
 
-def _is_free(listed: Wanted | None, offer: Offer, situation: Situation) -> bool:
+def _is_free(listed: DesiredModel | None, offer: Offer, situation: Situation) -> bool:
     """Return whether this node may adopt its peers' model under the name that they use.
 
     A listed model blocks the name unless its files cannot be fetched. The list is not changed, so the listed files take
@@ -202,7 +202,7 @@ def rooms_offer(directory: Directory, name: str | None = None) -> Offer | None:
 # --- pinned layers ----------------------------------------------------------------------------------------------------
 
 
-def _pinned_name(situation: Situation, models: list[Wanted]) -> str:
+def _pinned_name(situation: Situation, models: list[DesiredModel]) -> str:
     """Return the name of the model that ``--layers`` applies to, or "".
 
     This is the first model loaded on an empty node, unless the settings name a different one.

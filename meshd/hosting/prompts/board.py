@@ -8,7 +8,7 @@ from typing import Final
 
 from meshd.status.documents import ReadingRow, ReadPrompt
 
-LAST_READ: Final = 8
+MAX_FINISHED_PREFILLS: Final = 8
 
 _Rows = Callable[[], Sequence[ReadingRow]]
 
@@ -18,7 +18,7 @@ class PromptBoard:
 
     def __init__(self) -> None:
         self._sources: dict[_Rows, None] = {}  # The dict is used as an ordered set.
-        self.last_read = deque[ReadPrompt](maxlen=LAST_READ)
+        self.last_read = deque[ReadPrompt](maxlen=MAX_FINISHED_PREFILLS)
 
     def show(self, rows: _Rows) -> None:
         """Include what ``rows`` returns in `reading`, until `hide`."""

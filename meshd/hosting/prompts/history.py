@@ -18,16 +18,16 @@ from meshd.status.documents import CacheMiss
 from meshd.status.prompts import MissReason
 from meshd.vocabulary import Hop, NodeStatus, Route
 
-MOST_PROMPTS: Final = 64
-MOST_BYTES: Final = 1 << 20
+MAX_PROMPTS: Final = 64
+MAX_HISTORY_BYTES: Final = 1 << 20
 # Smaller differences are ignored, because the cache may round down to a block, and unrelated chats share the start of
 # their template.
-_NEAR_TOKENS: Final = 64
+_MATCH_TOLERANCE_TOKENS: Final = 64
 # A prompt's last tokens open the assistant's turn, and the next request may render them differently.
-_OPENING_TOKENS: Final = 8
-_SAMPLES: Final = 8
+_GENERATION_PROMPT_TOKENS: Final = 8
+_SAMPLES_PER_COMPARISON: Final = 8
 _SAMPLE_BYTES: Final = 16 * ID_BYTES
-_SUSPECTS: Final = 4
+_MAX_PROMPTS_COMPARED: Final = 4
 
 
 class StateHolder(NamedTuple):
@@ -52,7 +52,7 @@ def holders_of(route: Route, directory: Directory) -> tuple[StateHolder, ...]:
 
 @dataclass(frozen=True, slots=True)
 class PastPrompt:
-    """The prefilled token ``ids`` of a finished request. ``breaks`` is copied from its `Likeness`."""
+    """The prefilled token ``ids`` of a finished request. ``breaks`` is copied from its `PrefixMatch`."""
 
     tenant: str
     ids: bytes
@@ -62,11 +62,11 @@ class PastPrompt:
 
     def parts_at(self, same: int) -> bool:
         """Return whether a prompt that shares the first ``same`` tokens diverges from this prompt instead of extending it."""
-        return same < len(self.ids) // ID_BYTES - _OPENING_TOKENS
+        return same < len(self.ids) // ID_BYTES - _GENERATION_PROMPT_TOKENS
 
 
 @dataclass(frozen=True, slots=True)
-class Likeness:
+class PrefixMatch:
     """A match between a new prompt and a ``past`` one, which share their first ``same`` tokens.
 
     ``idle_s`` is the time since the past prompt was used. ``breaks`` counts the consecutive prompts, including this
@@ -98,11 +98,11 @@ class PromptHistory:
             for past in self._prompts
             if past.tenant != prompt.tenant or past.parts_at(same_ids(past.ids, prompt.ids))
         )
-        self._prompts = [prompt, *others][:MOST_PROMPTS]
-        while sum(len(past.ids) for past in self._prompts) > MOST_BYTES:
+        self._prompts = [prompt, *others][:MAX_PROMPTS]
+        while sum(len(past.ids) for past in self._prompts) > MAX_HISTORY_BYTES:
             self._prompts.pop()
 
-    def compare(self, tenant: str, ids: bytes, now: float) -> Likeness | None:
+    def compare(self, tenant: str, ids: bytes, now: float) -> PrefixMatch | None:
         """Return the match with the tenant's earlier prompt that shares the longest prefix with ``ids``, or None if
         none is related.
         """
@@ -114,17 +114,21 @@ class PromptHistory:
         if best.parts_at(most):
             # Check several prompts, because a timestamp in an older one may happen to match more digits than in the
             # latest.
-            suspects = [past for past, same in own if same > most - _NEAR_TOKENS][:_SUSPECTS]
+            suspects = [past for past, same in own if same > most - _MATCH_TOLERANCE_TOKENS][:_MAX_PROMPTS_COMPARED]
             breaks = next((past.breaks + 1 for past in suspects if _repeats(ids, past.ids, most)), 0)
-        return Likeness(best, most, now - best.ended_at, breaks) if breaks or most >= _NEAR_TOKENS else None
+        return (
+            PrefixMatch(best, most, now - best.ended_at, breaks) if breaks or most >= _MATCH_TOLERANCE_TOKENS else None
+        )
 
-    def miss(self, like: Likeness, cached: int, route: Route, directory: Directory, lost: str = "") -> CacheMiss | None:
+    def miss(
+        self, like: PrefixMatch, cached: int, route: Route, directory: Directory, lost: str = ""
+    ) -> CacheMiss | None:
         """Explain why only ``cached`` tokens were reused on ``route``, or return None if there was no miss.
 
         ``lost`` is the cause that a stage reported (`Reuse`). It is empty if the stage never had the prompt or runs an
         older release.
         """
-        if cached < like.same - _NEAR_TOKENS:
+        if cached < like.same - _MATCH_TOLERANCE_TOKENS:
             if lost == NO_CHECKPOINT:
                 return CacheMiss(cached, MissReason.NO_CHECKPOINT.value)
             if lost:
@@ -134,7 +138,7 @@ class PromptHistory:
             return CacheMiss(like.same, MissReason.CHANGED.value)
         return None
 
-    def _why_lost(self, like: Likeness, route: Route, directory: Directory) -> MissReason:
+    def _why_lost(self, like: PrefixMatch, route: Route, directory: Directory) -> MissReason:
         holders = like.past.holders
         if like.idle_s >= self._keep_s:
             return MissReason.EVICTED
@@ -153,5 +157,5 @@ def _repeats(ids: bytes, past: bytes, same: int) -> bool:
     rest = len(past) // ID_BYTES - same
     if rest < max(thresholds.EXPLAIN_TOKENS, same // 2):
         return False
-    places = (start + rest * sample // _SAMPLES * ID_BYTES for sample in range(_SAMPLES))
-    return sum(ids.find(past[at : at + _SAMPLE_BYTES], start) >= 0 for at in places) > _SAMPLES // 2
+    places = (start + rest * sample // _SAMPLES_PER_COMPARISON * ID_BYTES for sample in range(_SAMPLES_PER_COMPARISON))
+    return sum(ids.find(past[at : at + _SAMPLE_BYTES], start) >= 0 for at in places) > _SAMPLES_PER_COMPARISON // 2

@@ -14,7 +14,7 @@ from meshd.chain.steps import pack_ids
 from meshd.directory import Roster
 from meshd.eventlog import EventLog
 from meshd.hosting.prompts.board import PromptBoard
-from meshd.hosting.prompts.history import Likeness, PastPrompt, PromptHistory, holders_of
+from meshd.hosting.prompts.history import PastPrompt, PrefixMatch, PromptHistory, holders_of
 from meshd.hosting.prompts.time_left import PrefillPace, slowing_of
 from meshd.inference.schedule import ID_BYTES
 from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
@@ -22,9 +22,9 @@ from meshd.status.documents import ReadingRow, ReadPrompt, to_json
 from meshd.status.prompts import read_words, reading_words
 from meshd.vocabulary import ModelSpec, SessionId
 
-FIRST_LINE_S: Final = 2.0
-LINE_EVERY_S: Final = 20.0
-BREAKS: Final = 3  # Fewer consecutive prefix changes may just be a user's edits.
+FIRST_PROGRESS_LOG_S: Final = 2.0
+PROGRESS_LOG_INTERVAL_S: Final = 20.0
+PREFIX_BREAKS_BEFORE_WARNING: Final = 3  # Fewer consecutive prefix changes may just be a user's edits.
 
 
 class PromptWatch:
@@ -49,7 +49,7 @@ class _WatchedRequest:
         self._watch = watch
         self._request = request
         self._began = trio.current_time()
-        self._line_at = self._began + FIRST_LINE_S
+        self._line_at = self._began + FIRST_PROGRESS_LOG_S
         self._progress = Prefilled(SessionId(""))
         self._pace: PrefillPace | None = None
         self._read: ReadPrompt | None = None  # This is set when the first token arrives.
@@ -58,7 +58,7 @@ class _WatchedRequest:
         # A resumed request is excluded, because it repeats its prompt.
         self._is_long = len(request.prompt) >= thresholds.EXPLAIN_TOKENS and not request.forced
         self._ids = b""  # Token ids are kept only if the prompt is compared with the history.
-        self._like: Likeness | None = None
+        self._like: PrefixMatch | None = None
 
     def take(self, event: Observation) -> None:
         match event:
@@ -94,7 +94,7 @@ class _WatchedRequest:
         elif self._pace is not None and progress.read > before.read:
             self._pace.advance(progress.read, now)
             if now >= self._line_at:
-                self._line_at = now + LINE_EVERY_S
+                self._line_at = now + PROGRESS_LOG_INTERVAL_S
                 self._log_progress()
 
     def _rows(self) -> tuple[ReadingRow]:
@@ -128,7 +128,7 @@ class _WatchedRequest:
         watch.board.hide(self._rows)
         if self._is_long:
             watch.board.last_read.append(read)
-        if like and miss and like.breaks >= BREAKS:
+        if like and miss and like.breaks >= PREFIX_BREAKS_BEFORE_WARNING:
             text = (
                 f"an app has changed its prompt {like.breaks} times in a row before text that stayed the same, last "
                 f"at token {like.same} of {read.prompt_tokens}: everything after that misses the prompt cache"

@@ -57,18 +57,22 @@ from meshd.vocabulary import MB, ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)
 
-MAX_LINES: Final = 32  # The node drafts for at most this many concurrent requests from other entry nodes.
+MAX_REMOTE_DRAFT_STREAMS: Final = (
+    32  # The node drafts for at most this many concurrent requests from other entry nodes.
+)
 # A node without layers, or without its own draft model, unloads the draft model this long after the last request.
-KEPT_S: Final = 300.0
+KEEP_ALIVE_S: Final = 300.0
 POLL_S: Final = 0.5
 STORE_POLL_S: Final = 3.0
-FIRST_PAUSE_S: Final = 1.0
-LONGEST_PAUSE_S: Final = 120.0
+INITIAL_BACKOFF_S: Final = 1.0
+MAX_BACKOFF_S: Final = 120.0
 # A load waits for a pause between requests for at most the draft model's size divided by this rate.
 _PAUSE_BYTES_PER_S: Final = 2 * MB
-_PADDING: Final = 128  # Models of the same family pad their vocabularies differently.
-_USELESS: Final = 0.1  # A lower acceptance rate triggers a warning, after `_JUDGED` draft tokens.
-_JUDGED: Final = 50
+_MAX_VOCAB_DIFFERENCE: Final = 128  # Models of the same family pad their vocabularies differently.
+_MIN_ACCEPTANCE_RATE: Final = (
+    0.1  # A lower acceptance rate triggers a warning, after `_MIN_DRAFT_SAMPLES` draft tokens.
+)
+_MIN_DRAFT_SAMPLES: Final = 50
 
 
 class DraftService:
@@ -99,13 +103,13 @@ class DraftService:
         self._guesses: tuple[DraftModel, DraftPeers] | None = None
         self._nursery: trio.Nursery | None = None  # This is set while `run` is active.
         self._asked_at = trio.current_time()
-        self._lines = trio.CapacityLimiter(MAX_LINES)
+        self._lines = trio.CapacityLimiter(MAX_REMOTE_DRAFT_STREAMS)
         self._trouble = ""
         self._awaits_pause = False
         self._off_gpu = ""  # This holds a warning while the draft model cannot use its GPU.
         self._host: WorkerEngine | None = None  # This is the engine whose process most recently hosted the draft model.
         # The delay before the next load grows until a loaded model has produced draft tokens.
-        self._pause_s = FIRST_PAUSE_S
+        self._pause_s = INITIAL_BACKOFF_S
         self._news = Wakeup()  # This fires when `_wanted` may have changed, and when a load finishes.
         self._routes_changed = Wakeup()
         self._routes_changed.follow_routes(roster)
@@ -117,7 +121,11 @@ class DraftService:
         """What is wrong with the draft model, for ``/status``."""
         trouble = self._trouble if self._name and not self.guessing().nodes else ""
         trouble = self._load_delay() or trouble
-        if self._guesses and (known := self._guesses[0]).tried >= _JUDGED and known.right < _USELESS * known.tried:
+        if (
+            self._guesses
+            and (known := self._guesses[0]).tried >= _MIN_DRAFT_SAMPLES
+            and known.right < _MIN_ACCEPTANCE_RATE * known.tried
+        ):
             trouble = f"only {known.right} of its {known.tried} draft tokens were accepted"
         of_model = (
             trouble and f"the draft model {self._name or 'of another node'} does not speed up generation: {trouble}"
@@ -168,7 +176,7 @@ class DraftService:
             await self._news.until(lambda: self._wanted and self._served.stage.loading is None)
             await self._try_to_keep(large, serving.placement.gpus)
             await trio.sleep(self._pause_s)
-            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) if self._name else FIRST_PAUSE_S
+            self._pause_s = min(2 * self._pause_s, MAX_BACKOFF_S) if self._name else INITIAL_BACKOFF_S
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a ``draft.*`` stream."""
@@ -182,7 +190,7 @@ class DraftService:
         if self._loaded is None or self._served.spec is None:
             raise NotReady("this node has no draft model loaded")
         if not self._lines.available_tokens:
-            raise Busy(f"this node is already drafting for {MAX_LINES} requests")
+            raise Busy(f"this node is already drafting for {MAX_REMOTE_DRAFT_STREAMS} requests")
         async with self._lines:
             await serve_drafts(self._loaded, begin, stream, self._served.spec.context)
 
@@ -225,7 +233,7 @@ class DraftService:
     def _wanted(self) -> bool:
         if self._memory.wanted_back():
             return False
-        lately = self._lines.borrowed_tokens > 0 or trio.current_time() < self._asked_at + KEPT_S
+        lately = self._lines.borrowed_tokens > 0 or trio.current_time() < self._asked_at + KEEP_ALIVE_S
         if self._name:
             return lately or self._served.engine is not None
         return lately and bool(self._invited_to) and not self._roster.health.yielding
@@ -275,7 +283,7 @@ class DraftService:
         else:
             stored = await in_store_thread(model.by_digest, self._invited_to, self._store)
             small = stored or await self._fetcher.fetch_metadata(self._invited_to)
-        if small.folder is None or abs(small.spec.vocab_size - large.spec.vocab_size) > _PADDING:
+        if small.folder is None or abs(small.spec.vocab_size - large.spec.vocab_size) > _MAX_VOCAB_DIFFERENCE:
             raise ModelRefused(
                 f"it has {small.spec.vocab_size} tokens, and {large.spec.name} has {large.spec.vocab_size}"
             )
@@ -376,7 +384,7 @@ class DraftService:
         finally:
             self._loaded = None
             loaded.close()
-            self._pause_s = FIRST_PAUSE_S if loaded.has_guessed else self._pause_s
+            self._pause_s = INITIAL_BACKOFF_S if loaded.has_guessed else self._pause_s
             with trio.CancelScope(shield=True):
                 await loaded.engine.aclose()
 

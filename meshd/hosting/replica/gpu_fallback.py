@@ -27,8 +27,8 @@ from meshd.inference.supervisor import Loader
 from meshd.models.sizes.offload import AFTER_FAILURE, GpuLimit
 from meshd.vocabulary import LayerRange
 
-REPEATED_S: Final = 600.0
-MOST_RETREATS: Final = 4
+REPEATED_FAILURE_WINDOW_S: Final = 600.0
+MAX_OOM_RETRIES: Final = 4
 _LOG: Final = logging.getLogger("meshd")
 
 
@@ -74,7 +74,7 @@ class GpuFallback:
         if self._takes_less(reason):
             return
         now = trio.current_time()
-        if self._placement.gpu and now - self._lost_at < REPEATED_S:
+        if self._placement.gpu and now - self._lost_at < REPEATED_FAILURE_WINDOW_S:
             self._repeated_loss = reason
         self._lost_at = now
 
@@ -100,7 +100,7 @@ class GpuFallback:
         The capacity stays, since weights in RAM need only be mapped.
         """
         before = self._placement
-        if not (before.gpus and is_out_of_memory(reason)) or self._retreats >= MOST_RETREATS:
+        if not (before.gpus and is_out_of_memory(reason)) or self._retreats >= MAX_OOM_RETRIES:
             return False
         self._retreats += 1
         occupied_mb = self._occupied_mb()

@@ -16,8 +16,8 @@ from meshd.system.state_folder import write_whole
 from meshd.vocabulary import LayerRange
 
 RANGE_FILE: Final = "range.json"
-_MOST_MODELS: Final = 64
-_WRITING: Final = threading.Lock()  # Each model's election writes the file from its own thread.
+_MAX_MODELS: Final = 64
+_WRITE_LOCK: Final = threading.Lock()  # Each model's election writes the file from its own thread.
 
 
 def read_last_range(state: Path, digest: str) -> LastRange | None:
@@ -27,9 +27,9 @@ def read_last_range(state: Path, digest: str) -> LastRange | None:
 
 def write_last_range(state: Path, digest: str, last: LastRange) -> None:
     """Save the range. A failed write only costs an election after the next reboot."""
-    with _WRITING, contextlib.suppress(OSError):
+    with _WRITE_LOCK, contextlib.suppress(OSError):
         earlier = [_entry(*each) for each in _read(state).items() if each[0] != digest]
-        document = {**_entry(digest, last), "earlier": earlier[: _MOST_MODELS - 1]}
+        document = {**_entry(digest, last), "earlier": earlier[: _MAX_MODELS - 1]}
         write_whole(state / RANGE_FILE, json.dumps(document).encode())
 
 

@@ -137,12 +137,12 @@ def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
 
 # --- the loader -------------------------------------------------------------------------------------------------------
 
-MOST_CUTS: Final = 3
+MAX_INNER_BOUNDARIES: Final = 3
 # A smaller range is stored in one piece and loads too quickly to gain from overlapping with its download.
-AHEAD_BYTES: Final = 1024 * MB
+MIN_LOAD_AHEAD_BYTES: Final = 1024 * MB
 PROGRESS_S: Final = 5.0
 # A draft head must leave memory for this many tokens of context, unless --context sets the number.
-DRAFT_HEAD_LEAVES: Final = 32_768
+MIN_CONTEXT_WITH_DRAFT_HEAD: Final = 32_768
 _NOT_ON_THE_GPU: Final = "layers that run from the disk are computed by the CPU, and not by this node's GPU"
 
 
@@ -184,7 +184,7 @@ def cuts_for(directory: Directory, digest: str, layers: LayerRange) -> tuple[int
         if held
     ]
     edges = Counter(edge for held in ranges for edge in (held.start, held.end) if layers.start < edge < layers.end)
-    return tuple(sorted(edge for edge, _ in edges.most_common(MOST_CUTS)))
+    return tuple(sorted(edge for edge, _ in edges.most_common(MAX_INNER_BOUNDARIES)))
 
 
 class StageLoader:
@@ -249,7 +249,7 @@ class StageLoader:
         """Whether the worker starts before the weights are fetched, and packs the layers as they arrive."""
         served = self._local
         packs = engine_of(served.spec.dtype).checks_weights and not (self._placement.gpus or served.embedder)
-        is_large = served.spec.stored_bytes(layers) >= AHEAD_BYTES
+        is_large = served.spec.stored_bytes(layers) >= MIN_LOAD_AHEAD_BYTES
         return packs and is_large and await self._weights.lack(served, layers)
 
     async def _prepare(self, layers: LayerRange, progress: Callable[[str, float], None]) -> WorkerOptions:
@@ -360,4 +360,4 @@ class StageLoader:
                 await self._weights.ensure(served, LayerRange(0, 1), progress)
         except MeshdError as error:
             return 0, (no_draft_head(f"this node lacks it ({error.message})"),)
-        return min(spec.context, self._config.context or DRAFT_HEAD_LEAVES), ()
+        return min(spec.context, self._config.context or MIN_CONTEXT_WITH_DRAFT_HEAD), ()

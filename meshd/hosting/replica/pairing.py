@@ -29,7 +29,7 @@ from meshd.links.rpc import ask_peer
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 
 POLL_S: Final = 1.0  # The engine's pairing status is polled at this interval.
-ASK_S: Final = 10.0  # An engine can respond only between forward passes.
+REQUEST_TIMEOUT_S: Final = 10.0  # An engine can respond only between forward passes.
 RETRY_S: Final = (2.0, 300.0)  # These are the initial and maximum delays of the exponential backoff.
 
 _Engine = tuple[NodeId, int, int]  # A peer's engine is identified by node id, epoch and generation.
@@ -106,7 +106,7 @@ class PairingService:
         offers = [member.advert.offer for member, _ in partners(directory) if member.node_id == peer]
         if not any((offer.digest, offer.arith) == (ask.digest, ask.arith) for offer in offers):
             raise NotReady("it does not know this node as a verified replica")
-        with trio.move_on_after(ASK_S):
+        with trio.move_on_after(REQUEST_TIMEOUT_S):
             await stream.send((await engine.be_partner(BePartner(self._config.mesh.host, ask.key))).message())
             await stream.end()
             return
@@ -129,7 +129,7 @@ class PairingService:
         """Pair the engine with a peer's until the pairing ends or fails, then back off from that peer."""
         name, key = self._roster.directory.label(member.node_id), _engine_of(member)
         try:
-            with trio.fail_after(2 * ASK_S):
+            with trio.fail_after(2 * REQUEST_TIMEOUT_S):
                 borrowed = await engine.borrow(await self._introduce(member, layers))
             text = (
                 f"{name} shares the matrix multiplications of layers {layers}; a round trip "

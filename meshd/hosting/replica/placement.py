@@ -34,18 +34,20 @@ from meshd.system.memory_offer import MemoryOffer, memory_offer
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, Capability, GpuMemory, ModelSpec
 
-CLEARLY_FASTER: Final = 1.5  # An integrated GPU must beat the CPU by this factor to justify losing bit-exact output.
+MIN_INTEGRATED_GPU_SPEEDUP: Final = (
+    1.5  # An integrated GPU must beat the CPU by this factor to justify losing bit-exact output.
+)
 # An integrated GPU needs no speedup if it adds more than this much memory that the CPU cannot use.
-_WORTH_ITS_MEMORY_MB: Final = 8192
+_LARGE_INTEGRATED_GPU_MB: Final = 8192
 # Efficiency cores must give this speedup in the benchmark, because a real model's threads synchronise more often.
-_WORTH_ALL_CORES: Final = 1.25
-_LEAST_SHARE: Final = 0.75  # Layers may use at least this fraction of a GPU's free memory.
+_MIN_ALL_CORES_SPEEDUP: Final = 1.25
+_MIN_GPU_FRACTION: Final = 0.75  # Layers may use at least this fraction of a GPU's free memory.
 # For a smaller model, better partitioning would not repay the benchmark's start-up time.
-_WORTH_TIMING_BYTES: Final = 256 * MB
-_MOST_MB_PER_S: Final = 1 << 30
+_MIN_BENCHMARKED_MODEL_BYTES: Final = 256 * MB
+_MAX_MB_PER_S: Final = 1 << 30
 # A speed measured while other programs were busy is reused for this long, since they are probably still running.
 _BUSY_VALID_S: Final = 600.0
-_DRIVER_S: Final = 60.0
+_DRIVER_TIMEOUT_S: Final = 60.0
 _LOG: Final = logging.getLogger("meshd")
 _first_listed: Final[dict[str, list[device.Gpu]]] = {}
 # This caches benchmark results by module, device and thread count.
@@ -118,7 +120,7 @@ def _own_mb(gpu: device.Gpu, processor: Placement) -> int:
 
 def _must_be_faster(config: Config, gpu: device.Gpu, processor: Placement) -> bool:
     """Return whether ``--device auto`` requires this GPU to beat the CPU, as it does for most small integrated GPUs."""
-    is_modest = gpu.integrated and gpu.backend != "mps" and _own_mb(gpu, processor) <= _WORTH_ITS_MEMORY_MB
+    is_modest = gpu.integrated and gpu.backend != "mps" and _own_mb(gpu, processor) <= _LARGE_INTEGRATED_GPU_MB
     return config.device == "auto" and is_modest
 
 
@@ -128,7 +130,7 @@ def gpu_limit_mb(config: Config, gpu: device.Gpu, processor: Placement) -> int:
     A reserve is left for the driver, but never more than a quarter of the free memory.
     """
     free_mb = gpu.free_bytes / MB
-    size_mb = max(measured_capacity_mb(free_mb), int(_LEAST_SHARE * free_mb))
+    size_mb = max(measured_capacity_mb(free_mb), int(_MIN_GPU_FRACTION * free_mb))
     if gpu.integrated:
         size_mb = min(size_mb, processor.capacity_mb + _own_mb(gpu, processor))
     if config.gpu_mb is not None:
@@ -199,7 +201,7 @@ async def place(
     ``faults`` maps each GPU that has failed with this model to its error.
     """
     chosen = await _choose(config, served, _beside_runtime(processor, served), faults or {})
-    is_large = served.spec.weight_bytes(served.spec.whole) >= _WORTH_TIMING_BYTES
+    is_large = served.spec.weight_bytes(served.spec.whole) >= _MIN_BENCHMARKED_MODEL_BYTES
     is_worth_timing = chosen.capacity_mb > 0 and (is_large or bool(chosen.gpus))
     ram_mb_per_s = await processor_speed(config, served, remembers=True) if is_worth_timing else 0
     if not ram_mb_per_s:
@@ -325,7 +327,7 @@ async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu, processo
         speedup = mb_per_s / await tried(kind.gpu_trial, PROCESSOR, config)
     except EngineFailed as error:
         return f"does not compute: {error.message}"
-    if speedup < CLEARLY_FASTER:
+    if speedup < MIN_INTEGRATED_GPU_SPEEDUP:
         return f"is integrated, and has only {speedup:.2g} times the CPU's speed {override}"
     return ""
 
@@ -352,7 +354,7 @@ async def listed_by(module: str) -> list[device.Gpu]:
     Raises EngineFailed if a driver fails or hangs, or says why there are none.
     """
     try:
-        printed, said = await _run(module_command(module), _DRIVER_S)
+        printed, said = await _run(module_command(module), _DRIVER_TIMEOUT_S)
         gpus = gpus_in(printed)
     except EngineFailed as error:
         raise EngineFailed(f"GPUs cannot be listed: {error}") from None
@@ -383,7 +385,7 @@ async def _best_threads(module: str, config: Config, folder: Path | None = None)
         return config.threads or fast
     with_every = await _timed(module, PROCESSOR, every, config, folder)
     with_fast = await _timed(module, PROCESSOR, fast, config, folder)
-    return every if with_every >= _WORTH_ALL_CORES * with_fast else fast
+    return every if with_every >= _MIN_ALL_CORES_SPEEDUP * with_fast else fast
 
 
 async def _timed(module: str, name: str, threads: int, config: Config, folder: Path | None = None) -> int:
@@ -406,7 +408,7 @@ async def _timed(module: str, name: str, threads: int, config: Config, folder: P
             valid_s = _BUSY_VALID_S
         if checks:
             await trio.to_thread.run_sync(partial(checks.add, check, result=speed, valid_s=valid_s))
-    _passed[key] = min(speed, _MOST_MB_PER_S)
+    _passed[key] = min(speed, _MAX_MB_PER_S)
     return _passed[key]
 
 

@@ -39,10 +39,10 @@ from meshd.planning.node_memory import GpuLedger, MemoryGrants, ModelUse, budget
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import Capability, LayerRange
 
-_RESIZE_S: Final = 10.0  # A hung engine allocates no more memory, and must not block other models from loading.
-_RETURN_S: Final = 2.0  # The engines regain a draft model's memory within this time after it is unloaded.
+_RESIZE_TIMEOUT_S: Final = 10.0  # A hung engine allocates no more memory, and must not block other models from loading.
+_MEMORY_RETURN_DELAY_S: Final = 2.0  # The engines regain a draft model's memory within this time after it is unloaded.
 # Draft models cannot borrow a conversation's memory for this long, because another turn may follow.
-RECLAIMED_S: Final = 3600.0
+KV_RESERVATION_S: Final = 3600.0
 _LOG: Final = logging.getLogger(__name__)
 
 
@@ -95,8 +95,8 @@ class NodeMemory:
         Return whether a draft model's memory is about to come back.
         """
         now = trio.current_time()
-        self._claims[replica, kv_bytes] = now + RECLAIMED_S
-        return now < self._returned_at + _RETURN_S or (self._lent_bytes > 0 and not self.can_lend(0))
+        self._claims[replica, kv_bytes] = now + KV_RESERVATION_S
+        return now < self._returned_at + _MEMORY_RETURN_DELAY_S or (self._lent_bytes > 0 and not self.can_lend(0))
 
     def can_lend(self, more_bytes: int) -> bool:
         """Whether draft models can borrow ``more_bytes`` without taking KV cache that `reclaim` has reserved."""
@@ -152,7 +152,7 @@ class NodeMemory:
         """Return the KV cache bytes for a replica's next engine, once the other engines have shrunk or timed out."""
         self.divide()
         others = [other for other in self._replicas if other is not replica]
-        deadline = trio.current_time() + _RESIZE_S
+        deadline = trio.current_time() + _RESIZE_TIMEOUT_S
         for other in others:
             with trio.move_on_at(deadline) as waiting:
                 await other.kv.resized()

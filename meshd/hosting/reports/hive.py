@@ -17,7 +17,7 @@ from meshd.status.coverage import CoverageSegment, counts, covered, in_words, mi
 from meshd.status.model import ModelState
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
 
-_LEAST_LAYER_MS: Final = 0.05  # The synthetic test model may advertise a layer time of zero.
+_MIN_LAYER_MS: Final = 0.05  # The synthetic test model may advertise a layer time of zero.
 
 View = tuple[Directory, NodeFacts, ModelSpec | None]
 """The inputs of every room document."""
@@ -76,7 +76,7 @@ class Hive:
             for member in sorted(stages, key=lambda member: -member.advert.capability.layer_ms_1):
                 layers = member.advert.offer.layers
                 if layers and member.node_id != without:
-                    its_ms = max(member.advert.capability.layer_ms_1, _LEAST_LAYER_MS)
+                    its_ms = max(member.advert.capability.layer_ms_1, _MIN_LAYER_MS)
                     layer_ms |= dict.fromkeys(range(layers.start, min(layers.end, self.num_layers)), its_ms)
         return sum(layer_ms.values()) if len(layer_ms) == self.num_layers else None
 

@@ -12,7 +12,7 @@ from meshd.status.coverage import Arrival, absent, missing
 from meshd.status.documents import NodeRemark, SpareReport
 from meshd.vocabulary import LayerRange, NodeId, NoSpare
 
-_WHY_NONE: Final[dict[str, str]] = {
+_NO_SPARE_MESSAGES: Final[dict[str, str]] = {
     NoSpare.OFF: "--spare-disk-mb is 0",
     NoSpare.FORMAT: "these layers cannot run from a disk, as those of most GGUF chat models can",
     NoSpare.SLOW: "its disk is too slow",
@@ -38,7 +38,7 @@ def no_spare(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
     """Yield the holders that keep no spare though one is needed, with their reasons."""
     for member in hive.holders if hive.answers else ():
         if word := member.advert.offer.no_spare:
-            yield NodeRemark(directory.label(member.node_id), _WHY_NONE.get(word, "its log says why"))
+            yield NodeRemark(directory.label(member.node_id), _NO_SPARE_MESSAGES.get(word, "its log says why"))
 
 
 def pending(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:

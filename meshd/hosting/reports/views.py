@@ -45,8 +45,15 @@ from meshd.status.remote import open_port
 from meshd.status.trial_obstacles import trial_obstacles
 from meshd.vocabulary import MB, Advert, Demand, Endpoint, ModelSpec, NodeId, NodeStatus, Offer
 
-_SHARING_OUT: Final = "loading: the devices are sharing its layers out"
-_ALWAYS_COUNTED: Final = ("recoveries", "replayed_tokens", "copied_tokens", "hedges", "failovers", "rejected_datagrams")
+_ASSIGNING_LAYERS_SUMMARY: Final = "loading: the devices are sharing its layers out"
+_ALWAYS_REPORTED_COUNTERS: Final = (
+    "recoveries",
+    "replayed_tokens",
+    "copied_tokens",
+    "hedges",
+    "failovers",
+    "rejected_datagrams",
+)
 
 
 def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, digest: str = "") -> HiveDocument:
@@ -105,7 +112,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
     is_own = spec is not None and spec.digest == hive.digest
     awaits_plan = is_own and bool(gaps) and not document.arriving and facts.state == ModelState.STARTING
     awaits_memory = hive.idle and is_awaited(serving)
-    summary = _SHARING_OUT if awaits_plan or awaits_memory else document.summarised()
+    summary = _ASSIGNING_LAYERS_SUMMARY if awaits_plan or awaits_memory else document.summarised()
     return structs.replace(
         document,
         summary=summary,
@@ -408,5 +415,5 @@ def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocu
         damage=list(facts.damage),
         open_ports=[open_port(directory.label(each.node_id), each.advert) for each in gateways] or UNSET,
         home_unreachable=facts.home_unreachable or UNSET,
-        counters={**dict.fromkeys(_ALWAYS_COUNTED, 0), **facts.counters},
+        counters={**dict.fromkeys(_ALWAYS_REPORTED_COUNTERS, 0), **facts.counters},
     )

@@ -9,7 +9,7 @@ from meshd.gossip.room_list.service import ListService
 from meshd.status.model import NO_Q8, NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import F16
 
-_OLDER: Final = Reason(
+_VERSION_TOO_OLD: Final = Reason(
     ReasonCode.EXCLUDED, "its meshd is older than the model list: upgrade it, or load the model there by `meshd run`"
 )
 
@@ -32,7 +32,7 @@ class LeftOut:
             if report is not None:
                 why = report.trouble(name)
             elif self._list.is_older(member) and all(offer.digest != digest for offer in member.advert.offers):
-                why = _OLDER
+                why = _VERSION_TOO_OLD
             if why:
                 found[self._roster.directory.label(member.node_id)] = why
         return found | self.without_kv_type(digest)

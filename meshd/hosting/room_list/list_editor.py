@@ -46,8 +46,8 @@ from meshd.system.job_lines import JobLine
 from meshd.vocabulary import MB
 
 _MAX_WARNINGS: Final = 32
-_PULL_ENDS_S: Final = 30.0
-_NAME_CHARS: Final = 190  # The limit leaves space for a dtype suffix.
+_PULL_CANCEL_TIMEOUT_S: Final = 30.0
+_MAX_NAME_CHARS: Final = 190  # The limit leaves space for a dtype suffix.
 
 
 @dataclass(slots=True)
@@ -387,7 +387,7 @@ class ListEditor:
 
     async def _delete_downloads(self, names: Sequence[str], ended: Sequence[Addition]) -> None:
         """Delete what was downloaded here of these models, once their pulls have ended."""
-        with trio.move_on_after(_PULL_ENDS_S):
+        with trio.move_on_after(_PULL_CANCEL_TIMEOUT_S):
             for addition in ended:
                 await addition.done.wait()
         unfinished = await in_store_thread(self._store.download_names)
@@ -464,8 +464,8 @@ class ListEditor:
 
 def _checked(typed: str, param: str) -> str:
     name = model.checked_name(typed, param)
-    if len(name) > _NAME_CHARS:
-        raise CallerError(f"{param} is longer than {_NAME_CHARS} characters", param=param)
+    if len(name) > _MAX_NAME_CHARS:
+        raise CallerError(f"{param} is longer than {_MAX_NAME_CHARS} characters", param=param)
     return name
 
 

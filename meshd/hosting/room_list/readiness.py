@@ -27,7 +27,7 @@ from meshd.hosting.hosted_model import HostedModel
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.kv_change import Retirement
 from meshd.hosting.lifecycle.residency import ResidencyService
-from meshd.hosting.lifecycle.search import NEIGHBOURS_S
+from meshd.hosting.lifecycle.search import PEER_DISCOVERY_WAIT_S
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.reports.hive import known_models
 from meshd.hosting.room_list.list_editor import ListEditor
@@ -44,9 +44,9 @@ from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 
 STALL_S: Final = 150.0  # A wait fails after this long without progress. This allows for another model's time slice.
 SEARCH_S: Final = 15.0  # A request waits this long for a model that the node neither has nor is fetching.
-FAILED_S: Final = 5.0  # A failure must persist this long, because other nodes' reports may predate the request.
-HURRY_S: Final = 0.1  # The plan is polled because it changes with time as well as with events.
-USE_S: Final = 60.0  # A model's use is recorded in the model list at most this often.
+FAILURE_GRACE_S: Final = 5.0  # A failure must persist this long, because other nodes' reports may predate the request.
+PLAN_POLL_S: Final = 0.1  # The plan is polled because it changes with time as well as with events.
+USAGE_UPDATE_INTERVAL_S: Final = 60.0  # A model's use is recorded in the model list at most this often.
 
 _Load = tuple[NodeId, str, LayerRange | None, str]  # A load is identified by node, model digest, layers and phase.
 
@@ -151,7 +151,7 @@ class Readiness:
             return
         await self._hosting.poll_store()  # The model may have just been pulled.
         while not self._has_heard_of(name):
-            patience_s = NEIGHBOURS_S if self._hosting.reader.has_read else SEARCH_S
+            patience_s = PEER_DISCOVERY_WAIT_S if self._hosting.reader.has_read else SEARCH_S
             left_s = self._began + patience_s - trio.current_time()
             if left_s <= 0.0:
                 return
@@ -232,7 +232,7 @@ class Readiness:
                 self._arrived[known.name] = self._key(known)
                 return known
             wait.see(status)
-            _check_hope(known, status, wait)
+            _raise_if_failed_or_stalled(known, status, wait)
             if status.state.loads_on_request and not has_asked:
                 if not (may_list or is_listed):
                     why = f"is not on the model list, which this key may not change: `meshd run {known.name}` adds it"
@@ -248,7 +248,7 @@ class Readiness:
         """
         listed = self._list.table.listed()
         now = trio.current_time()
-        if len(listed) < 2 or now - self._used_at.get(name, -math.inf) < USE_S:
+        if len(listed) < 2 or now - self._used_at.get(name, -math.inf) < USAGE_UPDATE_INTERVAL_S:
             return
         last = max(listed, key=lambda record: max(record.asked, record.used))
         if last.model.name != name and any(record.model.name == name for record in listed):
@@ -256,8 +256,8 @@ class Readiness:
             self._list.table.use(name, wall_us())
 
 
-def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
-    if status.state.is_halted and wait.still_s >= FAILED_S:
+def _raise_if_failed_or_stalled(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
+    if status.state.is_halted and wait.still_s >= FAILURE_GRACE_S:
         raise NotReady(f"{known.name} cannot be loaded: {status.words(addresses=False)}")
     stall_s = _stall_s(known.size_bytes)
     if wait.still_s >= stall_s:
@@ -322,7 +322,7 @@ async def using(
 ) -> AsyncIterator[None]:
     """Keep a model loaded during a request and for ``keep_s`` afterwards. If it is unloaded, wait for it to load."""
     if host.retirement is not Retirement.NONE:
-        await host.routes_changed.wait(HURRY_S)  # The pause keeps the caller from retrying in a busy loop.
+        await host.routes_changed.wait(PLAN_POLL_S)  # The pause keeps the caller from retrying in a busy loop.
         raise _reloading(host)
     with host.working():
         host.usage.began(trio.current_time())
@@ -358,7 +358,7 @@ async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wai
         if wait.still_s >= stall_s:
             why = f"{host.name} has made no progress for {stall_s:g} s; `meshd ps` shows what holds the memory"
             raise StageUnavailable(gaps, why=black_hole_of_model(host.roster.directory, host.digest) or why)
-        await host.routes_changed.wait(HURRY_S)
+        await host.routes_changed.wait(PLAN_POLL_S)
 
 
 def _reloading(host: ModelHost) -> Reloading:

@@ -18,7 +18,10 @@ from meshd.planning.spare_plan import slowest_bytes_per_s
 from meshd.system.disk import read_speed
 
 REHEARSAL_BYTES_PER_S: Final = 500e6  # The synthetic test model has no files to measure, so this speed is assumed.
-AGAIN_S: Final = (30.0, 3600.0)  # A slow disk is measured again with exponential backoff between these two delays.
+REMEASURE_BACKOFF_S: Final = (
+    30.0,
+    3600.0,
+)  # A slow disk is measured again with exponential backoff between these two delays.
 
 
 @dataclass(slots=True)
@@ -27,13 +30,13 @@ class _Speed:
 
     bytes_per_s: float = 0.0
     again_at: float = -math.inf
-    pause_s: float = AGAIN_S[0]
+    pause_s: float = REMEASURE_BACKOFF_S[0]
 
     def note(self, bytes_per_s: float, now: float) -> None:
         self.bytes_per_s = max(self.bytes_per_s, bytes_per_s)
         if bytes_per_s:
             self.again_at = now + self.pause_s
-            self.pause_s = min(2 * self.pause_s, AGAIN_S[1])
+            self.pause_s = min(2 * self.pause_s, REMEASURE_BACKOFF_S[1])
 
 
 _measured: Final[defaultdict[Path, _Speed]] = defaultdict(_Speed)  # The keys are model folders.

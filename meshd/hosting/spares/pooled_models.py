@@ -16,8 +16,8 @@ import msgspec
 from meshd.system.state_folder import write_whole
 
 POOLED_FILE: Final = "pooled.json"
-_MOST_MODELS: Final = 64
-_WRITING: Final = threading.Lock()  # Each model writes the file from its own thread.
+_MAX_MODELS: Final = 64
+_WRITE_LOCK: Final = threading.Lock()  # Each model writes the file from its own thread.
 
 
 def pooled_models(state: Path) -> list[str]:
@@ -30,6 +30,6 @@ def pooled_models(state: Path) -> list[str]:
 
 def note_pooled(state: Path, digest: str) -> None:
     """Record a model as pooled. Raises OSError."""
-    with _WRITING:
+    with _WRITE_LOCK:
         digests = list(dict.fromkeys([digest, *pooled_models(state)]))
-        write_whole(state / POOLED_FILE, msgspec.json.encode(digests[:_MOST_MODELS]))
+        write_whole(state / POOLED_FILE, msgspec.json.encode(digests[:_MAX_MODELS]))

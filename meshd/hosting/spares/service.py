@@ -47,17 +47,17 @@ from meshd.status.coverage import absent, in_words, missing
 from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
 
 POLL_S: Final = 1.0  # The disk and the plan are checked at this interval while the room needs spares.
-REST_S: Final = 60.0  # This interval applies while the room needs no spares.
+IDLE_POLL_S: Final = 60.0  # This interval applies while the room needs no spares.
 # The plan must be stable for this long before a spare is started, because it changes often while a room forms.
 SETTLE_S: Final = 3.0
 UNNEEDED_S: Final = 30.0  # An unneeded spare is kept for this long, in case the new replica leaves again.
-BUSY_S: Final = 300.0  # Even a room that is never idle fetches a piece of a spare at least this often.
-_LEAST_REST_S: Final = 20.0  # In a busy room, pieces are fetched at least this far apart.
-_REST: Final = 9.0  # In a busy room, fetching pauses this many times as long as the last piece took.
+MAX_FETCH_PAUSE_S: Final = 300.0  # Even a room that is never idle fetches a piece of a spare at least this often.
+_MIN_FETCH_PAUSE_S: Final = 20.0  # In a busy room, pieces are fetched at least this far apart.
+_FETCH_PAUSE_FACTOR: Final = 9.0  # In a busy room, fetching pauses this many times as long as the last piece took.
 _QUIET_S: Final = 2.0  # A shorter gap between requests does not count as idle.
 RETRY_S: Final = (5.0, 1800.0)  # These are the initial and maximum delays of the exponential backoff after a failure.
 # If the disk has space, the files of dropped spares are kept for this long in case they are needed again.
-FORMER_S: Final = 600.0
+FILE_RETENTION_S: Final = 600.0
 COVER_S: Final = 60.0  # Before reloading, a node waits this long for a temporary spare of its own layers.
 # That wait is extended by the time to read the layers this many times, for checksums, benchmarking and verification.
 _COVER_READS: Final = 8
@@ -104,7 +104,7 @@ class _Spare:
 
 
 @dataclass(slots=True)
-class _Pause:
+class _Backoff:
     """The exponential backoff after a failure. No spare is started before ``until``."""
 
     until: float = -math.inf
@@ -145,7 +145,7 @@ class SpareService:
         self._spares: dict[LayerRange, _Spare] = {}
         self._disk: SpareDisk | None = None
         self._bytes_per_s: float | None = None  # This is the disk's read speed, once measured.
-        self._pause = _Pause()  # This backoff applies after any failure.
+        self._pause = _Backoff()  # This backoff applies after any failure.
         self._broken_until = -math.inf  # After an engine failure, stored layers are not offered until this time.
         self._unspared: list[LayerRange] = []  # These layers need a spare but have none in the plan.
         self._stored = list(served.stored)
@@ -176,7 +176,7 @@ class SpareService:
                     news = self._routes_changed.upcoming
                     with contextlib.suppress(MeshdError):  # Other users of the store report its failures.
                         await self._turn(nursery)
-                    with trio.move_on_after(POLL_S if self._spares or self._is_needed() else REST_S):
+                    with trio.move_on_after(POLL_S if self._spares or self._is_needed() else IDLE_POLL_S):
                         await news.wait()
         finally:
             engines = self._engines()
@@ -234,8 +234,8 @@ class SpareService:
         """Whether to evict the files of former spares now. An eviction that was refused is retried later."""
         now = trio.current_time()
         if self._store.is_overdrawn(use):
-            return self._evicted_at < self._changed_at or now >= self._evicted_at + REST_S
-        return use.spare_bytes > 0 and now >= max(self._changed_at, self._evicted_at) + FORMER_S
+            return self._evicted_at < self._changed_at or now >= self._evicted_at + IDLE_POLL_S
+        return use.spare_bytes > 0 and now >= max(self._changed_at, self._evicted_at) + FILE_RETENTION_S
 
     def _is_needed(self) -> bool:
         """Whether some layer lacks a replica, and this node could keep a spare of it."""
@@ -373,7 +373,7 @@ class SpareService:
         def may_go_on() -> bool:
             return _is_idle(self._roster.directory) or self._is_last(spare.layers)
 
-        with trio.move_on_after(min(max(_REST * worked_s, _LEAST_REST_S), BUSY_S)):
+        with trio.move_on_after(min(max(_FETCH_PAUSE_FACTOR * worked_s, _MIN_FETCH_PAUSE_S), MAX_FETCH_PAUSE_S)):
             while not may_go_on():
                 await self._room_changed.until(may_go_on)
                 with trio.move_on_after(_QUIET_S):

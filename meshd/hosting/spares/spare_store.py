@@ -31,12 +31,12 @@ from meshd.models.storage.store import LocalModel
 from meshd.status.coverage import absent, covered, missing
 from meshd.vocabulary import MB, LayerRange, NoSpare
 
-KEPT_FREE: Final = 0.2  # By default, spares leave this fraction of the disk free, up to the limit below.
-MOST_KEPT_FREE_BYTES: Final = 10_240 * MB
+KEPT_FREE_FRACTION: Final = 0.2  # By default, spares leave this fraction of the disk free, up to the limit below.
+MAX_KEPT_FREE_BYTES: Final = 10_240 * MB
 # Spares are fetched in pieces of this size, which bounds their interference with a request or a load.
 _PIECE_BYTES: Final = 256 * MB
 # Free space is rounded down to this many bits, so that the advertisement does not change with every disk write.
-_SPACE_DIGITS: Final = 5
+_SPACE_SIGNIFICANT_BITS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ def kept_free_bytes(total_bytes: int, most_mb: int | None) -> int:
 
     With a number for ``--spare-disk-mb``, that is only what any download leaves.
     """
-    by_default = min(int(KEPT_FREE * total_bytes), MOST_KEPT_FREE_BYTES)
+    by_default = min(int(KEPT_FREE_FRACTION * total_bytes), MAX_KEPT_FREE_BYTES)
     return max(by_default, MIN_FREE_BYTES) if most_mb is None else MIN_FREE_BYTES
 
 
@@ -147,7 +147,7 @@ class SpareStore:
         space_mb = plenty_mb
         if needs_space:
             space_mb = int(min(plenty_mb, max(0, use.spare_bytes + use.left_bytes) / MB))
-            shift = max(0, space_mb.bit_length() - _SPACE_DIGITS)
+            shift = max(0, space_mb.bit_length() - _SPACE_SIGNIFICANT_BITS)
             space_mb = space_mb >> shift << shift
         return space_mb if self._most_mb is None else min(space_mb, self._most_mb)
 

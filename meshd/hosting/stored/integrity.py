@@ -48,11 +48,11 @@ FIRST_SCRUB_S: Final = 30.0  # The first scrub starts after this delay, and cove
 SCRUB_S: Final = 6 * 3600.0
 RETRY_S: Final = 30.0
 # A repair warning stays visible for this long, because a disk that has corrupted data once is likely to do so again.
-SHOWN_S: Final = 24 * 3600.0
-_SHOWN: Final = 3
-_SCRUB_REST: Final = 3.0  # A scrub sleeps this many times as long as it works.
-_SCRUB_REST_BESIDE_ANSWERS: Final = 60.0
-_SOURCE_S: Final = 3600.0
+WARNING_RETENTION_S: Final = 24 * 3600.0
+_MAX_ITEMS_SHOWN: Final = 3
+_SCRUB_PAUSE_FACTOR: Final = 3.0  # A scrub sleeps this many times as long as it works.
+_BUSY_SCRUB_PAUSE_FACTOR: Final = 60.0
+_SOURCE_REPAIR_TIMEOUT_S: Final = 3600.0
 
 
 class IntegrityService:
@@ -103,8 +103,12 @@ class IntegrityService:
     @property
     def damage(self) -> list[Reason]:
         """The current damage and the latest repairs, for ``/status``."""
-        past = (e for e in self._entries if e.outcome in ("repaired", "discarded") and time.time() - e.t < SHOWN_S)
-        texts = list(dict.fromkeys(entry.text(self._name) for entry in past))[-_SHOWN:]
+        past = (
+            e
+            for e in self._entries
+            if e.outcome in ("repaired", "discarded") and time.time() - e.t < WARNING_RETENTION_S
+        )
+        texts = list(dict.fromkeys(entry.text(self._name) for entry in past))[-_MAX_ITEMS_SHOWN:]
         found = [Reason(ReasonCode.DAMAGED, text) for text in texts]
         if self._failure:
             found.insert(0, Reason(ReasonCode.UNREPAIRED, self._refusal(self._failure).message))
@@ -216,7 +220,7 @@ class IntegrityService:
             if not await trio.to_thread.run_sync(_is_sound_on_disk, folder, checks, tensor):
                 await self._report(folder, [tensor.name])
             is_answering = any(engine.health().sessions for engine in self._served.engines)
-            rest = _SCRUB_REST_BESIDE_ANSWERS if is_answering else _SCRUB_REST
+            rest = _BUSY_SCRUB_PAUSE_FACTOR if is_answering else _SCRUB_PAUSE_FACTOR
             await trio.sleep(rest * (trio.current_time() - began))
 
     async def _check(
@@ -280,7 +284,9 @@ class IntegrityService:
         appeared since the last poll. Its timestamp is ignored, because it may come from another device's clock.
         """
         news = entry not in self._entries and (is_added or entry.t >= self._began)
-        recent = entry not in self._entries and time.time() - entry.t < SHOWN_S and entry.outcome == "repaired"
+        recent = (
+            entry not in self._entries and time.time() - entry.t < WARNING_RETENTION_S and entry.outcome == "repaired"
+        )
         self._entries[entry] = None
         if (news or recent) and entry.outcome != "repairing":
             self._log.emit(
@@ -288,7 +294,7 @@ class IntegrityService:
                 level="error" if entry.outcome == "unrepaired" else "warning",
                 text=entry.text(self._name),
                 model=self._name,
-                parts=list(entry.names[:_SHOWN]),
+                parts=list(entry.names[:_MAX_ITEMS_SHOWN]),
             )
         if news and entry.outcome == "discarded":
             self._forget_qspec()
@@ -343,7 +349,9 @@ class IntegrityService:
     async def _from_source(self, folder: Path, names: Collection[str]) -> None:
         command = module_command("meshd.models.repair", folder, *(["--offline"] if self._offline else []))
         tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
-        limit_s = _SOURCE_S + slowest_s(sum(tensor.size_bytes for tensor in tensors if tensor.name in names))
+        limit_s = _SOURCE_REPAIR_TIMEOUT_S + slowest_s(
+            sum(tensor.size_bytes for tensor in tensors if tensor.name in names)
+        )
         try:
             done = await run_job(command, stdin="\n".join(names).encode(), limit_s=limit_s)
         except (OSError, trio.TooSlowError) as error:

@@ -14,8 +14,8 @@ from meshd.models.presets import Preset, PresetRecord, keep_presets, latest, pre
 from meshd.vocabulary import stored_name
 
 # A failed write is retried after this delay. In the meantime, requests get presets from the peers' reports.
-UNWRITTEN_S: Final = 60.0
-_WHAT: Final = "the room's presets"
+WRITE_RETRY_S: Final = 60.0
+_LOG_SUBJECT: Final = "the room's presets"
 
 
 class RoomPresets:
@@ -57,7 +57,7 @@ class RoomPresets:
             await trio.to_thread.run_sync(keep_presets, self._reader.store, records)
             await self._reader.refresh()
         except MeshdError as error:
-            self._retry_at = trio.current_time() + UNWRITTEN_S
-            self._log.emit("list", level="warning", text=f"{_WHAT}: {error.message}", model=_WHAT)
+            self._retry_at = trio.current_time() + WRITE_RETRY_S
+            self._log.emit("list", level="warning", text=f"{_LOG_SUBJECT}: {error.message}", model=_LOG_SUBJECT)
         finally:
             self._writing = False

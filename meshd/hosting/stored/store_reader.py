@@ -21,9 +21,9 @@ from meshd.models.typed_names import read_typed
 
 log = logging.getLogger(__name__)
 
-READ_S: Final = 1.0
-SLOW_READ_S: Final = 15.0
-MISSES: Final = 10  # The store counts as hung after this many scans in a row time out.
+MIN_READ_TIMEOUT_S: Final = 1.0
+MAX_READ_TIMEOUT_S: Final = 15.0
+MAX_CONSECUTIVE_TIMEOUTS: Final = 10  # The store counts as hung after this many scans in a row time out.
 
 
 class StoreReader:
@@ -57,7 +57,7 @@ class StoreReader:
                 self._changed_at = None
                 return False
         self._misses = self._misses + 1 if waiting.cancelled_caught else 0
-        if self._misses >= MISSES:
+        if self._misses >= MAX_CONSECUTIVE_TIMEOUTS:
             self.fault = self.store.folder.silence()
         if self._misses:
             return False
@@ -68,7 +68,7 @@ class StoreReader:
     @property
     def _patience_s(self) -> float:
         """The timeout for a scan, which grows for a store that is consistently slow."""
-        return min(max(READ_S, 3 * self._least_s), SLOW_READ_S)
+        return min(max(MIN_READ_TIMEOUT_S, 3 * self._least_s), MAX_READ_TIMEOUT_S)
 
     def _read(self) -> StoreSnapshot:
         """Return a snapshot of the store, rebuilding it only after a change.

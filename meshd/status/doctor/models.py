@@ -15,7 +15,7 @@ from meshd.status.documents import Finding, HiveDocument, OwnModel, PeerEntry
 from meshd.status.model import ModelState, ReasonCode
 from meshd.vocabulary import Q8
 
-EVICTIONS: Final = 3
+MIN_THRASHING_EVICTIONS: Final = 3
 WINDOW_S: Final = 600.0
 
 
@@ -73,7 +73,7 @@ def _thrashing(documents: Documents) -> Iterator[Finding]:
         event["ev"] == "unload" and event.get("why") == "evicted" and documents.t - event["t"] < WINDOW_S
         for event in documents.events
     )
-    if evictions >= EVICTIONS:
+    if evictions >= MIN_THRASHING_EVICTIONS:
         name = documents.status.name
         text = (
             f"{name} unloaded a model {evictions} times in {WINDOW_S / 60:g} minutes to "

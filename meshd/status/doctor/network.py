@@ -11,7 +11,7 @@ from meshd.status.documents import Finding, PeerEntry
 from meshd.status.translator import is_unavailable
 from meshd.vocabulary import NodeStatus
 
-CLOCK_S: Final = 60.0
+MAX_CLOCK_SKEW_S: Final = 60.0
 # Older conflict events are ignored, because an ongoing identity conflict is logged once a minute.
 CONFLICT_S: Final = 300.0
 HTTP_PORT: Final = "8090"
@@ -171,7 +171,7 @@ def _reach(probe: Probe, peer: PeerEntry | None) -> Iterator[Finding]:
 
 def _clocks(documents: Documents) -> Iterator[Finding]:
     offsets = {probe.name: probe.clock_offset_s for probe in documents.probes if probe.clock_offset_s is not None}
-    wrong = {name: offset for name, offset in offsets.items() if abs(offset) > CLOCK_S}
+    wrong = {name: offset for name, offset in offsets.items() if abs(offset) > MAX_CLOCK_SKEW_S}
     if len(wrong) > 1 and len(wrong) == len(offsets):
         # Every peer disagrees, so the local clock is probably wrong.
         wrong = {"this device": -next(iter(wrong.values()))}

@@ -15,11 +15,11 @@ SLOW_RATIO: Final = 3.0  # A hop this many times slower than the median is a bot
 # Each token crosses every link once. Occasional latency spikes on busy Wi-Fi stay below this threshold.
 SLOW_RTT_MS: Final = 150.0
 LOW_FREE_MB: Final = 256  # This matches the headroom that the planner leaves for the rest of the device.
-OVERCLAIM: Final = 1 / 3
+MIN_MEASURED_TO_ADVERTISED_SPEED: Final = 1 / 3
 UPGRADE: Final = "git pull && pip install '.[engine]'"
 UPGRADED_IN: Final = "in the checkout that it was installed from (a fleet: deploy/mass-equip upgrade)"
 HOT_C: Final = 90.0
-THROTTLED: Final = 0.8
+THROTTLED_SPEED_RATIO: Final = 0.8
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
@@ -101,7 +101,7 @@ def _incompatible(peer: PeerEntry) -> Iterator[Finding]:
 
 def _overclaims(peer: PeerEntry) -> Iterator[Finding]:
     ratio = peer.claim_ratio
-    if ratio is not None and ratio < OVERCLAIM and peer.layers:
+    if ratio is not None and ratio < MIN_MEASURED_TO_ADVERTISED_SPEED and peer.layers:
         name = peer.name
         text = f"{name} delivers {ratio:.0%} of its advertised speed; routing uses the measured speed"
         remedy = "it measures its speed at startup: close other programs on it, drain it, and restart it"
@@ -114,7 +114,7 @@ def _throttles(peer: PeerEntry) -> Iterator[Finding]:
         return
     temperature, charge = health.temp_c, health.battery_pct
     signs = []
-    if ratio is not None and ratio < THROTTLED:
+    if ratio is not None and ratio < THROTTLED_SPEED_RATIO:
         signs.append(f"runs at {ratio:.0%} of its advertised speed")
     if temperature is not None and temperature >= HOT_C:
         signs.append(f"is at {temperature:.0f} C")

@@ -12,7 +12,7 @@ from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
 from meshd.gossip.room_list.messages import KvChoice, ModelSettings, Setting, kv_choices_of, with_kv_choices
 from meshd.gossip.room_list.service import LocalListState
 from meshd.gossip.room_list.table import ListTable
-from meshd.hosting.lifecycle.kv_change import FINISH_S, UNCLAIMED_S, KvChange, Retirement, retirement
+from meshd.hosting.lifecycle.kv_change import FINISH_TIMEOUT_S, LOAD_START_TIMEOUT_S, KvChange, Retirement, retirement
 from meshd.models.gguf.architectures import why_no_q8
 from meshd.models.hash_model import HashModel
 from meshd.status.doctor.models import short_context
@@ -103,7 +103,7 @@ def test_a_node_of_another_type_has_neither_layers_nor_memory_in_a_models_view()
         (0, 0, True, 600, Retirement.RELAYING),
         (0, 1, False, 600, Retirement.WITHDRAWN),
         (0, 0, False, 0, Retirement.DONE),
-        (1, 1, True, FINISH_S, Retirement.DONE),
+        (1, 1, True, FINISH_TIMEOUT_S, Retirement.DONE),
     ],
 )
 def test_an_outdated_host_stays_while_an_answer_may_need_it(owned, relayed, other_entries, waited_s, step):
@@ -127,7 +127,7 @@ def test_requests_wait_until_the_new_type_has_every_layer():
 def test_they_wait_neither_for_an_unloaded_model_nor_long_for_layers_that_nobody_takes():
     assert not holds(KvChange(was_loaded=False, progressed_at=0), 0, member(1, Q8))
     change = KvChange(was_loaded=True, progressed_at=0)
-    assert [holds(change, now, member(1, Q8, FRONT)) for now in (0, UNCLAIMED_S)] == [True, False]
+    assert [holds(change, now, member(1, Q8, FRONT)) for now in (0, LOAD_START_TIMEOUT_S)] == [True, False]
 
 
 @pytest.mark.parametrize(("width", "why"), [(64, ""), (80, "its heads have 80 values, which is no multiple of 32")])

@@ -31,7 +31,7 @@ from meshd.hosting.lifecycle.reconcile import (
     reconcile,
 )
 from meshd.hosting.lifecycle.situation import Origin, SlotPhase
-from meshd.hosting.lifecycle.wanted import Wanted, wanted
+from meshd.hosting.lifecycle.wanted import DesiredModel, wanted
 from meshd.models.storage.registry import second_name
 from meshd.vocabulary import MAX_MODELS
 from tests.hosting.lifecycle.situations import NOW, entry, own, plan, room_of, situation, slot, store_of, table_of
@@ -47,7 +47,7 @@ def test_a_listed_model_is_fetched_named_found_and_started():
     assert plan(table=table, retry_at={"a": NOW + 1}) == plan(table=table, busy={"a"}) == {}
     assert plan(table=table, store=store_of(entry("other", files="a"))) == {"a": [Rename(A, keeps_former=True)]}
     stored = {"table": table, "store": store_of(A)}
-    assert plan(**stored) == {"a": [Find(Wanted("a", "a", Origin.LIST, A.digest))]}
+    assert plan(**stored) == {"a": [Find(DesiredModel("a", "a", Origin.LIST, A.digest))]}
     assert plan(slots=[slot(A, phase=SlotPhase.SEARCHING)], **stored) == {}
     assert plan(slots=[slot(A, phase=SlotPhase.FOUND)], **stored) == {"a": [Start("a")]}
     assert plan(slots=[slot(A)], **stored) == {}

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from meshd.chain.steps import pack_ids
-from meshd.hosting.prompts.history import MOST_BYTES, MOST_PROMPTS, PastPrompt, PromptHistory, holders_of
+from meshd.hosting.prompts.history import MAX_HISTORY_BYTES, MAX_PROMPTS, PastPrompt, PromptHistory, holders_of
 from meshd.status.documents import CacheMiss
 from meshd.status.prompts import MISS_WORDS, MissReason
 from meshd.vocabulary import Hop, LayerRange
@@ -86,7 +86,7 @@ def test_breaks_are_counted_only_while_the_same_text_follows_a_change(name):
     assert max(breaks) == most
 
 
-@pytest.mark.parametrize(("kept", "tokens"), [(MOST_PROMPTS, 128), (4, MOST_BYTES // 16)])
+@pytest.mark.parametrize(("kept", "tokens"), [(MAX_PROMPTS, 128), (4, MAX_HISTORY_BYTES // 16)])
 def test_the_oldest_prompts_are_forgotten(kept, tokens):
     history = PromptHistory(3600.0, needs_checkpoints=False)
     prompts = [text(number, 1) * tokens for number in range(kept + 1)]

@@ -13,9 +13,9 @@ from meshd.chain.drafts.remote_drafter import DraftInvite, Ready
 from meshd.directory import Directory
 from meshd.errors import NotReady
 from meshd.hosting.replica import draft_sources
-from meshd.hosting.replica.draft_sources import LONGEST_PAUSE_S, DraftService
+from meshd.hosting.replica.draft_sources import MAX_BACKOFF_S, DraftService
 from meshd.hosting.replica.placement import Placement
-from meshd.hosting.replica.replica import RECLAIMED_S, NodeMemory
+from meshd.hosting.replica.replica import KV_RESERVATION_S, NodeMemory
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.served import ServedModel
@@ -89,7 +89,7 @@ async def test_it_is_unloaded_while_layers_or_an_answer_need_its_memory(monkeypa
             assert ["--capacity-mb" in each for each in service.warnings] == [True]
 
             layers.hold(4)
-            await trio.sleep(LONGEST_PAUSE_S)
+            await trio.sleep(MAX_BACKOFF_S)
             assert (len(engines), service.guessing().nodes, service.warnings) == (2, (node_id(1),), warnings)
 
             assert not memory.reclaim(layers, layers.kv_bytes)
@@ -100,9 +100,9 @@ async def test_it_is_unloaded_while_layers_or_an_answer_need_its_memory(monkeypa
             await trio.sleep(1)
             assert (engines[1].health().alive, layers.kv_bytes) == (False, alone)
             assert ["a long conversation" in each for each in service.warnings] == [True]
-            await trio.sleep(RECLAIMED_S / 2)
+            await trio.sleep(KV_RESERVATION_S / 2)
             assert (len(engines), memory.reclaim(layers, 1)) == (2, False)
-            await trio.sleep(RECLAIMED_S / 2 + LONGEST_PAUSE_S)
+            await trio.sleep(KV_RESERVATION_S / 2 + MAX_BACKOFF_S)
             assert (len(engines), service.guessing().nodes, service.warnings) == (3, (node_id(1),), warnings)
             nursery.cancel_scope.cancel()
 

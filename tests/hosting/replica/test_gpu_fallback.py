@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from meshd.errors import DoesNotFit, EngineFailed, ModelRefused, UsageError
-from meshd.hosting.replica.gpu_fallback import MOST_RETREATS, REPEATED_S, GpuFallback
+from meshd.hosting.replica.gpu_fallback import MAX_OOM_RETRIES, REPEATED_FAILURE_WINDOW_S, GpuFallback
 from meshd.hosting.replica.placement import Placement
 from meshd.models.sizes.offload import GpuLimit
 from meshd.vocabulary import LayerRange
@@ -79,7 +79,7 @@ def test_an_engine_that_dies_for_lack_of_a_gpus_memory_gets_less_of_it_a_few_tim
         assert "1200 MB of a, because the GPU ran out of memory" in node.moves[0].warning
         node.errors["a"] = EngineFailed("vk::Device::allocateMemory: ErrorOutOfDeviceMemory")
         assert await node.load() == "b"
-        assert [move.gpu for move in node.moves] == [*"a" * MOST_RETREATS, "b"]
+        assert [move.gpu for move in node.moves] == [*"a" * MAX_OOM_RETRIES, "b"]
 
     trio.run(main)
 
@@ -131,7 +131,7 @@ def test_an_explicit_device_is_tried_again_and_never_replaced_by_the_processor()
 def test_a_gpu_is_given_up_after_two_losses_in_a_short_time():
     async def main():
         node, devices = Node(), []
-        for pause_s in (0, REPEATED_S + 1, 5, 5, 5, 5, 5):
+        for pause_s in (0, REPEATED_FAILURE_WINDOW_S + 1, 5, 5, 5, 5, 5):
             await trio.sleep(pause_s)
             node.fallback.lost("it died")
             devices.append(await node.load())

@@ -110,7 +110,7 @@ def test_the_worker_of_a_large_range_starts_before_its_weights_are_fetched(node,
         if fetch:
             await fetch()
 
-    monkeypatch.setattr(load_stage, "AHEAD_BYTES", 1)
+    monkeypatch.setattr(load_stage, "MIN_LOAD_AHEAD_BYTES", 1)
     monkeypatch.setattr(WorkerEngine, "spawn", spawn)
     node.weights.lack.return_value = is_lacking
     trio.run(node.load)

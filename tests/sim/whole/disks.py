@@ -102,7 +102,7 @@ def rehearsing():
         mock.patch("meshd.hosting.engine_supply.engine_of", return_value=mock.Mock(installed=True)),
         mock.patch.multiple(serving.ServingService, lacking="", _tokenizer=tokenizer),
         mock.patch("meshd.hosting.stored.integrity.FIRST_SCRUB_S", math.inf),  # it rests in real time
-        mock.patch("meshd.hosting.spares.service.FORMER_S", FORMER_S),
+        mock.patch("meshd.hosting.spares.service.FILE_RETENTION_S", FORMER_S),
     ):
         yield
 

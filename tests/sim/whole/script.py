@@ -98,7 +98,7 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
         mock.patch.object(disk, "_MIN_FREE_DISK_BYTES", 0),
         mock.patch("meshd.hosting.replica.serving.StageLoader", SlowLoader),
         mock.patch("meshd.hosting.replica.load_stage.disk_bytes_per_s", disk_bytes_per_s),
-        mock.patch("meshd.hosting.spares.service.BUSY_S", 3.0),  # clients hardly pause here
+        mock.patch("meshd.hosting.spares.service.MAX_FETCH_PAUSE_S", 3.0),  # clients hardly pause here
         mock.patch("meshd.hosting.spares.service.disk_bytes_per_s", disk_bytes_per_s),
     ):
         script = (scenario or Script)(dice, net, Path(home), devices, plan)

@@ -28,7 +28,7 @@ from meshd.errors import Busy
 from meshd.inference.misses import EvictionCause
 from meshd.inference.worker.kv.pool_limit import PoolDemand, PoolLimit
 from meshd.inference.worker.stage import PooledStage
-from meshd.planning.node_memory import LEAST_GROWTH, NO_RESERVE
+from meshd.planning.node_memory import MIN_POOL_GROWTH, NO_RESERVE
 from meshd.vocabulary import LayerRange
 
 IDLE_S: Final = 10.0  # A session may be evicted after this long without a step.
@@ -191,7 +191,7 @@ class KvLedger:
         """The memory that the spares of this node must leave to this worker."""
         if self._pool_limit:
             return self._pool_limit.claimed_bytes
-        return min(self.held_bytes, int(LEAST_GROWTH * self.kept_bytes))
+        return min(self.held_bytes, int(MIN_POOL_GROWTH * self.kept_bytes))
 
     @property
     def copy_space_bytes(self) -> int:
@@ -398,7 +398,7 @@ class KvLedger:
         vacant_bytes = self.space_bytes - self.occupied_bytes
         limit_bytes = vacant_bytes
         if self.borrows:
-            needed_bytes = int(LEAST_GROWTH * self.total(Use.SESSION))
+            needed_bytes = int(MIN_POOL_GROWTH * self.total(Use.SESSION))
             limit_bytes = max(self._demand_on(pool).capacity_of(vacant_bytes), needed_bytes)
         pool.limit_caches(limit_bytes, self._standby_bytes, vacant_bytes - self.total(*COPIES))
         has_fallen = limit_bytes < self._applied_limit_bytes
