@@ -150,7 +150,7 @@ class HashStage:
             raise RangeNotHeld(f"layers {layers} are not held here, {self.layers} are", held=self.layers)
         return HashState(self, layers)
 
-    def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[list[bytes]]:  # noqa: ARG002  # see `sampler`
+    def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[list[bytes]]:  # noqa: ARG002  # `HashSampler` needs no logits.
         for item in items:
             item.state.truncate(item.start)
             if item.state.have < item.start:

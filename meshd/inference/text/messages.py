@@ -30,7 +30,7 @@ class _Tagged(Struct, tag=True):
 
 
 class Encode(_Tagged):
-    """Asks for the token ids of a text (`Text.encode`). The answer is `Encoded`."""
+    """Asks for the token ids of a text (`Text.encode`). The reply is `Encoded`."""
 
     text: str
     special: bool
@@ -38,7 +38,7 @@ class Encode(_Tagged):
 
 
 class Infill(_Tagged):
-    """Asks for the ids of a fill-in-the-middle prompt (`Text.infill`). The answer is `Encoded`."""
+    """Asks for the ids of a fill-in-the-middle prompt (`Text.infill`). The reply is `Encoded`."""
 
     prefix: str
     suffix: str
@@ -46,7 +46,7 @@ class Infill(_Tagged):
 
 
 class Chat(_Tagged):
-    """Asks for the ids of messages in the chat template (`Text.chat`). The answer is `Encoded`."""
+    """Asks for the ids of messages in the chat template (`Text.chat`). The reply is `Encoded`."""
 
     messages: list[dict[str, Any]]
     variables: dict[str, Any]
@@ -56,7 +56,7 @@ class Chat(_Tagged):
 
 
 class EncodeInputs(_Tagged):
-    """Asks for the ids of an embedder's texts (`InputText.inputs`). The answer is `EncodedInputs`."""
+    """Asks for the ids of an embedder's texts (`InputText.inputs`). The reply is `EncodedInputs`."""
 
     texts: list[str]
     query: str | None
@@ -75,12 +75,12 @@ class EncodedInputs(_Tagged):
 class ReadVocabulary(_Tagged):
     """Asks for the tokenizer's vocabulary without running the chat template, which might hang.
 
-    The answer is `VocabularyFacts`.
+    The reply is `VocabularyFacts`.
     """
 
 
 class CompileGrammar(_Tagged):
-    """Asks for a grammar to be compiled (`Text.grammar`). The answer is `RawBytes`."""
+    """Asks for a grammar to be compiled (`Text.grammar`). The reply is `RawBytes`."""
 
     grammar: AnswerGrammar
 
@@ -121,7 +121,7 @@ class Projected(_Tagged):
 
 
 class Inspect(_Tagged):
-    """Runs the chat template to find its end tokens, reasoning efforts and tool format. The answer is `TokenizerFacts`."""
+    """Runs the chat template to find its end tokens, reasoning efforts and tool format. The reply is `TokenizerFacts`."""
 
 
 class TextError(_Tagged):

@@ -125,7 +125,7 @@ class HostLink(WorkerLink):
         self._vitals.begin()
         try:
             self._colocated = self._load(messages.WorkerConfig.read_untrusted(call.message))
-        except Exception as error:  # noqa: BLE001  # the host serves without it
+        except Exception as error:  # noqa: BLE001  # The main model keeps serving without a draft model.
             self.fail(call.number, for_daemon(error))
         else:
             self.reply(call.number, self._colocated.loaded.message())

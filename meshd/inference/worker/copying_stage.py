@@ -85,7 +85,7 @@ class RecurrentStage(Protocol):
 
 def all_finite(buffers: Iterable[bytes | memoryview], dtype: str) -> bool:
     """Whether no value in ``buffers`` is NaN or infinite."""
-    import numpy as np  # noqa: PLC0415  # the daemon loads this module too
+    import numpy as np  # noqa: PLC0415  # The daemon imports this module but does not need numpy.
 
     kind, exponent = _EXPONENTS[dtype]
     return bool((np.frombuffer(b"".join(buffers), kind) & exponent).max(initial=0) != exponent)

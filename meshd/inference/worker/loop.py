@@ -368,7 +368,7 @@ class Loop:
                     self._answers.reply(call.number, cast(PairingStage, self._stage).pair(call.message))
                 case kind:
                     raise PeerError(f"an engine worker does not know {kind!r}")
-        except Exception as error:  # noqa: BLE001  # whatever one call does, the others go on
+        except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
             self._fail(call.number, error)
 
     def _accept_run(self, call: WorkerCall) -> None:
@@ -567,7 +567,7 @@ class Loop:
         for piece in pieces:
             try:
                 ready.append((piece, self._item(piece, alone=len(pieces) == 1)))
-            except Exception as error:  # noqa: BLE001  # as in _accept
+            except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
                 self._fail(piece.tag, error)
         if not ready:
             return 0
@@ -575,7 +575,7 @@ class Loop:
         began = self._clock()
         try:
             outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)
-        except Exception as error:  # noqa: BLE001  # retried alone: only the bad run fails
+        except Exception as error:  # noqa: BLE001  # Each run is retried alone, so only the bad one fails.
             if len(ready) == 1:
                 piece, item = ready[0]
                 if not (item.unwanted and item.unwanted()):
@@ -593,7 +593,7 @@ class Loop:
                 tokens += max(0, item.start + item.n - max(item.start, item.whole_prompt_len))
                 try:
                     self._emit(piece, output, began, took_ms, len(ready))
-                except Exception as error:  # noqa: BLE001  # as in _accept
+                except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
                     self._fail(piece.tag, error)
         return tokens
 
@@ -685,7 +685,7 @@ class Loop:
             }
             rows = compute[call.message.kind](call.message)
             self._answers.reply(call.number, messages.Rows(self._codec.to_bytes(rows)).message())
-        except Exception as error:  # noqa: BLE001  # as in _accept
+        except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
             self._fail(call.number, error)
 
     def _embed(self, message: Message) -> Array:

@@ -100,7 +100,7 @@ class PoolingLoop:
         given = call.ask.inputs[len(call.results) :]
         try:
             results = self._embedder.pool(given, probing=call.ask.probing)
-        except Exception as error:  # noqa: BLE001  # whatever one call does, the others go on
+        except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
             self._fail(call.number, error)
         else:
             call.results += results

@@ -69,7 +69,7 @@ def serve(
         status = 0
     except SystemExit as reason:
         sys.stderr.write(f"{reason}\n")
-    except BaseException:  # noqa: BLE001  # as the interpreter would report it
+    except BaseException:  # noqa: BLE001  # Print the traceback as the interpreter would.
         traceback.print_exc()
     finally:
         os._exit(status)
@@ -117,7 +117,7 @@ class _Worker:
             stage, loaded = self._load(self._begin_threads(config), _Progress(link, call.number))
             loop, kv_tokens = _loop(stage, loaded, link, config, self.vitals, may_run_ahead=link.may_run_ahead)
             loaded = structs.replace(loaded, kv_tokens=kv_tokens)
-        except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
+        except Exception as error:  # noqa: BLE001  # Every load error is reported to the daemon.
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
             _wait_for_end(link)
         if self._governor:  # If the load never waited for a core, the first prompt can use all cores.
@@ -226,8 +226,8 @@ def _loop(
         stage.on_progress = vitals.advance
     if isinstance(stage, Embedder):
         return PoolingLoop(stage, link, vitals), stage.hold(config.kv_budget_bytes)
-    from meshd.inference.worker import rows  # noqa: PLC0415  # they bring numpy, which is slow to import
-    from meshd.inference.worker.decoding import sampling  # noqa: PLC0415  # they bring numpy, which is slow to import
+    from meshd.inference.worker import rows  # noqa: PLC0415  # numpy is slow to import.
+    from meshd.inference.worker.decoding import sampling  # noqa: PLC0415  # numpy is slow to import.
 
     scan = stage.noise_scan if isinstance(stage, ScanningStage) else None
     loop = Loop(

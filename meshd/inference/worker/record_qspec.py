@@ -104,7 +104,7 @@ def record(
             recording = Recording(QspecWriter(path, spec, prompts, starts), notes, len(prompts))
             total = len(layers) * (2 if quantised else 1)
             if embedder is not None:
-                from meshd.inference.llama_engine.embedder import record_pooled  # noqa: PLC0415  # of an extra
+                from meshd.inference.llama_engine.embedder import record_pooled  # noqa: PLC0415  # This is optional.
 
                 record_pooled(recording.writer, prompts, folder, embedder)
             elif manifest.survey is not None and not manifest.survey.stride:
@@ -491,7 +491,7 @@ def main(arguments: list[str]) -> int:
             return DISK_FULL
         is_models_fault = isinstance(error, ModelRefused) and not isinstance(error, WeightsDamaged)
         return REFUSED if is_models_fault else _FAILED
-    except Exception:  # noqa: BLE001  # such as for lack of memory: Python's own status would blame the model
+    except Exception:  # noqa: BLE001  # Python's default exit status would blame the model, even for MemoryError.
         traceback.print_exc()
         return _FAILED
     return 0

@@ -91,6 +91,5 @@ def embedded_untrusted(body: bytes, n: int, stage: Stage) -> Array:
 
 
 def _largest(rows: Array) -> Any:
-    return (
-        (rows & ~_SIGN).max() if rows.dtype == np.uint16 else float(np.abs(rows).max())
-    )  # The result becomes a Python float because `LARGEST` would overflow fp16.
+    # The result becomes a Python float because `LARGEST` would overflow fp16.
+    return (rows & ~_SIGN).max() if rows.dtype == np.uint16 else float(np.abs(rows).max())

@@ -121,7 +121,7 @@ class Sleeper:
         if (descriptor := os.environ.pop(_HANDED_OVER, None)) is None:
             return None
         with os.fdopen(int(descriptor), "rb") as file:
-            sleeper: Sleeper = pickle.load(file)  # noqa: S301  # this process wrote it, and the file has no name
+            sleeper: Sleeper = pickle.load(file)  # noqa: S301  # This process wrote the unnamed file itself.
         return sleeper
 
     def sleep(self, link: WorkerLink, vitals: Vitals) -> list[WorkerCall | Withdrawn]:
@@ -168,7 +168,7 @@ class Sleeper:
             reply = self._reply(call.message, store)
         except _StageNeededError:
             return False
-        except Exception as error:  # noqa: BLE001  # whatever one call does, the others go on
+        except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
             link.fail(call.number, for_daemon(error))
         else:
             link.reply(call.number, reply)

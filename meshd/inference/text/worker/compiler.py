@@ -12,9 +12,8 @@ from meshd.inference.text.worker.serve import Answerer, serve
 from meshd.inference.worker.decoding.masks import byte_table, compile_grammar
 
 _MEMORY_BYTES: Final = 256 << 20
-_STACK_BYTES: Final = (
-    4 << 20
-)  # This is half of an engine's stack, so an overly nested grammar crashes this process and never an engine.
+# This is half of an engine's stack, so an overly nested grammar crashes this process and never an engine.
+_STACK_BYTES: Final = 4 << 20
 
 
 def _load() -> Answerer:

@@ -301,7 +301,7 @@ def _load(folder: Path) -> Any:
 
 
 def _of_library(keys: dict[str, Any], splitter: str) -> Any:
-    from meshd.inference.llama_engine.vocabulary import LibraryTokenizer  # noqa: PLC0415  # of an extra
+    from meshd.inference.llama_engine.vocabulary import LibraryTokenizer  # noqa: PLC0415  # This is optional.
 
     return LibraryTokenizer(keys, splitter)
 

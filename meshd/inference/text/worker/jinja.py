@@ -26,7 +26,7 @@ MAX_CHARS: Final = 16 << 20
 class _Generation(Extension):
     """``{% generation %}`` marks the assistant's text for training; here its body is just rendered."""
 
-    tags = {"generation"}  # noqa: RUF012  # jinja2 declares it so
+    tags = {"generation"}  # noqa: RUF012  # jinja2 declares this as a mutable set.
 
     def parse(self, parser: Parser) -> list[nodes.Node]:
         next(parser.stream)

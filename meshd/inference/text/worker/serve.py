@@ -61,7 +61,7 @@ def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, t
             sock.sendall(began)
             try:
                 answer = messages.pack(answerer(unpack_untrusted(body, messages.TextRequest)))
-            except Exception as error:  # noqa: BLE001  # one call that fails must not end the others
+            except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
                 answer = messages.pack(_refusal(error))
             sock.sendall(answer)
             if len(answer) > _LARGE_BYTES:  # Release the memory of a large reply, such as the vocabulary.

@@ -60,10 +60,8 @@ class WorkerConfig(Packed, frozen=True):
     from_disk: bool = False  # If set, the weights stay on disk and are read on demand.
     missed_share: float = 1.0  # This fraction of the weights read per token is expected not to be in memory.
     notes: bytes = b""  # A worker that runs from disk saves state here for when it wakes (`sleep.py`).
-    draft_head_leaves: int = (
-        # The model's draft head is loaded only if the remaining KV budget holds this many tokens. 0 disables the head.
-        0
-    )
+    # The model's draft head is loaded only if the remaining KV budget holds this many tokens. 0 disables the head.
+    draft_head_leaves: int = 0
 
     @property
     def gpu(self) -> str:

@@ -149,9 +149,8 @@ class WorkerRpc(WorkerCaller):
 
     def _flush(self) -> None:
         if self._unsent and not self._transport.pending:
-            with contextlib.suppress(
-                trio.BrokenResourceError, trio.ClosedResourceError
-            ):  # The reader also detects a closed socket.
+            # The reader also detects a closed socket.
+            with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                 self._transport.write(self._unsent)
             self._unsent = bytearray()
         if self._transport.pending:

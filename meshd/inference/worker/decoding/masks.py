@@ -40,7 +40,7 @@ _JSON_STYLE: Final = {"whitespace_flexible": False, "item_separator": ", ", "key
 @functools.cache
 def _library() -> Any:
     try:
-        import llguidance  # noqa: PLC0415  # the daemon stays small
+        import llguidance  # noqa: PLC0415  # This keeps the library out of the daemon.
     except ImportError:
         raise GrammarFailed("schemas and grammars need the package llguidance, which this device lacks") from None
     return llguidance

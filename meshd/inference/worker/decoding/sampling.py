@@ -69,7 +69,7 @@ class LogitSampler:
 
 
 def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
-    from meshd.inference.text.worker.encoder import Encoder  # noqa: PLC0415  # only an exit with a grammar needs it
+    from meshd.inference.text.worker.encoder import Encoder  # noqa: PLC0415  # Only grammars need it.
 
     table = Encoder(folder).table(vocab_size)
     system.trim_heap()
@@ -281,7 +281,6 @@ def _logprobs(row: Array, token: int, wanted: int | None) -> tuple[float | None,
     logprobs = row.astype(np.float64)
     logprobs -= _log_sum(logprobs)
     ids = _largest(logprobs, min(wanted, len(row))) if wanted else np.empty(0, dtype=np.int64)
-    ids = ids[
-        np.isfinite(logprobs[ids])
-    ]  # Tokens with a logit of -inf are omitted, because they are impossible and JSON has no infinity.
+    # Tokens with a logit of -inf are omitted, because they are impossible and JSON has no infinity.
+    ids = ids[np.isfinite(logprobs[ids])]
     return float(logprobs[token]), tuple(zip(ids.tolist(), logprobs[ids].tolist(), strict=True))
