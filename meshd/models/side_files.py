@@ -1,4 +1,4 @@
-"""The files that file managers, file servers and sync programs put beside other files. Pure."""
+"""Recognises the metadata files that file managers, file servers and sync tools create, such as ``.DS_Store``."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ _SIDE_FILE: Final = re.compile(
 
 
 def is_side_file(name: str) -> bool:
-    """Whether a name, or a relative path with slashes, is such a file or lies in such a folder.
+    """Return whether a name or relative path is a system metadata file, or is inside such a folder.
 
-    Many end like the file that they accompany: a Mac writes ``._model.gguf`` beside ``model.gguf``.
+    Many have the same extension as the file that they accompany: macOS writes ``._model.gguf`` next to ``model.gguf``.
     """
     return any(map(_SIDE_FILE.fullmatch, name.split("/")))

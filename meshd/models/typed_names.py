@@ -1,8 +1,8 @@
-"""The names under which users asked for the models of a store, so that these are shown again: short ones, and those with the
-hub's host, which only Ollama's routes show.
+"""Remembers the names that users typed for stored models, so that the same names are displayed.
 
-A model is stored and served under its name on the hub, which every version of meshd understands. The typed name is only a
-label, so a file that is lost or cannot be written costs nothing else. Blocking.
+These are short names, and names with the Hub's host, which only the Ollama API shows. A model is stored and served
+under its Hub name, which every meshd version understands. The typed name is only a label, so a lost or unwritable file
+has no other effect. All calls block.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from meshd.vocabulary import is_model_name, stored_name
 log = logging.getLogger(__name__)
 
 _FILE: Final = "typed-names.json"
-_NAME_CHARS: Final = 200  # what a node's report holds
+_NAME_CHARS: Final = 200  # This is the maximum name length in a node's report.
 
 
 def read_typed(store: Path) -> dict[str, str]:
@@ -39,7 +39,7 @@ def read_typed(store: Path) -> dict[str, str]:
 
 
 def note_typed(store: Path, name: str, given: str, state: Path | None = None) -> None:
-    """Remember that the user typed ``given`` for the model ``name``. ``state``: see `StoreFolder`."""
+    """Remember that the user typed ``given`` for the model ``name``. ``state`` is passed to `StoreFolder`."""
     name, before = stored_name(name), read_typed(store)
     typed = to_remember(name, given, before)
     if before.get(name, name) == typed:
@@ -59,7 +59,10 @@ def is_remembered(given: str) -> bool:
 
 
 def to_remember(name: str, given: str, before: Mapping[str, str]) -> str:
-    """Return the typed name of the model ``name`` once a user has typed ``given``. Its long name leaves it the hub's host."""
+    """Return the display name to save for the model ``name`` after a user typed ``given``.
+
+    Typing the full name keeps a previously typed Hub host prefix.
+    """
     short = label(name, given)
     if short != name:
         return short
@@ -67,21 +70,21 @@ def to_remember(name: str, given: str, before: Mapping[str, str]) -> str:
 
 
 def label(name: str, given: str) -> str:
-    """``given`` if it is a short name for the model ``name``, else ``name``. A ``@dtype`` is always that of ``name``."""
+    """Return ``given`` if it is a short name for the model ``name``, or else ``name``. The ``@dtype`` of ``name`` is kept."""
     (base, at, dtype), typed = name.partition("@"), stored_name(without_host(given))
     means_it = is_short_name(typed) and is_model_name(typed) and find_model(typed, [base]) is not None
     return f"{typed}{at}{dtype}" if means_it else name
 
 
 def labels(names: Iterable[str], typed: Mapping[str, str]) -> dict[str, str]:
-    """What to show for each of ``names``. A typed name is used only if a request for it would get that very model."""
+    """Return the display name for each of ``names``. A typed name is used only if it resolves to the same model."""
     known = list(names)
     shown = {name: label(name, typed.get(stored_name(name), name)) for name in known}
     return {name: each if each == name or find_model(each, known) == name else name for name, each in shown.items()}
 
 
 def hub_labels(names: Iterable[str], typed: Mapping[str, str]) -> dict[str, str]:
-    """Return the typed name of each of ``names`` that was typed with the hub's host, if a request for it would get that model."""
+    """Return the display names that were typed with the Hub's host and still resolve to the same model."""
     known = list(names)
     return {name: shown for name in known if (shown := _hub_label(name, typed.get(name, ""), known))}
 

@@ -299,7 +299,7 @@ class _Pull:
     def _will_do(self, model: StoredModel) -> bool:
         return self.options.update is Update.ONLY or _intact(model, self.options.layers, self.context)
 
-    # --- pulling from the source ---
+    # --- pulling from the source --------------------------------------------------------------------------------------
 
     def take(self, source: Source, *, seeks_new: bool = False) -> StoredModel:
         """Pull the model from one source. With ``seeks_new``, also look for a projector that the stored model never had."""

@@ -387,7 +387,7 @@ def _write(file: RawIOBase, data: bytes) -> None:
         left = left[file.write(left) or 0 :]
 
 
-# --- finite weights ---
+# --- finite weights ---------------------------------------------------------------------------------------------------
 # One NaN in a weight corrupts every response that uses its layer. Interrupted writes and diverged training runs produce
 # NaNs. The check needs numpy, so only pulls run it.
 

@@ -42,7 +42,7 @@ from meshd.models.formats.checkpoint import (
 )
 from meshd.vocabulary import ModelSpec
 
-# --- golden prompts ---
+# --- golden prompts ---------------------------------------------------------------------------------------------------
 # The prompts are short token sequences derived from the vocabulary alone, so every device generates the same ones
 # without a tokenizer. Ids come from the middle, because most vocabularies start with control tokens and end with added
 # tokens and untrained padding. Special ids (EOS, BOS, added tokens) are skipped, except that each prompt starts with

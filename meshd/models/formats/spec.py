@@ -44,7 +44,7 @@ from meshd.models.gguf.architectures import (
 from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.vocabulary import LayerRange, ModelSpec
 
-# --- tensors by layer ---
+# --- tensors by layer -------------------------------------------------------------------------------------------------
 # `dissect` finds the decoder's layer list from tensor names (``model.layers.N.``, ``transformer.h.N.``, ...).
 # Embeddings go with the first layer, and the final norm and head with the last. Vision and audio parts are left out.
 #

@@ -349,7 +349,7 @@ FAMILIES: Final[Mapping[str, Callable[[_Plan], None]]] = {
 """Maps ``model_type`` in ``config.json`` to the function that plans its conversion."""
 
 
-# --- entry points ---
+# --- entry points -----------------------------------------------------------------------------------------------------
 
 
 def is_embedder_checkpoint(origin: Path | HubRepository) -> bool:

@@ -1,16 +1,16 @@
-"""Peer-to-peer download of a model, or of the part that some layers need.
+"""Downloads a model, or the part that some layers need, from peers.
 
-`fetch_metadata` gets the small files (manifest, config, tokenizer, qspec), which are all that an entry needs. `fetch` gets a
-range's tensors from several neighbours at once. Each tensor is verified by its SHA-256 in the manifest, and the manifest by the
-requested digest. Only the qspec is trusted, as no digest covers it.
+`fetch_metadata` gets the small files (manifest, config, tokenizer, qspec), which are all that an entry node needs.
+`fetch` gets a layer range's tensors from several peers in parallel. Each tensor is verified against its SHA-256 in the
+manifest, and the manifest against the requested digest. Only the qspec is taken on trust, because no digest covers it.
 
-Layers come in order, and a long range is installed in parts while the rest comes. A layer's file is in the model's folder only
-once it is whole and proven, so `layer_files.held_layers` says at any time which can be loaded.
+Layers arrive in order, and a long range is installed in parts during the transfer. A layer file appears in the model's
+folder only once it is complete and verified, so `layer_files.held_layers` always shows what can be loaded.
 
-Received bytes stay on disk, so only the rest is fetched when a neighbour dies. A neighbour that sends wrong bytes is logged and
-skipped for a minute, in which it repairs its copy, or until its daemon restarts.
+Received bytes stay on disk, so a transfer resumes after a peer fails. A peer that sends corrupt data is logged and
+skipped for a minute, which gives it time to repair its copy, or until its daemon restarts.
 
-Errors: ModelNotFound (no neighbour has it), ModelRefused, StoreFull, StateError, LinkLost.
+Raises ModelNotFound (no peer has the model), ModelRefused, StoreFull, StateError or LinkLost.
 """
 
 from __future__ import annotations
@@ -57,19 +57,20 @@ from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.status.coverage import missing
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus, stored_name
 
-NEIGHBOURS: Final = 4  # asked at once
+NEIGHBOURS: Final = 4  # A fetch downloads from this many peers at once.
 OFFER_S: Final = 10.0
 BARRED_S: Final = 60.0
-PART_BYTES: Final = 512 * MB  # the least that is installed at once
-_MOST_PARTS: Final = 6  # each renews the backup of the model's small files
-_TRANSFER: Final = 0.95  # of a fetch's progress. The rest is for checking and flushing the last part
+PART_BYTES: Final = 512 * MB  # A long layer range is installed in parts of at least this size.
+_MOST_PARTS: Final = 6  # Each installed part rewrites the backup of the model's small files.
+# The transfer counts for this fraction of the reported progress. The rest is for verifying and flushing the last part.
+_TRANSFER: Final = 0.95
 
 Progress = Callable[[float], None]
 
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A neighbour's offer with a verified manifest."""
+    """A peer's offer of a model, with its verified manifest."""
 
     node: NodeId
     offer: ShareOffer
@@ -77,9 +78,10 @@ class _Found:
 
 
 class Fetcher:
-    """Fetches models from neighbours, one fetch at a time. It asks only those for which ``suits`` holds.
+    """Fetches models from peers, one fetch at a time.
 
-    With an ``evictor``, spares give way to what it fetches.
+    Only peers for which ``suits`` returns true are contacted. With an ``evictor``, spare layers are deleted to make
+    space.
     """
 
     def __init__(
@@ -100,7 +102,7 @@ class Fetcher:
         self._evictor = evictor
         self._one_at_a_time = trio.Lock()
         self._one_qspec_at_a_time = trio.Lock()
-        self.barred: dict[NodeId, int] = {}  # neighbours whose bytes were wrong, and in which run (epoch)
+        self.barred: dict[NodeId, int] = {}  # This maps each peer that sent corrupt data to its epoch at the time.
         self._barred_until: dict[NodeId, float] = {}
         self.received_bytes = 0
 
@@ -139,19 +141,22 @@ class Fetcher:
                     except ModelRefused:
                         if not await trio.to_thread.run_sync(shard.wanted, layers):
                             raise
-                    await receive()  # what this disk has damaged since it came
+                    await receive()  # Tensors that were corrupted on the local disk are fetched again.
                     return await install()
 
     async def _receive_layers(
         self, shard: IncomingShard, layers: LayerRange, found: list[_Found], progress: Progress
     ) -> None:
-        """Fetch what ``layers`` lack. If the store has the model, install all parts but the last as they become whole."""
+        """Fetch the missing tensors of ``layers``.
+
+        If the model is already in the store, every part but the last is installed as soon as it is complete.
+        """
         base = self._base(found[0])
         stored = await trio.to_thread.run_sync(self._store.by_digest, base)
         transfer = self._new_transfer(shard, await trio.to_thread.run_sync(shard.wanted, layers), base, progress)
 
         async def install_parts(name: str) -> None:
-            with contextlib.suppress(MeshdError):  # the last install meets it again
+            with contextlib.suppress(MeshdError):  # The final install will hit the same error and report it.
                 for part in _parts(shard.manifest.spec, layers)[:-1]:
                     await transfer.wait_for(set(shard.names(part)))
                     await trio.to_thread.run_sync(shard.install_part, name, part)
@@ -162,14 +167,15 @@ class Fetcher:
                 nursery.start_soon(install_parts, stored.name)
             try:
                 await self._run(transfer, _sources(found))
-            except MeshdError as error:  # the nursery would wrap it in a group
+            except MeshdError as error:
+                # The error is raised outside the nursery, which would wrap it in an exception group.
                 failure = error
             nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
 
     async def repair(self, digest: str, folder: Path, names: Collection[str]) -> None:
-        """Write the damaged tensors ``names`` of the model in ``folder`` again."""
+        """Fetch and overwrite the damaged tensors ``names`` of the model in ``folder``."""
         async with self._one_at_a_time:
             found = await self._proven(digest, await self._offers(digest), most=2 * NEIGHBOURS)
             repair = await trio.to_thread.run_sync(TensorRepair, folder, names)
@@ -177,7 +183,7 @@ class Fetcher:
             await self._run(transfer, _sources(found))
 
     async def repair_small_files(self, digest: str, folder: Path) -> list[str]:
-        """Replace what is damaged of config, tokenizer and template of the model in ``folder``. Returns the files' names."""
+        """Replace the damaged config, tokenizer and template files in ``folder``, and return their names."""
         await trio.to_thread.run_sync(self._store.folder.check)
         async with self._one_at_a_time:
             found = await self._proven(digest, await self._offers(digest))
@@ -186,7 +192,7 @@ class Fetcher:
                 return await trio.to_thread.run_sync(shard.restore_companions, folder)
 
     async def adopt_sidecar(self, sidecar: Sidecar, digest: str, folder: Path) -> SidecarRecord | None:
-        """Name a sidecar that a neighbour has in the manifest in ``folder``, and return its record; None if nobody has one."""
+        """Add a peer's sidecar to the manifest in ``folder`` and return its record, or None if no peer has one."""
         if record := await self._find_sidecar(sidecar, digest):
             async with self._one_at_a_time, _in_thread(self._store.new_folder()) as scratch:
                 await trio.to_thread.run_sync(add_sidecar, folder, sidecar, record, scratch)
@@ -229,20 +235,21 @@ class Fetcher:
         raise error
 
     async def qspec(self, digest: str) -> None:
-        """Fetch a stored model's qspec from a neighbour, if the local one is missing or outdated."""
+        """Fetch a stored model's qspec from a peer, if the local one is missing or outdated."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             raise ModelNotFound(f"no model {digest} in the store")
         async with self._one_qspec_at_a_time:
             own = await trio.to_thread.run_sync(_own_qspec, stored)
-            if own is None or own.dated:  # else it has come meanwhile
+            if own is None or own.dated:  # Another task may have fetched it in the meantime.
                 await self._renew_qspec(stored, own.size_bytes if own else 0)
 
     async def _renew_qspec(self, stored: StoredModel, dated_bytes: int) -> None:
         digest = stored.spec.digest
         last: MeshdError = ModelNotFound("no peer has a qspec of this model")
         for node, offer in await self._offers(digest):
-            if offer.qspec_bytes in (0, dated_bytes):  # a current one has a longer header
+            # A file of the same size is outdated too, because the current format has a longer header.
+            if offer.qspec_bytes in (0, dated_bytes):
                 continue
             try:
                 async with self._qspec_from(_Found(node, offer, stored.manifest), digest) as path:
@@ -254,7 +261,7 @@ class Fetcher:
         raise last
 
     async def promisers(self, digest: str, *, is_replaced: bool) -> dict[NodeId, str]:
-        """The names of the neighbours that have layers of the model on their disks, and can promise to keep them."""
+        """Return the names of the peers that store layers of the model and can promise to keep them."""
         offers = [each for group in self._to_ask(digest) for each in await self._ask(group, digest)]
         keepers = (node for node, offer in offers if offer.can_promise(is_replaced=is_replaced))
         return {node: self._roster.directory.label(node) for node in keepers}
@@ -267,7 +274,7 @@ class Fetcher:
     # --- offers -------------------------------------------------------------------------------------------------------
 
     def _to_ask(self, digest: str) -> Iterator[list[Member]]:
-        """Yield peers in groups that are asked at once: the `holders`, then those that may have the files but not serve them."""
+        """Yield batches of peers to query: first those that serve the model, then others that may have its files."""
         directory = self._roster.directory
         serving = holders(directory, digest)
         known = {member.node_id for member in serving}
@@ -278,9 +285,10 @@ class Fetcher:
                 yield suitable[at : at + 2 * NEIGHBOURS]
 
     async def _offers(self, digest: str, layers: LayerRange | None = None) -> list[tuple[NodeId, ShareOffer]]:
-        """Return the nearest neighbours' offers. Raises ModelNotFound if there are none.
+        """Return the nearest peers' offers for a model. Raises ModelNotFound if there are none.
 
-        Further ones are asked until somebody has each of ``layers``: the device that pulled a model may be far, or not serve it.
+        More peers are queried until the offers cover ``layers``, because the device that pulled the model may be
+        distant or may not serve it.
         """
         self.barred = {n: epoch for n, epoch in self.barred.items() if trio.current_time() < self._barred_until[n]}
         found: list[tuple[NodeId, ShareOffer]] = []
@@ -313,7 +321,7 @@ class Fetcher:
             except BadFrame as error:
                 self._bar(node, error.message)
             except (MeshdError, trio.TooSlowError):
-                return  # another neighbour will do
+                return  # The fetch can use another peer.
 
         async with trio.open_nursery() as nursery:
             for member in asked:
@@ -323,7 +331,7 @@ class Fetcher:
     async def _proven(
         self, digest: str, offers: list[tuple[NodeId, ShareOffer]], most: int = NEIGHBOURS
     ) -> list[_Found]:
-        """The offers whose manifest belongs to ``digest``."""
+        """Return up to ``most`` offers whose manifests match ``digest``."""
         found: list[_Found] = []
         for node, offer in offers:
             try:
@@ -342,9 +350,9 @@ class Fetcher:
 
     @contextlib.asynccontextmanager
     async def _downloading(self, key: str, digest: str, name: str) -> AsyncIterator[None]:
-        """Mark the download as running inside this block, under the name that the model has here.
+        """Mark the download as running inside this block.
 
-        ``name`` is for a model that has none yet.
+        It is listed under the model's local name, or under ``name`` if the model is not stored yet.
         """
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         async with _in_thread(self._store.downloads.running(key, stored_name(stored.name if stored else name))):
@@ -352,7 +360,7 @@ class Fetcher:
 
     @contextlib.asynccontextmanager
     async def _first_qspec(self, digest: str, found: list[_Found]) -> AsyncIterator[Path | None]:
-        """Yield the qspec of the first neighbour that gives one. None if none offers any, or the model is not new here."""
+        """Yield the path of the first qspec that a peer delivers, or None if none is offered or the model is already stored."""
         is_new = await trio.to_thread.run_sync(self._store.by_digest, digest) is None
         offering = [each for each in found if is_new and each.offer.qspec_bytes]
         path = None
@@ -368,11 +376,11 @@ class Fetcher:
 
     @contextlib.asynccontextmanager
     async def _qspec_from(self, found: _Found, digest: str) -> AsyncIterator[Path]:
-        """A neighbour's qspec in a temporary file of the store."""
+        """Download a peer's qspec, and yield the temporary file that holds it."""
         size = found.offer.qspec_bytes
         if size > largest_qspec_bytes(found.manifest.spec):
             raise BadFrame(f"no qspec of this model has {size} bytes")
-        needed_bytes = size if size > MIN_FREE_BYTES else 0  # what installs leave free is for small files
+        needed_bytes = size if size > MIN_FREE_BYTES else 0  # A small file may use the store's free-space reserve.
         async with _in_thread(self._store.new_folder(needed_bytes)) as scratch:
             path = scratch / QSPEC_FILE
             await FileTransfer(self._links, found.node, digest, QSPEC_FILE, size).save(path, found.offer.qspec_sha256)
@@ -380,14 +388,14 @@ class Fetcher:
             yield path
 
     async def _begin(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
-        """Start receiving a shard, and return it with the neighbour's offer whose manifest it uses."""
+        """Start receiving a shard, and return it with the offer whose manifest it uses."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             return await self._begin_with_theirs(digest, found)
         return await self._begin_with_own(stored, found[0]), found[0]
 
     async def _begin_with_theirs(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
-        """Start the shard from the small files of the first neighbour whose files match the manifest."""
+        """Start the shard with the config and tokenizer of the first peer whose files match the manifest."""
         last: MeshdError = ModelNotFound(f"no peer gave the files of model {digest}")
         for each in found:
             try:
@@ -402,13 +410,13 @@ class Fetcher:
                 self._bar(each.node, error.message)
                 last = error
             except LocalError:
-                raise  # local disk error: another neighbour cannot help
-            except MeshdError as error:  # it is gone, busy or stalled: the next one may not be
+                raise  # This is a local disk error, so trying another peer would not help.
+            except MeshdError as error:  # This peer is gone, busy or stalled, so the next one is tried.
                 last = error
         raise last
 
     async def _begin_with_own(self, stored: StoredModel, found: _Found) -> IncomingShard:
-        """Start the shard from the local small files. A mismatch with the manifest is then no neighbour's fault."""
+        """Start the shard with the local config and tokenizer. A mismatch with the manifest is not blamed on the peer."""
         small = await trio.to_thread.run_sync(companions_of, stored)
         try:
             return await trio.to_thread.run_sync(
@@ -497,7 +505,8 @@ def holders(directory: Directory, digest: str) -> list[Member]:
         found,
         key=lambda m: (
             m.last_resort,
-            not m.advert.offer.divided,  # a new node takes the form of the first
+            # Peers with the shardable form come first, because a new node adopts the first peer's form.
+            not m.advert.offer.divided,
             m.advert.offer.layers is None,
             m.rtt_ms if m.rtt_ms is not None else 1e3,
             m.node_id,
@@ -510,7 +519,7 @@ def _sources(found: list[_Found]) -> list[PeerSource]:
 
 
 def _parts(spec: ModelSpec, layers: LayerRange) -> list[LayerRange]:
-    """Cut ``layers`` into the parts that are installed one after another."""
+    """Split ``layers`` into the parts that are installed one after another."""
     count = max(1, min(spec.stored_bytes(layers) // PART_BYTES, _MOST_PARTS, len(layers)))
     return [LayerRange(*ends) for ends in pairwise(layers.start + len(layers) * at // count for at in range(count + 1))]
 
@@ -521,7 +530,7 @@ def _cover(offers: list[tuple[NodeId, ShareOffer]], layers: LayerRange | None) -
 
 
 def _lacking(offer: ShareOffer, layers: LayerRange) -> int:
-    """Return how many of these layers a neighbour does not have."""
+    """Return how many of these layers are missing from a peer's offer."""
     return sum(map(len, missing(offer.held, layers)))
 
 
@@ -534,7 +543,7 @@ def _rehearsal(text: str, digest: str) -> LocalModel | None:
 
 
 def _manifest_of(offer: ShareOffer, digest: str) -> Manifest:
-    """The offered manifest, if it is that of ``digest`` or of the model of which ``digest`` is a variant."""
+    """Parse the offered manifest. Raises ModelRefused unless the model or its dtype variant has ``digest``."""
     manifest = parse_manifest_untrusted(offer.manifest)
     spec = as_dtype(manifest.spec, offer.dtype) if offer.dtype else manifest.spec
     if spec.digest != digest:
@@ -543,7 +552,7 @@ def _manifest_of(offer: ShareOffer, digest: str) -> Manifest:
 
 
 def _names(manifest: Manifest, held: tuple[LayerRange, ...]) -> frozenset[str]:
-    """Return the tensors a neighbour has. Ranges beyond the model's end are ignored."""
+    """Return the names of the tensors in a peer's layer ranges. Ranges beyond the model's end are ignored."""
     layers = manifest.spec.num_layers
     anatomy = dissect(manifest.tensors, layers, manifest.spec.tied)
     return frozenset(name for part in held if part.end <= layers for name in anatomy.names(part))
@@ -551,7 +560,7 @@ def _names(manifest: Manifest, held: tuple[LayerRange, ...]) -> frozenset[str]:
 
 @contextlib.asynccontextmanager
 async def _in_thread(blocking: contextlib.AbstractContextManager[Path]) -> AsyncIterator[Path]:
-    """Enter and leave a folder's context in a thread."""
+    """Enter and exit a blocking context manager in a worker thread."""
     stack = contextlib.ExitStack()
     try:
         yield await trio.to_thread.run_sync(lambda: stack.enter_context(blocking))

@@ -1,6 +1,7 @@
-"""Transfer of one file from one neighbour: a small one into memory, and the qspec, which may have a gigabyte, to the disk.
+"""Downloads one file from one peer.
 
-Errors: LinkLost, BadFrame, ModelRefused for wrong bytes, StoreFull, StateError, and those of the neighbour.
+Small files are read into memory. The qspec, which can reach a gigabyte, is written to disk. Raises LinkLost, BadFrame,
+ModelRefused for corrupt data, StoreFull, StateError, or the peer's own error.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class FileTransfer:
         return bytes(content)
 
     async def save(self, path: Path, sha256: str) -> None:
-        """Fetch the file into ``path``. If the neighbour has stated its ``sha256``, it goes on where a link has broken."""
+        """Download the file to ``path``. If the peer provided a ``sha256``, the transfer resumes after a lost connection."""
         total = hashlib.sha256()
         files = OpenFiles()
 

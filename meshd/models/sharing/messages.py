@@ -1,6 +1,7 @@
-"""The messages with which neighbours share a model. Each request is a stream on the pair's bulk connection. Pure.
+"""The messages with which peers share model files.
 
-No answer is trusted because of its sender: `models/storage/shard.py` verifies every file and tensor. Sizes are in bytes.
+Each request is a stream on the bulk connection between two nodes. Responses are never trusted:
+`models/storage/shard.py` verifies every file and tensor. Sizes are in bytes.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ _SIDECARS_CAP: Final = 16
 
 _Companion = Annotated[
     str, Meta(pattern=rf"\A({'|'.join(map(re.escape, (*COMPANIONS, QSPEC_FILE)))})\Z")
-]  # from a fixed list, never a path
+]  # Only these fixed names are allowed, never a path.
 _LayerFile = Annotated[str, Meta(pattern=rf"\A{LAYER_FILE.pattern}\Z")]
 _Part = tuple[Annotated[str, Meta(max_length=NAME_CAP)], Size]
 
 
 class ManifestRequest(Payload, frozen=True):
-    """Asks for a `ShareOffer`. ``format`` is the newest manifest format that the sender reads; 0 stands for the first."""
+    """Requests a `ShareOffer`. ``format`` is the newest manifest format that the sender supports, and 0 means format 1."""
 
     KIND = "models.manifest"
     SPARSE = ("format",)
@@ -44,11 +45,11 @@ class ManifestRequest(Payload, frozen=True):
 
 
 class ShareOffer(Payload, frozen=True):
-    """A neighbour's offer of a model: the layers that it could send, and its small files with their sizes.
+    """A peer's offer of a model: the layers that it can send, and its small files with their sizes.
 
-    ``dtype`` names a variant (``int8``) whose files are the base model's. For a rehearsal model, ``rehearsal`` is the value of
-    ``--model`` and there are no files. A qspec above the cap of ``files``, which released nodes enforce, has its size in
-    ``large_qspec`` instead.
+    ``dtype`` names a variant (``int8``) that uses the base model's files. For a synthetic test model, ``rehearsal`` is
+    the value of ``--model`` and there are no files. Earlier releases limit the sizes in ``files``, so a larger qspec's
+    size is sent in ``large_qspec`` instead.
     """
 
     KIND = "manifest"
@@ -61,19 +62,21 @@ class ShareOffer(Payload, frozen=True):
     files: dict[_Companion, Annotated[int, Meta(ge=0, le=COMPANION_CAP_BYTES)]]
     manifest: bytes
     rehearsal: str = ""
-    sidecars: Annotated[tuple[str, ...], Meta(max_length=_SIDECARS_CAP)] = ()  # the hashes of those that it has
+    # These are the hashes of the sidecar files that the peer has.
+    sidecars: Annotated[tuple[str, ...], Meta(max_length=_SIDECARS_CAP)] = ()
     large_qspec: Size = 0
-    qspec_sha256: Annotated[str, Meta(max_length=64)] = ""  # released nodes state none, and cannot resume a file
-    promises: bool = False  # it answers a `PromiseRequest`
-    keeps_replaced: bool = False  # its promises hold when the model's name goes to another
+    # Earlier releases send no hash, and cannot resume a file transfer.
+    qspec_sha256: Annotated[str, Meta(max_length=64)] = ""
+    promises: bool = False  # This is true if the peer supports `PromiseRequest`.
+    keeps_replaced: bool = False  # This is true if the peer keeps promised files even after the model is replaced.
 
     @property
     def qspec_bytes(self) -> int:
-        """The size of the neighbour's qspec; 0 if it has none."""
+        """The size of the peer's qspec, or 0 if it has none."""
         return self.large_qspec or self.files.get(QSPEC_FILE, 0)
 
     def can_promise(self, *, is_replaced: bool) -> bool:
-        """Whether the neighbour has layers, and would keep those that it promises."""
+        """Return whether the peer has layers and would honour a promise to keep them."""
         return bool(self.held) and self.promises and (self.keeps_replaced or not is_replaced)
 
     def __post_init__(self) -> None:
@@ -89,7 +92,7 @@ class ShareOffer(Payload, frozen=True):
 
 
 class FileRequest(Payload, frozen=True):
-    """Asks for one file from offset ``at`` on, which comes as `FilePiece` messages."""
+    """Requests one file, starting at offset ``at``. The response is a series of `FilePiece` messages."""
 
     KIND = "models.file"
     SPARSE = ("at",)
@@ -100,9 +103,10 @@ class FileRequest(Payload, frozen=True):
 
 
 class PartsRequest(Payload, frozen=True):
-    """Asks for tensors, each from an offset to its end, which come as `FilePiece` messages. ``parts`` travels as JSON.
+    """Requests tensors, each from an offset to its end. The response is a series of `FilePiece` messages.
 
-    ``large`` allows pieces of `LARGE_PIECE_BYTES`. Released nodes neither send nor read those.
+    ``parts`` is encoded as JSON. ``large`` allows pieces of `LARGE_PIECE_BYTES`, which earlier releases neither send
+    nor accept.
     """
 
     KIND = "models.part"
@@ -127,7 +131,7 @@ class PartsRequest(Payload, frozen=True):
 
 
 class FilePiece(Payload, frozen=True):
-    """Bytes of the requested file or tensor number ``index``, from offset ``at`` on."""
+    """A chunk of the requested file, or of tensor number ``index``, starting at offset ``at``."""
 
     KIND = "piece"
     BODY = "data"
@@ -138,9 +142,9 @@ class FilePiece(Payload, frozen=True):
 
 
 class PromiseRequest(Packed, frozen=True):
-    """Asks a neighbour to keep each of ``files``; it answers with one `Promise` for each, in order.
+    """Asks a peer to keep ``files``. The peer responds with one `Promise` per file, in order.
 
-    ``token`` identifies the asker's eviction notices on its own copies.
+    ``token`` identifies the eviction notices on the requester's own copies.
     """
 
     KIND = "models.promise"
@@ -151,7 +155,7 @@ class PromiseRequest(Packed, frozen=True):
 
 
 class Promise(Packed, frozen=True):
-    """A neighbour's answer whether it will keep an undamaged copy of a layer file, outside the asker's folder."""
+    """A peer's response that says whether it will keep its own intact copy of a layer file."""
 
     KIND = "promise"
 

@@ -1,7 +1,8 @@
-"""Asks neighbours for their promise to keep files of a model, so that this node may delete its own (`models/eviction`).
+"""Asks peers to promise to keep a model's files, so that this node may evict its own copies.
 
-A neighbour hashes each file before it promises it, and then keeps it until it has such a proof itself. The oldest released
-nodes promise nothing. Later ones promise, but delete a replaced model all the same, so they are not asked for one.
+A peer verifies each file before promising it, and then keeps it until it has confirmed another copy itself (see
+`models/eviction`). The oldest releases make no promises. Some later ones make promises but still delete replaced
+models, so they are not asked about those.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from meshd.models.sharing.fetch import OFFER_S, Fetcher
 from meshd.models.sharing.messages import PROMISED_FILES_CAP, Promise, PromiseRequest
 from meshd.vocabulary import MB, NodeId
 
-_SLOWEST_BYTES_PER_S: Final = 2 * MB  # of a disk that is taken to work
+_SLOWEST_BYTES_PER_S: Final = 2 * MB  # Timeouts assume that a working disk reads at least this fast.
 
 
 async def ask_for_promises(
@@ -31,9 +32,10 @@ async def ask_for_promises(
     fetcher: Fetcher,
     links: Links,
 ) -> dict[str, str]:
-    """Ask neighbours to keep files in ``sizes``, stopping at ``enough_bytes``; return the neighbour's name by file.
+    """Ask peers to keep the files in ``sizes``, and return the promising peer's name for each file.
 
-    ``token`` is that of the notices on this node's files. ``is_replaced``: the model's name has gone to another.
+    The requests stop once ``enough_bytes`` are promised. ``token`` identifies this node's eviction notices.
+    ``is_replaced`` means that the model's name now refers to another model.
     """
     promised: dict[str, str] = {}
 
@@ -57,6 +59,6 @@ async def ask_for_promises(
 
     for node, name in (await fetcher.promisers(digest, is_replaced=is_replaced)).items():
         if not is_enough():
-            with suppress(MeshdError, trio.TooSlowError):  # another neighbour may do
+            with suppress(MeshdError, trio.TooSlowError):  # If this peer fails, the next one is asked.
                 await ask(node, name)
     return promised

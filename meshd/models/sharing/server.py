@@ -1,11 +1,11 @@
-"""The share server: sends model files and tensors to neighbours, and promises to keep them (`promises.py`).
+"""Serves model files and tensors to peers, and handles their requests to keep files (`promises.py`).
 
-Its load is bounded: few concurrent streams, one piece of each in memory, file reads in threads. It serves only what the store's
-manifest lists. A name from the network is looked up and never used as a path. Removing a model fails its open streams. Errors
-reach the neighbour through its stream.
+Resource use is bounded: there are few concurrent streams, each holds one chunk in memory, and files are read in
+threads. Only what the manifest lists is served, and names from the network are never used as paths. Removing a model
+fails its open streams. Errors reach the peer through its stream.
 
-A tensor is checked while it is sent. A damaged one goes into the model's repair log, and is withheld until it is repaired.
-The qspec is checked in the same way, and a damaged one is discarded.
+Each tensor is verified while it is sent. A damaged one is recorded in the repair log and withheld until it is repaired.
+The qspec is verified in the same way, and discarded if it is damaged.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from meshd.vocabulary import LayerRange, NodeId
 
 STREAMS: Final = 4
 MAX_WAITING: Final = 32
-STALLED_S: Final = 30.0  # timeout for a neighbour that stops reading
+STALLED_S: Final = 30.0  # A send times out after this long if the peer stops reading.
 _KNOWN: Final = 4
 
 
@@ -64,11 +64,11 @@ class _Shelf:
     checks: TensorChecks
 
     def new_hash(self, tensor: TensorInfo) -> RunningHash:
-        """Return a hash whose result is the SHA-256 that `find` gives, if the bytes are sound."""
+        """Return a hasher that produces the expected SHA-256 if the tensor's bytes are intact."""
         return hashlib.sha256() if tensor.name in SIDECARS else self.checks.new_hash(tensor)
 
     def find(self, name: str) -> tuple[TensorInfo, str]:
-        """Return the place and the SHA-256 of a tensor or a sidecar. Raises ModelNotFound."""
+        """Return the location and SHA-256 of a tensor or sidecar. Raises ModelNotFound."""
         manifest = self.model.manifest
         if (sidecar := SIDECARS.get(name)) and (record := sidecar.record_in(manifest)):
             return sidecar.as_tensor(record), record.sha256
@@ -78,21 +78,21 @@ class _Shelf:
 
 
 class ShareServer:
-    """Answers streams whose kind begins with ``models.``. ``rehearsals`` gives the rehearsal models that are served."""
+    """Handles streams whose kind begins with ``models.``. ``rehearsals`` returns the synthetic test models being served."""
 
     def __init__(self, store: ModelStore, rehearsals: Callable[[], Iterable[HashModel]]) -> None:
         self._store = store
         self._rehearsals = rehearsals
         self._places = trio.CapacityLimiter(STREAMS)
-        # These must not wait behind tensors of gigabytes.
+        # These requests have their own limiters, so that they do not queue behind multi-gigabyte transfers.
         self._own_places = {kind: trio.CapacityLimiter(STREAMS) for kind in (ManifestRequest.KIND, PromiseRequest.KIND)}
         self._shelves: dict[str, _Shelf] = {}
-        self._damaged: set[tuple[str, str]] = set()  # digest and tensor
+        self._damaged: set[tuple[str, str]] = set()  # Each entry is a model digest and a tensor name.
         self.sent_bytes = 0
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve one request. Raises the error to end the stream with."""
-        del peer  # any linked peer is a member, and members may fetch everything
+        """Serve one request. Any error raised is sent to the peer and ends the stream."""
+        del peer  # Every connected peer is a room member, and members may fetch anything.
         places = self._own_places.get(message.kind, self._places)
         if places.statistics().tasks_waiting >= MAX_WAITING:
             raise Busy("too many peers fetch from this node")
@@ -114,7 +114,7 @@ class ShareServer:
         for model in self._rehearsals():
             if model.digest == digest:
                 return ShareOffer(model.name, "", (), {}, b"", rehearsal=f"{model.name},seed={model.seed}")
-        self._shelves.pop(digest, None)  # a transfer begins: re-read the disk
+        self._shelves.pop(digest, None)  # A new transfer is starting, so the model is read from disk again.
         shelf = await self._shelf(digest)
         if format_of(shelf.model.manifest) > newest:
             raise ModelNotFound(f"this node has no model {digest} that your version can read")
@@ -141,11 +141,11 @@ class ShareServer:
     def _open(self, digest: str) -> _Shelf:
         try:
             model = self._store.by_digest(digest)
-        except StoreMissing:  # the neighbour would take it for its own
+        except StoreMissing:  # The peer would mistake StoreMissing for a problem with its own store.
             raise ModelNotFound("the peer's model store is missing") from None
         if model is None:
             raise ModelNotFound(f"this node has no model {digest}")
-        backup.restore(model.path, qspec=False)  # an offer is due in seconds
+        backup.restore(model.path, qspec=False)  # The qspec is not checked, because the offer is due within seconds.
         folder = model.open()
         with disk_errors(model.path):
             qspec_sha256 = backup.qspec_sha256(model.path)
@@ -187,13 +187,14 @@ class ShareServer:
                 raise ModelNotFound(f"{tensor.name} of {model.name} is damaged on the peer's disk")
             self._damaged.discard(key)
         at = offset
-        total = None if offset else shelf.new_hash(tensor)  # a resumed one that is refused is asked for again, whole
+        # A resumed tensor is not verified here. If the peer rejects it, the peer requests it again in full.
+        total = None if offset else shelf.new_hash(tensor)
         while at < tensor.size_bytes:
             data = await in_store_thread(_read, model, tensor, at, piece_bytes, total)
             is_last = at + len(data) == tensor.size_bytes
             if is_last and total is not None and await in_store_thread(_result, model, total) != sha256:
                 self._damaged.add(key)
-                if tensor.name not in SIDECARS:  # those are checked and fetched again with their layer
+                if tensor.name not in SIDECARS:  # Sidecars are verified and fetched again together with their layer.
                     await trio.to_thread.run_sync(repair_log.append, model.path, "damaged", [tensor.name])
             await give(at, data)
             at += len(data)
@@ -211,7 +212,7 @@ async def _send(stream: Stream, message: Message) -> None:
 
 
 def _piece_of(path: Path, at: int) -> bytes:
-    """Read a piece to send; empty if the disk cannot read it any more."""
+    """Read a chunk to send. Returns empty bytes on a read error."""
     try:
         with path.open("rb") as file:
             file.seek(at)
@@ -234,7 +235,7 @@ def _read(model: StoredModel, tensor: TensorInfo, at: int, piece_bytes: int, tot
 
 
 def _result(model: StoredModel, total: RunningHash) -> str:
-    """Finish a hash, which reads its tensor again if the checksum is not the known one."""
+    """Finalise a hash. This rereads the tensor if its fast checksum does not match."""
     try:
         return total.hexdigest()
     except OSError as error:
@@ -249,9 +250,9 @@ def _hash(model: StoredModel, tensor: TensorInfo) -> str:
 
 
 def _keeps(model: StoredModel, folder: ModelFolder, file: str) -> bool:
-    """Return whether all tensors of a layer file (`Anatomy.files`) are on this disk and undamaged.
+    """Return whether all tensors of a layer file (`Anatomy.files`) are on this disk and intact.
 
-    If so, no eviction that has begun takes them.
+    This also cancels any pending eviction of the file.
     """
     names = folder.anatomy.files().get(file)
     if names is None:

@@ -35,16 +35,16 @@ from meshd.vocabulary import MB, NodeId
 
 BATCH_BYTES: Final = 16 * MB
 STALLED_S: Final = 10.0
-TRIES: Final = 3  # failures of one neighbour before the transfer goes on without it
-IDLE_S: Final = 5.0  # idle time before taking over from a slower neighbour
+TRIES: Final = 3  # A peer is dropped from the transfer after this many failures.
+IDLE_S: Final = 5.0  # A peer takes over a slower peer's batch after being idle for this long.
 _PAUSE_S: Final = 0.5
 _SLOW_BYTES_PER_S: Final = MB
-_TELL_S: Final = 0.25  # between reports of progress, each of which may renew a node's advert
+_TELL_S: Final = 0.25  # Progress reports are rate-limited, because each may update the node's gossip advertisement.
 
 
 @dataclass(frozen=True, slots=True)
 class PeerSource:
-    """A neighbour and the tensors it has."""
+    """A peer and the names of the tensors that it has."""
 
     node: NodeId
     names: frozenset[str]
@@ -52,13 +52,13 @@ class PeerSource:
 
 @dataclass(slots=True)
 class _Item:
-    """A missing tensor. ``origins``: the nodes that sent its bytes so far ("" for an earlier transfer)."""
+    """A missing tensor. ``origins`` holds the nodes that sent its bytes so far, with "" for an earlier transfer."""
 
     name: str
     size_bytes: int
     have_bytes: int
     origins: set[str]
-    taken: bool = False  # assigned to a neighbour
+    taken: bool = False  # This is true while the tensor is assigned to a peer.
 
     @property
     def here(self) -> bool:
@@ -67,23 +67,24 @@ class _Item:
 
 @dataclass(slots=True)
 class _Batch:
-    """One neighbour's current batch and its progress. Cancelling ``scope`` releases the batch."""
+    """One peer's current batch and its progress. Cancelling ``scope`` releases the batch."""
 
     items: list[_Item]
     began: float
     came_bytes: int = 0
-    is_lost: bool = False  # a tensor of it came damaged, and begins again
+    is_lost: bool = False  # This is true if a tensor in the batch failed verification and must start over.
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
     def pace(self, now: float) -> float:
-        """The batch's speed, in bytes a second."""
+        """Return the batch's transfer rate in bytes per second."""
         return self.came_bytes / max(now - self.began, 1e-3)
 
 
 class Transfer:
-    """A single-use transfer of the files of digest ``base``. ``on_liar`` is called for a node that sent wrong bytes.
+    """A single-use transfer of the files of the model with digest ``base``.
 
-    ``has_hiccup`` says whether the room misses a node, but expects it back.
+    ``on_liar`` is called for a node that sent corrupt data. ``has_hiccup`` returns whether a node is unreachable but
+    expected to reconnect.
     """
 
     def __init__(
@@ -107,7 +108,7 @@ class Transfer:
         self._total = sum(item.size_bytes for item in self._items) or 1
         self._have_bytes = sum(item.have_bytes for item in self._items)
         self._running: dict[NodeId, _Batch] = {}
-        self._paces: dict[NodeId, float] = {}  # of each neighbour's last batch
+        self._paces: dict[NodeId, float] = {}  # This is the transfer rate of each peer's last batch.
         self._writing = trio.Lock()
         self._changed = trio.Event()
         self._why = "no peer has what is missing"
@@ -137,19 +138,19 @@ class Transfer:
             raise LinkLost(f"{len(missing)} tensors of {self._shard.manifest.spec.name} did not arrive: {self._why}")
 
     async def wait_for(self, names: Collection[str]) -> None:
-        """Wait until none of the tensors ``names`` is wanted any more."""
+        """Wait until all the named tensors have arrived."""
         items = [item for item in self._items if item.name in names]
         while not all(item.here for item in items):
             await self._changed.wait()
 
     async def _from(self, source: PeerSource) -> None:
-        """Fetch tensors from one neighbour until it has no more that may be needed."""
+        """Fetch tensors from one peer until it has none that are still needed."""
         failures = 0
         reconnect_until = math.inf
         while not all(item.here for item in self._items if item.name in source.names):
             changed = self._changed
             batch = self._take(source)
-            if not batch:  # the rest is assigned to others, which may fail
+            if not batch:  # The remaining tensors are assigned to other peers, which may still fail.
                 with trio.move_on_after(IDLE_S) as idle:
                     await changed.wait()
                 if idle.cancelled_caught:
@@ -167,9 +168,10 @@ class Transfer:
                 return
             except (StoreFull, StateError):
                 raise
-            except MeshdError as error:  # the link broke, or it has no such tensor, or is too busy
+            except MeshdError as error:  # The connection was lost, or the peer lacks the tensor or is too busy.
                 self._why = error.message
-                # A batch may be one tensor of gigabytes, which a poor link breaks more than once.
+                # Progress resets the failure count, because a poor link may drop several times during one
+                # multi-gigabyte tensor.
                 failures = 1 if running.came_bytes >= BATCH_BYTES and not running.is_lost else failures + 1
             finally:
                 del self._running[source.node]
@@ -180,7 +182,7 @@ class Transfer:
             is_expected = self._has_hiccup(source.node) and trio.current_time() < reconnect_until
             if failures >= TRIES and not is_expected:
                 return
-            # After losing a batch, pause so that the faster neighbour can take it.
+            # After losing a batch, this worker pauses so that the faster peer can take it.
             await trio.sleep(_PAUSE_S * (min(failures, TRIES) + running.scope.cancelled_caught))
 
     def _relieve(self, source: PeerSource) -> None:
@@ -275,7 +277,7 @@ async def closed_in_thread(close: Callable[[], None]) -> AsyncIterator[None]:
 
 @contextmanager
 def stalled() -> Iterator[None]:
-    """Give up on a neighbour that sends nothing for `STALLED_S` inside this block. Raises LinkLost."""
+    """Raise LinkLost if this block waits longer than `STALLED_S` for a peer."""
     try:
         with trio.fail_after(STALLED_S):
             yield

@@ -1,1 +1,4 @@
-"""The sizes of a model's parts in memory: its KV, its experts, its projector, and what lies on a GPU. Pure."""
+"""Pure functions that compute a model's memory needs: KV cache, MoE experts, projector and GPU offload.
+
+Start with `kv_budget.py`.
+"""

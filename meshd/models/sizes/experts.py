@@ -1,7 +1,7 @@
-"""The weight bytes that a token reads in a mixture of experts, where it is routed to few experts of each layer. Pure.
+"""Computes how many weight bytes a token reads in a mixture-of-experts (MoE) model.
 
-The facts follow from the tensors' shapes and the config. The digest covers both, so every node finds the same ones, whichever
-version has stored the model.
+The results follow from the tensor shapes and the config. The digest covers both, so every node computes the same
+values, whichever version stored the model.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from typing import Any, Final
 
 from meshd.vocabulary import F16, LayerRange, ModelSpec
 
-_ROUTED: Final = re.compile(r"blk\.([0-9]{1,4})\.ffn_(?:up|down|gate|gate_up)_(?:ch)?exps\.")  # as in llama.cpp
+# This matches routed expert tensors, as in llama.cpp.
+_ROUTED: Final = re.compile(r"blk\.([0-9]{1,4})\.ffn_(?:up|down|gate|gate_up)_(?:ch)?exps\.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,10 +28,11 @@ class Experts:
 
 @dataclass(frozen=True, slots=True)
 class PlannedSpec(ModelSpec):
-    """A spec for planning, with facts that manifests do not hold."""
+    """A model spec extended with planning data that manifests do not store."""
 
     experts: Experts | None = field(default=None, kw_only=True)
-    table_bytes: int = field(default=0, kw_only=True)  # of n-grams, which the first stage looks up on its disk
+    # This is the size of the n-gram embedding table, which the first stage reads from disk.
+    table_bytes: int = field(default=0, kw_only=True)
     kv_type: str = field(default=F16, kw_only=True)
 
     def stored_bytes(self, layers: LayerRange) -> int:
@@ -64,7 +66,7 @@ def with_table(spec: ModelSpec, table_bytes: int) -> ModelSpec:
 
 
 def experts_in(spec: ModelSpec, metadata: Mapping[str, Any], shapes: Mapping[str, Sequence[int]]) -> Experts | None:
-    """The experts of a stored GGUF, whose tensors' ``shapes`` count bytes. None for a dense model."""
+    """Return the expert sizes of a stored GGUF, or None for a dense model. ``shapes`` are measured in bytes."""
     sizes: list[list[int]] = [[] for _ in range(spec.num_layers)]
     for name, shape in sorted(shapes.items()):
         found = _ROUTED.match(name)
@@ -77,7 +79,7 @@ def experts_in(spec: ModelSpec, metadata: Mapping[str, Any], shapes: Mapping[str
 
 
 def _used_share(metadata: Mapping[str, Any], layer: int) -> float:
-    """Return the share of a layer's experts that a token uses; all of them if the file does not say."""
+    """Return the fraction of a layer's experts that a token activates, or 1 if the metadata does not say."""
     name = metadata["general.architecture"]
     count = metadata.get(f"{name}.expert_count")
     used = metadata.get(f"{name}.expert_used_count")
@@ -89,14 +91,14 @@ def _used_share(metadata: Mapping[str, Any], layer: int) -> float:
 
 
 def experts_of(spec: ModelSpec) -> Experts:
-    """A model's experts; no layer has any in a dense one."""
+    """Return a model's expert sizes. For a dense model, every layer's list is empty."""
     if isinstance(spec, PlannedSpec) and spec.experts is not None:
         return spec.experts
     return Experts(((),) * spec.num_layers, (1.0,) * spec.num_layers)
 
 
 def expert_bytes(spec: ModelSpec) -> tuple[int, ...]:
-    """The bytes of each layer's routed experts."""
+    """Return the size in bytes of each layer's routed experts."""
     return tuple(map(sum, experts_of(spec).tensor_bytes))
 
 

@@ -1,8 +1,9 @@
-"""How many tokens a KV budget holds for some layers of a model, and the inverse. Pure.
+"""Converts between a KV cache budget in bytes and the number of tokens that it holds for a layer range.
 
-A token costs its keys and values in each layer, and one row of the boundary log unless the layers end the model. These figures
-need only the spec, so every node gets the same ones. Where layers differ (recurrent ones, say) they use the average, and the
-loaded engine reports the exact number (`EngineInfo.kv_tokens`). A layer with a sliding window keeps only the latest tokens.
+A token costs its keys and values in each layer, plus one row of the boundary log except in the last stage. These values
+depend only on the spec, so every node computes the same ones. If layers differ, as in hybrid models, the average is
+used, and the loaded engine reports the exact number (`EngineInfo.kv_tokens`). A sliding-window layer keeps only the
+latest tokens.
 """
 
 from __future__ import annotations
@@ -16,19 +17,23 @@ from meshd.models.sizes.experts import PlannedSpec, spec_fields
 from meshd.vocabulary import F16, Q8, LayerRange, ModelSpec
 
 RESERVED_CELLS: Final = 64
-"""Cells of llama.cpp's pool that no session gets: probes and a step computed ahead use them."""
+"""The number of llama.cpp KV cache cells reserved for verification probes and for a step computed ahead."""
 REWIND_TOKENS: Final = 256
-"""A sliding window keeps so many tokens more. So far a session can go back, and a copy may lag."""
+"""The extra tokens kept beyond a sliding window. This is how far a session can roll back, or KV replication can lag."""
 RESERVED_SEQUENCES: Final = 5
-"""Sequences of llama.cpp beside those of sessions: for dropped tokens, replication, stateless calls, and a copy that is made
-before its source goes."""
+"""The number of llama.cpp sequences reserved in addition to the sessions' own.
+
+They are used for dropped tokens, replication, stateless calls, and copying a sequence before its source is freed.
+"""
 RECURRENT_SESSIONS: Final = (8, 16)
-"""The fewest and the most with recurrent layers. llama.cpp allocates their states at the start, and a probe takes five."""
-_PASS_TOKENS: Final = 64  # enter a window before the oldest leave
-_LEAST_CELL_BYTES: Final = 64  # llama.cpp's record of a position
-_POOL_GRAIN: Final = 256  # llama.cpp rounds a pool up to this
-_SMALL_POOL: Final = 2048  # below this, rounding down would cost too much of the context
-_BUFFER_GRAIN: Final = 64  # torch's attention reads whole blocks
+"""The minimum and maximum session count for recurrent models. llama.cpp allocates their states at startup, and a
+verification probe uses five.
+"""
+_PASS_TOKENS: Final = 64  # One forward pass adds this many tokens to a window before the oldest are evicted.
+_LEAST_CELL_BYTES: Final = 64  # This is llama.cpp's bookkeeping cost per position.
+_POOL_GRAIN: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
+_SMALL_POOL: Final = 2048  # Caches with fewer cells are not rounded down, which would lose too much context.
+_BUFFER_GRAIN: Final = 64  # The torch engine's attention reads whole blocks of this many tokens.
 _HALF_BYTES: Final = 2
 Q8_BLOCK_VALUES: Final = 32
 _Q8_BLOCK_BYTES: Final = 34
@@ -66,8 +71,10 @@ class WindowedSpec(PlannedSpec):
 
 @dataclass(frozen=True, slots=True)
 class RecurrentSpec(PlannedSpec):
-    """A spec for planning, with the bytes of a session's recurrent state in each layer. They count as KV, not as weights, so the
-    model fits wherever released nodes have placed it."""
+    """A spec for planning that includes the size of a session's recurrent state in each layer.
+
+    The states count towards the KV budget, not the weights, so the model still fits wherever earlier releases place it.
+    """
 
     state_bytes: tuple[int, ...] = field(kw_only=True)
 
@@ -80,7 +87,7 @@ class RecurrentSpec(PlannedSpec):
 
 
 def kv_type_of(spec: ModelSpec) -> str:
-    """The KV type with which a spec is planned."""
+    """Return the KV cache type that planning assumes for a spec."""
     return spec.kv_type if isinstance(spec, PlannedSpec) else F16
 
 
@@ -114,12 +121,12 @@ class TokenCost:
 
     @classmethod
     def split(cls, whole_bytes: int, window_bytes: int, span: int) -> TokenCost:
-        """The cost of a token that takes ``whole_bytes`` while it is within the window."""
+        """Build the cost of a token that takes ``whole_bytes``, of which ``window_bytes`` are in sliding-window layers."""
         return cls(max(whole_bytes - window_bytes, _LEAST_CELL_BYTES if window_bytes else 1), window_bytes, span)
 
     @property
     def kept(self) -> int:
-        """Return the most tokens of a session whose sliding-window KV is kept."""
+        """Return the maximum number of tokens per session that sliding-window layers keep."""
         return self.span + REWIND_TOKENS + _PASS_TOKENS
 
     def of(self, tokens: int) -> int:
@@ -142,7 +149,7 @@ def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
     size = max(1, spec.kv_bytes_per_token_layer) * len(layers)
     if isinstance(spec, WindowedSpec):
         size = max(1, sum(spec.window.token_bytes[layers.start : layers.end]))
-    elif spec.dtype in GGUF:  # stored specs count a third more than the values take
+    elif spec.dtype in GGUF:  # Stored specs include a third extra as headroom, which is removed here.
         size = max(1, round(size * _HALF_BYTES / DTYPES[spec.dtype].kv_bytes))
     size = in_kv_type(spec, size)
     if layers.end < spec.num_layers and spec.dtype in DTYPES:
@@ -151,7 +158,7 @@ def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
 
 
 def token_cost(spec: ModelSpec, layers: LayerRange) -> TokenCost:
-    """Return what a token takes in ``layers``, within the model's sliding window and behind it."""
+    """Return a token's memory cost in ``layers``, both inside and outside the sliding window."""
     if isinstance(spec, WindowedSpec):
         window_bytes = in_kv_type(spec, spec.window.bytes_in(layers))
         return TokenCost.split(token_bytes(spec, layers), window_bytes, spec.window.span)
@@ -165,9 +172,9 @@ def recurrent_sessions(kv_bytes: int, state_bytes: int) -> int:
 
 
 def beside_states(kv_bytes: int, taken_bytes: int) -> int:
-    """Return the bytes of a KV budget that recurrent states leave, but at least a quarter of it.
+    """Return the part of a KV budget left after the recurrent states, but at least a quarter of it.
 
-    Where they leave less, the engine overdraws the budget and warns.
+    If the states leave less than that, the engine exceeds the budget and warns.
     """
     return max(kv_bytes - taken_bytes, kv_bytes // 4)
 
@@ -179,7 +186,7 @@ def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
 
 
 def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
-    """The longest session that ``kv_bytes`` hold in ``layers``. May exceed the model's context."""
+    """Return the longest session, in tokens, that fits in ``kv_bytes``. It may exceed the model's context length."""
     if spec.dtype in GGUF:
         left_bytes = beside_states(kv_bytes, states_bytes(spec, layers, kv_bytes))
         return max(0, token_cost(spec, layers).cells_in(left_bytes) - RESERVED_CELLS)
@@ -188,13 +195,14 @@ def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
 
 
 def kv_bytes_for(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
-    """The smallest budget that holds ``tokens`` in ``layers`` and is not overdrawn."""
+    """Return the smallest KV budget that holds ``tokens`` in ``layers``, including any recurrent states."""
     if spec.dtype in GGUF:
         tokens += RESERVED_CELLS
         tokens += 0 if tokens < _SMALL_POOL else -tokens % _POOL_GRAIN
     elif spec.dtype in SAFETENSORS:
         tokens += -tokens % _BUFFER_GRAIN
     kv_bytes = cells_bytes = token_cost(spec, layers).bytes_for(tokens)
-    while (more := cells_bytes + states_bytes(spec, layers, kv_bytes)) > kv_bytes:  # a larger budget has more states
+    # This iterates because a larger budget allocates more recurrent states.
+    while (more := cells_bytes + states_bytes(spec, layers, kv_bytes)) > kv_bytes:
         kv_bytes = more
     return kv_bytes

@@ -1,9 +1,9 @@
-"""Which of a node's weights lie on which of its GPUs, and which stay in the machine's memory (RAM). Pure.
+"""Decides which of a node's weights are offloaded to which GPU, and which stay in RAM.
 
-Every token reads a layer's *shared* weights (attention, norms, shared experts) and its KV, but only a few of its experts. So
-the shared weights and KV get the GPUs first, from the last layer backwards. If all of them fit, the experts fill what is left,
-from the first layer on and a tensor at a time. A dense model has no experts, so it is divided by layers. Each GPU has a run of
-consecutive layers, which keeps the crossings few. llama.cpp's ``--fit`` fills in the same order.
+Every token reads a layer's *shared* weights (attention, norms, shared experts) and its KV cache, but only a few of its
+experts. The shared weights and KV cache are therefore offloaded first, from the last layer backwards. If they all fit,
+experts fill the remaining space one tensor at a time, from the first layer on. A dense model is simply split by layers.
+Each GPU gets consecutive layers, to minimise transfers between devices. llama.cpp's ``--fit`` uses the same order.
 
 A device is the index of a GPU, or `RAM`. Sizes are in bytes.
 """
@@ -20,13 +20,13 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 RAM: Final = -1
 PROCESSOR: Final = "cpu"
-"""The name of `RAM` in a `DeviceShare`."""
+"""The device name that placement reports use for `RAM`."""
 GPU_PASS_ROWS: Final = 1024
-"""The rows of a prompt that a GPU computes at once. The weights in RAM are copied to it for every pass, even a short one."""
+"""The prefill batch size on a GPU, in tokens. Weights in RAM are copied to the GPU for every batch, however short."""
 WORKING_MB: Final = 512
-"""About so much of a GPU goes to the results of a pass."""
+"""The approximate GPU memory needed for the intermediate results of a forward pass."""
 AFTER_FAILURE: Final = 0.75
-"""The share of its memory that is still taken of a GPU that has run out of it."""
+"""The factor by which a GPU's memory limit is scaled after an out-of-memory error."""
 _STANDING_TOKENS: Final = 32_768
 _STANDING_SHARE: Final = 0.2
 _NOTHING: Final = "nothing"
@@ -34,9 +34,10 @@ _NOTHING: Final = "nothing"
 
 @dataclass(frozen=True, slots=True)
 class GpuLimit:
-    """The memory limit for the GPU that the engine's library calls ``name``.
+    """The memory limit for the GPU that the engine calls ``name``.
 
-    It gets at most this ``share`` of the weights and KV, even if more would fit. The self-test measures a small GPU in that way.
+    ``share`` is the maximum fraction of the weights and KV cache to offload, even if more would fit. The self-test uses
+    it to measure a small GPU.
     """
 
     name: str
@@ -71,7 +72,7 @@ class LayerPlace:
 
 @dataclass(frozen=True, slots=True)
 class DeviceShare:
-    """The weights on one GPU or on the processor, as a row of ``placement`` in /status. ``holds`` describes them in words."""
+    """The weights on one GPU or the CPU, as a row of ``placement`` in /status. ``holds`` describes them in words."""
 
     device: str
     weights_mb: int
@@ -81,7 +82,7 @@ class DeviceShare:
 def standing_tokens(token_bytes: int, context: int, gpu_bytes: int) -> int:
     """Return the number of tokens for which KV cache space is always reserved on the GPUs.
 
-    A longer text moves weights to RAM.
+    A longer context moves weights to RAM.
     """
     affordable = int(_STANDING_SHARE * gpu_bytes) // max(token_bytes, 1)
     return min(context, _STANDING_TOKENS, affordable)
@@ -90,7 +91,7 @@ def standing_tokens(token_bytes: int, context: int, gpu_bytes: int) -> int:
 def states_budget(gpu_bytes: int) -> int:
     """Return the KV budget in bytes that sets the number of recurrent states on GPUs.
 
-    They take their memory at the start, and push weights out.
+    The states are allocated at startup, and displace weights.
     """
     return int(_STANDING_SHARE * gpu_bytes)
 
@@ -103,7 +104,8 @@ def offload(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[Lay
     whole = [LayerBytes(layer.fixed + sum(layer.experts)) for layer in layers]
     if _starts(whole, gpu_bytes)[0] > 0:
         return _fill(layers, gpu_bytes)
-    devices = (place.device for place in _fill(whole, gpu_bytes))  # no layer need be torn
+    # Everything fits, so no layer has to be split across devices.
+    devices = (place.device for place in _fill(whole, gpu_bytes))
     return tuple(
         LayerPlace(device, (device,) * len(layer.experts)) for layer, device in zip(layers, devices, strict=True)
     )
@@ -129,11 +131,11 @@ def _fill(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[Layer
     starts = _starts(layers, gpu_bytes)
     devices = [RAM] * starts[0]
     experts = [[RAM] * len(layer.experts) for layer in layers]
-    waiting: deque[tuple[int, int]] = deque()  # tensors of experts, by their layer and their index in it
+    waiting: deque[tuple[int, int]] = deque()  # These are the unplaced expert tensors, as (layer, index).
     if starts[0] == 0:
         waiting.extend((number, index) for number, layer in enumerate(layers) for index in range(len(layer.experts)))
     for gpu, size in enumerate(gpu_bytes):
-        required = layers[len(devices) : starts[gpu + 1]]  # the later GPUs have no space for these
+        required = layers[len(devices) : starts[gpu + 1]]  # The later GPUs have no space for these layers.
         devices += [gpu] * len(required)
         left = size - sum(layer.fixed for layer in required)
         while waiting or len(devices) < len(layers):
@@ -172,10 +174,10 @@ def weights_on(device: int, layers: Sequence[LayerBytes], places: Sequence[Layer
 def shares_of(
     gpus: Sequence[str], held: LayerRange, layers: Sequence[LayerBytes], places: Sequence[LayerPlace], table_bytes: int
 ) -> tuple[DeviceShare, ...]:
-    """Return the placement rows for /status: one for each of the ``gpus``, and one for the processor.
+    """Return the placement rows for /status: one for each of the ``gpus``, and one for the CPU.
 
-    ``layers`` are those ``held``, and then the head if they end the model. The token table, of ``table_bytes``, stays in
-    RAM: a token reads only one row of it.
+    ``layers`` describes the layers in ``held``, followed by the output head in the last stage. The embedding table, of
+    size ``table_bytes``, stays in RAM because a token reads only one row of it.
     """
     rows = []
     for device, name in [*enumerate(gpus), (RAM, PROCESSOR)]:
@@ -218,6 +220,6 @@ def _wording(device: int, place: LayerPlace) -> str:
 
 
 def _ranges(numbers: Iterable[int]) -> str:
-    """Rising numbers as ``0..4 and 6..7``."""
+    """Format ascending numbers as half-open ranges, such as ``0..4 and 6..7``."""
     runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])]
     return " and ".join(f"{run[0]}..{run[-1] + 1}" for run in runs)

@@ -1,4 +1,4 @@
-"""The memory that a model's projector takes (`sidecars.PROJECTOR`). The nodes that hold the first layer run it. Pure."""
+"""Computes the memory needed for a model's vision projector, which runs on the nodes that hold the first layer."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Final
 from meshd.models.formats.manifest import Manifest
 from meshd.vocabulary import MB, ModelSpec
 
-PROCESS_BYTES: Final = 192 * MB  # of the encoder, beside its weights
+PROCESS_BYTES: Final = 192 * MB  # The vision encoder's process needs this much memory besides its weights.
 _CACHED_ROWS: Final = 16384
 
 
 def with_projector(manifest: Manifest) -> ModelSpec:
-    """The model's sizes for planning: the memory of its projector counts with the first layer."""
+    """Return the model's spec for planning, with the projector's memory added to the first layer."""
     spec, record = manifest.spec, manifest.projector
     if record is None:
         return spec
@@ -22,5 +22,5 @@ def with_projector(manifest: Manifest) -> ModelSpec:
 
 
 def picture_cache_bytes(spec: ModelSpec) -> int:
-    """Return the picture cache's size in bytes: a long conversation's embeddings, plus one unencoded picture's pixels."""
+    """Return the image cache's size in bytes: a long conversation's embeddings, plus the pixels of one raw image."""
     return 4 * spec.hidden_size * min(spec.context, _CACHED_ROWS) + 16 * MB

@@ -1,1 +1,4 @@
-"""Where weights come from. `source.py` states the interface, and `table.py` lists the kinds that implement it."""
+"""The sources that a model can be pulled from: the Hugging Face Hub, GGUF files and folders.
+
+Start with `source.py`, which defines the interface. `table.py` lists the implementations.
+"""

@@ -1,4 +1,4 @@
-"""A folder on this disk as a source: a checkpoint of safetensors, or a model of another meshd's store."""
+"""Imports a model from a local folder: a safetensors checkpoint, or a model from another meshd store."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class FolderSource(Source):
     def local_files(self) -> Iterable[Path]:
         """Return the model's files, but not the logs and further checkpoints that a training run writes beside them."""
         folders = {self.checkpoint}
-        with suppress(ModelRefused):  # `fill` reports an invalid list of modules if it needs them
+        with suppress(ModelRefused):  # `fill` reports an invalid module list later, if it needs the modules.
             folders.update(self.checkpoint / folder for _, folder in CheckpointFiles(self.checkpoint).modules())
         weights = [file for file in self.checkpoint.glob("*.safetensors") if not is_side_file(file.name)]
         return [*weights, *(folder / name for folder in sorted(folders) for name in _MODEL_FILES)]
@@ -120,7 +120,10 @@ class FolderSource(Source):
 
 
 def _folder(path: Path) -> Source:
-    """A folder's source, named after it. One in the hub cache (``models--ORG--NAME/snapshots/COMMIT``) gets its hub name."""
+    """Return a source named after the folder, or after its repository if it is in the Hugging Face cache.
+
+    Cached folders look like ``models--ORG--NAME/snapshots/COMMIT``.
+    """
     if path.name.startswith(_CACHED) and (path / "snapshots").is_dir():
         main = path / "refs/main"
         commits = [entry.name for entry in (path / "snapshots").iterdir() if not is_side_file(entry.name)]
@@ -145,11 +148,12 @@ def _not_a_model(file: Path) -> str:
         case ".lnk":
             return "is a Windows shortcut: give the file that it points to"
     link = f"ln -s {shlex.quote(str(file.absolute()))} NAME.gguf && meshd pull ./NAME.gguf"
-    return f"has no name that ends in .gguf. If it is a GGUF, give it one: {link}"  # such as a blob of Ollama's
+    # Ollama's blobs, for example, are GGUFs without the extension.
+    return f"has no name that ends in .gguf. If it is a GGUF, give it one: {link}"
 
 
 def _refuse_damaged(place: Path, tell: Progress) -> None:
-    """Compare a checkpoint's files with the hashes that are stated for them, and refuse unfinished texts."""
+    """Reject a checkpoint whose files do not match their recorded hashes, or whose text files are incomplete."""
     if (place / "config.json").is_file():
         for text in filter(Path.is_file, (place / name for name in (*SMALL_FILES, INDEX_FILE))):
             require_finished_text(text)
@@ -162,7 +166,10 @@ def _refuse_damaged(place: Path, tell: Progress) -> None:
 def _copy_folder(
     source: Path, target: Path, settle: Settle, context: PullContext, *, trusts_zeros: bool
 ) -> Survey | None:
-    """Validate, then copy only the files that a model needs: no pickles, code or folders. A stored GGUF brings its survey."""
+    """Validate a model folder, and copy only the files that the model needs.
+
+    Pickles, code and subfolders are never copied. Returns the `Survey` of a stored GGUF, if it has one.
+    """
     if not (source / "config.json").is_file():
         names = [entry.name for entry in source.iterdir()]
         if not any(map(is_gguf_model, names)):

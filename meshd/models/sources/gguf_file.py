@@ -1,4 +1,4 @@
-"""A GGUF file on this disk as a source, with its other parts if it is split."""
+"""Imports a model from a local GGUF file, including its other parts if it is split."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class GgufFileSource(Source):
         refuse_chunks(path)
         if not passes(path.is_file):
             raise UsageError(f"{text[:200]!r}: no such GGUF file{path_hint(path)}")
-        # A link is not resolved: its own name may name a part.
+        # Symlinks are not resolved, because the link's own name may identify a part of a split GGUF.
         return cls(name_from(gguf_name(path)), str(path.absolute()), quantised=quantised)
 
     def fingerprint(self) -> str:
@@ -70,7 +70,7 @@ class GgufFileSource(Source):
         return gguf_parts(Path(self.place))
 
     def weight_bytes(self, _context: PullContext) -> int:
-        with suppress(ModelRefused):  # `fill` refuses an unreadable file
+        with suppress(ModelRefused):  # `fill` reports an unreadable file later.
             return sum(tensor.size_bytes for tensor in open_gguf(Path(self.place)).tensors)
         return 0
 
@@ -88,7 +88,7 @@ class GgufFileSource(Source):
         return Filled(convert_gguf(model, folder, context.report, reserve, lambda: settle(folder)))
 
     def _fill_kept(self, model: Gguf, folder: Path, settle: Settle, context: PullContext) -> Filled:
-        """Copy a GGUF that stays as it is. A copy that is interrupted stays among the store's downloads."""
+        """Copy a GGUF without converting it. An interrupted copy is kept as a partial download."""
         files = lay_out(model, folder)
         place = self._place_of_copy(context)
         copy = LayerCopy(files, place)
@@ -99,13 +99,14 @@ class GgufFileSource(Source):
             filled.survey = survey_gguf(model, folder)
             settle(folder)
 
-        early = 0 if needs_survey(model) else WRITERS  # more would keep a slow disk busy, and `begin` has deadlines
+        # Starting more copies early would saturate a slow disk, and `begin` could time out.
+        early = 0 if needs_survey(model) else WRITERS
         filled.hashes = copy.run(context.report, begin, early=early)
         link_all(place, files, folder)
         return filled
 
     def _place_of_copy(self, context: PullContext) -> Path:
-        """Return the folder for a copy of the files as they are now. What was copied of former ones is deleted."""
+        """Return the working folder for the current version of the source files, deleting partial copies of older versions."""
         version = ascii([self.origin.trusts_zeros, *map(version_of, self.local_files())])
         place = context.partial_folder(self) / hashlib.sha256(version.encode()).hexdigest()[:16]
         for former in version_folders(place.parent):
@@ -135,7 +136,7 @@ class _FolderFiles:
         return self.model.name
 
     def names(self) -> list[str]:
-        with suppress(OSError):  # the folder may forbid a listing
+        with suppress(OSError):  # Listing the folder may not be permitted.
             return [each.name for each in self.model.parent.iterdir() if not is_side_file(each.name) and each.is_file()]
         return []
 
@@ -159,7 +160,7 @@ class _FolderFiles:
 
 
 def copy_checked(path: Path, target: Path, hashes: Mapping[Path, str], context: PullContext) -> None:
-    """Copy a GGUF into the store, if it is finished, has the hash that is stated for it, and the disk has the space."""
+    """Copy a GGUF into the store, checking that it is complete, matches its recorded hash and fits on the disk."""
     require_stated([path], hashes, context.report)
     context.store.require_space(path.stat().st_size)
     copy_file(path, _open_side_file(path, hashes, context).tensors, target, lambda _size_bytes: None)

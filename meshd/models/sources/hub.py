@@ -1,6 +1,6 @@
-"""A repository of the Hugging Face hub as a source: one of its GGUFs, or its checkpoint.
+"""Pulls a GGUF or a checkpoint from a repository on the Hugging Face Hub.
 
-The layers of a GGUF that this disk cannot hold go to the room's devices (`models/spread`).
+If a GGUF does not fit on this disk, its layers are stored across the room's devices (`models/spread`).
 """
 
 from __future__ import annotations
@@ -48,8 +48,9 @@ from meshd.models.storage.shard import IncomingShard, companions_of, shard_key
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.vocabulary import LayerRange, is_model_name
 
-PACKAGED_SOURCE: Final = "builtin:"  # of the built-in model of earlier versions, which was widened from 4 bits
-_HEADER_BYTES: Final = 1 << 20  # of a projector
+# This source prefix marks the model bundled with earlier versions, which was dequantised from 4 bits.
+PACKAGED_SOURCE: Final = "builtin:"
+_HEADER_BYTES: Final = 1 << 20  # This much of a projector file is downloaded to read its header.
 _REVISION: Final = re.compile(r"[\w.][\w./-]{0,200}", re.ASCII)
 
 
@@ -60,15 +61,15 @@ class HubSource(Source):
     KIND = "hub"
     local = False
 
-    fallback: str = ""  # of a short name: the repository to quantise if this GGUF cannot be had
-    connection: HubRepository | None = None  # set by `opened`
+    fallback: str = ""  # For a short name, this repository's checkpoint is quantised if the GGUF is unavailable.
+    connection: HubRepository | None = None  # `opened` sets this.
 
     @classmethod
     def recognise(cls, text: str, known: Collection[str], /, *, quantised: bool) -> Source | None:
         if is_url(text):
             return None
         base, at, revision = text.partition("@")
-        base = base.rstrip("/").removesuffix(":latest")  # Ollama's default tag
+        base = base.rstrip("/").removesuffix(":latest")  # This is Ollama's default tag.
         row = listed(base)
         names = hub_names(base)
         if row is not None and revision in SAFETENSORS:
@@ -107,7 +108,7 @@ class HubSource(Source):
             raise RuntimeError(f"{self.place} has not been opened")
         return self.connection
 
-    # --- finding what the store has of it -----------------------------------------------------------------------------
+    # --- looking up the stored copy -----------------------------------------------------------------------------------
 
     def obtainable(self, context: PullContext) -> Source:
         """Return this source, or fall back to the checkpoint if a short name's GGUF is unavailable."""
@@ -118,11 +119,11 @@ class HubSource(Source):
             try:
                 with context.store.new_folder() as scratch:
                     repository = HubRepository(self.place, scratch, context.endpoint, warn=context.warn)
-                    # This raises where a mirror refuses the repository, unlike its list of files.
+                    # Requesting a file raises if a mirror blocks the repository, whereas listing the files does not.
                     repository.describe("README.md")
                     repository.choose_gguf(self.tag)
             except (ModelNotFound, ModelRefused) as error:
-                cause = error.message.partition(". ")[0]  # its advice is not needed
+                cause = error.message.partition(". ")[0]  # The advice after the first sentence does not apply here.
                 context.warn(
                     f"{self.name} is unavailable ({cause}). meshd uses the larger original checkpoint "
                     "instead, and quantises it while it downloads"
@@ -142,7 +143,7 @@ class HubSource(Source):
         if model is None:
             return None, source
         if self.tag and self.quantised and model.spec.dtype in SAFETENSORS:
-            return None, source  # it was converted before llama.cpp was installed
+            return None, source  # The stored copy was converted for torch before llama.cpp was installed.
         if not self.revision:
             followed = Provenance((model.manifest.origin or Provenance()).revision)
             return model, replace(source, revision=model.manifest.revision, origin=followed)
@@ -183,7 +184,7 @@ class HubSource(Source):
         return replace(self, tag=tag, name=f"{self.place}:{tag}")
 
     def _with_mixture(self) -> Source:
-        """Return the source, set to be quantised here if it is an embedder, or its tag names a GGUF that only meshd can make."""
+        """Return the source, set to be converted locally if it is an embedding model or has no published GGUF."""
         mixture = self.tag.upper()
         can_be_made = self.quantised and mixture in MIXTURES
         if can_be_made and not self._repository.gguf_models() and self._repository.describe("config.json"):
@@ -198,7 +199,7 @@ class HubSource(Source):
         return replace(newer._with_tag(context), name=held.name) if self.tag else newer
 
     def _has_changed(self, model: StoredModel, context: PullContext) -> bool:
-        """Return whether the files that the model was made of have changed. A commit of other files is no reason to pull."""
+        """Return whether the model's source files have changed on the Hub. Commits to other files are ignored."""
         manifest = model.manifest
         origin = manifest.origin or Provenance()
         if not (manifest.revision or self.has_made(manifest)):
@@ -217,7 +218,7 @@ class HubSource(Source):
                 repository = HubRepository(
                     self.place, scratch, context.endpoint, origin.revision, context.warn, patient=False
                 )
-                if not origin.etags:  # an earlier version has pulled it, or it came from the hub's cache
+                if not origin.etags:  # Models pulled by earlier versions or from the Hugging Face cache have no ETags.
                     return repository.find_commit() not in (manifest.revision, origin.revision or "main")
                 for name in origin.etags:
                     repository.describe(name)
@@ -246,7 +247,7 @@ class HubSource(Source):
                 if shard.wanted(wanted):
                     self._fetch_layers(shard, wanted, context)
                     return shard.install(held.name, wanted, context.report)
-        except ModelRefused:  # a small file is damaged, or the hub has another model by now
+        except ModelRefused:  # A small file is damaged, or the model on the Hub has changed.
             if layers is not None:
                 raise
             return None
@@ -273,7 +274,7 @@ class HubSource(Source):
                 return Quantizer(repository, self.mixture, scratch).size_bytes
         if self.tag:
             return sum(repository.require(name).size_bytes for name in repository.gguf_models()[self.tag])
-        repository.fetch_small()  # refuses what is no model, with a better reason than a missing file
+        repository.fetch_small()  # This rejects a non-model repository with a clearer error than a missing file.
         return sum(file.size_bytes for file in repository.weights())
 
     def fill(self, folder: Path, scratch: Path, settle: Settle, context: PullContext) -> Filled:
@@ -298,7 +299,7 @@ class HubSource(Source):
         return Filled()
 
     def _fill_kept(self, folder: Path, scratch: Path, settle: Settle, context: PullContext) -> Filled:
-        """Download a GGUF that stays as it is. ``scratch`` gets its headers."""
+        """Download a GGUF without converting it. Its headers are saved in ``scratch``."""
         found = open_hub_gguf(self._repository, self.tag, scratch)
         refuse_unusable(found.model)
         files = lay_out(found.model, folder)
@@ -334,7 +335,7 @@ class HubSource(Source):
             self, revision=self._repository.commit, origin=replace(self.origin, etags=self._repository.etags)
         )
 
-    # --- later --------------------------------------------------------------------------------------------------------
+    # --- repair and eviction ------------------------------------------------------------------------------------------
 
     def read_tensors(self, sizes: Mapping[str, int], context: PullContext) -> Iterator[tuple[str, bytes]]:
         with context.store.new_folder() as scratch:
@@ -353,9 +354,9 @@ class HubSource(Source):
         yield from ((place.name, piece) for place, piece in read_places(repository, wanted))
 
     def still_has(self, manifest: Manifest, endpoint: str | None) -> bool:
-        with tempfile.TemporaryDirectory() as scratch:  # the store's disk is full
+        with tempfile.TemporaryDirectory() as scratch:  # The store's own disk may be full.
             repository = HubRepository(self.place, Path(scratch), endpoint, manifest.revision, patient=False)
-            if manifest.origin is None or not manifest.origin.etags:  # an earlier version has pulled it
+            if manifest.origin is None or not manifest.origin.etags:  # Models pulled by earlier versions have no ETags.
                 return bool(manifest.revision) and _has_weights(repository, self.tag)
             for name in manifest.origin.etags:
                 repository.describe(name)
@@ -372,7 +373,10 @@ def _has_weights(repository: HubRepository, tag: str) -> bool:
 
 
 def _keepers_for(download: ScatteredDownload, context: PullContext) -> KeeperRoom | None:
-    """Return the devices that share a download; None if this disk holds it. Raises StoreFull if neither does."""
+    """Return the room's devices if the download must be spread across them, or None if it fits on this disk.
+
+    Raises StoreFull if neither is possible.
+    """
     try:
         context.store.require_space(download.lacking_bytes)
     except StoreFull as error:
@@ -387,8 +391,11 @@ def _keepers_for(download: ScatteredDownload, context: PullContext) -> KeeperRoo
 
 @dataclass(slots=True)
 class _HubFile:
-    """A GGUF of the hub that is converted. Headers come first, so a refusal costs no download; weights are fetched on demand. If
-    the disk cannot hold both copies, the downloaded files are removed as the model is written."""
+    """A GGUF on the Hub that is downloaded for conversion.
+
+    Headers are fetched first, so an unsupported model is rejected before its weights are downloaded. If the disk cannot
+    hold both copies, the downloaded files are removed as the model is written.
+    """
 
     found: HubGguf
     repository: HubRepository
@@ -415,7 +422,7 @@ class _HubFile:
 
 
 def files_of_repository(place: str, partial: Path, context: PullContext) -> FilesBeside:
-    """Return the files of a repository, with its usual GGUF as the model. Downloads go into ``partial``."""
+    """Return the files of a repository, with its default GGUF as the model. Downloads go into ``partial``."""
     return _RepositoryFiles(
         HubRepository(place, partial, context.endpoint, warn=context.warn, optional=True), "", context
     )
@@ -477,6 +484,9 @@ class _RepositoryFiles:
 
 
 def _is_nearly_whole(found: HubGguf, needed_bytes: int) -> bool:
-    """Return whether range requests would save no more than the header's download. The whole file's hash can be verified."""
+    """Return whether range requests would save no more than the size of the header.
+
+    In that case downloading the whole file is better, because its hash can be verified.
+    """
     saved_bytes = sum(remote.size_bytes for remote in found.files.values()) - needed_bytes
     return saved_bytes <= sum(header.stat().st_size for header in found.files)

@@ -1,7 +1,8 @@
-"""The store of another program as a source: Ollama's, LM Studio's, or the hub's cache.
+"""Imports models from Ollama, LM Studio and the Hugging Face cache.
 
-Its model is a GGUF file or a folder, and is read and remembered as one. This module adds what is checked and taken along, and
-tells when the program has another. Blocking. Errors: ModelRefused, StateError, StoreFull, OSError.
+Such a model is read and recorded as an ordinary GGUF file or folder. This module adds compatibility checks, imports
+Modelfile settings, and detects when the program's copy has changed. All calls block, and may raise ModelRefused,
+StateError, StoreFull or OSError.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def found_source(found: FoundModel, *, quantised: bool) -> Source:
 
 
 def is_import(stored: StoredModel, given: str) -> bool:
-    """Whether a model was made of a GGUF file and has the name ``given``, which on the hub may mean another model."""
+    """Return whether a model was imported from a GGUF file under the name ``given``, which may also exist on the Hub."""
     typed = without_host(given).removesuffix(":latest").lower()
     return GgufFileSource.has_made(stored.manifest) and (stored.name.lower() == typed or is_imported(stored.name))
 
@@ -51,22 +52,21 @@ def is_import(stored: StoredModel, given: str) -> bool:
 def is_complete(found: FoundModel, endpoint: str | None) -> bool:
     """Return whether another program's model can be copied as it is.
 
-    False if the hub has small files that its cache lacks: the model would get another digest than on other devices.
-
-    Its weights are then read from the cache all the same, by `HubRepository.stream`.
+    This is false if the Hugging Face cache lacks some of the repository's small files, because the model would get a
+    different digest than on other devices. `HubRepository.stream` then still reads the weights from the cache.
     """
     lacking = {name for name in (*SMALL_FILES, "modules.json") if not (found.path / name).is_file()}
     try:
         return found.gguf or not lacking.intersection(about(found.repository, found.commit, endpoint).files)
-    except MeshdError:  # without the hub, this is the best there is
+    except MeshdError:  # The Hub is unavailable, so the cached files are the best option.
         return True
 
 
 def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
-    """Refuse a model of Ollama that would answer worse here than there, or than the catalog's file of that name."""
+    """Reject an Ollama model that would give worse output here than in Ollama, or than the catalog's model."""
     if found.ollama is None:
         return
-    found.ollama.preset()  # damage there is told before the copy
+    found.ollama.preset()  # This reports a damaged Modelfile before the weights are copied.
     model = open_gguf(found.path)
     refuse_unusable(model)
     if part := mended_by_ollama(model.metadata):
@@ -95,7 +95,7 @@ def take_preset(found: FoundModel, model: StoredModel, store: ModelStore, warn: 
 
 
 def warn_of_dialect(model: StoredModel, warn: Callable[[str], None]) -> None:
-    """Warn if a stored model is in Ollama's dialect of GGUF. Earlier versions have stored such files."""
+    """Warn if a stored model uses Ollama's non-standard GGUF format, which earlier versions accepted."""
     try:
         stored = read_json(model.path / "config.json")[SECTION]["metadata"]
     except (MeshdError, OSError, KeyError):
@@ -117,7 +117,7 @@ def was_copied_from(model: StoredModel, found: FoundModel) -> bool:
 
 
 def has_changed(model: StoredModel, found: FoundModel, store: ModelStore, *, quantised: bool) -> bool:
-    """Whether another program's files differ from those of which the model was copied. Raises OSError."""
+    """Return whether another program's files have changed since the model was imported. Raises OSError."""
     if found.owner != OLLAMA:
         receipt = store.receipt(found_source(found, quantised=quantised).fingerprint())
         return not receipt.is_file() or receipt.read_bytes() != model.spec.digest.encode()

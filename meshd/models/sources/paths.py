@@ -1,6 +1,6 @@
-"""Shared code of local sources: reading a typed path, naming a model after it, and noticing changed files.
+"""Helpers for local sources: parsing a path, deriving a model name from it, and detecting changed files.
 
-Errors: UsageError, with the nearest thing that would work.
+Errors are raised as UsageError, with a suggested correction.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from meshd.vocabulary import is_model_name
 
 
 def is_on_disk(given: str) -> bool:
-    """Whether ``given`` means a file or a model's folder here, although it could be a model's name too."""
+    """Return whether ``given`` is an existing GGUF file or model folder, even if it is also a valid model name."""
     return os.path.isfile(given if given.lower().endswith(".gguf") else f"{given}/config.json")  # noqa: PTH113  never raises
 
 
 def is_url(text: str) -> bool:
-    """Return whether ``text`` is an address on the web."""
+    """Return whether ``text`` is a URL."""
     return re.match(r"(https?|ftp)://", text, re.IGNORECASE) is not None
 
 
 def typed_path(text: str) -> Path | None:
-    """Return ``text`` as a path, which need not exist. None for an address and for the built-in model's name."""
+    """Return ``text`` as a path, which need not exist. Returns None for a URL or the built-in model's name."""
     if is_url(text) or text.lower() == BUILT_IN:
         return None
     try:
         path = Path(text).expanduser()
-    except RuntimeError:  # ~nobody/x
+    except RuntimeError:  # The path names an unknown user, as in ~nobody/x.
         raise UsageError(f"{text[:200]!r}: no such user; your own home folder is ~/") from None
     if os.sep == "/" and "\\" in text and not passes(path.exists):
         raise UsageError(f"{text[:200]!r} has the backslashes of Windows: write / here; under WSL, C:\\ is /mnt/c/")
@@ -42,13 +42,13 @@ def typed_path(text: str) -> Path | None:
 
 
 def fingerprint_of(paths: Iterable[Path], *, quantised: bool) -> str:
-    """Return a text that changes when one of the files does, or the form in which they are stored. Raises OSError."""
+    """Return a string that changes whenever one of the files or the storage format changes. Raises OSError."""
     files = {str(file): file.stat() for file in paths if not is_side_file(file.name) and file.is_file()}
     return ascii([quantised, *sorted((name, its.st_size, its.st_mtime_ns) for name, its in files.items())])
 
 
 def path_hint(path: Path) -> str:
-    """A hint for a path that does not exist."""
+    """Return the hint to append to the error for a path that does not exist."""
     try:
         near = nearest_name(path.name, (entry.name for entry in path.parent.iterdir() if not is_side_file(entry.name)))
     except OSError:
@@ -60,12 +60,12 @@ def passes(check: Callable[[], bool]) -> bool:
     """Return the result of a check such as `Path.is_file`, or False if the system refuses it."""
     try:
         return check()
-    except OSError:  # such as a name that is too long
+    except OSError:  # The name may be too long, for example.
         return False
 
 
 def name_from(text: str) -> str:
-    """A file's or folder's name as a model name."""
+    """Convert a file or folder name to a valid model name."""
     name = re.sub(r"[^A-Za-z0-9._-]+", "-", ascii_name(text))[:120].strip(".-")
     if not is_model_name(name):
         raise UsageError(f"{text[:200]!r} gives no model name; rename it to letters, digits, '.', '_' and '-'")

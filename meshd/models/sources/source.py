@@ -1,11 +1,13 @@
-"""The `Source` contract between the store and a place that has a model's weights.
+"""The `Source` interface, through which the store reads a model's weights from some location.
 
-A source is a value: a method that learns more about it returns a new one. It must `recognise` its names, `fill` a folder and
-`read_tensors` again. The other methods have defaults, which suit one GGUF that every pull reads anew. A pull calls them in the
-order of this page, and itself sees to locks, the manifest, the qspec and the installation.
+Sources are immutable: a method that learns more returns a new source. An implementation must provide `recognise`,
+`fill` and `read_tensors`. The other methods have defaults that suit a single GGUF that every pull reads again. A pull
+calls the methods in the order in which they appear here, and handles locking, the manifest, the qspec and installation
+itself.
 
-A neighbour is no source: it sends parts of a finished model by digest, inside the daemon (`models/sharing`).
-Blocking, and too large for the daemon. Errors: UsageError, ModelNotFound, ModelRefused, LocalError, StoreFull, OSError.
+Peers are not sources. They send parts of a finished model by digest, inside the daemon (`models/sharing`). Sources
+block, and their dependencies are too large for the daemon. They raise UsageError, ModelNotFound, ModelRefused,
+LocalError, StoreFull or OSError.
 """
 
 from __future__ import annotations
@@ -29,10 +31,10 @@ from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 
 Settle = Callable[[Path], None]
-"""Checks and completes a folder that has a model's small files. It raises to refuse the model before its weights come."""
+"""A callback that validates and finalises a folder's config and tokenizer, and may raise to prevent the weight transfer."""
 
 SelectTensors = Callable[[Gguf], Iterable[GgufTensor]]
-"""Returns the tensors that are needed of a GGUF, judging by its headers alone."""
+"""A function that selects the needed tensors of a GGUF, using only its headers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +44,9 @@ class PullContext:
     store: ModelStore
     report: Progress = lambda *_: None
     warn: Callable[[str], None] = lambda _: None
-    endpoint: str | None = None  # the hub's address, if not the usual one
-    keepers: KeeperRoom | None = None  # the devices that store the layers which this disk cannot hold
-    allow_zeros: bool = False  # the user says that local files are finished
+    endpoint: str | None = None  # This overrides the Hub's URL.
+    keepers: KeeperRoom | None = None  # These devices store the layers that do not fit on this disk.
+    allow_zeros: bool = False  # This is true if the user confirmed that the local files are complete.
     watch: SourceWatch = field(default_factory=SourceWatch)
 
     def download_key(self, source: Source) -> str:
@@ -60,34 +62,37 @@ class PullContext:
 class Filled:
     """The result of writing a model into its folder, such as its tensors' hashes and its survey."""
 
-    hashes: Mapping[str, str] = field(default_factory=dict)  # of the tensors, if writing them gave these
-    survey: Survey | None = None  # of a GGUF that stays one
-    spread: SpreadDownload | None = None  # it has the weights, and the folder has none
-    flushed: Collection[str] = ()  # the files that would outlast a power cut already
-    checksums: Collection[Sha256WithChecksum] = ()  # with them, the first load needs no SHA-256
+    # These are the tensor hashes, if they were computed while writing.
+    hashes: Mapping[str, str] = field(default_factory=dict)
+    survey: Survey | None = None  # Only an unconverted GGUF can have a survey.
+    # This is set if the weights are spread across the room instead of stored in the folder.
+    spread: SpreadDownload | None = None
+    flushed: Collection[str] = ()  # These files are already flushed to disk.
+    checksums: Collection[Sha256WithChecksum] = ()  # These fast checksums let the first load skip SHA-256.
 
 
 @dataclass(frozen=True, slots=True)
 class Source(ABC):
-    """A place that has a model's weights, and the name and form in which they are to be stored."""
+    """The location of a model's weights, and the name and format under which to store them."""
 
-    KIND: ClassVar[str]  # names the class in stored files, so it never changes
-    local: ClassVar[bool]  # it is read without a network
+    KIND: ClassVar[str]  # This identifies the class in stored files, so it must never change.
+    local: ClassVar[bool]  # This is true if the source needs no network.
 
     name: str
-    place: str  # such as a path or a repository
-    revision: str = ""  # a branch, a tag or a commit
-    tag: str = ""  # which of the GGUFs at ``place``
-    quantised: bool = False  # a GGUF stays as it is
-    mixture: str = ""  # the `checkpoint` is quantised to this, such as Q4_K_M
-    origin: Provenance = field(default_factory=Provenance)  # goes into the manifest
-    projector: Path | None = None  # of a GGUF that has it elsewhere than beside it
-    hashes: Mapping[Path, str] = field(default_factory=dict)  # that another program has recorded for local files
+    place: str  # This is the location, such as a path or a repository.
+    revision: str = ""  # This is a branch, tag or commit.
+    tag: str = ""  # This selects one of the GGUFs at ``place``.
+    quantised: bool = False  # If this is true, a GGUF is stored without conversion.
+    mixture: str = ""  # If this is set, the checkpoint is quantised to this scheme, such as Q4_K_M.
+    origin: Provenance = field(default_factory=Provenance)  # This is recorded in the manifest.
+    projector: Path | None = None  # This is the vision projector's path, if it is not next to the GGUF.
+    # These are the hashes that another program recorded for local files.
+    hashes: Mapping[Path, str] = field(default_factory=dict)
 
     @classmethod
     @abstractmethod
     def recognise(cls, text: str, known: Collection[str], /, *, quantised: bool) -> Source | None:
-        """Return the source that a user means by ``text``, or None if it is of another kind. It never uses the network."""
+        """Parse ``text`` as a source of this kind, or return None. This never uses the network."""
 
     @classmethod
     def has_made(cls, manifest: Manifest) -> bool:
@@ -101,21 +106,21 @@ class Source(ABC):
 
     @property
     def checkpoint(self) -> Path | HubRepository:
-        """Where the quantiser reads the weights of a source that is no GGUF."""
+        """The folder or repository from which the quantiser reads a non-GGUF source's weights."""
         raise ModelRefused(f"{self.place} has no checkpoint")
 
-    # --- finding what the store has of it -----------------------------------------------------------------------------
+    # --- looking up the stored copy -----------------------------------------------------------------------------------
 
     def obtainable(self, _context: PullContext, /) -> Source:
-        """Return this source, or another of the same model if this one cannot be had."""
+        """Return this source, or a fallback for the same model if this one is unavailable."""
         return self
 
     def fingerprint(self) -> str:
-        """Return a text that changes when a file of a local source does; "" if there is none."""
+        """Return a string that changes whenever a local source file does, or "" if there are no local files."""
         return ""
 
     def stored_copy(self, _context: PullContext, /) -> tuple[StoredModel | None, Source]:
-        """Return the stored model that this source stands for, if any, and the source of the parts that it lacks."""
+        """Return this source's stored model, if any, and the source from which to fetch its missing parts."""
         return None, self
 
     def opened(self, _context: PullContext, /) -> Source:
@@ -154,24 +159,25 @@ class Source(ABC):
 
     @abstractmethod
     def fill(self, folder: Path, scratch: Path, settle: Settle, context: PullContext, /) -> Filled:
-        """Put the model into the empty ``folder``: its small files, then a call of ``settle``, then its weights.
+        """Write the model into the empty ``folder``.
 
-        The folder ``scratch`` lasts until the model is installed.
+        Implementations write the small files, call ``settle``, and then write the weights. The folder ``scratch``
+        exists until the model is installed.
         """
 
     def files_beside(self, _context: PullContext, /) -> FilesBeside | None:
-        """Return the files among which a projector or a draft head may be."""
+        """Return the adjacent files, which may include a projector or a draft head."""
         return None
 
     def pinned(self) -> Source:
         """Return the source, pinned to the ``revision`` and ``origin`` from which `fill` read the model."""
         return self
 
-    # --- later, on a source that is not opened ------------------------------------------------------------------------
+    # --- repair and eviction, which do not open the source first ------------------------------------------------------
 
     @abstractmethod
     def read_tensors(self, sizes: Mapping[str, int], context: PullContext, /) -> Iterator[tuple[str, bytes]]:
-        """Yield the named tensors in pieces, for a repair. Raises `tensor_changed` if one lacks its size in ``sizes``."""
+        """Yield the named tensors in chunks, for a repair. Raises `tensor_changed` if a size differs from ``sizes``."""
 
     def still_has(self, _manifest: Manifest, _endpoint: str | None, /) -> bool:
         """Return whether a stored model could be downloaded again now, so that its last copy may be evicted."""
@@ -181,7 +187,8 @@ class Source(ABC):
 class FilesBeside(Protocol):
     """The files in the folder or repository of a model's GGUF."""
 
-    are_published_together: ClassVar[bool]  # so those of a single model belong to it, whatever their names
+    # If this is true and there is only one model, all files belong to it regardless of their names.
+    are_published_together: ClassVar[bool]
 
     def model_file(self) -> str:
         """Return the name of the model's own file."""
@@ -190,7 +197,7 @@ class FilesBeside(Protocol):
         """Return the names of all files."""
 
     def is_placeholder(self, name: str, /) -> bool:
-        """Return whether a file only stands in for one that was never uploaded."""
+        """Return whether a file is an empty placeholder for one that was never uploaded."""
 
     def header(self, name: str) -> Gguf:
         """Return a GGUF's metadata and list of tensors, without transferring the rest."""
@@ -206,5 +213,5 @@ class FilesBeside(Protocol):
 
 
 def tensor_changed(source: Source, name: str) -> ModelRefused:
-    """Return the error for a tensor that is no longer what was stored."""
+    """Return the error for a source tensor that no longer matches the stored model."""
     return ModelRefused(f"{source.place} does not have {name} as it was stored")

@@ -24,14 +24,14 @@ from meshd.models.storage.store import ModelStore
 
 
 def as_embedder(source: Source) -> Source:
-    """Return ``source``, set to become a GGUF of 16 bits if it is an embedder's checkpoint, which only llama.cpp computes."""
+    """Return ``source``, set to convert to a 16-bit GGUF if it is an embedding checkpoint, which only llama.cpp runs."""
     if not source.mixture and source.is_embedder_checkpoint():
         return replace(source, quantised=True, mixture="F16")
     return source
 
 
 def fill_quantised(source: Source, folder: Path, settle: Settle, context: PullContext) -> Filled:
-    """Fill ``folder`` with a GGUF that is made of the source's checkpoint."""
+    """Quantise the source's checkpoint into ``folder``."""
     with context.store.new_folder() as scratch:
         quantizer = Quantizer(source.checkpoint, source.mixture, scratch, trusts_zeros=source.origin.trusts_zeros)
         files = quantizer.lay_out(folder)
@@ -45,7 +45,8 @@ def fill_quantised(source: Source, folder: Path, settle: Settle, context: PullCo
 def read_quantised(source: Source, sizes: Mapping[str, int], store: ModelStore) -> Iterator[tuple[str, bytes]]:
     """Quantise the named tensors of the source's checkpoint again, and return them in pieces."""
     with store.new_folder() as scratch:
-        quantizer = Quantizer(source.checkpoint, source.mixture, scratch, trusts_zeros=True)  # a repair checks hashes
+        # No scan for zeros is needed, because a repair verifies hashes.
+        quantizer = Quantizer(source.checkpoint, source.mixture, scratch, trusts_zeros=True)
     made = {tensor.name: tensor.size_bytes for tensor in quantizer.model.tensors}
     for name, size in sizes.items():
         if made.get(name) != size:
@@ -54,7 +55,7 @@ def read_quantised(source: Source, sizes: Mapping[str, int], store: ModelStore) 
 
 
 def read_local(source: Source, tensors: Iterable[GgufTensor], sizes: Mapping[str, int]) -> Iterator[tuple[str, bytes]]:
-    """Yield in pieces those of the ``tensors`` on this disk that ``sizes`` names."""
+    """Yield the data of the local tensors named in ``sizes``, in chunks."""
     found = {tensor.name: tensor for tensor in tensors}
     for name, size in sizes.items():
         if name not in found or found[name].size_bytes != size:
@@ -71,14 +72,14 @@ def existing_path(source: Source) -> Path:
 
 
 def index_weights(folder: Path) -> None:
-    """Make weights findable that no index names: rename a single file, or write an index for several."""
+    """Give unindexed weights the standard layout, by renaming a single file or writing an index for several."""
     if (folder / SINGLE_FILE).is_file():
         return
     checkpoint, index = read_checkpoint(folder), folder / INDEX_FILE
     places = {**checkpoint.absent, **{name: tensor.file for name, tensor in checkpoint.tensors.items()}}
     if index.is_file() and places == parse_index_untrusted(read_capped(index, JSON_CAP_BYTES), INDEX_FILE):
         return
-    index.unlink(missing_ok=True)  # it may be a hard link to the download
+    index.unlink(missing_ok=True)  # The file may be a hard link to the download.
     if len(files := set(places.values())) == 1:
         (folder / files.pop()).rename(folder / SINGLE_FILE)
     else:
@@ -95,5 +96,5 @@ def link_file(source: Path, target: Path) -> None:
     """Hard-link a fetched file, so that a later failure does not cost a second download."""
     try:
         os.link(source, target)
-    except (OSError, AttributeError):  # a filesystem without links, or Termux's Python, which lacks the function
+    except (OSError, AttributeError):  # Some file systems have no hard links, and Termux's Python lacks `os.link`.
         source.rename(target)

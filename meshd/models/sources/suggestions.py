@@ -1,4 +1,4 @@
-"""Suggests what a user may have meant by a name that means no model. Pure."""
+"""Suggests corrections for an unknown model name."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _FROM_OLLAMA: Final = "`meshd search WORDS` finds more, also the models of Ollam
 def suggestion(text: str, known: Iterable[str], room_mb: float = math.inf) -> str:
     """Return the hint to append to the error for an unknown model name.
 
-    Of the catalog, it prefers weights of at most ``room_mb``.
+    Catalog models whose weights fit in ``room_mb`` are preferred.
     """
     fitting = [row for row in CATALOG if row.gguf_mb <= room_mb]
     if sizes := sizes_of(text):
@@ -45,9 +45,9 @@ def _nearest_listed(text: str, known: Iterable[str], rows: Collection[CatalogEnt
 
 
 def nearest_name(text: str, names: Iterable[str]) -> str:
-    """Return a hint that names the nearest of ``names``, or "".
+    """Return a hint that names the closest match in ``names``, or "".
 
-    Stricter than for settings: two unrelated models often share their size and ending.
+    The similarity threshold is stricter than for settings, because unrelated model names often share a size and suffix.
     """
     spelled = {name.lower(): name for name in names}
     return user_text.did_you_mean(text, spelled, show=spelled.__getitem__, likeness=0.7)

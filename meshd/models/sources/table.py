@@ -1,6 +1,6 @@
-"""The table of source kinds, and how to find the source for a typed name or for a stored model.
+"""Lists the source types, and finds the source for a typed name or a stored model.
 
-Reads the disk, never the network. Errors: UsageError, with the nearest thing that would work; ModelRefused.
+This module reads the disk but never the network. It raises ModelRefused, or UsageError with a suggested correction.
 """
 
 from __future__ import annotations
@@ -30,12 +30,16 @@ from meshd.models.storage.own_files import SOURCE_FILE
 SOURCES: Final[tuple[type[Source], ...]] = (GgufFileSource, FolderSource, HubSource)
 """The kinds of source, in the order in which they are asked to recognise a name."""
 
-_NO_MODELS: Final = ("datasets", "spaces", "collections", "papers", "blog", "docs")  # sections of the hub's site
+# These sections of the Hugging Face site do not contain models.
+_NO_MODELS: Final = ("datasets", "spaces", "collections", "papers", "blog", "docs")
 
 
 def recognise(given: str, *, quantised: bool = False, known: Collection[str] = (), room_mb: float = math.inf) -> Source:
-    """The source that ``given`` means. ``quantised``: a short name means its GGUF, unless it ends in ``@dtype`` or is itself
-    among the ``known`` names, which are also suggested for a typo. ``room_mb``: see `suggestion`."""
+    """Return the source for a name, path or URL that the user typed.
+
+    If ``quantised`` is true, a short name refers to its GGUF, unless it ends in ``@dtype`` or is itself among the
+    ``known`` names. ``known`` and ``room_mb`` are also used to suggest corrections (see `suggestion`).
+    """
     given = user_text.unquoted(given.strip())
     text = without_host(given)
     if not given or "\0" in text:
@@ -55,7 +59,7 @@ def recognise(given: str, *, quantised: bool = False, known: Collection[str] = (
 
 
 def to_quantize(given: str, mixture: str, known: Collection[str] = ()) -> Source:
-    """The checkpoint that ``given`` means, as the source of a GGUF in that ``mixture``."""
+    """Return a source that quantises the checkpoint ``given`` to the scheme ``mixture``."""
     source = recognise(given, known=known)
     mixture = mixture_named(mixture)
     if source.is_gguf:
@@ -65,15 +69,15 @@ def to_quantize(given: str, mixture: str, known: Collection[str] = ()) -> Source
 
 
 def remember_source(folder: Path, source: Source) -> None:
-    """Note in a folder that is not installed yet where its tensors can be read again."""
+    """Record a model's source in its folder before installation, so that its tensors can be repaired later."""
     said = {"kind": source.KIND, "place": source.place, "tag": source.tag, "mixture": source.mixture}
     (folder / SOURCE_FILE).write_text(json.dumps(said))
 
 
 def remembered_source(folder: Path) -> Source | None:
-    """Return the source that is recorded in a model's folder, without its name and revision.
+    """Return the source recorded in a model's folder, without its name and revision.
 
-    None if the model came from a neighbour.
+    Returns None if the model came from a peer.
     """
     if not (folder / SOURCE_FILE).is_file():
         return None
@@ -81,15 +85,15 @@ def remembered_source(folder: Path) -> Source | None:
     for kind in SOURCES:
         if said["kind"] == kind.KIND:
             return kind("", said["place"], tag=said["tag"], mixture=said.get("mixture", ""))
-    return None  # a later version has pulled it
+    return None  # A newer meshd version used a source type that this one does not know.
 
 
 def source_of(folder: Path, manifest: Manifest) -> Source:
-    """Where the tensors of the model in ``folder`` can be read again. Raises ModelRefused if that is not known."""
+    """Return the source from which the model in ``folder`` can be read again. Raises ModelRefused if it is unknown."""
     name = manifest.spec.name
     if source := remembered_source(folder):
         return replace(source, name=name, revision=manifest.revision)
-    if HubSource.has_made(manifest):  # it came from a neighbour, or an earlier version pulled it
+    if HubSource.has_made(manifest):  # The model came from a peer, or an earlier version pulled it.
         quantised = manifest.spec.dtype in GGUF
         return replace(recognise(name, quantised=quantised), revision=manifest.revision)
     raise ModelRefused(f"it was made of {manifest.source.partition(':')[2]}, whose place is not known here")

@@ -1,12 +1,13 @@
-"""The pulling side of a download that is spread over the room. Blocking; only pulls import it.
+"""Coordinates a download whose layers are spread across the room's devices.
 
-The hub states no hash for a part of a file, and the digest needs every tensor. So one process reads the whole source in order, as
-for any other pull (`hub_scatter.py`), and hashes it. But it sends each layer's file on to a keeper, the device that the planner
-would give it to, and needs no disk for it. Then the keepers record the qspec in turns, because each layer's input is the result
-of the one before, and install their layers.
+The Hub has no hashes for byte ranges, and the digest needs every tensor. One process therefore reads and hashes the
+whole source in order, as for any pull (`hub_scatter.py`). Instead of storing the layer files, it forwards each to a
+*keeper*, the device that the planner would assign it to. The keepers then record the qspec in turn, because each
+layer's input is the previous layer's output, and install their layers.
 
-A keeper that does not answer is waited for. If it stays away or has lost bytes, the shares are chosen again. What the others
-have stays with them, and is read back for the hashes. Errors: StoreFull, ModelRefused, LocalError.
+The pull waits for an unresponsive keeper. If that keeper does not return or has lost data, the layers are reassigned.
+The other keepers keep their data, which is read back for hashing. Only pulls import this module. All calls block, and
+may raise StoreFull, ModelRefused or LocalError.
 """
 
 from __future__ import annotations
@@ -46,27 +47,27 @@ from meshd.models.storage.layer_files import files_of
 from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, LayerRange, NodeId
 
-RETURN_S = 90.0  # for a keeper to answer again, as after a reboot
+RETURN_S = 90.0  # The pull waits this long for a node to respond again, for example after a reboot.
 PAUSE_S = 1.0
 _POLL_S: Final = 0.1
-_ROUNDS: Final = 5  # of choosing shares in one pull
+_ROUNDS: Final = 5  # One pull assigns layers to nodes at most this many times.
 _ASKED_AT_ONCE: Final = 16
-_COPIES: Final = 3  # of the small files and the qspec, while a share is installed
+_COPIES: Final = 3  # Installing needs space for this many copies of the small files and the qspec.
 
 _Result = TypeVar("_Result")
 
 
 class KeeperAway(LocalError):
-    """A keeper does not answer."""
+    """A node that stores layers for the download does not respond."""
 
 
 class KeeperFailed(LocalError):
-    """A keeper cannot do what it was asked, though another might."""
+    """A node that stores layers cannot fulfil a request, but another node might."""
 
 
 @dataclass(frozen=True, slots=True)
 class Keeper:
-    """A device that is willing to store layers. ``begun_bytes``: how much it has of each layer."""
+    """A device that can store layers for a download. ``begun_bytes`` is how much of each layer it already has."""
 
     node_id: NodeId
     capacity_mb: int
@@ -76,23 +77,23 @@ class Keeper:
 
 
 Shares = Sequence[tuple[NodeId, LayerRange]]
-"""Who stores which layers, in their order."""
+"""The assignment of layer ranges to nodes, in layer order."""
 
 
 class KeeperRoom(Protocol):
     """The interface through which a pull reaches the room's devices that can store layers, via the local node."""
 
     def nodes(self) -> Mapping[NodeId, str]:
-        """Return the names of the nodes that are present, this device's first. Empty if no node of this store runs."""
+        """Return the names of the live nodes, the local one first. The result is empty if no local node uses this store."""
 
     def ask(self, node: NodeId, request: KeeperRequest, answer: type[Answer]) -> Answer:
-        """Send a request to a keeper, and return its answer.
+        """Send a request to a node, and return its response.
 
-        Raises KeeperAway, KeeperFailed; ModelRefused and LocalError where no other keeper would help.
+        Raises KeeperAway or KeeperFailed. Raises ModelRefused or LocalError if trying another node would not help.
         """
 
     def divide(self, model: LocalModel, keepers: Sequence[Keeper]) -> Shares:
-        """Divide the model's layers among the keepers; empty if their disks are too small."""
+        """Assign the model's layers to the given devices. The result is empty if their disks are too small."""
 
 
 class SpreadDownload:
@@ -122,11 +123,11 @@ class SpreadDownload:
         self._shares: Shares = ()
 
     def download(self) -> dict[str, str]:
-        """Bring every layer to its keeper, and return each tensor's SHA-256."""
+        """Download every layer to its assigned node, and return each tensor's SHA-256."""
         return self._in_rounds(self._download)
 
     def record(self) -> None:
-        """Have the qspec recorded into the model's folder, which has its manifest by now."""
+        """Have the nodes record the qspec, and save it in the model's folder. The manifest must already exist."""
 
         def record() -> None:
             if not self._shares:
@@ -136,7 +137,7 @@ class SpreadDownload:
         self._in_rounds(record)
 
     def install(self, digest: str) -> None:
-        """Have the keepers install their shares. This device's store has it by now, without layers."""
+        """Have each node install its layers. The local store must already have the model, without layers."""
         for node in self._states:
             ranges = tuple(layers for keeper, layers in self._shares if keeper == node)
             request = InstallShare(*self._about, digest, ranges) if ranges else DiscardShare(*self._about)
@@ -147,7 +148,7 @@ class SpreadDownload:
                     self._warn(f"{error.message}; the device that serves its layers will download them again")
 
     def list_model(self, digest: str) -> None:
-        """Put the installed model on the room's list."""
+        """Add the installed model to the room's model list."""
         self._ask(next(iter(self._names)), ListModel(self._model.spec.name, digest), Acknowledged)
 
     def _in_rounds(self, work: Callable[[], _Result]) -> _Result:
@@ -230,7 +231,7 @@ class SpreadDownload:
     # --- the qspec ----------------------------------------------------------------------------------------------------
 
     def _record(self) -> None:
-        """Have each keeper in turn record the qspec of its layers. The model's folder has the draft between two turns."""
+        """Have each node in turn record the qspec for its layers, passing the partial file on through the local folder."""
         folder = self._folder
         spec = self._model.spec
         draft = folder / DRAFT_FILE
@@ -277,11 +278,10 @@ class _Ask(Protocol):
 
 
 class _KeptFiles:
-    """The layers' files on the keepers' disks, as `hub_scatter.LayerFiles`.
+    """Implements `hub_scatter.LayerFiles` on the disks of the room's nodes.
 
-    A tied embedding has two ``keepers``: those of the first and of the last layer.
-
-    One piece is sent while the next is downloaded.
+    ``keepers`` maps each file to the nodes that store it. A tied embedding goes to the nodes of both the first and the
+    last layer. One chunk is sent while the next is downloaded.
     """
 
     def __init__(
@@ -300,7 +300,7 @@ class _KeptFiles:
         self._sending: Future[None] | None = None
         self._file = ""
         self._at = 0
-        self._unsent = bytearray()  # of `_file`, from `_at` on
+        self._unsent = bytearray()  # This buffers the data for `_file`, starting at offset `_at`.
 
     def size(self, file: str) -> int:
         return min(self._states[node].sizes.get(file, 0) for node in self._keepers[file])
@@ -328,7 +328,8 @@ class _KeptFiles:
 
     def discard(self) -> None:
         for node in self._states:
-            with contextlib.suppress(KeeperFailed):  # it lists what it has, and the next pull checks that again
+            # Leftover files stay listed on that node, and the next pull verifies them again.
+            with contextlib.suppress(KeeperFailed):
                 self._ask(node, DiscardShare(*self._about), Acknowledged)
 
     def _send(self, size_bytes: int) -> None:
@@ -341,7 +342,7 @@ class _KeptFiles:
         self._sending = self._sender.submit(self._deliver, request)
 
     def _await_sent(self) -> None:
-        """Wait for what is being sent. After a failure it raises that again, so nothing is sent behind a gap."""
+        """Wait for the chunk in flight. A failed send is raised on every call, so no data is written after a gap."""
         if self._sending is not None:
             self._sending.result()
 

@@ -1,6 +1,6 @@
-"""The messages that a pull sends, through its own node, to the devices that store its layers (`node/keeper.py`). Pure.
+"""The messages that a pull sends, via its local node, to the nodes that store its layers.
 
-All travel as msgpack. A request that was repeated does no harm. Sizes are in bytes.
+`node/keeper.py` handles them. They are encoded as msgpack, all requests are idempotent, and sizes are in bytes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SMALL_FILES: Final = (*COMPANIONS, QSPEC_FILE, INDEX_FILE, MANIFEST_FILE)
 
 _OF_RECORDING: Final = rf"\.{re.escape(QSPEC_FILE)}\.(new|new\.notes|[0-9]{{1,6}})"
 _FILES: Final = "|".join([*map(re.escape, SMALL_FILES), LAYER_FILE.pattern, _OF_RECORDING])
-_File = Annotated[str, Meta(pattern=rf"\A({_FILES})\Z")]  # never a path
+_File = Annotated[str, Meta(pattern=rf"\A({_FILES})\Z")]  # Only known file names are allowed, never a path.
 _Size = Annotated[int, Meta(ge=0, lt=1 << 60)]
 _Digest = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 _Data = Annotated[bytes, Meta(max_length=PIECE_BYTES)]
@@ -42,20 +42,20 @@ class _Request(Struct, frozen=True, tag=True):
 
 
 class ShareRequest(_Request, frozen=True):
-    """A request about a keeper's share of one download.
+    """A request about one node's part of a download.
 
-    ``version`` stands for the source's files, so no others are ever continued.
+    ``version`` identifies the source files, so that a download never resumes from another version's data.
     """
 
     version: Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
 
 
 class AskShare(ShareRequest, frozen=True):
-    """Asks a keeper for its `ShareState`. It ends a recording that an earlier pull has left running."""
+    """Requests a node's `ShareState`, and stops any qspec recording that an earlier pull left running."""
 
 
 class WritePiece(ShareRequest, frozen=True):
-    """Asks a keeper to make ``data`` the end of a file, from offset ``at`` on. It is on the disk when the answer comes."""
+    """Asks a node to truncate a file at offset ``at`` and append ``data``. The node flushes before it responds."""
 
     file: _File
     at: _Size
@@ -63,7 +63,7 @@ class WritePiece(ShareRequest, frozen=True):
 
 
 class ReadPiece(ShareRequest, frozen=True):
-    """Asks a keeper for some bytes of a file, which come as a `SharePiece`."""
+    """Requests a byte range of a file. The response is a `SharePiece`."""
 
     file: _File
     at: _Size
@@ -71,30 +71,30 @@ class ReadPiece(ShareRequest, frozen=True):
 
 
 class RecordShare(ShareRequest, frozen=True):
-    """Check ``layers`` against the manifest, and add them to the qspec. It is repeated until `TurnState` says that it is done."""
+    """Asks a node to verify ``layers`` and record their part of the qspec. The pull polls until `TurnState` is done."""
 
     layers: LayerRange
 
 
 class InstallShare(ShareRequest, frozen=True):
-    """Move the files of ``ranges`` into the store, and discard the rest."""
+    """Asks a node to move the files of ``ranges`` into its store, and discard the rest."""
 
     digest: _Digest
     ranges: Annotated[tuple[LayerRange, ...], Meta(min_length=1, max_length=FILES_CAP)]
 
 
 class DiscardShare(ShareRequest, frozen=True):
-    """Asks a keeper to delete its share, whose bytes are damaged or kept by others."""
+    """Asks a node to delete its part of the download, because it is corrupt or was assigned to other nodes."""
 
 
 class ListModel(_Request, frozen=True):
-    """Put the model on the room's list as one that is only pulled. No device has it whole, so none would report it."""
+    """Asks a node to add the model to the model list as pulled. No device has all of it, so none would report it."""
 
     digest: _Digest
 
 
 class DeleteDownload(_Request, frozen=True):
-    """Asks a keeper to delete the unfinished downloads of a model that was deleted from the room."""
+    """Asks a node to delete the partial downloads of a model that was deleted from the room."""
 
 
 class Evict(Struct, frozen=True, tag=True):
@@ -109,18 +109,18 @@ KeeperRequest = (
 
 
 class Acknowledged(Struct, frozen=True):
-    """The empty answer to a request that returns no data."""
+    """The empty response to a request that returns no data."""
 
 
 class Evicted(Struct, frozen=True):
-    """The answer to `Evict`: log lines about the deleted files, or the reason why files could not be evicted."""
+    """The response to `Evict`: log lines about the deleted files, or the reason why files could not be evicted."""
 
     texts: Annotated[tuple[str, ...], Meta(max_length=FILES_CAP)] = ()
     refusal: str = ""
 
 
 class ShareState(Struct, frozen=True):
-    """A keeper's capacity, site and free disk space, and the ``sizes`` of the layer files that it has begun."""
+    """A node's capacity, site and free disk space, and the ``sizes`` of the layer files that it has received so far."""
 
     capacity_mb: _Size
     site: Annotated[str, Meta(max_length=64)]
@@ -129,13 +129,13 @@ class ShareState(Struct, frozen=True):
 
 
 class SharePiece(Struct, frozen=True):
-    """Some bytes of a keeper's file. It is shorter than was asked for only at the file's end."""
+    """A chunk of a node's file. It is shorter than requested only at the end of the file."""
 
     data: _Data
 
 
 class TurnState(Struct, frozen=True):
-    """A keeper's progress in recording the qspec of its layers."""
+    """A node's progress in recording the qspec for its layers."""
 
     progress: Annotated[float, Meta(ge=0, le=1)]
     done: bool
@@ -146,7 +146,7 @@ _REQUESTS: Final[msgspec.msgpack.Decoder[KeeperRequest]] = msgspec.msgpack.Decod
 
 
 def request_untrusted(data: bytes) -> KeeperRequest:
-    """Decode a request to a keeper. Raises only BadFrame."""
+    """Decode and validate a `KeeperRequest`. Raises only BadFrame."""
     try:
         return _REQUESTS.decode(data)
     except (ValueError, OverflowError, RecursionError) as error:
@@ -154,7 +154,7 @@ def request_untrusted(data: bytes) -> KeeperRequest:
 
 
 def answer_untrusted(data: bytes, shape: type[Answer]) -> Answer:
-    """Decode a keeper's answer. Raises only BadFrame."""
+    """Decode and validate a node's response. Raises only BadFrame."""
     try:
         return msgspec.msgpack.decode(data, type=shape)
     except (ValueError, OverflowError, RecursionError) as error:

@@ -1,7 +1,8 @@
-"""A keeper's share of a download, on its disk. Blocking. Errors: ModelRefused, StoreFull, StateError.
+"""Stores one node's part of a download that is spread across the room.
 
-It is an unfinished download like any other (`downloads.py`). Files only grow at their ends and are flushed with each piece, so
-their sizes say how far they have come, and a keeper that restarts has nothing to remember.
+It is an ordinary partial download (`downloads.py`). Files are append-only and flushed after each chunk, so their sizes
+show the progress, and no other state has to survive a restart. All calls block, and may raise ModelRefused, StoreFull
+or StateError.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from meshd.vocabulary import LayerRange
 
 
 class KeptShare:
-    """This device's share of a download of the model ``name``, whose source's files have that ``version``."""
+    """This device's part of a download of the model ``name``. ``version`` identifies the source files."""
 
     def __init__(self, store: ModelStore, name: str, version: str) -> None:
         self._store = store
@@ -47,7 +48,7 @@ class KeptShare:
             return {path.name: path.stat().st_size for path in entries(folder) if LAYER_FILE.fullmatch(path.name)}
 
     def write(self, name: str, at: int, data: bytes) -> None:
-        """Make ``data`` the end of a file, from offset ``at`` on."""
+        """Truncate a file at offset ``at``, append ``data`` and flush."""
         with self.opened() as folder, (folder / name).open("ab") as file:
             self._store.require_space(len(data))
             if file.tell() < at:
@@ -63,7 +64,10 @@ class KeptShare:
             return file.read(size_bytes)
 
     def check(self, layers: LayerRange, progress: Progress) -> Path:
-        """Return the folder, if it has ``layers`` as the manifest says. Damaged files are deleted, so that they come again."""
+        """Verify ``layers`` against the manifest, and return the folder.
+
+        Damaged files are deleted so that they are sent again, and StateError is raised.
+        """
         with self.opened() as folder:
             manifest = verify_small_files(folder)
             model = open_folder(folder)
@@ -78,10 +82,10 @@ class KeptShare:
         return folder
 
     def install(self, digest: str, ranges: Iterable[LayerRange]) -> None:
-        """Add the model to the store with ``ranges``, which `check` has passed. What the store has of it stays."""
+        """Install the model with the layer ``ranges`` that `check` verified. Layers already in the store are kept."""
         with self.opened() as folder:
             if not (folder / MANIFEST_FILE).is_file() and self._store.by_digest(digest) is not None:
-                return  # the request was repeated
+                return  # This is a repeated request, and the model is already installed.
             manifest = read_capped(folder / MANIFEST_FILE, JSON_CAP_BYTES)
             companions = {name: (folder / name).read_bytes() for name in COMPANIONS if (folder / name).is_file()}
             with self._store.downloads.running(shard_key(digest), self._name):

@@ -1,1 +1,1 @@
-"""The store: the folders of this device's models, and what may be written to them or deleted."""
+"""The local model store: installing, verifying, repairing and deleting model folders. Start with `store.py`."""

@@ -1,13 +1,13 @@
-"""A backup of the small files and weight headers in a model's folder, like a file system's backup superblock.
+"""Backs up a model's small files and weight headers, like a file system's backup superblock.
 
-The manifest has a hash for each tensor, but nothing vouches for the manifest itself, the generation config, the index or the
-headers of the weight files, and without them no tensor can be found. So `BACKUP_FILE` holds them all, with config and tokenizer.
-Whichever of the two copies is damaged is written again from the other, without a network. A qspec is too large for that: only
-its hash is kept, and a damaged one is deleted. It may have a gigabyte, so a change of other files does not hash it again.
+The manifest has a hash for each tensor, but nothing protects the manifest itself, the generation config, the index or
+the weight file headers, and tensors cannot be located without them. `BACKUP_FILE` therefore holds them all, along with
+the config and tokenizer. Whichever copy is damaged is restored from the other, without a network. The qspec can reach a
+gigabyte, so only its hash is kept, it is not rehashed when other files change, and it is deleted if damaged.
 
-The file has three parts: a line with the SHA-256 of the rest, a line of JSON (`_Table`), and a zip archive. A folder of an
-earlier version gets one at its first check, if config and tokenizer are those of its digest. Blocking. Errors: StoreFull and
-StateError where a repair cannot be written.
+The backup has three parts: a line with the SHA-256 of the rest, a line of JSON (`_Table`), and a zip archive. A folder
+from an earlier version gets a backup at its first check, if its config and tokenizer match its digest. All calls block,
+and raise StoreFull or StateError if a repair cannot be written.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ _TABLE_CAP_BYTES: Final = 4 << 20
 class _Table:
     """A backup's table of contents.
 
-    ``files``: the SHA-256 of each small file. ``sizes``: the length of each weight file, whose header is in the archive.
+    ``files`` has the SHA-256 of each small file. ``sizes`` has the length of each weight file, whose header is in the
+    archive.
     """
 
     files: dict[str, str]
@@ -54,7 +55,10 @@ class _Backup:
 
 
 def back_up(folder: Path, known_qspec: str = "") -> None:
-    """Write the backup of a folder that is known to be sound. ``known_qspec``: the qspec's hash, if it stays. Raises OSError."""
+    """Write the backup of a folder that is known to be intact.
+
+    ``known_qspec`` is the qspec's hash, if that file is unchanged. Raises OSError.
+    """
     table, packed = _Table({}, {}), io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
         for name in _covered(folder):
@@ -62,7 +66,7 @@ def back_up(folder: Path, known_qspec: str = "") -> None:
             if _is_weights(name):
                 try:
                     content, _ = read_raw_header(path)
-                except ModelRefused:  # it counts as absent, and is fetched again
+                except ModelRefused:  # A file with a damaged header counts as missing, and is fetched again.
                     continue
                 table.sizes[name] = path.stat().st_size
             elif name == QSPEC_FILE:
@@ -88,16 +92,16 @@ def differs(folder: Path, names: Iterable[str]) -> bool:
 
 
 def qspec_sha256(folder: Path) -> str:
-    """The hash that the qspec should have; "" if none is noted. Raises OSError."""
+    """Return the qspec's hash as recorded in the backup, or "". Raises OSError."""
     backup = _open(folder)
     return backup.table.files.get(QSPEC_FILE, "") if backup else ""
 
 
 def restore(folder: Path, *, lost_weights: bool = False, qspec: bool = True) -> list[repair_log.RepairEvent]:
-    """Put back whatever differs from the backup, and return what was logged about it.
+    """Restore every file that differs from the backup, and return the new repair log entries.
 
-    A weight file gets back its header and its length, so that only its tensors are left to repair. A missing one counts as never
-    fetched, unless ``lost_weights`` is set. Without ``qspec``, that file is left unchecked.
+    A weight file gets back its header and length, so that only its tensors remain to be repaired. A missing weight file
+    is treated as never fetched, unless ``lost_weights`` is true. The qspec is checked only if ``qspec`` is true.
     """
     with disk_errors(folder):
         backup = _open(folder)
@@ -105,12 +109,13 @@ def restore(folder: Path, *, lost_weights: bool = False, qspec: bool = True) -> 
         if backup is not None and not wrong and _is_complete(folder, backup):
             return []
     try:
-        with locked(folder):  # check again: another process may have been in the middle of a change
+        # The check is repeated under the lock, because another process may have been changing the files.
+        with locked(folder):
             return _restore(folder, lost_weights, qspec)
     except (StateError, StoreFull):
         if wrong:
             raise
-        return []  # a store that is full or read-only serves without a new backup
+        return []  # A full or read-only store can still serve the model without an updated backup.
 
 
 @contextlib.contextmanager
@@ -119,7 +124,8 @@ def changing(folder: Path) -> Iterator[None]:
 
     Add or replace files of a model inside this block, or the next check undoes the change.
     """
-    is_installed = MODEL_FOLDER.fullmatch(folder.name) is not None  # nobody else changes a folder that is being built
+    # A folder that is still being built is private, and needs no lock.
+    is_installed = MODEL_FOLDER.fullmatch(folder.name) is not None
     with locked(folder) if is_installed else contextlib.nullcontext():
         if not (folder / BACKUP_FILE).is_file():
             yield
@@ -179,13 +185,14 @@ def _open(folder: Path) -> _Backup | None:
     with contextlib.suppress(FileNotFoundError), unless_rotten(), (folder / BACKUP_FILE).open("rb") as file:
         stated = file.readline()
         table = file.readline()
-        packed = file.read(os.fstat(file.fileno()).st_size)  # without a size, it would be in memory twice
+        # Reading without a size would hold the data in memory twice.
+        packed = file.read(os.fstat(file.fileno()).st_size)
     total = hashlib.sha256(table)
     total.update(packed)
     if stated != f"{total.hexdigest()}\n".encode():
         return None
     said = json.loads(table)
-    # Earlier versions also backed up what the owner had put into the folder, and undid each change to it.
+    # The user's own files are ignored. Earlier versions backed them up too, and so reverted any edits.
     own = own_names(folder, [*said["files"], *said["sizes"]])
     files = {name: sha256 for name, sha256 in said["files"].items() if name in own}
     sizes = {name: size for name, size in said["sizes"].items() if name in own}
@@ -193,7 +200,7 @@ def _open(folder: Path) -> _Backup | None:
 
 
 def _wrong(folder: Path, backup: _Backup, lost_weights: bool, qspec: bool) -> list[str]:
-    """The files that are not as the backup has them. A qspec that is gone is not damaged."""
+    """Return the names of the files that differ from the backup. A missing qspec does not count."""
     wrong = []
     for name in (*backup.table.files, *backup.table.sizes):
         if name == QSPEC_FILE and not qspec:
@@ -214,7 +221,7 @@ def _wrong(folder: Path, backup: _Backup, lost_weights: bool, qspec: bool) -> li
 
 
 def _is_complete(folder: Path, backup: _Backup) -> bool:
-    """Return whether the backup still covers the folder: no file has come since, and the qspec has not gone."""
+    """Return whether the backup is up to date: no file was added, and the qspec was not deleted."""
     covered = set(_covered(folder))
     return set(backup.table.files) <= covered <= {*backup.table.files, *backup.table.sizes}
 
@@ -252,6 +259,6 @@ def _write(path: Path, content: bytes) -> None:
 def locked(folder: Path) -> Iterator[None]:
     """Keep other processes from changing a model's files inside this block."""
     with disk_errors(folder):
-        folder.stat()  # or the lock would be made below the mount point of a disk that is gone
+        folder.stat()  # Failing here avoids creating the lock file under the mount point of a missing disk.
         with FileLock(folder.parent / "backup.lock").held(_LOCK_WAIT_S):
             yield

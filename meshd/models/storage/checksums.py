@@ -1,11 +1,12 @@
-"""Fast checksums of a model's tensors, which stand in for the SHA-256 of the manifest once that has been computed here.
+"""Fast tensor checksums, which replace SHA-256 once a tensor has been verified on this device.
 
-Weights are checked at every load, since a worn disk changes bits without a trace. XXH3 finds that as well as SHA-256, and is
-thirty times as fast on a processor without instructions for it. It is no defence against forged bytes, so whatever comes from
-outside is proven by SHA-256.
+Weights are checked at every load, because a worn disk can flip bits silently. XXH3 detects that as well as SHA-256
+does, and is thirty times faster on a CPU without SHA instructions. It does not protect against tampering, so all
+incoming data is verified with SHA-256.
 
-A line of `CHECKSUMS_FILE` says that the bytes with this SHA-256 have that checksum. So it is true on any device, and for ever.
-Every process that hashes tensors may append. A line that is lost or damaged only costs the time of one SHA-256. Blocking.
+Each line of `CHECKSUMS_FILE` maps a SHA-256 to the checksum of the same bytes, so it is valid on any device and never
+goes stale. Any process that hashes tensors may append to the file. A lost or damaged line only costs one SHA-256
+computation. All calls block.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ new_checksum: Final = xxhash.xxh3_128
 
 
 class Sha256WithChecksum:
-    """A SHA-256 that also takes the checksum of the very bytes that it reads."""
+    """A SHA-256 hasher that also computes a fast checksum of the same bytes."""
 
     def __init__(self) -> None:
         self._sha256 = hashlib.sha256()
@@ -38,7 +39,7 @@ class Sha256WithChecksum:
         return self._sha256.hexdigest()
 
     def save(self, folder: Path) -> None:
-        """Add the checksum to those of the model in ``folder``, if its disk takes it."""
+        """Append the checksum to the checksum file in ``folder``, ignoring write errors."""
         _append(folder, {self.hexdigest(): self.checksum.hexdigest()})
 
 
@@ -58,14 +59,14 @@ def copy_checksums(source: Path, target: Path, sha256s: Iterable[str]) -> None:
 
 
 def save_checksums(folder: Path, totals: Iterable[Sha256WithChecksum], sha256s: Container[str]) -> None:
-    """Add the checksums of those ``totals`` that are among ``sha256s`` to the model in ``folder``."""
+    """Save the checksums of the hashers in ``totals`` whose SHA-256 is in ``sha256s``."""
     _append(folder, _found_in(totals, sha256s))
 
 
 def repair_checksums(folder: Path, totals: Iterable[Sha256WithChecksum], sha256s: Container[str]) -> bool:
-    """Write a model's checksums again if a line is damaged, and return whether one was. Raises OSError.
+    """Rewrite a model's checksum file if a line is damaged, and return whether one was.
 
-    ``totals`` are fresh hashes of its stored tensors, and ``sha256s`` those of its manifest.
+    ``totals`` are fresh hashes of the stored tensors, and ``sha256s`` are the hashes in the manifest. Raises OSError.
     """
     path = folder / CHECKSUMS_FILE
     noted = {sha256: checksum for sha256, checksum in read_checksums(folder).items() if sha256 in sha256s}
@@ -81,7 +82,7 @@ def _found_in(totals: Iterable[Sha256WithChecksum], sha256s: Container[str]) -> 
 
 
 def _lines(checksums: Mapping[str, str]) -> bytes:
-    """Return the lines for the file. Each begins with its break, as the one before may have been cut."""
+    """Format lines for the checksum file. Each starts with a newline, in case the previous write was truncated."""
     return "".join(f"\n{sha256} {checksum}" for sha256, checksum in sorted(checksums.items())).encode()
 
 

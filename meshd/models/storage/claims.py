@@ -1,8 +1,9 @@
-"""Claims: how the processes of several containers and machines tell each other what they use in one store. Blocking.
+"""Claim files, which mark what a process is using in a store shared between containers or machines.
 
-A PID means nothing outside its container. So a process keeps a locked, empty file beside what it uses, whose name says the
-machine. On that machine the lock alone decides. A share may keep its locks to each machine (``nolock``, ``nobrl``, sshfs), so
-another machine's claim also counts while it is recent. Errors: OSError, StateError.
+A PID is meaningless outside its container. A process therefore holds a lock on an empty file next to what it uses, and
+the file's name identifies the machine. On the same machine, the lock alone shows whether the claim is live. Network
+file systems may not propagate locks (``nolock``, ``nobrl``, sshfs), so another machine's claim also counts while it is
+recent. All calls block, and may raise OSError or StateError.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ from meshd.models.files import FileLock
 from meshd.system.deletion import delete_own
 from meshd.system.machine import this_machine
 
-RECENT_S: Final = 24 * 3600.0  # longer than a pull takes, and than clocks differ
-TURN_S: Final = 20.0  # then another machine is taken to have died during its turn
+# Another machine's claim is honoured for this long, which exceeds a pull's duration and any clock skew.
+RECENT_S: Final = 24 * 3600.0
+TURN_S: Final = 20.0  # Another machine that holds a lock for this long is assumed to have crashed.
 _LOCK_WAIT_S: Final = 30.0
 _CLAIM: Final = re.compile(r"\..+\.(?P<host>[0-9a-f]{8})-(?P<boot>[0-9a-f]{8})-[0-9a-f]{8}\.claim")
 
@@ -36,23 +38,23 @@ def claimed(path: Path) -> Iterator[None]:
         with FileLock(claim).held(_LOCK_WAIT_S):
             yield
     finally:
-        with contextlib.suppress(OSError):  # the disk may be gone
+        with contextlib.suppress(OSError):  # The disk may have been removed.
             delete_own(path.parent, [claim])
 
 
 def claims_on(path: Path) -> list[Path]:
-    """The claims on ``path``, of living and of dead processes."""
+    """Return all claim files for ``path``, including stale ones."""
     return [claim for claim in path.parent.glob(f".{path.name}.*.claim") if _CLAIM.fullmatch(claim.name)]
 
 
 def is_in_use(path: Path, maker: int) -> bool:
-    """Whether a living process claims ``path``. Earlier versions claim nothing: then the PID ``maker`` decides."""
+    """Return whether a live process claims ``path``. Earlier versions write no claims, so the fallback is the PID ``maker``."""
     claims = claims_on(path)
     return any(map(is_live, claims)) if claims else system.is_running(maker)
 
 
 def is_live(claim: Path) -> bool:
-    """Whether the claim's process may still run."""
+    """Return whether the process that made a claim may still be running."""
     if FileLock(claim).is_held():
         return True
     try:
@@ -63,14 +65,14 @@ def is_live(claim: Path) -> bool:
 
 @contextlib.contextmanager
 def turn_on(path: Path) -> Iterator[None]:
-    """Lock ``path`` against other machines inside this block. The caller holds the lock against this machine's processes.
+    """Lock ``path`` against other machines inside this block. The caller must already hold the local lock.
 
-    Each claims it first and looks for the others then, so of two that come at once at least one steps back.
+    Each machine writes its claim before checking for others, so if two arrive at once, at least one backs off.
     """
     first_seen: dict[Path, float] = {}
     while True:
         with contextlib.ExitStack() as stack:
-            with contextlib.suppress(StoreFull):  # it must stay possible to free the disk
+            with contextlib.suppress(StoreFull):  # Deleting models must still work on a full disk.
                 stack.enter_context(claimed(path))
             rivals = list(filter(_is_foreign, claims_on(path)))
             if not rivals:

@@ -1,8 +1,8 @@
-"""Unfinished downloads in the store: what a pull, a fetch from neighbours or a recording has so far. Blocking.
+"""Tracks the store's partial downloads: incomplete pulls, fetches from peers and qspec recordings.
 
-Each has a folder in ``partial/`` that stays when its process ends, so that the next one continues. A note in it has the model's
-names, by which it is listed and deleted. Whoever works on it shares its lock, and a deletion needs that lock for itself.
-Errors: StoreFull, StateError.
+Each has a folder in ``partial/`` that outlives its process, so that the next process can resume. A record in the folder
+has the model's names, by which the download is listed and deleted. Workers hold its lock in shared mode, and deletion
+needs it exclusively. All calls block, and may raise StoreFull or StateError.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from meshd.system.deletion import delete_own, entries, is_real_file, is_real_fol
 from meshd.vocabulary import MB
 
 _ID_CHARS: Final = 12
-_LOCK_WAIT_S: Final = 600.0  # for a deletion to end
+_LOCK_WAIT_S: Final = 600.0  # A download waits this long for a deletion to finish.
 
 
 class _Note(msgspec.Struct):
     """The record in a download's folder: the model's names and a process id.
 
-    ``pid``: the process that worked on it last. It may have left temporary folders too.
+    ``pid`` is the last process that worked on the download, which may also have left temporary folders.
     """
 
     names: list[str] = []
@@ -40,9 +40,9 @@ class _Note(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class PartialDownload:
-    """An unfinished download in the store.
+    """An incomplete download in the store.
 
-    ``names``: what the model was called, the most exact one last. Earlier versions noted none.
+    ``names`` lists the names used for the model, with the most specific last. Earlier versions recorded no names.
     """
 
     folder: Path
@@ -52,7 +52,7 @@ class PartialDownload:
 
     @property
     def id(self) -> str:
-        """The id by which a user deletes it, as a digest deletes a model."""
+        """The short id that a user can pass to ``meshd rm`` to delete this download."""
         return self.folder.name[:_ID_CHARS]
 
     @property
@@ -65,9 +65,9 @@ class PartialDownload:
 
 
 class PartialDownloads:
-    """The unfinished downloads of one store.
+    """The partial downloads of one store.
 
-    A ``key`` is any text that is the same each time that the same thing is downloaded.
+    A ``key`` is any string that identifies a download across restarts.
     """
 
     def __init__(self, store: StoreFolder) -> None:
@@ -77,11 +77,11 @@ class PartialDownloads:
         self._finished: set[Path] = set()
 
     def path(self, key: str) -> Path:
-        """Where the folder of a download is, or would be."""
+        """Return the path of a download's folder, which need not exist."""
         return self._partial / hashlib.sha256(key.encode()).hexdigest()[:24]
 
     def folder(self, key: str) -> Path:
-        """The folder of a download, made if need be."""
+        """Return a download's folder, creating it if necessary."""
         folder = self.path(key)
         self._store.make()
         with disk_errors(self._root):
@@ -90,7 +90,7 @@ class PartialDownloads:
 
     @contextlib.contextmanager
     def running(self, key: str, name: str) -> Iterator[Path]:
-        """Work on a download of the model ``name`` inside this block. Nothing deletes it meanwhile."""
+        """Mark a download of the model ``name`` as running inside this block, which protects it from deletion."""
         folder = self.path(key)
         self._store.make()
         try:
@@ -105,7 +105,7 @@ class PartialDownloads:
                 self._delete_if_empty(folder)
 
     def finish(self, key: str) -> None:
-        """Delete what is left of a download, at the end of `running`. If another node still works on it, that one will."""
+        """Delete a download's leftover files when `running` exits. If another node is still using them, it deletes them."""
         folder = self.path(key)
         if self._lock(folder).is_held():
             self._finished.add(folder)
@@ -114,7 +114,7 @@ class PartialDownloads:
                 discard(folder)
 
     def add_name(self, key: str, name: str) -> None:
-        """Note one more name of a running download. A full disk loses the note, and then its id names it."""
+        """Record another name for a running download. If the disk is full, the download is listed by its id instead."""
         folder = self.path(key)
         names = [each for each in _read_note(folder).names if each != name]
         self._store.make()
@@ -133,19 +133,19 @@ class PartialDownloads:
         return sorted((each for each in found if each.size_bytes), key=lambda each: each.name)
 
     def delete(self, download: PartialDownload) -> int:
-        """Delete a download unless it runs. Returns the bytes freed."""
+        """Delete a download unless it is running, and return the bytes freed."""
         with disk_errors(self._root):
             return download.size_bytes if self._delete(download.folder) else 0
 
     def sweep(self) -> None:
         """Delete the folders of killed processes that had not downloaded anything yet. Raises OSError."""
         for folder in self._folders():
-            if not self._lock(folder).is_held():  # a pull would wait for its own lock
+            if not self._lock(folder).is_held():  # Locked folders are skipped, or a pull would wait for its own lock.
                 self._delete_if_empty(folder)
         self._delete_stale_progress()
 
     def _delete_stale_progress(self) -> None:
-        """Delete the files in which killed pulls told their progress (`download.shared_progress`)."""
+        """Delete the progress files left by killed pulls (see `download.shared_progress`)."""
         files = self._root.glob(f"pull-{'[0-9a-f]' * 24}.progress")
         delete_own(self._root, [file for file in files if not FileLock(file.with_suffix(".lock")).is_held()])
 
@@ -167,9 +167,9 @@ class PartialDownloads:
         return self._lock(folder).is_held() or self._may_be_an_earlier_versions(folder)
 
     def _may_be_an_earlier_versions(self, folder: Path) -> bool:
-        """Return whether an earlier version may be working on a download.
+        """Return whether an earlier meshd version may be working on a download.
 
-        An earlier version writes no note, and holds only the lock of its pull.
+        Those versions write no download record, and hold only the pull lock.
         """
         if is_real_file(folder / own_files.DOWNLOAD_FILE):
             return False
@@ -196,12 +196,12 @@ class PartialDownloads:
 
 
 def is_pulling(root: Path) -> bool:
-    """Whether any pull into that store runs."""
+    """Return whether any pull into the store at ``root`` is running."""
     return any(FileLock(path).is_held() for path in root.glob("pull-*.lock"))
 
 
 def describe(download: Mapping[str, Any]) -> str:
-    """A `PartialDownload.document` as a sentence."""
+    """Format a `PartialDownload.document` as a sentence for the user."""
     size_mb = -(-download["bytes"] // MB)
     if download["running"]:
         return f"{download['name']} is being downloaded: {size_mb} MB so far"
@@ -209,7 +209,7 @@ def describe(download: Mapping[str, Any]) -> str:
 
 
 def discard(folder: Path) -> None:
-    """Delete what the caller has downloaded into a folder of its own. Raises OSError."""
+    """Delete the downloaded files in a folder that the caller owns. Raises OSError."""
     delete_own(folder.parent, own_files.of_download(folder))
 
 

@@ -1,6 +1,6 @@
-"""Receives a model's sidecar file from neighbours, as `shard.IncomingShard` receives tensors. Blocking.
+"""Receives a model's sidecar file from peers, as `shard.IncomingShard` receives tensors.
 
-Errors: ModelRefused for bytes that are not those of the manifest, StoreFull, StateError.
+All calls block. They raise ModelRefused if the data does not match the manifest, StoreFull or StateError.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from meshd.system.open_files import OpenFiles
 
 
 class IncomingSidecar:
-    """A sidecar file of the model in ``folder``. What has come stays on disk, so a transfer resumes."""
+    """A sidecar file being received for the model in ``folder``. Received data stays on disk, so a transfer can resume."""
 
     def __init__(self, store: ModelStore, folder: Path, sidecar: Sidecar) -> None:
         with disk_errors(folder):
@@ -29,13 +29,13 @@ class IncomingSidecar:
             raise ModelRefused(f"{self.manifest.spec.name} has no {sidecar}")
         self._record, self._folder = record, folder
         self.sha256 = self._record.sha256
-        self.key = f"{sidecar} {self.sha256}"  # of the download in the store
+        self.key = f"{sidecar} {self.sha256}"  # This identifies the download in the store.
         self._part = store.partial(self.key) / sidecar.file
         self._files = OpenFiles()
 
     @property
     def lacking_bytes(self) -> int:
-        """The bytes that are still to come. At least one: a file that is complete has not been checked yet."""
+        """The number of bytes still to fetch. It is at least one, so that a complete but unverified file gets verified."""
         have = self._part.stat().st_size if self._part.is_file() else 0
         return max(self._record.size_bytes - have, 1)
 

@@ -1,4 +1,4 @@
-"""Adds a sidecar to a model that is stored already, which keeps its digest. Blocking. Errors: StoreFull, StateError."""
+"""Adds a sidecar to an installed model without changing its digest. Blocks, and may raise StoreFull or StateError."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from meshd.models.storage import backup
 def add_sidecar(folder: Path, sidecar: Sidecar, record: SidecarRecord, scratch: Path) -> None:
     """Record a sidecar in the manifest of the model in ``folder``, and move its files there from ``scratch``.
 
-    ``scratch`` is on the same disk. It is empty if the file is to come from a neighbour.
+    ``scratch`` must be on the same disk. It is empty if the file will be fetched from a peer later.
     """
     with disk_errors(folder.parent), backup.changing(folder):
         write_manifest(scratch, replace(read_manifest(folder), **sidecar.recorded(record)))

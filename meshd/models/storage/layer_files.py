@@ -1,7 +1,8 @@
-"""The files of a model's layers, where a disk holds only some of them. Blocking. Errors: ModelRefused, StoreFull, StateError.
+"""Tracks the layer files and disk space of a model that is only partly stored on this device.
 
-A node keeps the layers that it has served before, since it may return to them. They go only when the disk has no space for the
-layers that it is to serve now. A whole copy never lacks a layer, and so never loses one.
+A node keeps the layers that it served before, since it may be assigned them again. They are deleted only when its
+current layers do not fit on the disk. A complete copy never needs more space, and so never loses a layer. All calls
+block, and may raise ModelRefused, StoreFull or StateError.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def files_of(anatomy: Anatomy, layers: LayerRange) -> list[str]:
 
 
 def held_layers(folder: Path) -> tuple[LayerRange, ...]:
-    """The layers whose files are in a model's folder."""
+    """Return the layer ranges whose files are in a model's folder."""
     with disk_errors(folder):
         return open_folder(folder).held()
 
@@ -52,7 +53,8 @@ def short_bytes(folder: Path, spec: ModelSpec, layers: LayerRange) -> int:
     """Return how many bytes must be freed before the missing files of ``layers`` fit on the disk."""
     with disk_errors(folder):
         model = open_folder(folder)
-        if not missing(model.held(), layers):  # on a disk that compresses, their files take less than they count
+        # Sizes are not compared here, because files on a compressing file system look smaller than they are.
+        if not missing(model.held(), layers):
             return 0
         needed = files_of(model.anatomy, layers)
         begun = (path for path in (*entries(folder), *_incoming(folder)) if path.name in needed)
@@ -60,7 +62,7 @@ def short_bytes(folder: Path, spec: ModelSpec, layers: LayerRange) -> int:
 
 
 def other_layers(folder: Path, ranges: Iterable[LayerRange]) -> list[LayerFile]:
-    """The files of a model's layers, finished or not, that ``ranges`` do not need."""
+    """Return the complete and partial layer files that ``ranges`` do not need."""
     with disk_errors(folder):
         needed = files_of_all(folder, ranges)
         finished = [path for path in entries(folder) if LAYER_FILE.fullmatch(path.name) and is_real_file(path)]
@@ -80,7 +82,7 @@ def _free_bytes(folder: Path) -> int:
 
 
 def _incoming(folder: Path) -> list[Path]:
-    """The layers' files of a fetch that is under way, or was interrupted."""
+    """Return the layer files of a running or interrupted fetch."""
     download = ModelStore(folder.parent).downloads.path(shard_key(folder.name.removeprefix("m-")))
     return [path for path in entries(download) if LAYER_FILE.fullmatch(path.name)]
 
@@ -88,7 +90,7 @@ def _incoming(folder: Path) -> list[Path]:
 def _written_bytes(path: Path) -> int:
     """Return how much of a file has been written.
 
-    An unfinished file has its full length, and holes where the system allows them.
+    A partial file already has its full length, and is sparse where the file system supports that.
     """
     status = path.stat()
     return min(status.st_size, _BLOCK_BYTES * getattr(status, "st_blocks", status.st_size))

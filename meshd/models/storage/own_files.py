@@ -1,7 +1,8 @@
-"""Which files in the store's folders meshd has made. Only those are deleted, backed up or counted. Blocking.
+"""Identifies the files in the store that meshd created. Only those are deleted, backed up or counted.
 
-``models_dir`` may name a folder that the owner uses too, and people put notes beside a model. So a folder must prove to be the
-store's, and in it only the files of a model count. Each list ends with the folder itself, as `deletion.delete_own` takes it.
+``models_dir`` may be a folder that the user also uses, and people put notes next to models. A folder must therefore be
+recognisably the store's, and only known model files in it count. Each list ends with the folder itself, as
+`deletion.delete_own` expects. All calls block.
 """
 
 from __future__ import annotations
@@ -32,30 +33,34 @@ from meshd.models.storage.repair_log import LOG_FILE
 from meshd.system.deletion import entries, is_real_file, is_real_folder
 
 BACKUP_FILE: Final = "meshd-backup.zip"
-SOURCE_FILE: Final = "meshd-source.json"  # not in the manifest, which neighbours get: a path means nothing to them
+# The source is kept out of the manifest, because a local path is meaningless to the peers that receive it.
+SOURCE_FILE: Final = "meshd-source.json"
 VERDICT_FILE: Final = "meshd-failed-trial"
 DOWNLOAD_FILE: Final = "meshd-download.json"
 MODEL_FOLDER: Final = re.compile(r"m-[0-9a-f]{32}")
 DOWNLOAD_FOLDER: Final = re.compile(r"[0-9a-f]{24}")
 SLICE_FILE: Final = re.compile(r"slice-[0-9a-f-]+\.gguf")
-"""A copy of layers for llama.cpp. Earlier versions kept them, now only a fallback makes any."""
-SPARE_MARK: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors\.spare")  # see `spare_files.py`
+"""Matches a GGUF copy of some layers made for llama.cpp. Earlier versions kept these, but now only a fallback creates them."""
+# This matches the marker files of `spare_files.py`.
+SPARE_MARK: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors\.spare")
 NOTICE: Final = re.compile(
     r"((?:embedding|layer-\d{5}|tail)\.safetensors)\.[0-9a-f]{16}\.notice"
-)  # `eviction/notices.py`
+)  # This matches the marker files of `eviction/notices.py`.
 
 _OF_ANY_MODEL: Final = frozenset(
     {"config.json", "generation_config.json", *TOKENIZER_FILES, SINGLE_FILE, INDEX_FILE, QSPEC_FILE}
     | {MANIFEST_FILE, BACKUP_FILE, SOURCE_FILE, LOG_FILE, CHECKSUMS_FILE, VERDICT_FILE}
 )
 LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
-_DRAFT: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes|\.lock)?")  # of the file that it will replace
+# This matches a temporary file, and captures the name of the file that it will replace.
+_DRAFT: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes|\.lock)?")
 _UNFINISHED: Final = re.compile(
     r".+\.(gguf|safetensors|json|jinja|txt|model)\.(part|rest|done|notes|lock)|done|\.?progress\.json(\.\d+)?"
     r"|(embedding|layer-\d{5}|tail)\.new|model-\d+-of-\d+\.safetensors|tokenizer\.model"
 )
-_SCRATCH: Final = re.compile(r".+\.(gguf|safetensors|weight)|shared-\d+")  # named by the model's source
-_VERSION_FOLDER: Final = re.compile(r"[0-9a-f]{16}")  # in a download: one version of a remote file
+# These scratch files get their names from the model's source.
+_SCRATCH: Final = re.compile(r".+\.(gguf|safetensors|weight)|shared-\d+")
+_VERSION_FOLDER: Final = re.compile(r"[0-9a-f]{16}")  # A download has one such folder per version of a remote file.
 _RECEIPT: Final = re.compile(r"imported-[0-9a-f]{24}")
 _RECEIPT_CAP_BYTES: Final = 64
 _FETCHED_FILE: Final = "meshd-fetched.txt"
@@ -71,7 +76,7 @@ def is_model_folder(path: Path) -> bool:
 
 
 def folder_of_receipt(path: Path) -> str:
-    """Return the name of the model's folder that a receipt of imported files speaks of; "" if ``path`` is no receipt."""
+    """Return the name of the model folder that an import record refers to, or "" if ``path`` is not such a record."""
     if not (_RECEIPT.fullmatch(path.name) and is_real_file(path)):
         return ""
     with path.open("rb") as file:
@@ -80,7 +85,7 @@ def folder_of_receipt(path: Path) -> str:
 
 
 def spare_mark(path: Path) -> Path:
-    """Return the path of the mark which says that a layer's file is only a spare."""
+    """Return the path of the marker file that flags a layer file as a spare."""
     return path.with_name(f"{path.name}.spare")
 
 
@@ -94,11 +99,10 @@ def own_names(folder: Path, among: Iterable[str]) -> set[str]:
 
 
 def of_model(folder: Path) -> list[Path]:
-    """Return the files that meshd made in a model's folder.
+    """Return the files that meshd created in a model's folder, in deletion order.
 
-    The manifest comes last, so that an interrupted deletion leaves the folder recognisable as meshd's.
-
-    The backup comes first, or whoever reads the folder meanwhile would restore what is gone.
+    The backup comes first, so that a concurrent reader cannot restore the deleted files. The manifest comes last, so
+    that an interrupted deletion leaves the folder recognisable as meshd's.
     """
     if not is_real_folder(folder):
         return []
@@ -114,7 +118,7 @@ def _is_of_any_model(name: str) -> bool:
 
 
 def _recorded_names(folder: Path) -> set[str]:
-    """The weights and sidecars that index and manifest name. Either may be damaged."""
+    """Return the weight and sidecar files listed in the index and the manifest, tolerating damage to either."""
     names: set[str] = set()
     with contextlib.suppress(ModelRefused, OSError):
         names.update(parse_index_untrusted(read_capped(folder / INDEX_FILE, JSON_CAP_BYTES), INDEX_FILE).values())
@@ -130,7 +134,7 @@ def _recorded_names(folder: Path) -> set[str]:
 
 
 def make_download_folder(folder: Path) -> None:
-    """Make a folder of a download, but never the store around it: its disk may have gone meanwhile. Raises OSError."""
+    """Create a download folder, but never the store itself, whose disk may have been removed. Raises OSError."""
     for each in (folder, *folder.parents):
         if _TEMPORARY.fullmatch(each.name):
             each.stat()
@@ -178,11 +182,12 @@ def _fetched_names(folder: Path) -> list[str]:
 
 
 # --- temporary folders ------------------------------------------------------------------------------------------------
-# The name of one ends in a checksum of its beginning. So it proves its maker from the first moment, also on a full disk.
+# A temporary folder's name ends in a checksum of the rest of the name. This identifies it as meshd's from the moment it
+# is created, even on a full disk.
 
 
 def temporary_path(root: Path, kind: str) -> Path:
-    """A new path for the folder of a model on its way in ("new") or out ("old")."""
+    """Return a unique path for a model folder that is being installed ("new") or removed ("old")."""
     beginning = f"{kind}-{os.getpid()}-{secrets.token_hex(4)}"
     return root / f"{beginning}{_checksum(beginning)}"
 
@@ -195,7 +200,10 @@ def make_temporary(root: Path, kind: str) -> Path:
 
 
 def maker_of(path: Path) -> int | None:
-    """The process that has made a temporary folder. None if ``path`` is none. Those of earlier versions need a manifest."""
+    """Return the PID that created a temporary folder, or None if ``path`` is not one.
+
+    Folders from earlier versions are recognised only if they contain a manifest.
+    """
     named = _TEMPORARY.fullmatch(path.name)
     if named is None or not is_real_folder(path):
         return None
@@ -204,7 +212,7 @@ def maker_of(path: Path) -> int | None:
 
 
 def is_abandoned(path: Path) -> bool:
-    """Whether ``path`` is a temporary folder whose process has ended."""
+    """Return whether ``path`` is a temporary folder whose process has exited."""
     maker = maker_of(path)
     return maker is not None and not is_in_use(path, maker)
 

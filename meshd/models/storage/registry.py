@@ -1,7 +1,7 @@
-"""The store's registry (``registry.json``): the folder that each name means.
+"""The store's registry (``registry.json``), which maps model names to folders.
 
-A file that is lost or damaged is made up for by the manifests. Whoever writes holds the store's lock. Blocking. Errors:
-StateError; OSError from writing.
+A lost or corrupt registry is rebuilt from the manifests. Writers must hold the store's lock. All calls block. They
+raise StateError, or OSError when writing.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from meshd.vocabulary import is_model_name
 class RegistryEntry(NamedTuple):
     """The registry's entry for one model name: its folder and a nonce.
 
-    ``nonce`` is drawn whenever the name is given to a folder. It shows that a name was deleted and pulled again, although
-    it means the same files. Earlier versions write none: then it is empty.
+    A new ``nonce`` is generated whenever the name is assigned. It reveals that a name was deleted and pulled again,
+    even with the same files. It is empty in entries from earlier versions.
     """
 
     folder: str
@@ -41,7 +41,7 @@ class RegistryEntry(NamedTuple):
 class Registry:
     """The registry of one store, which maps names to folders.
 
-    ``folder`` tells a store without a registry from one that is away.
+    ``folder`` is used to distinguish a missing registry from a missing disk.
     """
 
     def __init__(self, root: Path, folder: StoreFolder | None = None) -> None:
@@ -62,7 +62,7 @@ class Registry:
         return _entries_of(document)
 
     def written(self) -> dict[str, str] | None:
-        """Return the folder of each name as the file has it; None when that is lost or damaged."""
+        """Return the folder of each name as saved on disk, or None if the registry file is missing or corrupt."""
         document = self._document()
         if document is None:
             return None
@@ -74,12 +74,12 @@ class Registry:
         return list(map(str, names)) if isinstance(names, list) else []
 
     def dropped(self) -> set[str]:
-        """The folders whose last name was deleted or given to another model, and that may not be deleted yet."""
+        """Return the folders that lost their last name through deletion or replacement, and may still exist on disk."""
         folders = (self._document() or {}).get("dropped")
         return set(filter(MODEL_FOLDER.fullmatch, map(str, folders))) if isinstance(folders, list) else set()
 
     def forget_deleted(self) -> None:
-        """Take the folders that are gone out of `dropped`, or a sweep would delete one that its owner copies back."""
+        """Remove deleted folders from `dropped`, so that a sweep does not delete one that the user copies back."""
         if not all(is_model_folder(self._root / folder) for folder in self.dropped()):
             self.write(self.read())
 
@@ -95,7 +95,11 @@ class Registry:
             self.write(names)
 
     def write(self, folders: dict[str, str], removed: Iterable[str] = (), *, even_if_full: bool = False) -> None:
-        """Replace the file. ``removed``: more `removed_names`. ``even_if_full``: see `overwrite`."""
+        """Replace the registry file.
+
+        ``removed`` is added to `removed_names`. With ``even_if_full``, the file is overwritten in place if the disk is
+        full.
+        """
         document: dict[str, Any] = {"format": 1, "models": folders, "sha256": _checksum(folders)}
         if gone := {*self.removed_names(), *removed} - set(folders):
             document["removed"] = sorted(gone)
@@ -104,7 +108,8 @@ class Registry:
             document["dropped"] = dropped
         if nonces := self._nonces_for(folders):
             document["nonces"] = nonces
-        if self._document() is None and self._path.is_file() and self._path.stat().st_size:  # it may be the owner's own
+        # An unreadable file is moved aside, because it may belong to the user.
+        if self._document() is None and self._path.is_file() and self._path.stat().st_size:
             self._path.rename(self._root / f"registry.json.unreadable-{secrets.token_hex(4)}")
         data = json.dumps(document, indent=1, sort_keys=True).encode()
         try:
@@ -123,7 +128,7 @@ class Registry:
     def _nonces_for(self, folders: dict[str, str]) -> dict[str, str]:
         """Return the nonce to write for each name.
 
-        A name that stays as it is gets no new one, so the file does not grow by a deletion.
+        Unchanged names never get a new nonce, so a deletion cannot make the file grow.
         """
         before = self.entries()
         nonces = {}
@@ -140,7 +145,7 @@ class Registry:
         try:
             document = json.loads(self._path.read_bytes())
         except (FileNotFoundError, ValueError):
-            self._folder.check()  # the disk may have gone just now
+            self._folder.check()  # The disk may have been removed since the check above.
             return None
         except OSError as error:
             raise StateError(f"the model registry {self._path} cannot be read: {error}") from error
@@ -165,7 +170,10 @@ def second_name(name: str, digest: str) -> str:
 
 
 def give_name(folders: dict[str, str], name: str, folder: str) -> str | None:
-    """Let ``name`` mean ``folder``, in place of its fallback name. Returns the fallback name of a model that had ``name``."""
+    """Point ``name`` at ``folder``, dropping the folder's fallback name.
+
+    If another model had that name, it is kept under its fallback name, which is returned.
+    """
     former = folders.get(name)
     if former == folder:
         return None

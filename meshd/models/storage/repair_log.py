@@ -1,7 +1,8 @@
-"""The repair log of a stored model: what was found damaged, and what came of it. One JSON object a line, in the model's folder.
+"""A stored model's repair log, which records detected damage and the outcome of each repair.
 
-Every process that uses the store appends to it, and the nodes that serve the model follow it. That is how a node learns what
-``meshd verify`` has found, and how the command learns the outcome. A disk that takes no more writes only loses the entry.
+The log is a JSON Lines file in the model's folder. Any process that uses the store may append to it, and the nodes that
+serve the model follow it. This is how a node learns what ``meshd verify`` found, and how the command learns the
+outcome. Write errors only lose the entry.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ Outcome = Literal["damaged", "repairing", "repaired", "unrepaired", "discarded"]
 class RepairEvent:
     """One entry of the repair log.
 
-    ``names`` are tensors or files. ``detail`` says where the repair came from, or why there was none. ``t``: wall clock.
+    ``t`` is the wall-clock time, and ``names`` are tensors or files. ``detail`` says where the repair came from, or why
+    it failed.
     """
 
     t: float
@@ -34,7 +36,7 @@ class RepairEvent:
     detail: str = ""
 
     def text(self, model: str) -> str:
-        """The entry as a sentence. `meshd.status.doctor` knows it by the words "damaged on this disk"."""
+        """Format the entry as a sentence. `meshd.status.doctor` matches on the words "damaged on this disk"."""
         what = ", ".join(self.names[:_NAMES_SHOWN])
         if len(self.names) > _NAMES_SHOWN:
             what += f" and {len(self.names) - _NAMES_SHOWN} more"
@@ -54,16 +56,17 @@ def append(folder: Path, outcome: Outcome, names: Iterable[str], detail: str = "
 
 
 def write(folder: Path, entry: RepairEvent) -> None:
-    """Add an entry to the log. One that has grown too large starts afresh."""
+    """Append an entry to the log, clearing the log first if it has grown too large."""
     path = folder / LOG_FILE
     with contextlib.suppress(OSError):
         full = path.is_file() and path.stat().st_size > _CAP_BYTES
         with path.open("wb" if full else "ab") as file:
-            file.write(f"\n{json.dumps(asdict(entry))}\n".encode())  # a power cut may have left half a line
+            # The leading newline ends any partial line left by a power cut.
+            file.write(f"\n{json.dumps(asdict(entry))}\n".encode())
 
 
 def read(folder: Path) -> list[RepairEvent]:
-    """All entries, oldest first. Lines that are damaged themselves are left out."""
+    """Return all entries, oldest first, skipping corrupt lines."""
     entries = []
     with contextlib.suppress(OSError):
         for line in (folder / LOG_FILE).read_bytes().splitlines():

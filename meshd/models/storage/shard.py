@@ -61,8 +61,9 @@ COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 
 COMPANION_CAP_BYTES: Final = QSPEC_CAP_BYTES
 _NOTE_EVERY_BYTES: Final = 32 << 20
-_FEW_TENSORS: Final = 256  # a note of more is not written anew for each of them
-_INSTALL_WAIT_S: Final = 3600.0  # for another node of this store, which hashes what it has fetched
+_FEW_TENSORS: Final = 256  # With more tensors than this, the progress file is no longer rewritten after each one.
+# Another node that shares this store may hold the install lock while it hashes its download.
+_INSTALL_WAIT_S: Final = 3600.0
 _NOTES: Final = "progress.json"
 
 
@@ -76,17 +77,18 @@ class WantedTensor:
 
 
 def shard_key(digest: str) -> str:
-    """Names the download in the store. Hold `PartialDownloads.running` of it while an `IncomingShard` receives."""
+    """Return the key of a shard's download. Hold `PartialDownloads.running` on it while an `IncomingShard` receives."""
     return f"digest {digest}"
 
 
 def free_name(store: ModelStore, name: str, digest: str) -> str:
-    """Return the name to store a neighbour's model under: ``name``, or a fallback if another model has that name here.
+    """Return the name to store a peer's model under: ``name``, or a fallback if a different local model has it.
 
-    The other model must not be replaced.
+    The local model must not be replaced.
     """
     taken = store.find(name)
-    meant = taken.manifest.spec.digest if taken else store.digests().get(name, digest)  # it may only be unreadable
+    # The name may belong to a model that exists but is unreadable.
+    meant = taken.manifest.spec.digest if taken else store.digests().get(name, digest)
     is_free = meant == digest or (taken is None and not store.folder_of(name).exists())
     return name if is_free else second_name(name, digest)
 
@@ -105,9 +107,9 @@ class _RunningHashes:
             self._running[tensor.name].update(data)
 
     def proves(self, tensor: TensorInfo, sha256: str) -> bool:
-        """Whether a complete tensor has this SHA-256. If so, its checksum is saved.
+        """Return whether a complete tensor has this SHA-256, and save its fast checksum if so.
 
-        One that an earlier transfer had begun is read from the disk.
+        A tensor resumed from an earlier transfer is read back from disk.
         """
         total = self._running.pop(tensor.name, None) or self._read(tensor)
         is_sound = total.hexdigest() == sha256
@@ -135,7 +137,7 @@ class IncomingShard:
         self._tensors, self._headers = _plan_files(self.manifest, self._anatomy)
         self._have = self._read_notes()
         self._unnoted_bytes = 0
-        self._changing = threading.RLock()  # for the progress and the open files
+        self._changing = threading.RLock()  # This lock protects the progress and the open files.
         self._hashing = _RunningHashes(self._folder)
         self._files = OpenFiles()
         with disk_errors(store.root):
@@ -204,11 +206,10 @@ class IncomingShard:
     def install(
         self, name: str, layers: LayerRange | None, progress: Progress | None = None, qspec: Path | None = None
     ) -> StoredModel:
-        """Install the files of ``layers`` in the store, beside any that it has of this model.
+        """Install the files of ``layers`` in the store, alongside any existing layers of this model.
 
-        Without layers, install only the files that an entry node needs.
-
-        A model that is new here takes the file ``qspec``, which lies on the store's disk.
+        If ``layers`` is None, only the files that an entry node needs are installed. If the model is new to the store,
+        the file ``qspec`` is moved into it, and must be on the same disk.
         """
         model = self.install_part(name, layers, progress, qspec)
         self._finish()
@@ -217,7 +218,7 @@ class IncomingShard:
     def install_part(
         self, name: str, layers: LayerRange | None, progress: Progress | None = None, qspec: Path | None = None
     ) -> StoredModel:
-        """As `install`, but the download stays, since more of it is to come."""
+        """Install layers like `install`, but keep the download for the layers still to come."""
         self.close()
         self._store.folder.make()
         with FileLock(self._store.root / f"install-{self.manifest.spec.digest}.lock").held(_INSTALL_WAIT_S):
@@ -237,8 +238,9 @@ class IncomingShard:
         stored = self._stored()
         if stored is not None:
             with disk_errors(self._store.root), backup.changing(stored.path):
-                now = self._stored_names()  # a pull may have replaced the folder meanwhile
-                # The backup has just made a damaged file readable. It stays if it has more than what has come.
+                now = self._stored_names()  # A pull may have replaced the folder in the meantime.
+                # Restoring the backup may just have made a damaged file readable. That file is kept if it has more
+                # tensors than were received.
                 if not present and not now.keys() <= set(self.names(layers)):
                     self._add(self._files_beside(now, layers), stored.path, now)
                 else:
@@ -258,7 +260,7 @@ class IncomingShard:
             self._write_index(folder, keep={})
             try:
                 model = self._store.install(folder, name, replaces=False)
-            except Conflict:  # a pull was first, and may have more layers
+            except Conflict:  # A pull installed the model first, and may have more layers.
                 for file in files:
                     (folder / file).replace(self._folder / file)
                 return self._install(name, layers, progress, None)
@@ -266,7 +268,7 @@ class IncomingShard:
         return model
 
     def restore_companions(self, folder: Path) -> list[str]:
-        """Replace the files that the digest covers in the installed model, where they differ. Returns their names."""
+        """Replace the installed config and tokenizer files that differ from the received ones, and return their names."""
         names = []
         with disk_errors(self._store.root), backup.changing(folder):
             for name in ("config.json", *TOKENIZER_FILES):
@@ -284,7 +286,7 @@ class IncomingShard:
         return names
 
     def _files_beside(self, present: Mapping[str, str], layers: LayerRange | None) -> list[str]:
-        """The files with those tensors of ``layers`` that are not ``present``."""
+        """Return the files that hold the tensors of ``layers`` that are not in ``present``."""
         return sorted({self._tensors[name].file for name in self.names(layers) if name not in present})
 
     def _add(self, files: list[str], folder: Path, present: Mapping[str, str]) -> None:
@@ -305,7 +307,7 @@ class IncomingShard:
         )
 
     def _prove(self, files: list[str], progress: Progress | None) -> None:
-        """Check the files on disk: a power cut can keep the progress note but lose the bytes."""
+        """Verify the files on disk, because a power cut can preserve the progress file but lose the data."""
         with disk_errors(self._store.root):
             wrong = TensorChecks(self._folder).damaged_among(self._tensors_in(files), progress) if files else []
         if wrong:
@@ -319,18 +321,21 @@ class IncomingShard:
         return self._store.by_digest(self.manifest.spec.digest)
 
     def _stored_names(self) -> dict[str, str]:
-        """``tensor -> file`` for this model's stored tensors; empty if the headers are unreadable."""
+        """Return the file of each stored tensor of this model, or an empty dict if the headers are unreadable."""
         stored = self._stored()
         if stored is None:
             return {}
         try:
             return {tensor.name: tensor.file for tensor in stored.open().checkpoint.tensors.values()}
-        except ModelRefused:  # its index or its only file is damaged
+        except ModelRefused:  # The model's index or its only weight file is damaged.
             return {}
 
     def _write_index(self, folder: Path, keep: Mapping[str, str]) -> None:
-        """Replace the index of present and future files. A single-file model needs none. A single file with no tensor in ``keep``
-        is damaged and would shadow the index."""
+        """Rewrite the index so that it lists both stored files and those not fetched yet.
+
+        A single-file model needs no index. If ``keep`` is empty, that single file is damaged, and is deleted so that it
+        does not shadow the index.
+        """
         single = folder / SINGLE_FILE
         if single.is_file() and keep:
             return
@@ -340,11 +345,12 @@ class IncomingShard:
         single.unlink(missing_ok=True)
 
     def _made(self, file: str) -> Path:
-        """A shard file, made with its header and its full length when it is new."""
+        """Return a shard file's path, first creating it with its header and full length if it is new."""
         path = self._folder / file
         header = self._headers[file]
         if size_of([path]) <= len(header):
-            path.touch()  # never replaced: another node of this store may be writing the same bytes
+            # The file is never replaced, because another node that shares this store may be writing the same bytes.
+            path.touch()
             with path.open("r+b") as made:
                 made.write(header)
                 made.truncate(max(tensor.end for tensor in self._tensors.values() if tensor.file == file))
@@ -368,7 +374,7 @@ class IncomingShard:
         _replace(self._folder / MANIFEST_FILE, manifest_text)
 
     def _read_notes(self) -> dict[str, int]:
-        """Each tensor's saved progress, unless the note or the file is missing."""
+        """Return the saved progress of each tensor whose file still exists."""
         notes: dict[str, int] = {}
         with contextlib.suppress(OSError, ModelRefused):
             notes = parse_json_untrusted(read_capped(self._folder / _NOTES, JSON_CAP_BYTES), _NOTES)
@@ -396,16 +402,16 @@ class IncomingShard:
                 self._note(0)
 
     def _finish(self) -> None:
-        """Delete the download, unless it has begun other layers."""
+        """Delete the download, unless it holds partial data for other layers."""
         if not self._have:
             self._store.downloads.finish(shard_key(self.manifest.spec.digest))
 
 
 class TensorRepair:
-    """Takes the place of an `IncomingShard` where the tensors ``names`` of an installed model are damaged.
+    """Receives replacements for an installed model's damaged tensors, with the interface of `IncomingShard`.
 
-    They are written over where they lie: a checkpoint of one file keeps its sound tensors, and no space is needed. An interrupted
-    repair leaves a tensor as damaged as it was.
+    Tensors are overwritten in place, so a single-file checkpoint keeps its intact tensors and no extra space is needed.
+    After an interrupted repair, the tensor is simply still damaged.
     """
 
     def __init__(self, folder: Path, names: Iterable[str]) -> None:
@@ -416,7 +422,7 @@ class TensorRepair:
             self._tensors = {tensor.name: tensor for tensor in open_folder(folder).checkpoint.need(names)}
 
     def wanted(self) -> list[WantedTensor]:
-        """The damaged tensors, each from its beginning."""
+        """Return the damaged tensors, each to be fetched in full."""
         return [WantedTensor(tensor.name, tensor.size_bytes, 0) for tensor in self._tensors.values()]
 
     def write(self, name: str, offset: int, data: bytes) -> bool:
@@ -425,7 +431,8 @@ class TensorRepair:
         if offset + len(data) > tensor.size_bytes:
             raise ModelRefused(f"tensor {name!r} came with more than its {tensor.size_bytes} bytes")
         with disk_errors(self._folder):
-            path = (self._folder / tensor.file).resolve(strict=True)  # one that was deleted must not be made again
+            # Resolving strictly avoids recreating a file that was deleted.
+            path = (self._folder / tensor.file).resolve(strict=True)
             self._files.write(path, tensor.start + offset, data)
             if offset + len(data) < tensor.size_bytes:
                 return False
@@ -442,14 +449,14 @@ class TensorRepair:
 
 
 def read_part(folder: Path, tensor: TensorInfo, offset: int, length: int) -> bytes:
-    """Sender side: bytes ``[offset, offset + length)`` of a stored tensor, fewer at its end."""
+    """Read bytes ``[offset, offset + length)`` of a stored tensor for sending, or fewer at the tensor's end."""
     with (folder / tensor.file).open("rb") as file:
         file.seek(tensor.start + offset)
         return file.read(max(0, min(length, tensor.size_bytes - offset)))
 
 
 def companions_of(model: StoredModel) -> dict[str, bytes]:
-    """Sender side: the files that are transferred whole."""
+    """Return the contents of a model's config and tokenizer files, which are transferred whole."""
     with disk_errors(model.path.parent):
         return {name: (model.path / name).read_bytes() for name in COMPANIONS if (model.path / name).is_file()}
 
@@ -464,7 +471,7 @@ def _checked_manifest(text: bytes, digest: str) -> Manifest:
 
 
 def _plan_files(manifest: Manifest, anatomy: Anatomy) -> tuple[dict[str, TensorInfo], dict[str, bytes]]:
-    """Each tensor's planned location, and each file's header. Sizes come from validated shapes."""
+    """Return each tensor's planned location and each file's header. Sizes come from validated shapes."""
     tensors: dict[str, TensorInfo] = {}
     headers: dict[str, bytes] = {}
     for file, members in anatomy.files().items():
@@ -486,7 +493,7 @@ def _form(name: str, manifest: Manifest) -> tuple[str, tuple[int, ...], int]:
 
 
 def _replace(path: Path, content: bytes, *, lasting: bool = False) -> None:
-    """Replace a file. ``lasting`` flushes before the rename, which is too slow for frequent progress notes."""
+    """Replace a file atomically. ``lasting`` flushes before the rename, which is too slow for progress updates."""
     draft = draft_of(path)
     draft.write_bytes(content)
     if lasting:

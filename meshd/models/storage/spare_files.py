@@ -1,7 +1,8 @@
-"""The files of a model that were fetched only as spares, and so may be evicted when the disk is needed. Blocking.
+"""Tracks the layer files that were fetched only as spares, and so may be evicted to free disk space.
 
-Each has an empty *mark* beside it, which is made before the file comes. A file that was there before gets none, and one that is
-pulled or loaded into memory loses it. Errors: ModelRefused, StoreFull, StateError.
+Each has an empty marker file next to it, created before the download. Existing files are never marked, and a file loses
+its marker when it is pulled or loaded into memory. All calls block, and may raise ModelRefused, StoreFull or
+StateError.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from meshd.vocabulary import LayerRange
 
 
 def mark_spare(folder: Path, layers: LayerRange) -> None:
-    """Mark the files that ``layers`` need and the folder lacks."""
+    """Mark as spares the files of ``layers`` that are not in the folder yet."""
     with disk_errors(folder):
         model = open_folder(folder)
         absent = set(model.anatomy.names(layers)) - model.checkpoint.tensors.keys()
@@ -30,7 +31,7 @@ def mark_spare(folder: Path, layers: LayerRange) -> None:
 
 
 def unmark_spare(folder: Path, layers: LayerRange) -> None:
-    """Remove the spare marks from the files of ``layers``, which are wanted for their own sake from now on."""
+    """Remove the spare markers from the files of ``layers``, so that they are no longer evicted as spares."""
     with disk_errors(folder):
         if not _marked(folder):
             return
@@ -54,7 +55,7 @@ def stored(folder: Path, in_use: Iterable[LayerRange] = ()) -> list[LayerFile]:
 
 
 def spare_layers(folder: Path) -> int:
-    """The number of layers that are here only as spares."""
+    """Return the number of layers that are stored only as spares."""
     return sum(file.path.name.startswith("layer-") for file in stored(folder))
 
 

@@ -1,21 +1,23 @@
-"""The model store: folders of installed models, and the names that mean them.
+"""The model store, which holds the folders of installed models and their names.
 
-Layout under the root (``<state-dir>/models``)::
+The layout under the root (``<state-dir>/models``) is::
 
-    .meshd-store       tells the store from the empty mount point of its disk (`store_folder.py`)
-    registry.json      name -> folder (`registry.py`)
-    m-<digest>/        one installed model, with its backup (`backup.py`) and its repair log (`repair_log.py`)
-    new-PID-*, old-PID-*  folders on their way in or out; a sweep removes what crashed processes left
-    served-PID-m-*     a process serves that model, so its folder stays although its name may mean another by now
-    partial/<hash>/    what an unfinished download has so far (`downloads.py`)
-    imported-<hash>    the digest that some local files gave (a cache)
-    checked/           start-up checks that engines have passed (a cache: `inference/passed_checks.py`)
-    .*.claim           a living process uses the file or folder of that name (`claims.py`)
-    *.lock             held while the registry changes, or while a source is pulled
+    .meshd-store          distinguishes the store from an empty mount point (`store_folder.py`)
+    registry.json         maps names to folders (`registry.py`)
+    m-<digest>/           one installed model, with its backup (`backup.py`) and repair log (`repair_log.py`)
+    new-PID-*, old-PID-*  folders being installed or removed; `sweep` cleans up after crashes
+    served-PID-m-*        keeps a served model's folder even if its name is reassigned
+    partial/<hash>/       the data of an incomplete download (`downloads.py`)
+    imported-<hash>       caches the digest of a model imported from local files
+    checked/              caches the startup checks that engines passed (`inference/passed_checks.py`)
+    .*.claim              marks a file or folder as in use by a live process (`claims.py`)
+    *.lock                held while the registry changes, or while a source is pulled
 
-Invariants: a name is looked up, never used as a path. A model is installed by one atomic rename. Installed weights change only by
-a repair; removal unlinks them, so a worker's mapping stays valid. The owner may keep files anywhere in the root, and they stay
-(`own_files.py`). Blocking. Errors: ModelNotFound, ModelRefused, StoreFull, StoreMissing, StateError.
+Invariants: a name is looked up, never used as a path. A model is installed by one atomic rename. Installed weights
+change only through a repair, and removal unlinks them, so a worker's memory mapping stays valid. The user's own files
+anywhere under the root are left alone (`own_files.py`).
+
+All calls block, and may raise ModelNotFound, ModelRefused, StoreFull, StoreMissing or StateError.
 """
 
 from __future__ import annotations
@@ -67,13 +69,13 @@ from meshd.system.deletion import delete_own, entries, is_real_file, size_of
 from meshd.system.full_disk import is_full
 from meshd.vocabulary import MB, Q8, ModelSpec, Stride, is_model_name, stored_name
 
-SLICE_FILES: Final = "slice-*.gguf"  # see `own_files.SLICE_FILE`
+SLICE_FILES: Final = "slice-*.gguf"  # This is the glob form of `own_files.SLICE_FILE`.
 _MARKER: Final = re.compile(r"served-(\d+)-(m-[0-9a-f]{32})")
 
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """A model in the store, under the name it was asked for (``@dtype`` included: then ``spec`` is that variant's)."""
+    """A model in the store, under the requested name. If the name ends in ``@dtype``, ``spec`` describes that variant."""
 
     name: str
     path: Path
@@ -111,13 +113,14 @@ class StoredModel:
         shapes = {name: record.shape for name, record in self.manifest.tensors.items()}
         spec = with_experts(with_session_memory(self.spec, facts), experts_in(self.spec, facts.values, shapes))
         table = shapes.get(f"{TABLE}.weight")
-        if table is None or division_of(facts.values) is None:  # released nodes count the tables of other models
+        # For other models the table counts as memory, to match how earlier releases plan.
+        if table is None or division_of(facts.values) is None:
             return spec
         return with_table(spec, math.prod(table))
 
     @property
     def no_q8(self) -> str:
-        """Why the model's KV cache cannot be in q8; "" if it can. Raises ModelRefused."""
+        """The reason why the model's KV cache cannot be quantised to q8, or "" if it can. Raises ModelRefused."""
         facts = self._gguf_facts()
         if facts is None:
             return "only a GGUF can, and this model is computed by torch"
@@ -132,18 +135,21 @@ class StoredModel:
 
     @property
     def embedder(self) -> EmbedderSpec | None:
-        """The model's spec as an embedder; None for one that generates. Raises ModelRefused."""
+        """The model's `EmbedderSpec`, or None for a generative model. Raises ModelRefused."""
         return embedder_in(self.path) if self.spec.dtype in GGUF else None
 
     def open(self) -> ModelFolder:
-        """Its config and tensor headers. Raises ModelRefused, StateError."""
+        """Read the model's config and tensor headers. Raises ModelRefused or StateError."""
         with disk_errors(self.path.parent):
             return open_folder(self.path)
 
 
 @dataclass(frozen=True, slots=True)
 class LocalModel:
-    """A model that can be loaded here: from ``folder``, or computed (``rehearsal``). ``quantisation``: of a GGUF."""
+    """A model that this node can load, either from ``folder`` or as a synthetic test model (``rehearsal``).
+
+    ``quantisation`` is set only for a GGUF.
+    """
 
     spec: ModelSpec
     folder: Path | None = None
@@ -153,12 +159,12 @@ class LocalModel:
     projector: SidecarRecord | None = None
     embedder: EmbedderSpec | None = None
     draft_head: SidecarRecord | None = None
-    divided: bool = False  # see `Manifest`
-    no_q8: str = ""  # see `StoredModel`
+    divided: bool = False  # This is true for the shardable form of a model (see `Manifest.divided`).
+    no_q8: str = ""  # This is the reason why the KV cache cannot be quantised to q8, if any.
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
-        """A model of the store."""
+        """Build a `LocalModel` from a model in the store."""
         return cls(
             model.planned_spec,
             model.path,
@@ -173,11 +179,11 @@ class LocalModel:
 
     @property
     def task(self) -> str:
-        """The embedder's task, as `Offer.task` names it; "" for a model that generates."""
+        """The task of an embedding model or reranker, as in `Offer.task`, or "" for a generative model."""
         return self.embedder.task if self.embedder else ""
 
     def kv_refusal(self, kv_type: str | None) -> str:
-        """The error message if the model cannot have this KV type, else ""."""
+        """Return an error message if the model does not support this KV cache type, or else ""."""
         return f"{self.spec.name} cannot have its KV cache in q8: {self.no_q8}" if kv_type == Q8 and self.no_q8 else ""
 
     def check_kv_type(self, kv_type: str | None) -> None:
@@ -186,18 +192,21 @@ class LocalModel:
             raise UsageError(f"--kv-type: {refusal}")
 
     def with_kv_type(self, kv_type: str) -> LocalModel:
-        """The same model, with its KV cache in this type."""
+        """Return a copy of the model that uses this KV cache type."""
         return replace(self, spec=with_kv_type(self.spec, kv_type))
 
     def within(self, context: int | None) -> LocalModel:
-        """The same model, with local sessions limited to ``context`` tokens."""
+        """Return a copy of the model whose local sessions are limited to ``context`` tokens."""
         if context is None or context >= self.spec.context:
             return self
         return replace(self, spec=replace(self.spec, context=context))
 
 
 class ModelStore:
-    """Installed models under one root, which processes of several devices may share. ``state``: see `StoreFolder`."""
+    """The installed models under one root folder, which processes on several devices may share.
+
+    ``state`` is the state folder, which `StoreFolder` uses to detect a missing disk.
+    """
 
     def __init__(self, root: Path, state: Path | None = None) -> None:
         self.root = root
@@ -209,38 +218,39 @@ class ModelStore:
 
     @classmethod
     def under(cls, state_dir: Path) -> ModelStore:
-        """The store of a state folder."""
+        """Return the default store inside a state folder."""
         return cls(state_dir / "models", state_dir)
 
     def names(self) -> list[str]:
-        """Every installed model's name, readable or not."""
+        """Return the names of all installed models, including unreadable ones."""
         return sorted(self._registry.read())
 
     def digests(self) -> dict[str, str]:
-        """The digest that each name means. Quick: it reads no manifest."""
+        """Return the digest for each name. This is fast, because it reads no manifests."""
         return {name: entry.digest for name, entry in self.registered().items()}
 
     def registered(self) -> dict[str, RegistryEntry]:
-        """Return each name's digest and nonce, from one reading."""
+        """Return each name's digest and nonce, from a single read of the registry."""
         return self._registry.entries()
 
     def folder_of(self, name: str) -> Path:
-        """The folder of one of `names`, readable or not."""
+        """Return the folder of a registered name, even if the model is unreadable."""
         return self.root / self._registry.read()[name]
 
     def models(self) -> list[StoredModel]:
-        """Everything installed and readable, by name."""
+        """Return all readable installed models, sorted by name."""
         return [model for name in sorted(self._registry.read()) if (model := self._read(name)) is not None]
 
     def name_of(self, given: str) -> str:
-        """The stored name that a typed one means (see `find_model`), or ``given`` itself if it means none."""
+        """Resolve a typed name to a stored name (see `find_model`), or return ``given`` if nothing matches."""
         base, at, dtype = without_host(given).partition("@")
         return f"{find_model(base, self._registry.read()) or base}{at}{dtype.lower()}"
 
     def find(self, name: str) -> StoredModel | None:
-        """The model of that name, ``@dtype`` allowed; None when there is none or the text is no model name.
+        """Return the model with this exact name, which may end in ``@dtype``, or None if there is none.
 
-        Reads and checks the manifest (milliseconds; a tenth of a second with 50,000 tensors): keep the answer.
+        This reads and validates the manifest, which takes milliseconds, or 0.1 s with 50,000 tensors. Callers should
+        keep the result.
         """
         if not is_model_name(name):
             return None
@@ -253,7 +263,7 @@ class ModelStore:
         return replace(model, name=name, spec=replace(as_dtype(model.spec, dtype), name=name))
 
     def get(self, name: str) -> StoredModel:
-        """Return the model that a typed name means. Raises ModelNotFound with a hint on getting the model."""
+        """Return the model that a typed name refers to. Raises ModelNotFound with a hint on how to get it."""
         model = self.find(self.name_of(name))
         if model is not None:
             return model
@@ -268,7 +278,7 @@ class ModelStore:
         raise ModelNotFound(f"no model {name!r} in {self.root}{hint}")
 
     def by_digest(self, digest: str) -> StoredModel | None:
-        """The model or dtype variant with that digest, under its shortest name."""
+        """Return the model or dtype variant with this digest, under its shortest name, or None."""
         for model in sorted(self.models(), key=lambda model: len(model.name)):
             if model.spec.digest == digest:
                 return model
@@ -278,8 +288,10 @@ class ModelStore:
         return None
 
     def prefer(self, name: str, digest: str) -> str | None:
-        """Let ``name`` mean the stored model ``digest`` (of any dtype). Another model of that name stays under its
-        `second_name`, which is returned. Raises ModelNotFound."""
+        """Point ``name`` at the stored model with ``digest``, which may be a dtype variant's.
+
+        If another model had that name, it is kept under its `second_name`, which is returned. Raises ModelNotFound.
+        """
         name = stored_name(name)
         with self._changing():
             model, registry = self.by_digest(digest), self._registry.read()
@@ -292,11 +304,10 @@ class ModelStore:
         return former
 
     def exact_names(self, given: str) -> list[str]:
-        """Return the names to delete for ``given``: the one that it matches, or all names of the digest that it gives.
+        """Return the names to delete for ``given``: the matching name, or all names of a matching digest.
 
-        See `exact_model` for names. A digest is given as `meshd list` shows it.
-
-        An unfinished download has names too, and its id.
+        Names are matched by `exact_model`, and digests as `meshd list` shows them. The names and ids of partial
+        downloads match too.
         """
         known = {*self.names(), *self.download_names()}
         name = exact_model(given, [*known, *self.removed_names()])
@@ -305,14 +316,15 @@ class ModelStore:
         return names_of_digest(given, self.digests())
 
     def remove(self, name: str, digest: str | None = None) -> int:
-        """Remove a model, even a damaged one, and its abandoned downloads. It works on a full disk. Returns the bytes freed,
-        which are none if another name shares the files.
+        """Remove a model and its abandoned downloads, even if it is damaged or the disk is full.
 
-        ``name`` is as in `exact_names`. With ``digest`` (as in `digests`), only that very name goes, and only while it means that
-        model. Raises ModelNotFound, also when it is repeated, and for a variant (``@dtype``), which has no files. Raises Conflict
-        if all there is of the model is a download that runs.
+        Returns the bytes freed, which is 0 if another name shares the files. ``name`` is resolved by `exact_names`. If
+        ``digest`` is given, only that exact name is removed, and only if it still refers to that digest.
+
+        Raises ModelNotFound for an unknown or already removed name, and for a ``@dtype`` variant, which has no files.
+        Raises Conflict if the model exists only as a running download.
         """
-        if not self.folder.exists() and not self.download_names():  # taking the lock would begin a store
+        if not self.folder.exists() and not self.download_names():  # Taking the lock would create the store.
             raise self.not_found(name)
         with self._changing():
             registry = self._registry.read()
@@ -350,7 +362,7 @@ class ModelStore:
         return [download for download in self.downloads.all() if name in (*download.names, download.id)]
 
     def download_names(self) -> set[str]:
-        """The names and ids of all unfinished downloads."""
+        """Return the names and ids of all partial downloads."""
         return {name for download in self.downloads.all() for name in (*download.names, download.id)}
 
     def removed_names(self) -> list[str]:
@@ -358,7 +370,7 @@ class ModelStore:
         return self._registry.removed_names()
 
     def _unregister(self, names: list[str], registry: dict[str, str], but: Collection[str] = ()) -> int:
-        """Delete ``names`` and the folders that lose their last one, ``but`` these. Returns the bytes freed."""
+        """Remove ``names``, delete the folders left without a name except those in ``but``, and return the bytes freed."""
         staying = {name: folder for name, folder in registry.items() if name not in names}
         others = {*staying, *self.download_names()} - set(names)
         ambiguous = [name for name in names if spellings_of(name, others)]
@@ -373,7 +385,8 @@ class ModelStore:
         except OSError as error:
             if not is_full(error):
                 raise
-            self._discard(files)  # a crash now leaves the name of a damaged model, which can be removed again
+            # The files go first to free space. A crash here leaves a damaged model, which can be removed again.
+            self._discard(files)
             self._registry.write(staying, ambiguous, even_if_full=True)
         self._discard(files)
         return freed_bytes
@@ -392,7 +405,10 @@ class ModelStore:
 
     @contextlib.contextmanager
     def new_folder(self, needed_bytes: int = 0) -> Iterator[Path]:
-        """An empty folder to build a model in; gone afterwards unless `install` took it. A full disk is StoreFull."""
+        """Yield an empty folder to build a model in, and delete it afterwards unless `install` moved it.
+
+        Raises StoreFull if the disk is full.
+        """
         self.folder.make()
         self.require_space(needed_bytes)
         folder = own_files.temporary_path(self.root, "new")
@@ -412,24 +428,26 @@ class ModelStore:
         replaces: bool = True,
         flushed: Collection[str] = (),
     ) -> StoredModel:
-        """Install a finished folder (with its manifest) as ``name``: flush, then rename atomically.
+        """Install a finished folder, including its manifest, as ``name`` by flushing and renaming it atomically.
 
-        If the store has that digest already, the folder replaces the old one, and gets what only that had (`carry_over`).
-        Unless it ``replaces``, Conflict is raised instead. ``flushed`` names the files that need no flush.
-        Another model of that name stays under its `second_name`, until the gate lets it go (`give_up`).
+        If the store already has that digest, the new folder replaces the old one and inherits its extra files
+        (`carry_over`). If ``replaces`` is false, Conflict is raised instead. ``flushed`` lists the files that are
+        already flushed. A different model with the same name is kept under its `second_name` until `give_up` removes
+        it.
         """
         if not is_model_name(name) or "@" in name or name.startswith("hash:"):
             raise ModelRefused(f"{name[:200]!r} cannot name a stored model")
         target = self.root / f"m-{read_manifest(folder).spec.digest}"
         carried = _versions_in(target)
-        self._make_ready(folder, target, name, warn, flushed)  # before the lock, for which others wait
+        # This slow step runs before taking the lock, so that it does not block other processes.
+        self._make_ready(folder, target, name, warn, flushed)
         with self._changing(), contextlib.ExitStack() as until_named:
             registry = self._registry.read()
             if not replaces and any(self._read(each) for each, its in registry.items() if its == target.name):
                 raise Conflict(f"another process has installed {name} meanwhile")
             if os.path.lexists(target):
                 with backup.locked(target) if target.is_dir() else contextlib.nullcontext():
-                    if _versions_in(target) != carried:  # a layer may have arrived meanwhile
+                    if _versions_in(target) != carried:  # A layer may have arrived in the meantime.
                         self._make_ready(folder, target, name, warn, flushed)
                     self._replace(target, folder)
             else:
@@ -439,16 +457,18 @@ class ModelStore:
                 system.flush(self.root)
                 give_name(registry, name, target.name)
                 self._registry.write(registry)
-            except (OSError, MeshdError):  # such as on a full disk: without a name, no command would show the folder
+            except (OSError, MeshdError):
+                # Registering can fail on a full disk. The folder is deleted, because no command would list it without a
+                # name.
                 if target.name not in {*self._registry.read().values(), *self._served()}:
                     self._discard(own_files.of_model(target))
                 raise
         return self.get(name)
 
     def give_up(self, name: str, digest: str) -> None:
-        """Remove a replaced model that the gate has let go, unless ``name`` means another by now.
+        """Remove a replaced model that the eviction rules allow deleting, if ``name`` still refers to ``digest``.
 
-        Its files go with their last name, once no process serves them.
+        Its files are deleted once it has no names left and no process serves it.
         """
         with self._changing():
             registry = self._registry.read()
@@ -471,13 +491,13 @@ class ModelStore:
                 system.flush(entry)
 
     def change_form(self, digest: str, other: Manifest) -> None:
-        """Give a stored model the form, whole or divided, of another manifest of its digest (`take_form`)."""
+        """Switch a stored model to the form, shardable or not, of another manifest with its digest (see `take_form`)."""
         folder = self.root / f"m-{digest}"
         with self._changing():
             with backup.changing(folder):
                 take_form(folder, other)
                 system.flush(folder / MANIFEST_FILE)
-            os.utime(self.root)  # by which daemons notice a change
+            os.utime(self.root)  # Daemons watch this timestamp to detect changes to the store.
 
     def retain(self, folder: Path) -> None:
         """Keep a model's folder for this process, even if a pull gives its name to another model."""
@@ -492,11 +512,11 @@ class ModelStore:
             return folder.name in self._served()
 
     def release(self, folder: Path) -> None:
-        """End `retain`, and delete the folder if no name means it any more."""
+        """Undo `retain`, and delete the folder if no name refers to it any more."""
         marker = self._marker(folder)
         with disk_errors(self.root):
             self._retained.pop(folder, contextlib.ExitStack()).close()
-            if not claims_on(marker):  # a process of another container may have the same PID
+            if not claims_on(marker):  # A process in another container may have the same PID.
                 marker.unlink(missing_ok=True)
         self.sweep()
 
@@ -504,7 +524,7 @@ class ModelStore:
         return self.root / f"served-{os.getpid()}-{folder.name}"
 
     def _served(self) -> set[str]:
-        """The folders that running processes retain. Removes the markers of those that have ended."""
+        """Return the folders that running processes retain, and delete the markers of processes that have exited."""
         found = set()
         for marker in self.root.glob("served-*-m-*"):
             named = _MARKER.fullmatch(marker.name)
@@ -517,23 +537,23 @@ class ModelStore:
     def add_qspec(self, model: StoredModel, qspec: Path) -> None:
         """Move a qspec from a `new_folder` into an installed model, by atomic rename."""
         with disk_errors(self.root):
-            system.flush(qspec)  # before the lock, for which others wait
+            system.flush(qspec)  # Flushing before taking the lock avoids blocking other processes.
         with disk_errors(self.root), backup.changing(model.path):
             system.replace(qspec, model.qspec)
             system.flush(model.path)
 
     @contextlib.contextmanager
     def qspec_draft(self, spec: ModelSpec) -> Iterator[Path]:
-        """The path of a model's qspec while it is recorded; stable across interruptions."""
+        """Yield the temporary path for recording a model's qspec. It is stable, so that recording can resume."""
         with self.downloads.running(_recording_key(spec), spec.name):
             yield self.partial(_recording_key(spec)) / DRAFT_FILE
 
     def finish_qspec_draft(self, spec: ModelSpec) -> None:
-        """Have what is left of a recording deleted at the end of `qspec_draft`."""
+        """Schedule a qspec recording's leftover files for deletion when `qspec_draft` exits."""
         self.downloads.finish(_recording_key(spec))
 
     def partial(self, key: str) -> Path:
-        """The folder of a download (see `PartialDownloads`); stable across interruptions."""
+        """Return the folder of a resumable download (see `PartialDownloads`)."""
         return self.downloads.folder(key)
 
     def receipt(self, fingerprint: str) -> Path:
@@ -551,7 +571,7 @@ class ModelStore:
 
     @contextlib.contextmanager
     def evicting(self, evict: Callable[[int], None]) -> Iterator[None]:
-        """Inside this block, `require_space` calls ``evict`` with the needed bytes before it refuses them."""
+        """Inside this block, `require_space` calls ``evict`` with the needed bytes before it raises StoreFull."""
         self._evict = evict
         try:
             yield
@@ -559,7 +579,7 @@ class ModelStore:
             self._evict = None
 
     def require_space(self, needed_bytes: int) -> None:
-        """Raise StoreFull when ``needed_bytes`` and a little more are not free."""
+        """Raise StoreFull unless ``needed_bytes`` plus the free-space reserve are available."""
         if self._evict is not None and self.short_bytes(needed_bytes):
             self._evict(needed_bytes)
         if short_bytes := self.short_bytes(needed_bytes):
@@ -576,14 +596,16 @@ class ModelStore:
         Runs at daemon start and before each pull."""
         with disk_errors(self.root):
             is_new = not self.folder.exists() and not any(map(own_files.maker_of, self.root.glob("new-*")))
-            if is_new and not self.folder.is_on_a_disk_of_its_own():  # it may be a mount point that waits for its disk
+            # The folder may be the mount point of a disk that is not mounted yet.
+            if is_new and not self.folder.is_on_a_disk_of_its_own():
                 return
         with self._changing():
             written = self._registry.written()
             used = {*written.values(), *self._served()} if written is not None else None
             if used is not None:
                 used |= self._adopt_strays(used)
-            for entry in sorted(self.root.iterdir(), reverse=True):  # old-* first, which may bring a model back
+            # Reverse order handles old-* folders first, since they may restore a model.
+            for entry in sorted(self.root.iterdir(), reverse=True):
                 self._sweep(entry, used)
             self._discard([self._registry.draft])
             self.downloads.sweep()
@@ -599,9 +621,10 @@ class ModelStore:
                     self._adopt_strays({*self._registry.read().values(), *self._served()})
 
     def _strays(self, used: set[str]) -> set[str]:
-        """The folders that lack a name although nobody has deleted them.
+        """Return the model folders that have no name but were not deleted.
 
-        They were copied in, or a sync program has replaced the registry. A claim shows an install that was cut short.
+        They were copied in, or a sync tool replaced the registry. Folders with a claim file are interrupted installs,
+        and are excluded.
         """
         known = used | self._registry.dropped()
         unknown = (folder for folder in self.root.glob("m-*") if folder.name not in known)
@@ -610,17 +633,19 @@ class ModelStore:
     def _adopt_strays(self, used: set[str]) -> set[str]:
         """Register the model folders that have lost their names, and return them."""
         strays = self._strays(used)
-        with contextlib.suppress(StoreFull), disk_errors(self.root):  # the rest of the sweep may free the space
+        # If the disk is full, the rest of the sweep may free some space.
+        with contextlib.suppress(StoreFull), disk_errors(self.root):
             self._registry.adopt(strays)
         return strays
 
     def _sweep(self, entry: Path, used: set[str] | None) -> None:
         """Restore or delete one entry of the store, if it is a leftover.
 
-        ``used``: the registered folders. If None, all models are kept, as any may be in use.
+        ``used`` is the set of registered folders. If it is None, all models are kept, since any may be in use.
         """
         if entry.name.startswith("old-") and own_files.maker_of(entry) is not None:
-            self._put_back(entry, used)  # its maker held the lock, so it has ended, even if its PID is in use
+            # Its creator held the lock that this process now holds, so it has exited even if its PID was reused.
+            self._put_back(entry, used)
         elif own_files.is_abandoned(entry):
             self._discard(own_files.of_temporary(entry))
         elif own_files.is_model_folder(entry):
@@ -632,10 +657,11 @@ class ModelStore:
             self._discard([entry])
 
     def _put_back(self, away: Path, used: set[str] | None) -> None:
-        """Finish or undo a `_replace` that was cut short."""
+        """Finish or roll back an interrupted `_replace`."""
         for former in entries(away):
             folder = self.root / former.name
-            with contextlib.suppress(ModelRefused, OSError):  # earlier versions called it "model"
+            # The manifest gives the folder's name, because earlier versions named it "model".
+            with contextlib.suppress(ModelRefused, OSError):
                 folder = self.root / f"m-{read_manifest(former).spec.digest}"
             if not own_files.MODEL_FOLDER.fullmatch(folder.name):
                 continue
@@ -653,7 +679,8 @@ class ModelStore:
             return None
         path = self.root / folder
         try:
-            if backup.differs(path, (MANIFEST_FILE, "config.json")):  # the digest covers neither of them wholly
+            # These files are compared with the backup, because the digest does not fully cover them.
+            if backup.differs(path, (MANIFEST_FILE, "config.json")):
                 backup.restore(path)
             manifest = read_manifest(path)
         except (MeshdError, OSError):
@@ -676,15 +703,15 @@ class ModelStore:
         except OSError:
             former.rename(folder)
             raise
-        system.flush(self.root)  # before the old files go: a power cut leaves one of the two
+        system.flush(self.root)  # Flushing before deleting the old files ensures that one copy survives a power cut.
         self._dissolve(former, folder)
 
     def _dissolve(self, former: Path, folder: Path) -> None:
-        """Delete a replaced model. What the owner had put beside it goes back to its place in ``folder``."""
+        """Delete a replaced model, first moving the user's own files in it to the new ``folder``."""
         own = own_files.of_model(former)
         for path in entries(former):
             if path not in own and not os.path.lexists(folder / path.name):
-                with contextlib.suppress(OSError):  # a file server does not let go of its own
+                with contextlib.suppress(OSError):  # A file server may refuse to move its own metadata files.
                     path.rename(folder / path.name)
         self._discard([*own, former.parent])
 
@@ -694,7 +721,7 @@ class ModelStore:
         lock = FileLock(self.root / "registry.lock")
         with disk_errors(self.root), lock.held(timeout_s=30.0), turn_on(lock.path):
             yield
-            with contextlib.suppress(OSError):  # on a full disk, the next change makes up for it
+            with contextlib.suppress(OSError):  # If the disk is full, the next change tries again.
                 self._registry.forget_deleted()
 
 

@@ -1,9 +1,10 @@
-"""The store's folder, which may lie on a disk that is not there. Blocking.
+"""Detects whether the disk that holds the model store is missing.
 
-An empty mount point looks like a new store. So a store carries `MARK_FILE`, and the state folder has an empty *note* for each
-place where this device has seen one. A place with a note and without a store is missing: it is neither read as empty nor written
-to. The plain folder ``models`` in the state folder needs no note, because it cannot be away alone. A place without a note is
-missing too if the system shows that a disk belongs there (`system/mounts.py`).
+An empty mount point looks like a new store. A store therefore contains `MARK_FILE`, and the state folder has an empty
+marker for each path at which this device has seen a store. A path with a marker but no store counts as missing, and is
+neither read as empty nor written to. A plain ``models`` folder inside the state folder needs no marker, because it
+cannot go missing on its own. A path without a marker also counts as missing if the system expects a disk to be mounted
+there (`system/mounts.py`). All calls block.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ class StoreFolder:
         self._state = state
 
     def exists(self) -> bool:
-        """Whether a store is there; False if none has been made yet. Raises StoreMissing."""
+        """Return whether the store has been created. Raises StoreMissing if its disk is missing."""
         cause = ""
         try:
             if self._holds_a_store():
                 self.remember()
                 return True
-        except OSError as error:  # such as a share whose server is gone
+        except OSError as error:  # The server of a network share may be down, for example.
             cause = f" ({error.strerror})"
         link = _broken_link(self.root)
         note = self._note()
@@ -63,11 +64,11 @@ class StoreFolder:
         self.exists()
 
     def silence(self) -> StateError:
-        """The error for a store that hangs."""
+        """Return the error to raise when access to the store hangs."""
         return StateError(f"the model store {self.root} does not answer: check its disk or its server")
 
     def make(self) -> None:
-        """Make the store, unless it is there. Raises StoreMissing, StateError."""
+        """Create the store if it does not exist. Raises StoreMissing or StateError."""
         if self.exists():
             return
         try:
@@ -76,7 +77,7 @@ class StoreFolder:
             raise StateError(
                 f"the model store {self.root} cannot be made: {error} (models_dir or MESHD_STATE_DIR: another place)"
             ) from error
-        with contextlib.suppress(OSError):  # the write that follows reports a disk that is full or read-only
+        with contextlib.suppress(OSError):  # The caller's next write reports a full or read-only disk.
             (self.root / MARK_FILE).touch()
             self.remember()
 
@@ -96,9 +97,9 @@ class StoreFolder:
                 note.touch()
 
     def _holds_a_store(self) -> bool:
-        """Return whether the folder contains a store's mark, a registry or a model.
+        """Return whether the folder contains the store's marker file, a registry or a model.
 
-        Earlier versions made no mark, and a copy may lose it.
+        Earlier versions wrote no marker, and copying the folder may lose it.
         """
         is_marked = any((self.root / name).exists() for name in (MARK_FILE, REGISTRY_FILE))
         return is_marked or any(map(is_model_folder, self.root.glob("m-*")))
@@ -106,7 +107,7 @@ class StoreFolder:
     def _awaited_disk(self) -> Path | None:
         """Return the mount point at or above the store whose disk is not mounted, if any.
 
-        One that holds the state folder too is in use as a plain folder.
+        A mount point that also contains the state folder is ignored, since it is in use as a plain folder.
         """
         if self._state is None:
             return None
@@ -127,7 +128,7 @@ class StoreFolder:
 
 
 def _broken_link(path: Path) -> Path | None:
-    """The link on the way to ``path`` that leads nowhere, if there is one."""
+    """Return the dangling symlink at or above ``path``, if there is one."""
     nearest = _nearest(path)
     return None if os.path.exists(nearest) else nearest  # noqa: PTH110 - never raises
 

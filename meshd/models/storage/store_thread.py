@@ -1,4 +1,4 @@
-"""Threads for the daemon's reads of the store. A share whose server is away holds a call for minutes, or for ever."""
+"""Runs the daemon's store reads in dedicated threads, because an unreachable network share can block indefinitely."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Checks a stored model's tensors while they are read for another purpose, so that no byte is read twice.
+"""Verifies a stored model's tensors while they are read for another purpose, to avoid reading them twice.
 
-A tensor is checked by its checksum (`checksums.py`). One that has none yet is proven by the manifest's SHA-256, and gets one.
-Blocking, and each tensor may have a thread of its own. Errors: WeightsDamaged, ModelRefused, OSError.
+A tensor is verified by its fast checksum (`checksums.py`). If it has none yet, it is verified by the manifest's SHA-256
+and its checksum is saved. Calls block, and different tensors may be checked from different threads. Raises
+WeightsDamaged, ModelRefused or OSError.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from meshd.models.unfinished.stored import searching, why_unfinished
 from meshd.system.disk import ReadPieces
 from meshd.vocabulary import stored_name
 
-_PIECE_BYTES: Final = 256 << 10  # it stays in a core's cache from the read over the check to its use
+_PIECE_BYTES: Final = 256 << 10  # A chunk of this size stays in the CPU cache while it is read, verified and used.
 _Piece = TypeVar("_Piece", bytes, memoryview)
 
 
 class TensorChecks:
-    """The checks of the tensors of the model in ``folder``.
+    """Verifies the tensors of the model in ``folder``.
 
-    ``new_hash`` makes a hash for a tensor's bytes, whose result is the manifest's SHA-256 only if they are sound.
+    ``new_hash`` creates a hasher for a tensor, which produces the manifest's SHA-256 only if the bytes are intact.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -41,12 +42,12 @@ class TensorChecks:
 
     @property
     def warnings(self) -> list[str]:
-        """A warning if the tensors so far have holes that the model has had from the start."""
+        """A warning if the tensors read so far show that the model was imported from an incomplete file."""
         why = why_unfinished(self._manifest, self._search, self._damaged)
         return [f"{stored_name(self._manifest.spec.name)} may produce garbage, as {why}"] if why else []
 
     def damaged_among(self, tensors: Collection[TensorInfo], progress: Progress | None = None) -> list[str]:
-        """Read ``tensors`` into the system's cache on several threads, and return the names of the damaged ones."""
+        """Read ``tensors`` into the page cache on several threads, and return the names of the damaged ones."""
         damaged = damaged_tensors(self._folder, self._manifest, tensors, progress, self.new_hash)
         self._damaged.update(damaged)
         return damaged
@@ -58,7 +59,7 @@ class TensorChecks:
         return self.passing(tensor, read(self._folder / tensor.file, tensor.start, tensor.size_bytes, piece_bytes))
 
     def is_sound(self, tensor: TensorInfo, read: ReadPieces) -> bool:
-        """Read a tensor, and return whether its bytes are the manifest's."""
+        """Read a tensor, and return whether it matches the manifest."""
         try:
             for _ in self.read(tensor, read):
                 pass
@@ -67,9 +68,10 @@ class TensorChecks:
         return True
 
     def passing(self, tensor: TensorInfo, pieces: Iterable[_Piece]) -> Iterator[_Piece]:
-        """Yield ``pieces``, which are all bytes of ``tensor`` in order. Nothing may be computed with them before the last.
+        """Yield a tensor's ``pieces`` unchanged, and raise WeightsDamaged at the end if they do not match the manifest.
 
-        Raises WeightsDamaged after it, unless they were the manifest's.
+        ``pieces`` must be all of the tensor's bytes, in order. Callers must not compute with them until the iteration
+        completes.
         """
         check_shape(tensor, self._manifest)
         total = self.new_hash(tensor)
@@ -83,7 +85,10 @@ class TensorChecks:
 
 
 class _QuickSha256:
-    """A tensor's hash, which is the manifest's SHA-256 or else "". ``checksums`` has the known ones, and gets a new one."""
+    """A hasher that returns the manifest's SHA-256 if a tensor is intact, or else "".
+
+    It uses the fast checksum in ``checksums`` if there is one, and otherwise adds it.
+    """
 
     def __init__(self, folder: Path, manifest: Manifest, checksums: dict[str, str], tensor: TensorInfo) -> None:
         self._folder = folder
@@ -106,13 +111,13 @@ class _QuickSha256:
         return self._total.hexdigest() == self._checksums[self._sha256]
 
     def _renew_checksum(self) -> bool:
-        """Take the checksum anew, as the disk may have damaged that instead. False if the tensor is damaged."""
+        """Recompute the checksum, in case the saved checksum is what was corrupted. Returns False if the tensor is damaged."""
         found = Sha256WithChecksum()
         hash_tensor(self._folder, self._tensor, new=lambda _tensor: found)
         return self._learn(found)
 
     def _learn(self, found: Sha256WithChecksum) -> bool:
-        """Keep the checksum of the bytes that were ``found`` if they are the manifest's, and return whether they are."""
+        """Return whether ``found`` matches the manifest's SHA-256, and save its checksum if so."""
         is_sound = found.hexdigest() == self._sha256
         if is_sound and self._checksums.get(self._sha256) != found.checksum.hexdigest():
             self._checksums[self._sha256] = found.checksum.hexdigest()

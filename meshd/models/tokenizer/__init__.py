@@ -1,1 +1,1 @@
-"""A model's tokenizer files."""
+"""Loads a model's tokenizer files and identifies its special tokens. Start with `tokenizer_json.py`."""

@@ -30,12 +30,12 @@ _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _MERGES: Final = msgspec.json.Decoder(list[tuple[str, str] | str])
 _AFTER_PAIR: Final = re.compile(rb"(?<=\]),")
 _AFTER_LINE: Final = re.compile(rb'(?<="),')
-_BATCH_BYTES: Final = 4096  # more merges at once would wake the garbage collector
+_BATCH_BYTES: Final = 4096  # Decoding more merges at once would trigger garbage collection.
 _CUTS_TRIED: Final = 64
 
 
 def load_tokenizer(data: bytes) -> Any:
-    """The tokenizer that ``data`` describes. Raises what the libraries raise, which may be a bare Exception."""
+    """Load a tokenizer from the bytes of ``tokenizer.json``. Invalid data may raise a bare Exception."""
     fields = _FIELDS.decode(data)
     model = _FIELDS.decode(fields.get("model", b"{}"))
     if model.get("type") != msgspec.Raw(b'"BPE"') or "merges" not in model:
@@ -54,15 +54,15 @@ def load_tokenizer(data: bytes) -> Any:
 
 
 def _for_added_tokens(vocabulary: dict[str, int], fields: dict[str, msgspec.Raw]) -> dict[str, int]:
-    """Return the part of the vocabulary that decides the added tokens' ids. That of a new token depends on all of it."""
+    """Return the part of the vocabulary needed to assign the added tokens' ids, or all of it if any token is new."""
     added = {token["content"] for token in msgspec.json.decode(fields.get("added_tokens", b"[]"))}
     return {text: vocabulary[text] for text in added} if added <= vocabulary.keys() else vocabulary
 
 
 class _Merges:
-    """The BPE merges as a single-use sequence of pairs, which are decoded while it is read.
+    """The BPE merges as a single-use sequence of pairs that are decoded lazily.
 
-    The library has copied ``vocabulary`` by then.
+    Iterating clears ``vocabulary``, which ``tokenizers`` has copied by then.
     """
 
     def __init__(self, merges: msgspec.Raw, vocabulary: dict[str, int]) -> None:
@@ -70,7 +70,7 @@ class _Merges:
         self._vocabulary = vocabulary
 
     def __getitem__(self, index: int) -> tuple[str, ...]:
-        raise TypeError("merges are read in order")  # the library takes only what has this method
+        raise TypeError("merges are read in order")  # `tokenizers` only accepts objects that define this method.
 
     def __iter__(self) -> Iterator[tuple[str, ...]]:
         return chain.from_iterable(self._batches())
@@ -83,15 +83,15 @@ class _Merges:
         start = 1
         while start < len(text):
             batch, start = _batch_at(text, start, commas)
-            if batch and isinstance(batch[0], str):  # the older form, which has lines of ``merges.txt``
+            if batch and isinstance(batch[0], str):  # The older format stores each merge as a line of ``merges.txt``.
                 batch = [tuple(line.split(" ")) for line in batch if not line.startswith("#version")]
             yield batch
 
 
 def _batch_at(text: bytes, start: int, commas: re.Pattern[bytes]) -> tuple[list[Any], int]:
-    """Decode some merges of the JSON list ``text``, and return them with the start of the next.
+    """Decode a batch of merges from the JSON list ``text``, and return it with the next batch's offset.
 
-    A cut at a comma within a merge gives no valid JSON, so the next is tried.
+    Splitting at a comma inside a merge gives invalid JSON, in which case the next comma is tried.
     """
     for comma in islice(commas.finditer(text, start + _BATCH_BYTES), _CUTS_TRIED):
         with suppress(msgspec.DecodeError):

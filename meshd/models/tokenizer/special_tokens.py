@@ -1,9 +1,8 @@
-"""Tokens that are known by their text: those that end an answer, and the markers of fill-in-the-middle. Pure.
+"""The stop tokens and fill-in-the-middle markers that are recognised by their text.
 
-Makers test their GGUF files with llama.cpp, which corrects the type of these tokens when it loads a vocabulary. So the same
-corrections are made here when a model is loaded, and never in the stored files, whose hashes are the model's digest.
-
-Source: llama.cpp ``src/llama-vocab.cpp``.
+Publishers test their GGUF files with llama.cpp, which corrects the types of these tokens when it loads a vocabulary
+(``src/llama-vocab.cpp``). meshd makes the same corrections at load time, and never in the stored files, whose hashes
+determine the model's digest.
 """
 
 from __future__ import annotations
@@ -13,27 +12,27 @@ from typing import Final, NamedTuple
 
 
 class InfillLayout(NamedTuple):
-    """The marker tokens of a fill-in-the-middle prompt: one before each of its two texts, and maybe one before the answer."""
+    """The marker tokens of a fill-in-the-middle prompt: one each for the prefix and suffix, and optionally the middle."""
 
     markers: tuple[str, ...]
     suffix_first: bool = False
 
 
 _PREFIX_FIRST: Final = (
-    ("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),  # Qwen, CodeGemma, Granite 4
-    ("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),  # StarCoder, Granite
-    ("<fim-prefix>", "<fim-suffix>", "<fim-middle>"),  # SantaCoder
+    ("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),  # Qwen, CodeGemma and Granite 4 use these.
+    ("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),  # StarCoder and Granite use these.
+    ("<fim-prefix>", "<fim-suffix>", "<fim-middle>"),  # SantaCoder uses these.
     ("<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>"),  # noqa: RUF001  # DeepSeek spells them so
-    ("▁<PRE>", "▁<SUF>", "▁<MID>"),  # Code Llama
+    ("▁<PRE>", "▁<SUF>", "▁<MID>"),  # Code Llama uses these.
     ("<PRE>", "<SUF>", "<MID>"),
-    ("<|code_prefix|>", "<|code_suffix|>", "<|code_middle|>"),  # GLM 4.5
-    ("<|prefix|>", "<|suffix|>", "<|middle|>"),  # Falcon-H1
+    ("<|code_prefix|>", "<|code_suffix|>", "<|code_middle|>"),  # GLM 4.5 uses these.
+    ("<|prefix|>", "<|suffix|>", "<|middle|>"),  # Falcon-H1 uses these.
     ("<|plamo:fim_prefix|>", "<|plamo:fim_suffix|>", "<|plamo:fim_middle|>"),
 )
 INFILL_LAYOUTS: Final = (
     *map(InfillLayout, _PREFIX_FIRST),
-    InfillLayout(("[SUFFIX]", "[PREFIX]"), suffix_first=True),  # Codestral
-    InfillLayout(("<[fim-suffix]>", "<[fim-prefix]>", "<[fim-middle]>"), suffix_first=True),  # Seed-Coder
+    InfillLayout(("[SUFFIX]", "[PREFIX]"), suffix_first=True),  # Codestral uses these.
+    InfillLayout(("<[fim-suffix]>", "<[fim-prefix]>", "<[fim-middle]>"), suffix_first=True),  # Seed-Coder uses these.
 )
 
 _NEXT_FILE: Final = (
@@ -42,7 +41,7 @@ _NEXT_FILE: Final = (
     *("<|file_sep|>", "<|plamo:file_separator|>"),
 )
 INFILL_ENDS: Final = (*_NEXT_FILE, "<|endoftext|>", "<file_sep>", "<|file_separator|>", "▁<EOT>", "<EOT>")
-"""Tokens with which a model ends the middle."""
+"""The stop tokens for a fill-in-the-middle completion."""
 
 _ENDS: Final = (
     *("<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|ifm|im_end|>", "<|end|>", "<end_of_turn>", "<turn|>"),
@@ -55,12 +54,12 @@ _HARMONY: Final = ("<|channel|>", "<|message|>", "<|start|>", "<|constrain|>", "
 
 
 def end_texts(has: Callable[[str], bool]) -> list[str]:
-    """The tokens at which llama.cpp ends an answer. ``has`` says whether the vocabulary has a token."""
+    """Return the tokens at which llama.cpp stops generating. ``has`` tests whether a token is in the vocabulary."""
     ends = list(filter(has, _ENDS))
     if has("<|end|>") and (has("<|return|>") or has("<|flush|>")) and (has("<|call|>") or has("<|calls|>")):
-        ends.remove("<|end|>")  # GPT-OSS ends its reasoning with this one, and goes on
+        ends.remove("<|end|>")  # GPT-OSS ends its reasoning with this token and then continues.
     if has("</s>") and (has("<|tool_response>") or has("<|plamo:eos|>") or has('<rfl:parameter name="')):
-        ends.remove("</s>")  # it is HTML there
+        ends.remove("</s>")  # In these vocabularies, the token is an HTML tag.
     return ends
 
 

@@ -22,7 +22,7 @@ TOKENIZER_FILE: Final = "tokenizer.json"
 TEMPLATE_FILE: Final = "chat_template.jinja"
 SENTENCEPIECE_FILE: Final = "tokenizer.model"
 _VOCAB_FILE, _MERGES_FILE = "vocab.json", "merges.txt"
-_SPACE: Final = "\u0120"  # how byte-level BPE writes a space
+_SPACE: Final = "\u0120"  # Byte-level BPE represents a space with this character.
 
 _PRE_TOKENIZERS: Final[Mapping[str, str]] = {
     "GPT2Tokenizer": "gpt-2",
@@ -31,22 +31,23 @@ _PRE_TOKENIZERS: Final[Mapping[str, str]] = {
     "Qwen2Tokenizer": "qwen2",
     "Qwen3_5Tokenizer": "qwen35",
 }
-"""transformers' class of a tokenizer -> llama.cpp's name of its pre-tokenizer."""
+"""Maps a transformers tokenizer class to llama.cpp's name for its pre-tokenizer."""
 
 _JOINED_DIGIT: Final = re.compile(r".[0-9]|[0-9].")
-_ANY_CLASS: Final = ("", "PreTrainedTokenizer", "TokenizersBackend")  # generic: the architecture decides
+# For these generic classes, the architecture determines the pre-tokenizer.
+_ANY_CLASS: Final = ("", "PreTrainedTokenizer", "TokenizersBackend")
 
-_BPE: Final = 2  # SentencePiece's number for this kind of model
+_BPE: Final = 2  # This is SentencePiece's model type id for BPE.
 
 
 def has_tokenizer(folder: Path) -> bool:
-    """True where a folder has the files that a stored model keeps its tokenizer in: ``tokenizer.model`` is not among them."""
+    """Return whether a folder has a tokenizer in a format that the store keeps, which excludes ``tokenizer.model``."""
     pair = (folder / _VOCAB_FILE).is_file() and (folder / _MERGES_FILE).is_file()
     return pair or (folder / TOKENIZER_FILE).is_file()
 
 
 def tokenizer_json(folder: Path) -> str:
-    """The text of the folder's ``tokenizer.json``, translated from older files if it has none."""
+    """Return the text of the folder's ``tokenizer.json``, or convert it from legacy files if there is none."""
     if (folder / TOKENIZER_FILE).is_file():
         return read_capped(folder / TOKENIZER_FILE, JSON_CAP_BYTES).decode("utf-8", "replace")
     if has_tokenizer(folder):
@@ -57,7 +58,7 @@ def tokenizer_json(folder: Path) -> str:
 
 
 def library_vocabulary(folder: Path) -> dict[str, Any] | None:
-    """The keys of a GGUF's vocabulary that only llama.cpp reads, as ``[type, value]``; None for any other model."""
+    """Return the GGUF keys, as ``[type, value]``, of a vocabulary that only llama.cpp can read, or else None."""
     path = folder / "tokenizer_config.json"
     if has_tokenizer(folder) or not path.is_file():
         return None
@@ -66,7 +67,7 @@ def library_vocabulary(folder: Path) -> dict[str, Any] | None:
 
 
 def tokenizer_fault(folder: Path) -> str | None:
-    """Why the folder's tokenizer cannot be used; None for a good one."""
+    """Return why the folder's tokenizer cannot be loaded, or None if it can."""
     from meshd.models.tokenizer.bpe import load_tokenizer  # noqa: PLC0415  not for the daemon
 
     try:
@@ -79,7 +80,7 @@ def tokenizer_fault(folder: Path) -> str | None:
 
 
 def _from_vocab(folder: Path) -> Json:
-    """Byte-level BPE from ``vocab.json`` (token -> id) and ``merges.txt`` (a pair a line, the first merged first)."""
+    """Build a byte-level BPE tokenizer from ``vocab.json`` and ``merges.txt``, which lists pairs in priority order."""
     vocab = read_json(folder / _VOCAB_FILE)
     tokens = sorted(vocab, key=lambda token: _id(vocab[token]))
     if [vocab[token] for token in tokens] != list(range(len(tokens))) or _SPACE not in vocab:
@@ -105,12 +106,13 @@ def _pre_tokenizer(folder: Path, tokens: Iterable[str]) -> str:
     if kind not in _PRE_TOKENIZERS:
         raise ModelRefused(f"a {kind[:100]} without {TOKENIZER_FILE} is not supported")
     name = _PRE_TOKENIZERS[kind]
-    # SmolLM, StarCoder and Granite also use GPT2Tokenizer but split digits, so none of their tokens joins one
+    # SmolLM, StarCoder and Granite also use GPT2Tokenizer, but split digits. They are recognised by having no token
+    # that combines a digit with another character.
     return "smollm" if name == "gpt-2" and not any(_JOINED_DIGIT.search(token) for token in tokens) else name
 
 
 def from_sentencepiece(folder: Path) -> tuple[Json, Json]:
-    """``tokenizer.json`` and a ``tokenizer_config.json`` from ``tokenizer.model``."""
+    """Convert ``tokenizer.model`` to the contents of ``tokenizer.json`` and ``tokenizer_config.json``."""
     try:
         model = _Message(read_capped(folder / SENTENCEPIECE_FILE, JSON_CAP_BYTES))
         pieces = [_Message(piece) for piece in model.texts(1)]
@@ -129,7 +131,8 @@ def from_sentencepiece(folder: Path) -> tuple[Json, Json]:
             "tokenizer.ggml.model": "llama",
             "tokenizer.ggml.tokens": tokens,
             "tokenizer.ggml.scores": scores,
-            "tokenizer.ggml.token_type": [piece.number(3, 1) for piece in pieces],  # the same numbers as in a GGUF
+            # SentencePiece and GGUF use the same token type ids.
+            "tokenizer.ggml.token_type": [piece.number(3, 1) for piece in pieces],
             "tokenizer.ggml.add_space_prefix": bool(normalizer.number(3, 1)),
             **{f"tokenizer.ggml.{name}_token_id": token for name, token in ids.items() if token < len(tokens)},
         }

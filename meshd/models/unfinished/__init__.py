@@ -1,1 +1,5 @@
-"""Unfinished files: a downloader or a torrent sets a file's size first, so what has not come yet reads as zeros."""
+"""Detects model files whose download is incomplete.
+
+Download managers and torrent clients preallocate a file, so the missing parts (*holes*) read as zeros. Start with
+`holes.py`.
+"""

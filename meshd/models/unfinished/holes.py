@@ -1,11 +1,13 @@
-"""Tells the holes of an unfinished file from the zeros that real weights have. Pure, and small enough for the daemon.
+"""Distinguishes the zero-filled holes of an incomplete download from legitimate zeros in weights.
 
-Real zeros follow the model's structure: a bias, the padding of a vocabulary or a norm, a pruned expert, an added layer's output.
-A download knows nothing of that. So two things give a hole away:
+Legitimate zeros follow the model's structure: a bias, vocabulary or norm padding, a pruned expert, or the output of an
+added layer. Holes ignore that structure, so a run of zeros is treated as a hole in two cases:
 
-* it is *torn*: it begins or ends in the middle of a row, and the rows around it have no such zeros;
-* it blanks what no model can do without: its token table, its head, or in one layer both a norm and a matrix
-  that is not the layer's output.
+* It is misaligned (*torn*): it begins or ends in the middle of a row, and the surrounding rows have no such zeros.
+* It covers something essential: the token embeddings, the output head, or both a norm and a non-output matrix in one
+  layer.
+
+This module is pure, and light enough for the daemon.
 """
 
 from __future__ import annotations
@@ -15,15 +17,16 @@ from collections.abc import Iterator
 from math import prod
 from typing import Final, Protocol
 
-HOLE_BYTES: Final = 4096  # a disk's page; torrents have blocks of 16 kB
-_STUB_BYTES: Final = 64  # of a hole that goes on in the next tensor
-_PROBE_STEP: Final = 509  # odd, since every other byte of a widened number is zero
+HOLE_BYTES: Final = 4096  # The smallest hole is one disk page. Torrent blocks are 16 kB.
+# This many zeros at a tensor's edge may be part of a hole that continues in the adjacent tensor.
+_STUB_BYTES: Final = 64
+_PROBE_STEP: Final = 509  # The step is odd, because every other byte of an upcast value may be zero.
 _LEAST_CONTEXT_BYTES: Final = 256
-_BLOCK_WEIGHTS: Final = 32  # quantised blocks and the widths of models are multiples of it
+_BLOCK_WEIGHTS: Final = 32  # Quantisation blocks and hidden sizes are multiples of this.
 _MOST_BLOCK_WEIGHTS: Final = 256
 _PADDED_TO: Final = 128
 _MOST_PADDING: Final = 512
-_MARGIN: Final = 4  # a tear is so many times as long as any zeros in the rows around it
+_MARGIN: Final = 4  # A misaligned run of zeros must be this many times longer than any run in the surrounding rows.
 
 WAY_OUT: Final = "If those zeros are real, pull it with --allow-zeros"
 
@@ -32,7 +35,8 @@ _VITAL: Final = re.compile(r"(token_embd|output|output_norm|lm_head|(.+\.)?embed
 _NORM: Final = re.compile(r".*(norm|ln_[12f])\.weight")
 _EXPERT: Final = re.compile(r"experts?\.|_exps|_shexp")
 _OUTPUT: Final = re.compile(r"\.(o_proj|out_proj|down_proj|c_proj|wo|w2|attn_output|ffn_down|ssm_out)\.")
-_POSITIONS: Final = re.compile(r"pos(itions?)?[_.]")  # half a row of such a table is the sine of 0
+# Position embeddings are exempt, because half a row can legitimately be sin(0).
+_POSITIONS: Final = re.compile(r"pos(itions?)?[_.]")
 _LAYER: Final = re.compile(r".*?\.[0-9]+\.")
 
 
@@ -48,19 +52,19 @@ class NamedTensor(Protocol):
 
 
 class HoleSearch:
-    """Looks for holes in a model's tensors while they are read for another purpose. Each tensor may have a thread of its own.
+    """Scans a model's tensors for zero-filled holes while they are read for another purpose.
 
-    ``found`` names the tensors that gave one away.
+    Different tensors may be scanned from different threads. ``found`` lists the tensors in which a hole was detected.
     """
 
     def __init__(self) -> None:
         self.found: list[str] = []
-        self._blank_bytes: dict[str, int] = {}  # from each tensor's beginning
+        self._blank_bytes: dict[str, int] = {}  # This counts the leading zero bytes of each tensor.
         self._layers_with_blank_norm: set[str] = set()
         self._layers_with_blank_matrix: set[str] = set()
 
     def see(self, tensor: NamedTensor, at: int, piece: bytes | memoryview) -> None:
-        """Take a tensor's next bytes, which begin at its byte ``at``."""
+        """Scan the next chunk of a tensor, which starts at byte offset ``at``."""
         if not _may_have_zeros(piece):
             return
         data = bytes(piece)
@@ -75,7 +79,7 @@ class HoleSearch:
             self.found.append(tensor.name)
 
     def _is_one_blank_too_many(self, tensor: NamedTensor) -> bool:
-        """Note a tensor that is all zeros, and return whether no model can have that."""
+        """Record an all-zero tensor, and return whether that is impossible in a valid model."""
         layer = _LAYER.match(tensor.name)
         if layer is None:
             return _VITAL.fullmatch(tensor.name) is not None
@@ -87,25 +91,25 @@ class HoleSearch:
 
 
 def unfinished(file: str, place: str) -> str:
-    """Return the message that refuses a file with a hole in ``place``."""
+    """Return the error message for a file with a zero-filled hole in ``place``."""
     return f"{file} is unfinished: part of {place} is still zeros. Let its download end, or get it again"
 
 
 def unfinished_tensor(file: str, tensor: str) -> str:
-    """Return the message that refuses a file with a hole in a tensor. Such zeros may be real after all."""
+    """Return the error message for a hole in a tensor, with a hint in case the zeros are legitimate."""
     return f"{unfinished(file, f'tensor {tensor!r}')}. {WAY_OUT}"
 
 
 def _may_have_zeros(piece: bytes | memoryview) -> bool:
-    """A test that looks at few bytes, and that nearly all pieces of real weights fail."""
+    """Sample a few bytes to check whether a chunk could contain a hole. This rules out nearly all real weights."""
     ends = bytes(piece[:_STUB_BYTES]), bytes(piece[-_STUB_BYTES:])
     return not all(map(any, ends)) or bytes(HOLE_BYTES // _PROBE_STEP) in bytes(piece[::_PROBE_STEP])
 
 
 def _is_torn(tensor: NamedTensor, at: int, data: bytes) -> bool:
-    """Whether ``data``, which is not all zeros, has zeros that disregard the tensor's rows."""
+    """Return whether ``data``, which is not all zeros, has a run of zeros that is not aligned to the tensor's rows."""
     is_last = at + len(data) == tensor.size_bytes
-    if len(tensor.shape) < 2:  # many files end in a norm
+    if len(tensor.shape) < 2:  # Vectors are checked too, because many files end with a norm.
         ends_blank = is_last and data.endswith(bytes(_STUB_BYTES)) and _NORM.fullmatch(tensor.name) is not None
         return ends_blank and not _is_padding(tensor, len(data) - len(data.rstrip(b"\0")))
     if _POSITIONS.search(tensor.name):
@@ -125,14 +129,14 @@ def _is_torn(tensor: NamedTensor, at: int, data: bytes) -> bool:
 
 
 def _is_padding(norm: NamedTensor, zero_bytes: int) -> bool:
-    """Whether the zeros at the end of a norm round a usual width up."""
+    """Return whether the trailing zeros of a norm look like padding to a round width."""
     width = prod(norm.shape)
     zeros = zero_bytes * width // norm.size_bytes
     return width % _PADDED_TO == 0 and zeros % _BLOCK_WEIGHTS == 0 and zeros < min(_MOST_PADDING, width // 2)
 
 
 def _is_few_blocks(zero_bytes: int, row_bytes: int, columns: int) -> bool:
-    """Whether zeros at the edge of a quantised row are just a few whole blocks of it, as dead weights give."""
+    """Return whether the zeros at the edge of a quantised row are a few whole blocks, which dead weights can produce."""
     is_quantised = row_bytes % columns != 0
     weights, rest = divmod(zero_bytes * columns, row_bytes)
     return is_quantised and not rest and weights % _BLOCK_WEIGHTS == 0 and weights <= _MOST_BLOCK_WEIGHTS

@@ -1,7 +1,7 @@
-"""Refuses a user's unfinished file while a pull reads it, so that nothing is read twice. Blocking.
+"""Rejects incomplete local files while a pull reads them, so that nothing is read twice.
 
-The hub's files need none of this, as their hashes are known. With ``trusts_zeros``, tensors are not searched.
-Errors: ModelRefused, OSError.
+Files from the Hub do not need this, because their hashes are known. With ``trusts_zeros``, tensors are not scanned. All
+calls block, and may raise ModelRefused or OSError.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from meshd.models.gguf.reader import Gguf, GgufTensor, gguf_parts, open_gguf
 from meshd.models.source_watch import SourceWatch
 from meshd.models.unfinished.holes import HOLE_BYTES, HoleSearch, unfinished, unfinished_tensor
 
-_ZEROS_OF_NO_TEXT: Final = 16  # UTF-16 has single ones
+_ZEROS_OF_NO_TEXT: Final = 16  # No text has this many consecutive zero bytes, although UTF-16 has single ones.
 _TOKEN_TYPE_BYTES: Final = 4
 
 
@@ -44,7 +44,7 @@ class _SearchedTensor(GgufTensor):
 
 
 def open_local_gguf(path: Path, watch: SourceWatch, *, trusts_zeros: bool) -> Gguf:
-    """Open a GGUF whose tensors refuse to be read where it is unfinished."""
+    """Open a GGUF whose tensors raise ModelRefused when a read reaches a zero-filled hole."""
     watch.add(*gguf_parts(path))
     model = open_gguf(path)
     if _has_hole_in_header(model):
@@ -55,7 +55,7 @@ def open_local_gguf(path: Path, watch: SourceWatch, *, trusts_zeros: bool) -> Gg
 
 
 def local_tensors(folder: Path, tensors: Collection[TensorInfo], *, trusts_zeros: bool) -> list[GgufTensor]:
-    """Return the ``tensors`` of a checkpoint as ones that refuse to be read where it is unfinished."""
+    """Wrap a checkpoint's ``tensors`` so that they raise ModelRefused when a read reaches a zero-filled hole."""
     search = None if trusts_zeros else HoleSearch()
     watch = SourceWatch()
     watch.add(*{folder / tensor.file for tensor in tensors})
@@ -63,7 +63,10 @@ def local_tensors(folder: Path, tensors: Collection[TensorInfo], *, trusts_zeros
 
 
 def copy_file(path: Path, tensors: Iterable[GgufTensor], target: Path, copied: Callable[[int], None]) -> None:
-    """Copy a file of weights byte for byte, reading those of ``tensors`` that lie in it. ``copied`` gets each piece's size."""
+    """Copy a weight file byte for byte, reading through ``tensors`` so that their checks run.
+
+    ``copied`` is called with the size of each chunk.
+    """
     with target.open("xb") as writing:
 
         def add(part: GgufTensor) -> None:
@@ -74,21 +77,21 @@ def copy_file(path: Path, tensors: Iterable[GgufTensor], target: Path, copied: C
             add(GgufTensor("", "", (), path, writing.tell(), end))
 
         for tensor in sorted(tensors, key=lambda tensor: tensor.start):
-            if tensor.file == path and tensor.start >= writing.tell():  # those of a GGUF may share their bytes
+            if tensor.file == path and tensor.start >= writing.tell():  # GGUF tensors may overlap.
                 add_up_to(tensor.start)
                 add(tensor)
         add_up_to(path.stat().st_size)
 
 
 def require_finished_text(path: Path) -> None:
-    """Refuse a config, tokenizer or template that has a hole."""
+    """Raise ModelRefused if a config, tokenizer or template file contains a run of zero bytes."""
     with path.open("rb") as file:
         if bytes(_ZEROS_OF_NO_TEXT) in file.read(JSON_CAP_BYTES):
             raise ModelRefused(unfinished(path.name, "its text"))
 
 
 def _has_hole_in_header(model: Gguf) -> bool:
-    """Whether a header that can be parsed has a hole: within a text, or among the types of the tokens."""
+    """Return whether a parsed header has a zero-filled hole in a string or in the token types."""
     texts = (value for value in model.metadata.values() if isinstance(value, str))
     types = model.metadata.get("tokenizer.ggml.token_type")
     is_typed = bytes(map(bool, types)) if isinstance(types, list) else b""

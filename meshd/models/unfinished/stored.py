@@ -1,4 +1,4 @@
-"""Finds out whether a stored model was made of an unfinished file, as earlier versions allowed, while it is hashed."""
+"""Detects during hashing that a stored model was imported from an incomplete file, which earlier versions allowed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from meshd.models.unfinished.holes import WAY_OUT, HoleSearch
 
 
 class _SearchingHash:
-    """A tensor's hash that also shows each piece to a search for holes."""
+    """A tensor hasher that also passes each chunk to a `HoleSearch`."""
 
     def __init__(self, inner: RunningHash, tensor: TensorInfo, search: HoleSearch) -> None:
         self._inner = inner
@@ -29,12 +29,15 @@ class _SearchingHash:
 
 
 def searching(search: HoleSearch, new: NewHash) -> NewHash:
-    """Return the kind of hash ``new``, feeding ``search`` on the way."""
+    """Wrap the hasher factory ``new`` so that its hashers also feed ``search``."""
     return lambda tensor: _SearchingHash(new(tensor), tensor, search)
 
 
 def why_unfinished(manifest: Manifest, search: HoleSearch, damaged: Collection[str]) -> str:
-    """Say which unfinished file a model was made of; "" if none. Holes in ``damaged`` tensors came later, and are repaired."""
+    """Return a message if the model was imported from an incomplete file, or else "".
+
+    Holes in ``damaged`` tensors are ignored, because they appeared later and will be repaired.
+    """
     kind, _, file = manifest.source.partition(":")
     holes = sorted(set(search.found).difference(damaged))
     trusts_zeros = kind == "hub" or (manifest.origin is not None and manifest.origin.trusts_zeros)
