@@ -87,14 +87,14 @@ def takes_part(node: Member | PeerEntry) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """The devices that would take part in one model, before they load it, and the settings by which they plan."""
+    """The devices that could serve one model, in their state before loading it, and the planning settings."""
 
     devices: tuple[RoomDevice, ...]
     settings: ElectionSettings
 
     @classmethod
     def of_members(cls, members: Iterable[Member], settings: ElectionSettings, digest: str = "") -> Room:
-        """Build a room from the members' adverts, for the model ``digest`` or for a model that no node has."""
+        """Build a room from the members' advertisements, for the model ``digest`` or for a model that no node has."""
         devices = []
         for member in filter(takes_part, members):
             advert = member.advert.focused(digest)
@@ -136,7 +136,7 @@ class Room:
         return next((device for device in self.devices if device.node_id == node_id), None)
 
     def only(self, node_id: NodeId | None) -> Room:
-        """Return a copy of the room with only the device ``node_id``; empty if that takes no part."""
+        """Return a copy of the room with only the device ``node_id``, or with no devices if it is not in the room."""
         return replace(self, devices=tuple(device for device in self.devices if device.node_id == node_id))
 
     def with_device(self, new: RoomDevice) -> Room:

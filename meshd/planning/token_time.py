@@ -54,9 +54,9 @@ def speeds_matter(devices: Iterable[RoomDevice]) -> bool:
 def placed(
     spec: ModelSpec, gpus: Sequence[GpuMemory], held: LayerRange
 ) -> tuple[list[LayerBytes], tuple[LayerPlace, ...]]:
-    """Return the sizes of the layers ``held``, and each one's place on these GPUs or in RAM.
+    """Return the sizes of the layers ``held``, and the GPU or RAM placement of each.
 
-    The head follows as a further layer if they end the model.
+    If the range ends the model, the output head is appended as an extra layer.
     """
     gpu_bytes = [gpu.size_mb * MB for gpu in gpus]
     kv_a_token = token_bytes(spec, held)

@@ -422,7 +422,7 @@ class LoadingNode(Struct, frozen=True):
 
 
 class OtherModel(Struct, frozen=True):
-    """A further model of the room, and how many nodes offer it."""
+    """Another model in the room, and the number of nodes that offer it."""
 
     model: str
     digest: str
@@ -578,7 +578,7 @@ class ListedEntry(Struct, frozen=True, kw_only=True):
 
 
 class ModelsDocument(Struct, frozen=True):
-    """The room's list of models: ``GET /mesh/models``."""
+    """The model list: ``GET /mesh/models``."""
 
     models: list[ListedEntry]
 

@@ -14,9 +14,9 @@ from typing import Final, Protocol, Self
 
 
 class _OpenEnum(StrEnum):
-    """An enum that accepts the further values which a later version may send.
+    """An enum that accepts unknown values, which a newer version may send.
 
-    Such a value is kept and printed, and equals none of the members.
+    Such a value is preserved and printed, but equals none of the members.
     """
 
     @classmethod

@@ -69,7 +69,7 @@ class HostTable:
 
     @property
     def directory(self) -> Directory:
-        """The directory of the room's members, focused on this node's first model."""
+        """The member directory as seen by this node's first model."""
         return (self.first or self.observer).roster.directory
 
     @property

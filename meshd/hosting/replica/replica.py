@@ -323,7 +323,7 @@ class Replica:
         return self._memory.reclaim(self, self.kv.takeover_bytes(tokens))
 
     async def run(self, load: Loader, hand_over: HandOver, epoch: int, on_lost: Callable[[str], None]) -> None:
-        """Take part in the election and run its engines, until cancelled. ``on_lost`` is told why an engine died."""
+        """Run the election and the engines until cancelled. ``on_lost`` is called with the reason when an engine dies."""
         config, spec = self._config, self._local.spec
         settings = ElectionSettings.of(config, self._local.stride)
 

@@ -335,7 +335,7 @@ def _rounded(value: float | None, digits: int) -> float | None:
 
 
 def members_of(models: Sequence[HostedModel], digest: str = "") -> Directory:
-    """Return the directory with each member focused on the model ``digest``, or else on its own first model."""
+    """Return a directory that shows each member's offer for the model ``digest``, or else for its first model."""
     seen = {spec.digest: model.directory() for model in models if (spec := model.spec())}
     directory = models[0].directory()
 

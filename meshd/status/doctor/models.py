@@ -1,4 +1,4 @@
-"""Findings about further models' layers, frequent evictions, names with two digests, damaged files and contexts."""
+"""Findings about non-default models' layers, frequent evictions, name conflicts, damaged files and short contexts."""
 
 from __future__ import annotations
 
