@@ -17,7 +17,7 @@ import trio
 
 from meshd.api.http.message import Request, Response
 from meshd.errors import BadTensor, CallerError, RangeNotHeld
-from meshd.inference.engine import Embedding, Engine, most_rows
+from meshd.inference.engine import Embedding, Engine, max_logit_rows
 from meshd.models.dtypes import wire_dtype
 from meshd.vocabulary import LayerRange
 
@@ -191,7 +191,7 @@ async def lm_head(engine: Engine | None, request: Request) -> Response:
     spec = held.info.spec
     _need(held, LayerRange(spec.num_layers - 1, spec.num_layers))
     rows = await _residual(_only(request.body, "hidden"), held)
-    most = most_rows(spec.vocab_size)
+    most = max_logit_rows(spec.vocab_size)
     if rows.n > most:
         raise BadTensor(f"logits of {rows.n} rows are too large for one answer; send at most {most}", param="hidden")
     logits = await held.lm_head(rows.data, rows.n)

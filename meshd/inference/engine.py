@@ -37,7 +37,7 @@ UNREPEATABLE: Final = "gpu-"
 SessionName = Annotated[SessionId, Meta(min_length=1, max_length=64)]
 DraftCount = Annotated[int, Meta(ge=0, le=MAX_DRAFTS)]
 DraftIds = Annotated[tuple[TokenId, ...], Meta(max_length=MAX_DRAFTS)]
-_Share = Annotated[float, Meta(ge=0, le=1)]
+_Fraction = Annotated[float, Meta(ge=0, le=1)]
 _Penalty = Annotated[float, Meta(ge=-100, le=100)]
 
 
@@ -52,9 +52,9 @@ class Sampling(Struct, frozen=True, array_like=True):
     """
 
     temperature: Annotated[float, Meta(ge=0, le=100)] = 0.0
-    top_p: _Share = 1.0
+    top_p: _Fraction = 1.0
     top_k: Annotated[int, Meta(ge=0, le=1 << 31)] = 0
-    min_p: _Share = 0.0
+    min_p: _Fraction = 0.0
     seed: int = 0
     presence_penalty: _Penalty = 0.0
     frequency_penalty: _Penalty = 0.0
@@ -622,6 +622,6 @@ def is_repeatable(arith: str) -> bool:
     return not arith.startswith(UNREPEATABLE)
 
 
-def most_rows(vocab_size: int) -> int:
+def max_logit_rows(vocab_size: int) -> int:
     """Return the most rows of logits per response; at least 1."""
     return max(1, MAX_LOGITS_BYTES // (_FLOAT_BYTES * vocab_size))

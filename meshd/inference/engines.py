@@ -21,7 +21,7 @@ from meshd.inference.llama_engine.location import library_folder, unfinished_mar
 from meshd.models.dtypes import DTYPES
 from meshd.vocabulary import MB, ModelSpec
 
-_USUAL_IDS: Final = 49_152  # ``runtime_mb`` was measured with a vocabulary of this size.
+_BASELINE_VOCAB_SIZE: Final = 49_152  # ``runtime_mb`` was measured with a vocabulary of this size.
 # This measured cost covers two copies of the tokenizer, the grammar mask table and a few rows of logits.
 _BYTES_PER_ID: Final = 1100
 
@@ -31,7 +31,7 @@ _DRIVER_FILES: Final = {"cuda": ("nvidia*", "nvmap", "dxg"), "hip": ("kfd", "dxg
 
 
 @functools.cache
-def _is_there(package: str) -> bool:
+def _is_installed(package: str) -> bool:
     found = importlib.util.find_spec(package)
     if found is None or found.origin is None:  # A package without an origin is a folder that pip left behind.
         return False
@@ -62,7 +62,7 @@ def torch_may_have_gpus(dev: Path = Path("/dev")) -> bool:
 def forget_installed() -> None:
     """Clear the cache of installed engine packages, because `meshd install` can add them while a node runs."""
     importlib.invalidate_caches()
-    _is_there.cache_clear()
+    _is_installed.cache_clear()
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ class EngineKind:
     @property
     def installed(self) -> bool:
         """Whether the engine's packages are installed. The check does not import them."""
-        return all(map(_is_there, self.packages))
+        return all(map(_is_installed, self.packages))
 
     @property
     def choice(self) -> str:
@@ -161,4 +161,4 @@ def disk_working_bytes(spec: ModelSpec) -> int:
 
 def runtime_mb_of(spec: ModelSpec) -> int:
     """Return a model's memory overhead in MB, excluding weights and KV. It grows with the vocabulary."""
-    return engine_of(spec.dtype).runtime_mb + max(0, spec.vocab_size - _USUAL_IDS) * _BYTES_PER_ID // MB
+    return engine_of(spec.dtype).runtime_mb + max(0, spec.vocab_size - _BASELINE_VOCAB_SIZE) * _BYTES_PER_ID // MB

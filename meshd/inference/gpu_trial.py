@@ -11,7 +11,7 @@ from meshd.system.device import Gpu
 
 TRIAL_S: Final = 120.0  # The timeout is long because a driver compiles the kernels on first use.
 BUSY: Final = "busy"  # A GPU test prints this line if other programs were using the CPU.
-_LONGEST: Final = 200
+_MAX_CAUSE_CHARS: Final = 200
 _OUT_OF_MEMORY: Final = re.compile(
     r"out.?of.?(device|host)?.?memory(?!\?)"
     r"|insufficient memory"  # Metal uses this wording.
@@ -48,4 +48,4 @@ def cause_in(output: str, status: int) -> str:
         cause = re.sub(r"^what\(\): *|^\S+:\d+: ", "", lines[-1])
     else:
         cause = f"it ends with status {status}"
-    return cause[:_LONGEST].rstrip(".")
+    return cause[:_MAX_CAUSE_CHARS].rstrip(".")

@@ -16,9 +16,9 @@ from meshd.links.codec import Position
 MARK_GRID: Final = 64  # This alignment is a multiple of every engine's prefill block size.
 MAX_MARKS: Final = 8
 FIRST_MARK: Final = 256  # A shorter prefix is cheap to prefill again, so it gets no breakpoint.
-_RUNGS: Final = 3
+_EXTRA_BREAKPOINTS: Final = 3
 # A prompt that diverges between two extra breakpoints recomputes at most this fraction of the system prompt.
-_RUNG_SHARE: Final = 0.028
+_BREAKPOINT_SPACING: Final = 0.028
 
 Marks = Annotated[tuple[Position, ...], Meta(max_length=MAX_MARKS)]
 """The positions of cache breakpoints, in ascending order."""
@@ -41,14 +41,14 @@ def marks_up_to(marks: Marks, end: int) -> Marks:
     return tuple(mark for mark in marks if mark <= end)
 
 
-def ladder(end: int) -> Marks:
+def system_prompt_marks(end: int) -> Marks:
     """Return the cache breakpoints for a system prompt of ``end`` tokens: one at its end and a few before it.
 
     Apps put variable text last, such as the date or the git status. System prompts of similar length get the same extra
     breakpoints.
     """
-    step = MARK_GRID * int(_RUNG_SHARE * end / MARK_GRID)
+    step = MARK_GRID * int(_BREAKPOINT_SPACING * end / MARK_GRID)
     if not step:
         return with_marks((), end)
     highest = (end - MARK_GRID) // step
-    return with_marks((), end, *(step * (highest - rung) for rung in range(_RUNGS)))
+    return with_marks((), end, *(step * (highest - rung) for rung in range(_EXTRA_BREAKPOINTS)))

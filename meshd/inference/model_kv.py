@@ -15,9 +15,9 @@ from meshd.models.sizes.kv_budget import kv_bytes_for, states_bytes
 from meshd.planning.node_memory import MIN_POOL_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
 from meshd.vocabulary import LayerRange, ModelSpec
 
-LOOK_S: Final = 0.5
-_FIRST_POOL_PART: Final = 4  # A quarter of the KV budget stays free for an engine that is still loading.
-_TURN_TOKENS: Final = 256  # A conversation can grow by this many tokens before its memory is adjusted.
+REBALANCE_INTERVAL_S: Final = 0.5
+_LOADING_RESERVE_DIVISOR: Final = 4  # A quarter of the KV budget stays free for an engine that is still loading.
+_GROWTH_MARGIN_TOKENS: Final = 256  # A conversation can grow by this many tokens before its memory is adjusted.
 _TYPICAL_TOKENS: Final = 4096  # The KV pools also grow to this size for a conversation of 2,000 tokens.
 
 
@@ -52,7 +52,7 @@ class ModelKv:
         With spares, the KV is needed for both the spare layers and the node's own. A replica needs it twice, once for
         the replicated cache and once for the session.
         """
-        tokens = min(self._spec.context, tokens + -tokens % _TURN_TOKENS + _TURN_TOKENS)
+        tokens = min(self._spec.context, tokens + -tokens % _GROWTH_MARGIN_TOKENS + _GROWTH_MARGIN_TOKENS)
         once_bytes = sum(kv_bytes_for(self._spec, engine.info.layers, tokens) for engine in self._served.engines)
         more_bytes = disk_working_bytes(self._spec) if self._served.spares else once_bytes
         return int(MIN_POOL_GROWTH * once_bytes) + more_bytes
@@ -69,7 +69,7 @@ class ModelKv:
         try:
             while engine.health().alive:
                 self._divide()
-                await trio.sleep(LOOK_S)
+                await trio.sleep(REBALANCE_INTERVAL_S)
         finally:
             self._from_disk.remove(engine)
             self._divide()
@@ -95,7 +95,7 @@ class ModelKv:
         if not from_disk:
             return KvGrant(self._kv_bytes), []
         own = self._served.engine
-        own_use = self._use(own) if own else KvUse(0, held_bytes=self._kv_bytes // _FIRST_POOL_PART)
+        own_use = self._use(own) if own else KvUse(0, held_bytes=self._kv_bytes // _LOADING_RESERVE_DIVISOR)
         return divide_kv(self._kv_bytes, own_use, from_disk, disk_working_bytes(self._spec), copies=self._served.copies)
 
     def _use(self, engine: Engine) -> KvUse:

@@ -22,7 +22,7 @@ from meshd.system.deletion import delete_own, size_of
 from meshd.system.machine import this_machine
 
 VALID_S: Final = 7 * 24 * 3600.0
-_NAME: Final = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
+_MARKER_FILE_NAME: Final = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
 
 
 class PassedChecks:
@@ -39,7 +39,7 @@ class PassedChecks:
         """Return the numeric result of a recent run of ``check``, or None."""
         with contextlib.suppress(OSError):
             for path in self._folder.glob(f"{self._path(check).name}-*"):
-                if _NAME.fullmatch(path.name) and _is_valid(path):
+                if _MARKER_FILE_NAME.fullmatch(path.name) and _is_valid(path):
                     return int(path.name.partition("-")[2])
         return None
 
@@ -54,11 +54,15 @@ class PassedChecks:
             if valid_s < VALID_S:
                 backdated = time.time() - VALID_S + valid_s
                 os.utime(mark, (backdated, backdated))
-            marks = [path for path in self._folder.iterdir() if _NAME.fullmatch(path.name) and not size_of([path])]
+            marks = [
+                path
+                for path in self._folder.iterdir()
+                if _MARKER_FILE_NAME.fullmatch(path.name) and not size_of([path])
+            ]
             delete_own(self._folder, [path for path in marks if path.is_file() and not _is_valid(path)])
 
     def _path(self, check: tuple[object, ...]) -> Path:
-        named = ascii((platform.node(), this_machine().host, _code(), check))
+        named = ascii((platform.node(), this_machine().host, _source_hash(), check))
         return self._folder / hashlib.sha256(named.encode()).hexdigest()[:32]
 
 
@@ -70,7 +74,7 @@ def _is_valid(path: Path) -> bool:
 
 
 @functools.cache
-def _code() -> str:
+def _source_hash() -> str:
     """Return a hash of the engines' source code, which detects changes even within one version."""
     package = Path(__file__).parent
     files = sorted([*package.rglob("*.py"), *(package.parent / "models").rglob("*.py")])

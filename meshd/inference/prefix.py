@@ -21,7 +21,7 @@ from meshd.inference.schedule import ID_BYTES, Answers, Schedule, same_ids
 BLOCK_TOKENS: Final = 32  # Prefill blocks are aligned to multiples of this size.
 # The last few tokens of a prompt may open a reasoning block, which the chat template omits from the history.
 _REWRITTEN_TOKENS: Final = 4
-_FEWEST_SHARED: Final = 16  # A shorter match within a block is not worth copying the KV state.
+_MIN_SHARED_TOKENS: Final = 16  # A shorter match within a block is not worth copying the KV state.
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Prefix:
     def shared(self, other: Prefix) -> int:
         """Return the number of leading positions whose KV is identical for this prefix and ``other``."""
         same = same_ids(self.ids, other.ids) if self.facts == other.facts else 0
-        if self.row_exact and same >= _FEWEST_SHARED:
+        if self.row_exact and same >= _MIN_SHARED_TOKENS:
             return same
         return same and self.schedule.shared(other.schedule, same, self.block)
 

@@ -21,11 +21,11 @@ from meshd.inference.engine import Engine, EngineHealth, Ran, Run
 from meshd.inference.load_progress import overall
 from meshd.vocabulary import LayerRange, Loading
 
-FIRST_PAUSE_S: Final = 0.5
-LAST_PAUSE_S: Final = 30.0
-STEADY_S: Final = 60.0
-WATCH_S: Final = 0.1
-HANGS_S: Final = 120.0
+INITIAL_BACKOFF_S: Final = 0.5
+MAX_BACKOFF_S: Final = 30.0
+BACKOFF_RESET_S: Final = 60.0
+WATCHDOG_INTERVAL_S: Final = 0.1
+HANG_TIMEOUT_S: Final = 120.0
 
 HandOver = Callable[[Engine, Engine | None], Awaitable[None]]
 """Saves the sessions of an engine that is about to be dropped. The second engine, if any, takes its place."""
@@ -102,7 +102,7 @@ OBSERVER: Final = StageState()
 
 
 @dataclass(slots=True)
-class _Watched:
+class _Watchdog:
     """Watchdog state: how long an engine has been in one computation.
 
     Only observed time counts, so a suspended device or stopped daemon is not mistaken for a hang.
@@ -116,12 +116,16 @@ class _Watched:
 
     def see(self, health: EngineHealth, now: float) -> None:
         busy = health.busy_ms > 0.0 and health.tick == self.tick
-        self.busy_s = self.busy_s + min(now - self.at, 2 * WATCH_S) if busy else 0.0
+        self.busy_s = self.busy_s + min(now - self.at, 2 * WATCHDOG_INTERVAL_S) if busy else 0.0
         self.tick, self.at = health.tick, now
 
     @property
     def fault(self) -> str:
-        return f"the engine worker has been in one computation for {HANGS_S:g} s" if self.busy_s > HANGS_S else ""
+        return (
+            f"the engine worker has been in one computation for {HANG_TIMEOUT_S:g} s"
+            if self.busy_s > HANG_TIMEOUT_S
+            else ""
+        )
 
 
 class EngineSupervisor:
@@ -193,7 +197,7 @@ class EngineSupervisor:
                 self._take(engine, layers)
         except MeshdError as error:
             self._reason = refused = error.message
-            self._pause_s = min(max(2 * self._pause_s, FIRST_PAUSE_S), LAST_PAUSE_S)
+            self._pause_s = min(max(2 * self._pause_s, INITIAL_BACKOFF_S), MAX_BACKOFF_S)
         given_up = self._loading_scope is not None and self._loading_scope.cancelled_caught
         self._wanted, self._loading, self._loading_scope = None, None, None
         self._show()
@@ -246,9 +250,9 @@ class EngineSupervisor:
 
     async def _watch(self) -> None:
         """Detect and close an engine that has crashed or hung."""
-        watched: _Watched | None = None
+        watched: _Watchdog | None = None
         while True:
-            await trio.sleep(WATCH_S)
+            await trio.sleep(WATCHDOG_INTERVAL_S)
             engine, now = self.engine, trio.current_time()
             if engine is None:
                 watched = None
@@ -256,15 +260,15 @@ class EngineSupervisor:
                 await self._engine_came.wait()
                 continue
             if watched is None or watched.engine is not engine:
-                watched = _Watched(engine, now, since=now)
+                watched = _Watchdog(engine, now, since=now)
             health = engine.health()
             watched.see(health, now)
             if health.alive and not watched.fault:
-                if now - watched.since > STEADY_S:
+                if now - watched.since > BACKOFF_RESET_S:
                     self._pause_s = 0.0
                 continue
             self._reason = watched.fault if health.alive else health.reason or "the engine worker died"
-            self._pause_s = min(max(2 * self._pause_s, FIRST_PAUSE_S), LAST_PAUSE_S)
+            self._pause_s = min(max(2 * self._pause_s, INITIAL_BACKOFF_S), MAX_BACKOFF_S)
             lost, reason = self._layers or engine.info.layers, self._reason
             self.engine, self._layers = self._beside, self._beside.info.layers if self._beside else None
             self._beside = None

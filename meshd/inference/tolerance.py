@@ -18,19 +18,19 @@ from meshd.vocabulary import Q8, LayerRange
 PROMPTS: Final = 4  # Each probe runs this many prompts.
 COMPARED: Final = 4  # A probe compares the last prefill position and the three decode steps.
 STEPS: Final = 3
-WORST: Final = 4.0  # A single prompt or position may exceed the error threshold by this factor.
+OUTLIER_FACTOR: Final = 4.0  # A single prompt or position may exceed the error threshold by this factor.
 # On SmolLM2, correct layers stay within 1.4 times their noise, while Q4_K_M weights checked as Q8_0 exceed 3.1 times.
 _NOISE_FACTOR: Final = 2.5
 # On Gemma 3, correct layers stay within 1.2 times their drift, while a doubled row reaches 2.5 times.
 _MEASURED_FACTOR: Final = 2.0
 _HEADROOM: Final = 1.5  # This margin over the recorder's own worst probe allows for devices that round differently.
 # Each layer is allowed some noise, because a GPU may accumulate in 16 bits where a CPU is exact.
-_LEAST_NOISE: Final = 0.002
+_MIN_LAYER_NOISE: Final = 0.002
 # A q8 KV cache adds up to 1 % error on SmolLM2 in F16, and 1.9 % on random models. Real faults start at 6 %.
 _Q8_ERROR: Final = 0.025
-_WIDEST_DATED_GATE: Final = 0.25
+_MAX_LEGACY_TOLERANCE: Final = 0.25
 # Drift is measured from the start of each of this many model segments. Each one costs a pass over the remaining layers.
-_PARTS: Final = 4
+_DRIFT_SEGMENTS: Final = 4
 
 ErrorTable = Sequence[Sequence[float]]
 """The errors of the `COMPARED` rows of each prompt."""
@@ -61,15 +61,15 @@ class Noise:
         than the shortest measured range that contains it and ends at the same layer.
         """
         first = max((start for start in self.later if start <= layers.start), default=0)
-        own = [max(noise, _LEAST_NOISE) for noise in self.own[first : layers.end]]
+        own = [max(noise, _MIN_LAYER_NOISE) for noise in self.own[first : layers.end]]
         drift = self.later.get(first, self.drift)[len(own) - 1]
         growth = max(0.0, drift / math.hypot(*own) - 1.0) * len(layers) / len(own)
         estimated = _NOISE_FACTOR * math.hypot(*own[-len(layers) :]) * (1.0 + growth)
         if self.dated:
-            return min(estimated, _WIDEST_DATED_GATE)
+            return min(estimated, _MAX_LEGACY_TOLERANCE)
         alone = own[-1] if len(layers) == 1 else 0.0
         measured = _MEASURED_FACTOR * max(drift, alone)
-        return min(estimated, max(measured, _NOISE_FACTOR * _LEAST_NOISE * math.sqrt(len(layers))))
+        return min(estimated, max(measured, _NOISE_FACTOR * _MIN_LAYER_NOISE * math.sqrt(len(layers))))
 
 
 def gate_with(gate: float, kv_type: str) -> float:
@@ -83,7 +83,7 @@ def later_starts(boundaries: Sequence[int]) -> list[int]:
     They are taken from the valid shard ``boundaries``, which include both ends of the model.
     """
     pieces = len(boundaries) - 1
-    return sorted({boundaries[pieces * part // _PARTS] for part in range(_PARTS)} - {0})
+    return sorted({boundaries[pieces * part // _DRIFT_SEGMENTS] for part in range(_DRIFT_SEGMENTS)} - {0})
 
 
 def probe_errors(table: ErrorTable) -> tuple[float, float]:
@@ -96,4 +96,4 @@ def probe_errors(table: ErrorTable) -> tuple[float, float]:
 def least_noise(table: ErrorTable) -> float:
     """Return the lowest noise level at which these errors pass a probe with a margin, whichever prompts it picks."""
     probes = map(probe_errors, combinations(table, PROMPTS))
-    return max(max(middle, worst / WORST) for middle, worst in probes) * _HEADROOM / _MEASURED_FACTOR
+    return max(max(middle, worst / OUTLIER_FACTOR) for middle, worst in probes) * _HEADROOM / _MEASURED_FACTOR

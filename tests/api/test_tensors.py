@@ -15,7 +15,7 @@ from safetensors.numpy import load, save
 
 from meshd.api.tensors import Tensor, check_finite, decode_untrusted, encode, from_f32
 from meshd.errors import BadTensor, RangeNotHeld
-from meshd.inference.engine import EngineInfo, most_rows
+from meshd.inference.engine import EngineInfo, max_logit_rows
 from meshd.vocabulary import LayerRange, ModelSpec
 from tests.api.rig import SPEC, Rig, client
 
@@ -247,8 +247,8 @@ def test_more_logits_than_the_engine_would_give_are_400_with_the_most_there_may_
     assert load(most.content)["logits"].shape == (170, 49_152)
     assert (more.status_code, more.json()["error"]["code"]) == (400, "bad_tensor")
     assert "at most 170" in more.json()["error"]["message"]
-    assert most_rows(49_152) == 170
-    assert most_rows(1 << 30) == 1
+    assert max_logit_rows(49_152) == 170
+    assert max_logit_rows(1 << 30) == 1
 
 
 def test_a_node_without_layers_and_a_range_that_is_none() -> None:

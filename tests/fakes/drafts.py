@@ -2,7 +2,7 @@
 
 from msgspec import structs
 
-from meshd.inference.worker.drafting import GuessChain
+from meshd.inference.worker.drafting import DraftChain
 
 
 class ScriptedDrafts:
@@ -33,7 +33,7 @@ class ScriptedHead:
 
     def __init__(self, ids, rng, right, guess_s):
         self.fixed, self.guess_s, self.made = ScriptedDrafts(ids, rng, right).guesses(0, len(ids)), guess_s, 0
-        self._chain = GuessChain()
+        self._chain = DraftChain()
 
     def added_to(self, ran, run):
         """The result with its guesses, and the seconds that they take."""

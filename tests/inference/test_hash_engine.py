@@ -19,7 +19,7 @@ from meshd.inference.engine import Engine, Ran, Run, Sampling
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, HashArithmetic
 from meshd.inference.hash_engine.engine import HashEngine
-from meshd.inference.hash_engine.ranks import _cumulated, drawn_rank, logprob
+from meshd.inference.hash_engine.ranks import _cumulated, logprob, sample_rank
 from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.hash_engine.worker import HashWorker
 from meshd.inference.supervisor import compute
@@ -184,7 +184,7 @@ def test_what_leaves_one_candidate_is_greedy(temperature: float, penalty: float)
 )
 def test_draws_are_of_the_candidates_in_proportion(limits: dict[str, Any], ranks: int) -> None:
     count = 20_000
-    found = Counter(drawn_rank(Sampling(1.0, **limits), (at * 2**64 // count).to_bytes(8)) for at in range(count))
+    found = Counter(sample_rank(Sampling(1.0, **limits), (at * 2**64 // count).to_bytes(8)) for at in range(count))
     total = sum(math.exp(logprob(rank)) for rank in range(ranks))
     assert max(found) < ranks
     for rank in range(ranks):

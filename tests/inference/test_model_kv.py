@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from meshd.inference.engine import Computed, Export, Run
 from meshd.inference.hash_engine.engine import HashEngine
-from meshd.inference.model_kv import LOOK_S, ModelKv
+from meshd.inference.model_kv import REBALANCE_INTERVAL_S, ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.kv.ledger import LIVE_S
@@ -85,11 +85,11 @@ async def test_the_context_is_whole_until_the_disk_is_needed_and_again_afterward
     memory.resize(kv_bytes_for(SPEC, BACK, 2000))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(memory.share_with, spare)
-        await trio.sleep(2 * LOOK_S)
+        await trio.sleep(2 * REBALANCE_INTERVAL_S)
         assert own.info.kv_tokens == 2000
 
         spare.stand_by(False)
-        await trio.sleep(2 * LOOK_S)
+        await trio.sleep(2 * REBALANCE_INTERVAL_S)
         assert own.info.kv_tokens == spare.info.kv_tokens == pytest.approx(1000, abs=1)
         ran = await compute(spare, run("s", FRONT, 10))
         assert ran.compute_ms == pytest.approx(1000) == pytest.approx(4 * spare.info.layer_ms_1)
@@ -119,7 +119,7 @@ async def test_weights_leave_room_for_an_own_engine_that_is_being_loaded():
     spare.stand_by(False)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(memory.share_with, spare)
-        await trio.sleep(2 * LOOK_S)
+        await trio.sleep(2 * REBALANCE_INTERVAL_S)
         assert spare.worker.loop.kept.occupied_bytes >= KV_BYTES // 4
         await spare.aclose()
 
@@ -156,7 +156,7 @@ async def test_a_prompt_makes_room_for_its_copy_if_any_at_once_and_a_long_conver
     memory.resize(1000 * token_bytes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(memory.share_with, spare)
-        await trio.sleep(LOOK_S / 2)
+        await trio.sleep(REBALANCE_INTERVAL_S / 2)
         await compute(own, run("old", FRONT, 640))
         own.drop("old", Computed("", bytes(4 * 640), 640, (), ((FRONT, 640),)))
         assert own.health().kv_held_bytes >= 640 * token_bytes

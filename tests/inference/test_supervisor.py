@@ -12,7 +12,7 @@ import trio.testing
 from meshd.errors import DoesNotFit
 from meshd.inference.engine import Engine, EngineHealth
 from meshd.inference.hash_engine.engine import HashEngine
-from meshd.inference.supervisor import HANGS_S, EngineSupervisor
+from meshd.inference.supervisor import HANG_TIMEOUT_S, EngineSupervisor
 from meshd.models.hash_model import parse_hash_model
 from meshd.status.model import HostFacts, judge
 from meshd.vocabulary import LayerRange
@@ -184,10 +184,10 @@ def test_an_engine_that_lives_but_never_ends_a_step_is_lost() -> None:
         await trio.sleep(1.0)
         (engine,) = bench.started
         engine.busy_ms = 5.0
-        await trio.sleep(HANGS_S - 1.0)
+        await trio.sleep(HANG_TIMEOUT_S - 1.0)
         assert supervisor.engine is engine, "slow is not dead"
         engine.worker.vitals.tick += 1  # the step ends and another begins
-        await trio.sleep(HANGS_S - 1.0)
+        await trio.sleep(HANG_TIMEOUT_S - 1.0)
         assert supervisor.engine is engine
         await trio.sleep(2.0)
         assert state_of(supervisor) == "failed"
@@ -196,7 +196,7 @@ def test_an_engine_that_lives_but_never_ends_a_step_is_lost() -> None:
     bench = kept(story)
     assert bench.said == [
         "loaded 0..15",
-        f"lost 0..15: the engine worker has been in one computation for {HANGS_S:g} s",
+        f"lost 0..15: the engine worker has been in one computation for {HANG_TIMEOUT_S:g} s",
     ]
 
 

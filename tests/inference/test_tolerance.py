@@ -5,7 +5,7 @@ from itertools import combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshd.inference.tolerance import COMPARED, PROMPTS, WORST, Noise, later_starts, least_noise, probe_errors
+from meshd.inference.tolerance import COMPARED, OUTLIER_FACTOR, PROMPTS, Noise, later_starts, least_noise, probe_errors
 from meshd.vocabulary import LayerRange
 
 TABLES = st.lists(st.lists(st.floats(0.0, 2.0), min_size=COMPARED, max_size=COMPARED), min_size=6, max_size=6)
@@ -19,7 +19,7 @@ def test_a_recorder_passes_with_every_choice_of_prompts(layers):
         for start, table in ((layer, alone), (0, so_far)):
             gate = noise.gate(LayerRange(start, layer + 1))
             for middle, worst in map(probe_errors, combinations(table, PROMPTS)):
-                assert max(middle, worst / WORST) <= gate
+                assert max(middle, worst / OUTLIER_FACTOR) <= gate
 
 
 @settings(max_examples=30)

@@ -21,7 +21,7 @@ from meshd.api.parsing.presets import is_instruction
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.errors import Busy, CallerError
-from meshd.inference.marks import FIRST_MARK, Marks, ladder, with_marks
+from meshd.inference.marks import FIRST_MARK, Marks, system_prompt_marks, with_marks
 from meshd.inference.schedule import same_ids
 
 AGENT_HEADER: Final = "x-mesh-agent"  # `meshd launch` has an agent send its name in it
@@ -75,7 +75,7 @@ async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[
         return same_ids(ids, pack_ids(list(rendered)))
 
     end = await shared([*before, _cut_off("user", context)])
-    marks = ladder(end)
+    marks = system_prompt_marks(end)
     is_first_turn = all(message["role"] != "assistant" for message in messages[len(before) :])
     if is_first_turn and fields.get("tools"):  # later turns inherit its checkpoints
         for probe in _inner_probes(before, context):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from meshd.errors import CallerError, ModelRefused
 from meshd.inference.text import messages
-from meshd.inference.text.worker.serve import Answerer, serve
+from meshd.inference.text.worker.serve import RequestHandler, serve
 
 if TYPE_CHECKING:
     from PIL.Image import Image as PillowImage
@@ -164,7 +164,7 @@ def _unidentified(data: bytes) -> str:
     return f"the image is not {known}, or its beginning is cut off or damaged"
 
 
-def _load() -> Answerer:
+def _load() -> RequestHandler:
     try:
         import PIL.Image  # noqa: F401, PLC0415  # some platforms have no wheel
     except ImportError:

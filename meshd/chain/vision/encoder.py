@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from meshd.inference.text import messages
-from meshd.inference.text.worker.serve import Answerer, serve
+from meshd.inference.text.worker.serve import RequestHandler, serve
 
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.projector import Projector
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _MEMORY_BYTES: Final = 2 << 30  # This limit is in addition to the projector's weights.
 
 
-def _load(folder: str, threads: str) -> Answerer:
+def _load(folder: str, threads: str) -> RequestHandler:
     from meshd.inference.llama_engine.projector import Projector  # noqa: PLC0415  # of an extra
 
     return functools.partial(_answer, Projector(Path(folder), int(threads)))

@@ -38,7 +38,7 @@ from meshd.fair_queue import FairQueue
 from meshd.inference.pictures import MAX_PICTURE_BYTES, Picture
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
-from meshd.inference.text.child import Overtaxed, TextChild
+from meshd.inference.text.child import ResourceLimitExceeded, TextChild
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.sizes.projector import PROCESS_BYTES, picture_cache_bytes
 from meshd.models.storage.store import LocalModel
@@ -289,7 +289,7 @@ class VisionService:
             return await self._call(
                 "decoder", [], wire.DecodePicture(data, memory_bytes), wire.Pixels, DECODE_TIMEOUT_S
             )
-        except Overtaxed as cost:
+        except ResourceLimitExceeded as cost:
             raise CallerError(f"the image takes {cost} to unpack") from None
 
     async def _project(self, look: Look, pixels: wire.Pixels) -> KnownPicture:
@@ -298,7 +298,7 @@ class VisionService:
             made = await self._call(
                 "encoder", arguments, wire.ProjectPicture(pixels, look.rows), wire.Projected, ENCODE_TIMEOUT_S
             )
-        except Overtaxed as cost:
+        except ResourceLimitExceeded as cost:
             raise EngineFailed(f"the model's projector takes {cost}") from None
         if look.rows:
             seconds, rows = round(trio.current_time() - began, 2), made.layout.rows

@@ -12,7 +12,7 @@ lacks that adjustment, so it requires only most ids to match.
 
 The tolerance (``gate``) applies to the median error of all decoded rows, because correct rounding occasionally puts one
 row far off. The cause is a large activation that rounds differently (6.5 % on one SmolLM2-135M prompt) or a near tie in
-an MoE router. In addition, the lower median of each prompt and each position must stay within `WORST` times the
+an MoE router. In addition, the lower median of each prompt and each position must stay within `OUTLIER_FACTOR` times the
 tolerance. This catches faults that affect only some prompts or the prefill row.
 
 Measured on SmolLM2-135M against fp32, for ranges of 1 to 30 layers, the error is 0.3-2.1 % for correct bf16 and 0.8-3.8
@@ -36,7 +36,7 @@ from typing import Final, Protocol
 from meshd.errors import BadTensor
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, VOCABULARY, HashArithmetic
-from meshd.inference.tolerance import COMPARED, PROMPTS, STEPS, WORST, Noise, probe_errors
+from meshd.inference.tolerance import COMPARED, OUTLIER_FACTOR, PROMPTS, STEPS, Noise, probe_errors
 from meshd.models.dtypes import DTYPES, WIRE_BYTES
 from meshd.vocabulary import LayerRange
 
@@ -135,7 +135,7 @@ def judge(
         table.append(relative_errors(got, decode_untrusted(answer.want, COMPARED, hidden_size, "fp32"), COMPARED))
     gate = gate or DTYPES.get(dtype, DTYPES["bf16"]).tolerance
     middle, worst = probe_errors(table)
-    for error, limit in ((middle, gate), (worst, gate * WORST)):
+    for error, limit in ((middle, gate), (worst, gate * OUTLIER_FACTOR)):
         if error > limit:
             return Judgement(False, f"rows are off by {error:.1%}, {dtype} allows {round(100 * limit, 1):g}%", middle)
     return Judgement(not wrong_id, wrong_id, middle)

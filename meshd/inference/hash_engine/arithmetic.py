@@ -19,7 +19,7 @@ from typing import Final
 
 from meshd.errors import BadTensor
 from meshd.inference.engine import MAX_TOP, Choice, Sampling
-from meshd.inference.hash_engine.ranks import FIRST_ID, RANKS, drawn_rank, logprob, ranked
+from meshd.inference.hash_engine.ranks import FIRST_ID, RANKS, logprob, ranked, sample_rank
 from meshd.inference.schedule import ID_BYTES
 from meshd.vocabulary import LayerRange
 
@@ -94,7 +94,7 @@ class HashArithmetic:
         if sampling.temperature > 0.0:
             key = struct.pack("<qq", sampling.seed & 0x7FFF_FFFF_FFFF_FFFF, position)
             noise = blake2b(self._draw + digest + key, digest_size=8).digest()
-            token = ranked(greedy, drawn_rank(sampling, noise))
+            token = ranked(greedy, sample_rank(sampling, noise))
         logit = 8.0 + digest[4] / 16.0
         if sampling.logprobs is None:
             return Choice(position, token, greedy, logit)

@@ -17,16 +17,16 @@ from meshd.inference.engine import Sampling
 
 FIRST_ID: Final = 32
 RANKS: Final = 95  # There is one rank for each printable ASCII character.
-_STEP: Final = 0.125  # The logits of adjacent ranks differ by this much.
-_TOTAL: Final = math.log(math.fsum(math.exp(-_STEP * rank) for rank in range(RANKS)))
+_LOGIT_STEP: Final = 0.125  # The logits of adjacent ranks differ by this much.
+_LOG_NORMALISER: Final = math.log(math.fsum(math.exp(-_LOGIT_STEP * rank) for rank in range(RANKS)))
 
 
 def logprob(rank: int) -> float:
     """The model's own log-probability of a rank."""
-    return -_STEP * rank - _TOTAL
+    return -_LOGIT_STEP * rank - _LOG_NORMALISER
 
 
-def drawn_rank(sampling: Sampling, noise: bytes) -> int:
+def sample_rank(sampling: Sampling, noise: bytes) -> int:
     """Sample a rank using 8 uniformly random bytes of ``noise``. The temperature must not be 0."""
     sums = _cumulated(sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p)
     uniform = (int.from_bytes(noise) >> 11) * 2.0**-53
@@ -36,7 +36,7 @@ def drawn_rank(sampling: Sampling, noise: bytes) -> int:
 @lru_cache(maxsize=64)
 def _cumulated(temperature: float, top_k: int, top_p: float, min_p: float) -> tuple[float, ...]:
     """Return the cumulative weights of the leading ranks that can be sampled; at least one."""
-    weights = [math.exp(-_STEP * rank / temperature) for rank in range(min(top_k or RANKS, RANKS))]
+    weights = [math.exp(-_LOGIT_STEP * rank / temperature) for rank in range(min(top_k or RANKS, RANKS))]
     reached = [0.0, *accumulate(weights)]
     # Keep a rank if the mass before it is below top_p.
     kept = sum(before < top_p * reached[-1] for before in reached[:-1]) if top_p < 1.0 else len(weights)

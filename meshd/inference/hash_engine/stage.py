@@ -21,8 +21,8 @@ from meshd.inference.worker.stage import Item
 from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import LayerRange, ModelSpec
 
-MOST_CHECKPOINTS: Final = 8  # This limit applies per session.
-_PERIOD: Final = 4  # Every fourth layer is not recurrent.
+MAX_CHECKPOINTS: Final = 8  # This limit applies per session.
+_ATTENTION_INTERVAL: Final = 4  # Every fourth layer is not recurrent.
 _AFTER_IDS: Final = LayerRange(1, 2)  # Any range after layer 0 works here, because it takes hidden states as input.
 
 
@@ -97,7 +97,7 @@ class HashState:
         """Save the present state as a checkpoint, and evict the oldest one if there are too many."""
         self.checkpoints[self.have] = self.snapshots()
         unmarked = [position for position in self.checkpoints if position not in self._marks]
-        if len(unmarked) > MOST_CHECKPOINTS:
+        if len(unmarked) > MAX_CHECKPOINTS:
             del self.checkpoints[unmarked[0]]
 
     def mark(self, _evict: Callable[[], bool] = bool, /) -> None:
@@ -143,7 +143,7 @@ class HashStage:
 
     def recurrent_layers(self, layers: LayerRange) -> list[bool]:
         """Return whether each of ``layers`` is recurrent."""
-        return [self.checkpoints and (layer + 1) % _PERIOD > 0 for layer in range(layers.start, layers.end)]
+        return [self.checkpoints and (layer + 1) % _ATTENTION_INTERVAL > 0 for layer in range(layers.start, layers.end)]
 
     def state(self, layers: LayerRange) -> HashState:
         if not self.layers.covers(layers):

@@ -40,13 +40,13 @@ from meshd.inference.llama_engine.weights.slices import draft_head_slice
 from meshd.inference.worker.calls.messages import no_draft_head
 from meshd.inference.worker.decoding.sampling import draw
 from meshd.inference.worker.decoding.suppression import suppressed_ids, without
-from meshd.inference.worker.drafting import MOST_HELD, GuessChain
+from meshd.inference.worker.drafting import MAX_ACCEPTED_PER_CHAIN, DraftChain
 from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.gguf.architectures import GgufFacts, attention_layers, cached_values
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
 SINKS: Final = 4  # The first tokens stay in the KV cache as attention sinks (Xiao et al., 2023).
-WINDOW: Final = CELLS - SINKS - MAX_PENDING_ROWS - MOST_HELD - MAX_DRAFTS
+WINDOW: Final = CELLS - SINKS - MAX_PENDING_ROWS - MAX_ACCEPTED_PER_CHAIN - MAX_DRAFTS
 # The estimated time per draft token grows by at most this factor per step, so that one CPU stall does not distort it.
 _MAX_DRAFT_TIME_GROWTH: Final = 1.1
 _MIN_ACCEPTANCE_RATE: Final = (
@@ -71,7 +71,7 @@ class HeadSession:
     first: int = 0
     cached: int = 0
     waiting: list[HeadRow] = field(default_factory=list)
-    guesses: GuessChain = field(default_factory=GuessChain)
+    guesses: DraftChain = field(default_factory=DraftChain)
     last_guess: list[HeadRow] = field(default_factory=list)
     history: tuple[int, ...] = ()  # Sampling penalties use these token ids, which precede the draft tokens.
     borrowed: int = 0  # An assistant head has copied the model's KV cache up to this position.

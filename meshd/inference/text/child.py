@@ -4,8 +4,8 @@ Calls are shielded, so cancellation never leaves a partial message. A child that
 starts a new one, so a request that hangs or crashes the child affects no other request. Time spent waiting for a CPU
 does not count towards the timeout.
 
-Calls raise `Overtaxed` for such a request, EngineFailed if no child can be started, Busy if too many calls are queued,
-or the error that the child reports.
+Calls raise `ResourceLimitExceeded` for such a request, EngineFailed if no child can be started, Busy if too many calls
+are queued, or the error that the child reports.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from meshd.inference.text import messages as wire
 from meshd.links.codec import unpack_untrusted
 from meshd.system.process import Child
 
-_START_S: Final = 60.0
+_START_TIMEOUT_S: Final = 60.0
 _MAX_WAITING: Final = 256
 _ENVIRONMENT: Final = {"TOKENIZERS_PARALLELISM": "false"}  # Each extra thread would count against the memory limit.
 
 _T = TypeVar("_T")
 
 
-class Overtaxed(Exception):
+class ResourceLimitExceeded(Exception):
     """A request took more time or memory than a child may use. The message says which."""
 
 
-class _Lost(Exception):
+class _ChildLost(Exception):
     """The child died, or was killed because it was too ``slow``."""
 
     def __init__(self, reason: str, *, slow: bool) -> None:
@@ -97,11 +97,11 @@ class TextChild:
                 _expect(await self._exchange(child, request, limit_s), wire.Began)
                 began = True
                 return await self._exchange(child, b"", limit_s)
-            except _Lost as lost:
+            except _ChildLost as lost:
                 if began and lost.slow:
-                    raise Overtaxed(f"more than {limit_s:.1f} s") from None
+                    raise ResourceLimitExceeded(f"more than {limit_s:.1f} s") from None
                 if last and began and not self._closed:
-                    raise Overtaxed(f"too much memory ({lost})") from None
+                    raise ResourceLimitExceeded(f"too much memory ({lost})") from None
                 if last:
                     raise EngineFailed(f"the text worker died: {lost}") from None
         raise AssertionError("unreachable")
@@ -115,8 +115,8 @@ class TextChild:
                 self._child = await Child.start(
                     self._nursery, self._module, self._arguments, environment=_ENVIRONMENT, log=self._log
                 )
-                hello = await self._exchange(self._child, b"", _START_S)
-            except (OSError, _Lost) as error:
+                hello = await self._exchange(self._child, b"", _START_TIMEOUT_S)
+            except (OSError, _ChildLost) as error:
                 # The system may be out of file descriptors or memory. The next call retries.
                 raise EngineFailed(f"the text worker did not start: {error}") from error
             if isinstance(hello, wire.TextError):
@@ -125,7 +125,7 @@ class TextChild:
         return self._child
 
     async def _exchange(self, child: Child, data: bytes, limit_s: float) -> wire.TextAnswer:
-        """Send ``data``, if any, and receive one message. On failure, stop the child and raise `_Lost`."""
+        """Send ``data``, if any, and receive one message. On failure, stop the child and raise `_ChildLost`."""
         try:
             with child.fail_after(limit_s):
                 if data:
@@ -134,10 +134,10 @@ class TextChild:
                 return unpack_untrusted(await self._receive(child, size), wire.TextAnswer)
         except trio.TooSlowError:
             await child.aclose(0)
-            raise _Lost(f"no answer in {limit_s:.0f} s", slow=True) from None
+            raise _ChildLost(f"no answer in {limit_s:.0f} s", slow=True) from None
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, EOFError, ValueError, BadFrame) as error:
             await child.aclose()
-            raise _Lost(child.reason or str(error), slow=False) from None
+            raise _ChildLost(child.reason or str(error), slow=False) from None
 
     async def _receive(self, child: Child, size: int) -> bytes:
         while len(self._buffer) < size:

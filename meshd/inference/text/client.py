@@ -21,14 +21,14 @@ import trio
 from meshd.errors import CallerError, EngineFailed, GrammarFailed, ModelRefused
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text import messages as wire
-from meshd.inference.text.child import Overtaxed, TextChild
+from meshd.inference.text.child import ResourceLimitExceeded, TextChild
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.piece_table import PackedTokens, PieceTable
 from meshd.inference.text.text import TemplateFacts
 
-TEMPLATE_S: Final = 5.0
-GRAMMAR_S: Final = 5.0
-_TABLE_S: Final = 60.0
+TEMPLATE_TIMEOUT_S: Final = 5.0
+GRAMMAR_TIMEOUT_S: Final = 5.0
+_VOCABULARY_TIMEOUT_S: Final = 60.0
 # Timeouts grow with the text's length, assuming a slow device that tokenizes at this rate.
 _BYTES_PER_S: Final = 200_000
 _LONG_BYTES: Final = 1 << 20  # Tokenizing this much text takes about a second.
@@ -48,8 +48,10 @@ class GrammarCompiler:
         """Check and compile a grammar in the child process. Raises GrammarFailed."""
         param = grammar.parts[-1].param
         try:
-            return (await self._child.call(_packed(wire.CompileGrammar(grammar)), wire.RawBytes, GRAMMAR_S)).data
-        except Overtaxed as cost:
+            return (
+                await self._child.call(_packed(wire.CompileGrammar(grammar)), wire.RawBytes, GRAMMAR_TIMEOUT_S)
+            ).data
+        except ResourceLimitExceeded as cost:
             raise GrammarFailed(f"{param} is too complex: compiling it takes {cost}", param=param) from None
 
     async def aclose(self) -> None:
@@ -127,8 +129,10 @@ class TextEngine:
         """Tokenize an embedder's texts in the worker. See `InputText.inputs`."""
         data = _packed(wire.EncodeInputs(list(texts), query, limit, truncate, param, first))
         try:
-            return (await self._prompts.call(data, wire.EncodedInputs, TEMPLATE_S + len(data) / _BYTES_PER_S)).inputs
-        except Overtaxed as cost:
+            return (
+                await self._prompts.call(data, wire.EncodedInputs, TEMPLATE_TIMEOUT_S + len(data) / _BYTES_PER_S)
+            ).inputs
+        except ResourceLimitExceeded as cost:
             raise CallerError(f"the model's tokenizer did not finish: {param} took {cost}", param=param) from None
 
     def hidden_text(self, token: int, *, markup: bool = False) -> str:
@@ -164,13 +168,17 @@ class TextEngine:
 
     async def _inspect(self) -> None:
         try:
-            read = await self._prompts.call(wire.pack(wire.ReadVocabulary()), wire.VocabularyFacts, _TABLE_S)
-        except Overtaxed as cost:
+            read = await self._prompts.call(
+                wire.pack(wire.ReadVocabulary()), wire.VocabularyFacts, _VOCABULARY_TIMEOUT_S
+            )
+        except ResourceLimitExceeded as cost:
             raise EngineFailed(f"the text worker did not start: its vocabulary takes {cost}") from None
         self._table, self._facts, self._no_text = PieceTable(read.tokens), read.facts, read.fault
         try:
-            self._facts = await self._prompts.call(wire.pack(wire.Inspect()), wire.TokenizerFacts, 4 * TEMPLATE_S)
-        except Overtaxed as cost:  # The tokenizer still works for raw text.
+            self._facts = await self._prompts.call(
+                wire.pack(wire.Inspect()), wire.TokenizerFacts, 4 * TEMPLATE_TIMEOUT_S
+            )
+        except ResourceLimitExceeded as cost:  # The tokenizer still works for raw text.
             fault = f"the model's chat template takes {cost} for one message"
             self._facts.template = replace(self.template, fault=fault)
         self._table.add_markup(token for token, _ in self.template.markup)
@@ -180,8 +188,8 @@ class TextEngine:
         long = len(data) > _LONG_BYTES and (request.limit is None or request.limit > _LONG_TOKENS)
         child = self._long_texts if long else self._prompts
         try:
-            return (await child.call(data, wire.Encoded, TEMPLATE_S + len(data) / _BYTES_PER_S)).ids
-        except Overtaxed as cost:
+            return (await child.call(data, wire.Encoded, TEMPLATE_TIMEOUT_S + len(data) / _BYTES_PER_S)).ids
+        except ResourceLimitExceeded as cost:
             part = "chat template" if isinstance(request, wire.Chat) else "tokenizer"
             raise CallerError(f"the model's {part} did not finish: {param} took {cost}", param=param) from None
 

@@ -5,9 +5,10 @@ difference of two decodes over a small suffix of the ids is taken, and a trailin
 still complete. The caller does the decoding: `Detokenizer.add` returns the id lists to decode, `Detokenizer.feed` takes their
 texts.
 
-Invariants: the deltas, joined, are the one-shot decode cut before the first stop string, whatever the division into feeds
-(tokenizers with byte fallback excepted, see `HELD`); no delta ends with a U+FFFD that a later token could still complete; text
-that could be the beginning of a stop string is held back; nothing after a stop string is ever returned.
+Invariants: the deltas, joined, are the one-shot decode cut before the first stop string, whatever the division into
+feeds (tokenizers with byte fallback excepted, see `MAX_HELD_REPLACEMENTS`); no delta ends with a U+FFFD that a later
+token could still complete; text that could be the beginning of a stop string is held back; nothing after a stop string
+is ever returned.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Sequence
 
 from meshd.inference.text.thoughts import ThoughtMarks, ThoughtSplitter
 
-HELD = 3
+MAX_HELD_REPLACEMENTS = 3
 """The most trailing U+FFFD characters that are held back.
 
 Byte-level decoders emit one for an incomplete character. Byte-fallback decoders emit one per byte, and an incomplete
@@ -25,9 +26,9 @@ UTF-8 character has at most three bytes. They also turn a complete character int
 incomplete. Such text does not extend what was already emitted, so it is held back too.
 """
 
-_CONTEXT = 6  # This many preceding ids are enough to resolve a multi-byte character or a leading space.
-_SHIFT = 16  # A window with more ids than this is shortened once its text is complete.
-_FORCE = 64  # After this many feeds, incomplete text is assumed to be invalid UTF-8 and is released.
+_CONTEXT_IDS = 6  # This many preceding ids are enough to resolve a multi-byte character or a leading space.
+_MAX_WINDOW_IDS = 16  # A window with more ids than this is shortened once its text is complete.
+_MAX_INCOMPLETE_FEEDS = 64  # After this many feeds, incomplete text is assumed to be invalid UTF-8 and is released.
 
 REPLACEMENT = "\ufffd"
 
@@ -133,15 +134,15 @@ class Detokenizer:
         if self._shown is None:
             (self._shown,) = before
         replaced = len(self._text) - len(self._text.rstrip(REPLACEMENT))
-        delta = self._release(len(self._text) - min(replaced, HELD))
+        delta = self._release(len(self._text) - min(replaced, MAX_HELD_REPLACEMENTS))
         if self._shown == self._text:
             self._waiting = 0
-            if len(self._ids) > _SHIFT:
-                self._ids = self._ids[-_CONTEXT:]
+            if len(self._ids) > _MAX_WINDOW_IDS:
+                self._ids = self._ids[-_CONTEXT_IDS:]
                 self._shown, self._known = None, len(self._ids)
         else:
             self._waiting += 1
-            if self._waiting >= _FORCE:
+            if self._waiting >= _MAX_INCOMPLETE_FEEDS:
                 delta += self._release(len(self._text))
                 self._ids, self._shown, self._text, self._waiting = [], "", "", 0
         return self._before_stop(delta)

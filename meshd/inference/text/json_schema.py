@@ -12,11 +12,21 @@ from typing import Any, Final
 
 _FORMATS: Final = ("date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri")
 _UUID4: Final = "^[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$"
-_LARGEST: Final = 2**53
-_NESTED: Final = ("items", "prefixItems", "additionalItems", "additionalProperties", "anyOf", "oneOf", "allOf")
-_SHARED: Final = ("$defs", "definitions")
-_NAMED: Final = ("properties", "patternProperties", *_SHARED)
-_OTHER_KEYS: Final = frozenset({"additionalProperties", "patternProperties", "unevaluatedProperties", "minProperties"})
+_MAX_NUMERIC_BOUND: Final = 2**53
+_SUBSCHEMA_KEYWORDS: Final = (
+    "items",
+    "prefixItems",
+    "additionalItems",
+    "additionalProperties",
+    "anyOf",
+    "oneOf",
+    "allOf",
+)
+_DEFINITION_KEYWORDS: Final = ("$defs", "definitions")
+_SCHEMA_MAP_KEYWORDS: Final = ("properties", "patternProperties", *_DEFINITION_KEYWORDS)
+_EXTRA_PROPERTY_KEYWORDS: Final = frozenset(
+    {"additionalProperties", "patternProperties", "unevaluatedProperties", "minProperties"}
+)
 _PLAIN_ENUM: Final = frozenset({"enum", "type", "title", "description"})
 
 
@@ -29,9 +39,9 @@ def with_subschemas(schema: dict[str, Any], change: Callable[[str, Any], Any]) -
     """Return a copy of ``schema`` with ``change(keyword, subschema)`` in place of each of its own subschemas."""
 
     def changed(key: str, value: Any) -> Any:
-        if key in _NAMED and isinstance(value, dict):
+        if key in _SCHEMA_MAP_KEYWORDS and isinstance(value, dict):
             return {name: change(key, each) for name, each in value.items()}
-        if key in _NESTED:
+        if key in _SUBSCHEMA_KEYWORDS:
             return [change(key, each) for each in value] if isinstance(value, list) else change(key, value)
         return value
 
@@ -51,7 +61,7 @@ def _rewritten(schema: Any, root: Any, *, close: bool, close_shared: bool) -> An
     kept = with_subschemas(
         {key: _value(key, value, root) for key, value in schema.items() if not _is_annotation(key, value)},
         lambda key, each: _rewritten(
-            each, root, close=close_shared if key in _SHARED else close, close_shared=close_shared
+            each, root, close=close_shared if key in _DEFINITION_KEYWORDS else close, close_shared=close_shared
         ),
     )
     if close and _lists_its_keys(kept):
@@ -72,7 +82,12 @@ def _rewritten(schema: Any, root: Any, *, close: bool, close_shared: bool) -> An
 
 def _lists_its_keys(schema: dict[str, Any]) -> bool:
     own, required = schema.get("properties"), schema.get("required", [])
-    if not own or not isinstance(own, dict) or not isinstance(required, list) or schema.keys() & _OTHER_KEYS:
+    if (
+        not own
+        or not isinstance(own, dict)
+        or not isinstance(required, list)
+        or schema.keys() & _EXTRA_PROPERTY_KEYWORDS
+    ):
         return False
     return all(isinstance(name, str) and name in own for name in required)
 
@@ -80,7 +95,7 @@ def _lists_its_keys(schema: dict[str, Any]) -> bool:
 def _combines(schema: dict[str, Any]) -> bool:
     parts = schema.get("allOf")
     sources = len(schema.keys() & {"$ref", "allOf", "anyOf", "oneOf"})
-    sources += bool(schema.keys() & {"properties", "required", "items", *_OTHER_KEYS})
+    sources += bool(schema.keys() & {"properties", "required", "items", *_EXTRA_PROPERTY_KEYWORDS})
     return sources > 1 or (isinstance(parts, list) and len(parts) > 1)
 
 
@@ -100,9 +115,9 @@ def _value(key: str, value: Any, root: Any) -> Any:
     if key == "propertyNames":
         return _definition(value, root)
     if key in ("minimum", "exclusiveMinimum") and isinstance(value, int | float):
-        return max(value, -_LARGEST)
+        return max(value, -_MAX_NUMERIC_BOUND)
     if key in ("maximum", "exclusiveMaximum") and isinstance(value, int | float):
-        return min(value, _LARGEST)
+        return min(value, _MAX_NUMERIC_BOUND)
     return value
 
 
@@ -111,6 +126,6 @@ def _definition(schema: Any, root: Any) -> Any:
     match schema:
         case {"$ref": str(pointer), **rest} if not rest:
             shared, _, name = pointer.removeprefix("#/").partition("/")
-            if shared in _SHARED and isinstance(root.get(shared), dict):
+            if shared in _DEFINITION_KEYWORDS and isinstance(root.get(shared), dict):
                 return root[shared].get(name, schema)
     return schema

@@ -12,19 +12,19 @@ from typing import Any, Final
 
 from meshd.inference.text.json_schema import with_subschemas
 
-_NEVER: Final = frozenset(  # llguidance supports none of these keywords.
+_UNSUPPORTED_KEYWORDS: Final = frozenset(  # llguidance supports none of these keywords.
     {
         *("uniqueItems", "contains", "minContains", "maxContains", "unevaluatedItems", "not", "if", "then", "else"),
         *("propertyNames", "dependencies", "dependentRequired", "dependentSchemas", "unevaluatedProperties"),
         *("$dynamicRef", "$dynamicAnchor", "$recursiveRef", "$recursiveAnchor"),
     }
 )
-_NUMBERS: Final = (
+_NUMERIC_KEYWORDS: Final = (
     *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf"),
     *("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties"),
 )
-_DOUBTFUL: Final[dict[str, Any]] = {  # Each keyword maps to the type of a well-formed value.
-    **dict.fromkeys(_NUMBERS, int | float),
+_PARTLY_SUPPORTED_KEYWORDS: Final[dict[str, Any]] = {  # Each keyword maps to the type of a well-formed value.
+    **dict.fromkeys(_NUMERIC_KEYWORDS, int | float),
     "pattern": str,
     "patternProperties": dict,
     "oneOf": list,  # This is restored last, because other rules may be needed to keep its alternatives disjoint.
@@ -50,7 +50,7 @@ def relaxed(schema: Any, accepts: Callable[[Any], bool]) -> tuple[Any, list[str]
             put_back(group[len(group) // 2 :])
 
     if accepts(_without(schema, dropped)):
-        put_back([rule for rule in rules if rule[0] not in _NEVER])
+        put_back([rule for rule in rules if rule[0] not in _UNSUPPORTED_KEYWORDS])
     return _without(schema, dropped), sorted({keyword for keyword, _ in dropped})
 
 
@@ -58,7 +58,7 @@ def _own_rules(schema: dict[str, Any]) -> set[_Rule]:
     return {
         (keyword, json.dumps(value))
         for keyword, value in schema.items()
-        if keyword in _NEVER or isinstance(value, _DOUBTFUL.get(keyword, ()))
+        if keyword in _UNSUPPORTED_KEYWORDS or isinstance(value, _PARTLY_SUPPORTED_KEYWORDS.get(keyword, ()))
     }
 
 

@@ -1,7 +1,7 @@
 """A scanner for streamed text. Pure.
 
 Its methods are generators that yield when they need more input, so chunk boundaries cannot affect the result. Lookahead
-is limited to `WINDOW` characters, which keeps the running time linear.
+is limited to `MAX_LOOKAHEAD_CHARS` characters, which keeps the running time linear.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import re
 from collections.abc import Callable, Generator
 from typing import Final, TypeVar
 
-WINDOW: Final = 320  # The lookahead is long enough for the longest tool name with its markup.
+MAX_LOOKAHEAD_CHARS: Final = 320  # The lookahead is long enough for the longest tool name with its markup.
 _SPACE: Final = re.compile(r"\s*")
-_JSON_SIGN: Final = re.compile(r'["\\<{}\[\],]')
+_JSON_DELIMITER: Final = re.compile(r'["\\<{}\[\],]')
 
 _T = TypeVar("_T")
 Parse = Generator[None, None, _T]
@@ -74,8 +74,8 @@ class Scanner:
     def match(self, pattern: str) -> Parse[re.Match[str] | None]:
         """Consume a match that comes next, after whitespace. More text must not be able to change a match of ``pattern``."""
         yield from self.peek()
-        while not (found := re.compile(pattern).match(self.text, self.at, self.at + WINDOW)):
-            if self.ended or len(self.text) - self.at >= WINDOW:
+        while not (found := re.compile(pattern).match(self.text, self.at, self.at + MAX_LOOKAHEAD_CHARS)):
+            if self.ended or len(self.text) - self.at >= MAX_LOOKAHEAD_CHARS:
                 return None
             yield
         self.take(found.end())
@@ -117,7 +117,7 @@ class Scanner:
         self.take(self.at)
         depth, quoted, at = 0, False, self.at
         while True:
-            while found := _JSON_SIGN.search(self.text, at):
+            while found := _JSON_DELIMITER.search(self.text, at):
                 sign, at = found[0], found.end()
                 if quoted:
                     quoted, at = sign != '"', at + (sign == "\\")

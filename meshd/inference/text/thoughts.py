@@ -16,15 +16,15 @@ THINK: Final = "<think>"
 THINK_END: Final = "</think>"
 CHANNEL_TAGS: Final = ("<|channel|>analysis<|message|>", "<|end|>")  # The Harmony format uses these reasoning tags.
 _HEADER_END: Final = "<|message|>"
-_PROSE: Final = re.compile(r"<\w+>|[^<\[]*")
+_PLAIN_TAG: Final = re.compile(r"<\w+>|[^<\[]*")
 
 
-def only_leads(begin: str) -> bool:
+def opens_only_at_start(begin: str) -> bool:
     """Whether this tag opens a reasoning block only at the start of a response.
 
     Models may mention plain tags such as ``<think>`` in ordinary text. More unusual tags count as markup anywhere.
     """
-    return bool(_PROSE.fullmatch(begin))
+    return bool(_PLAIN_TAG.fullmatch(begin))
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,7 @@ class ThoughtSplitter:
             yield from self._thought()
         elif (yield from self._markup(end)):
             yield from self._space()
-        later = () if only_leads(begin) else (begin,)
+        later = () if opens_only_at_start(begin) else (begin,)
         while (yield from self._in.until(self._answer, *later)):
             yield from self._markup(begin)
             yield from self._thought()

@@ -308,7 +308,7 @@ def _elements(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -
 
 # --- literals: Python's (key='text') and Gemma's {key:<|"|>text<|"|>} -------------------------------------------------
 
-_SIGN: Final = re.compile(r"\s*(.?)", re.DOTALL)
+_NEXT_CHAR: Final = re.compile(r"\s*(.?)", re.DOTALL)
 _WORD: Final = re.compile(r"""[^,{}\[\]()"'<]+""")
 _KEY: Final = re.compile(r"""[^,{}\[\]()"'<:=]+""")
 _QUOTE: Final = re.compile(r"""'{3}|"{3}|["']""")
@@ -334,7 +334,7 @@ class _Literals:
 
     def peek(self) -> str:
         """Skip whitespace and return the next character."""
-        found = _SIGN.match(self._text, self.at)
+        found = _NEXT_CHAR.match(self._text, self.at)
         self.at = found.start(1) if found else self.at
         return self._text[self.at : self.at + 1]
 

@@ -78,7 +78,7 @@ class ToolFormat:
 
 NAME_PATTERN: Final = rf"(?P<name>{TOOL_NAME.pattern}?)"
 KEY_PATTERN: Final = r'(?P<key>[^<>"\n]{1,128})'
-NAMED: Final = f'{{"name": "{NAME_SLOT}", "arguments": '
+JSON_CALL_HEAD: Final = f'{{"name": "{NAME_SLOT}", "arguments": '
 _MISTRAL: Final = "[TOOL_CALLS]"
 _COMMENTARY: Final = f"<|channel|>commentary to=functions.{NAME_SLOT} <|constrain|>json<|message|>"
 _DSML: Final = "\uff5cDSML\uff5c"  # DeepSeek's tokens use full-width vertical bars.
@@ -93,7 +93,7 @@ HERMES: Final = ToolFormat(
     r'<tool_call>\n(?:\{"name": "NAME"|<function=NAME>)',
     "<tool_call>",
     "</tool_call>",
-    f"<tool_call>\n{NAMED}",
+    f"<tool_call>\n{JSON_CALL_HEAD}",
     "}\n</tool_call>",
     "\n",
     header=f"<function={NAME_PATTERN}>",
@@ -111,7 +111,7 @@ GRANITE: Final = ToolFormat(  # Granite 3.1 to 3.3 use this format.
     r"<\|tool_call\|> followed by a JSON list",
     "<|tool_call|>",
     "",
-    NAMED,
+    JSON_CALL_HEAD,
     "}",
     ", ",
     ("<|tool_call|>[", "]"),
@@ -157,7 +157,7 @@ LFM: Final = ToolFormat(  # The early LFM2 templates use this format.
     r"List of tools: (?:<\|tool_list_start\|>)?\[",
     "<|tool_call_start|>",
     "<|tool_call_end|>",
-    NAMED,
+    JSON_CALL_HEAD,
     "}",
     ", ",
     ("<|tool_call_start|>[", "]<|tool_call_end|>"),

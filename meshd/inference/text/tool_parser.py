@@ -14,13 +14,13 @@ from itertools import groupby
 from typing import Any, Final
 
 from meshd.inference.text.scanner import Parse, Scanner, Sink
-from meshd.inference.text.thoughts import only_leads
+from meshd.inference.text.thoughts import opens_only_at_start
 from meshd.inference.text.tool_arguments import READERS, Schemas, dumps, loads
 from meshd.inference.text.tool_formats import HARMONY, HERMES, ID_SLOT, LLAMA, NAME_SLOT, TOOL_NAME, ToolFormat
 
 _RECIPIENT: Final = re.compile(rf"to=(?:functions\.)?({TOOL_NAME.pattern})")
 # This matches openers that also occur in ordinary text.
-_EVERYDAY_MARK: Final = re.compile(r"[ -/:-@\[-`{-~]*(?:json|python)?")
+_AMBIGUOUS_OPENER: Final = re.compile(r"[ -/:-@\[-`{-~]*(?:json|python)?")
 _BUILT_IN: Final = re.compile(r"to=(?:python|container|browser)\b")
 # This many non-whitespace characters may separate two calls, which allows for code fences and a sentence.
 MAX_GAP_CHARS: Final = 100
@@ -190,7 +190,7 @@ class MessageParser:
     def _prose(self, sink: Sink) -> Parse[None]:
         """Parse content and calls."""
         scan = self._in
-        marks = (*self._openers, *(() if only_leads(self._think[0]) else self._think), *self._form.noise)
+        marks = (*self._openers, *(() if opens_only_at_start(self._think[0]) else self._think), *self._form.noise)
         while not self.over:
             if self.calls and self._ends_with_calls:
                 mark = yield from self._skip_gap()
@@ -255,7 +255,7 @@ class MessageParser:
         scan = self._in
         before = self.calls
         has_opener = mark == form.opener
-        marked = has_opener and not _EVERYDAY_MARK.fullmatch(mark)
+        marked = has_opener and not _AMBIGUOUS_OPENER.fullmatch(mark)
         joint = (form.joint or "").strip()
         scan.taken = []
         fenced = listed = ""

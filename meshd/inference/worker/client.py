@@ -63,18 +63,18 @@ _STALLED_S: Final = 300.0  # A load fails after this long without progress. No t
 # A load that computes for this long without reporting progress is credited with one percent.
 _SILENT_STEP_S: Final = 10.0
 # A worker counts as computing if it uses this much CPU time per interval. Heartbeats alone use far less.
-_COMPUTES_S: Final = 0.05
+_MIN_ACTIVE_CPU_S: Final = 0.05
 _ELEMENT_BYTES: Final = {"int8": 1, **WIRE_BYTES}
 _PIECE_BYTES: Final = 16 * MB  # One message carries at most this much of a boundary log.
-_WIDEST_BYTES: Final = 4  # An element of a hidden state takes at most this many bytes.
+_MAX_ELEMENT_BYTES: Final = 4  # An element of a hidden state takes at most this many bytes.
 # Threads may spin this many times longer if the worker adapts its thread count to other programs (`threads.py`).
 _ADAPTING_SPINS: Final = 10
 # Threads spin this many times longer in an embedding model, whose operators each process hundreds of rows.
 _EMBEDDER_SPINS: Final = 30
 # Threads spin this many times longer for an unsharded model, because no other stage needs the core and waking is slow.
 _WHOLE_MODEL_SPINS: Final = 10
-_DYING_S: Final = 1.0
-_SILENT_MS: Final = 1000.0
+_EXIT_GRACE_S: Final = 1.0
+_LATE_HEARTBEAT_MS: Final = 1000.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,7 +214,7 @@ class WorkerClient(ABC):
 
     async def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:
         """Read the rows that a session sent downstream, in pieces: one message cannot hold a long prompt's."""
-        step = max(1, _PIECE_BYTES // (self._info.spec.hidden_size * _WIDEST_BYTES))
+        step = max(1, _PIECE_BYTES // (self._info.spec.hidden_size * _MAX_ELEMENT_BYTES))
         rows = bytearray()
         for at in range(start, max(end, start + 1), step):
             rows += await self._rows(messages.ReadBoundary(session, layers, at, min(end - at, step)))
@@ -400,7 +400,7 @@ class WorkerEngine(WorkerClient):
         if self._alive:
             # Heartbeats come four times a second; longer silence counts as busy time.
             silent_ms = (trio.current_time() - self._rpc.last_heard) * 1e3
-            return health if silent_ms < _SILENT_MS else replace(health, busy_ms=max(health.busy_ms, silent_ms))
+            return health if silent_ms < _LATE_HEARTBEAT_MS else replace(health, busy_ms=max(health.busy_ms, silent_ms))
         return replace(health, alive=False, busy_ms=0.0, reason=self._why())
 
     async def closed(self) -> str:
@@ -506,7 +506,7 @@ async def _serve(link: WorkerRpc, child: Child) -> None:
     """
     try:
         await link.run()
-        with trio.move_on_after(_DYING_S):
+        with trio.move_on_after(_EXIT_GRACE_S):
             await child.gone.wait()
         child.kill()
         await child.gone.wait()
@@ -551,7 +551,7 @@ async def _load(
                 used_before_s = child.used_s()
                 await trio.sleep(_SILENT_STEP_S)
                 computed_s = child.used_s() - used_before_s
-                if reports == reports_before and computed_s >= _COMPUTES_S:
+                if reports == reports_before and computed_s >= _MIN_ACTIVE_CPU_S:
                     advanced(min(done + 0.01, 0.99))
                     at_the_end_s += computed_s * (done == done_before)
 

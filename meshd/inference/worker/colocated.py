@@ -25,7 +25,7 @@ from meshd.inference.worker.calls.messages import COLOCATED
 from meshd.inference.worker.loop import Loop
 from meshd.links.interface import Message
 
-_BUSY_TURNS: Final = 20  # A busy main model gets this many times as much compute time as the draft model.
+_MAIN_TO_DRAFT_TIME_RATIO: Final = 20  # A busy main model gets this many times as much compute time as the draft model.
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ class HostLink(WorkerLink):
             self._colocated.loop.receive([call])
 
     def _postpone(self) -> None:
-        self._due_at = time.perf_counter() + _BUSY_TURNS * self._tick_s
+        self._due_at = time.perf_counter() + _MAIN_TO_DRAFT_TIME_RATIO * self._tick_s
 
     def _replace_colocated(self, call: WorkerCall) -> None:
         self._unload()

@@ -12,16 +12,16 @@ from meshd.vocabulary import SessionId
 
 # A suggested context is rounded down to a multiple of this many tokens. Less would be useless.
 _CONTEXT_STEP: Final = 1024
-MOST_HELD: Final = MAX_DRAFTS  # A chain of draft tokens is restarted after this many have been accepted.
+MAX_ACCEPTED_PER_CHAIN: Final = MAX_DRAFTS  # A chain of draft tokens is restarted after this many have been accepted.
 
 
 @dataclass(slots=True)
-class GuessChain:
+class DraftChain:
     """A draft head's pending draft ``tokens`` from position ``start``. ``held`` counts those already accepted.
 
     Pending tokens are kept as long as the model accepts the chain, because the entry node has already sent them.
     However, each is computed from the head's own previous hidden state, which drifts from the model's, so a chain ends
-    after `MOST_HELD` tokens.
+    after `MAX_ACCEPTED_PER_CHAIN` tokens.
     """
 
     start: int = 0
@@ -33,7 +33,7 @@ class GuessChain:
         count = len(drawn)
         holds = drawn[0].position == self.start and [choice.token for choice in drawn] == self.tokens[:count]
         self.start = drawn[-1].position + 1
-        self.tokens = self.tokens[count:] if holds and self.held + count <= MOST_HELD else []
+        self.tokens = self.tokens[count:] if holds and self.held + count <= MAX_ACCEPTED_PER_CHAIN else []
         self.held = self.held + count if self.tokens else 0
 
 

@@ -25,7 +25,7 @@ from msgspec import structs
 
 from meshd import system
 from meshd.errors import BadFrame, BadTensor, Busy, ContextLengthExceeded, NeedRows, PeerError, RangeNotHeld
-from meshd.inference.engine import Choice, Opening, PoolResize, Ran, Restore, Run, StorePiece, most_rows
+from meshd.inference.engine import Choice, Opening, PoolResize, Ran, Restore, Run, StorePiece, max_logit_rows
 from meshd.inference.pictures import cut_before
 from meshd.inference.prefix import usable_tokens
 from meshd.inference.worker.calls import messages
@@ -57,8 +57,8 @@ from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
 _TRIM_BYTES = 32 << 20
-_IDLE_TURN_S = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
-_NEWEST = 0.3  # The newest prefill chunk has this weight in the moving average of speed.
+_IDLE_POLL_S = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
+_EWMA_WEIGHT = 0.3  # The newest prefill chunk has this weight in the moving average of speed.
 _LONG_PREFILL_TOKENS = 1024
 _REPORTED_RESIZES = 16  # Several resizes are kept because the daemon reads them only once a second.
 _MAX_STATELESS = 16
@@ -267,7 +267,7 @@ class Loop:
     def _listen(self) -> None:
         """Accept calls until the batch window closes."""
         idle = not self.busy
-        arrivals = self._answers.take(_IDLE_TURN_S if idle else 0.0)
+        arrivals = self._answers.take(_IDLE_POLL_S if idle else 0.0)
         if idle and not arrivals:
             self._rest()
         while True:
@@ -586,7 +586,7 @@ class Loop:
         took_ms = (self._clock() - began) * 1e3
         rows = sum(item.n for _, item in ready)
         if rows >= BLOCK_ROWS:
-            self._ms_64 += _NEWEST * (took_ms * 64 / rows - self._ms_64)
+            self._ms_64 += _EWMA_WEIGHT * (took_ms * 64 / rows - self._ms_64)
         tokens = 0
         with self._answers.corked():
             for (piece, item), output in zip(ready, outputs, strict=True):
@@ -705,7 +705,7 @@ class Loop:
         if self._stage.layers.end != self._ends:
             raise RangeNotHeld("the model's head is not loaded here", held=self._stage.layers)
         ask = messages.LmHead.read_untrusted(message)
-        _check_rows(ask.n, most_rows(self._stage.vocab_size))
+        _check_rows(ask.n, max_logit_rows(self._stage.vocab_size))
         return self._stage.lm_head(self._codec.residual_untrusted(ask.rows, ask.n))
 
 

@@ -16,10 +16,12 @@ from array import array
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-_HUGE: Final = 2 << 20
+_HUGE_PAGE_BYTES: Final = 2 << 20
 _PAGE: Final = mmap.PAGESIZE  # The page size varies. A Raspberry Pi 5 uses 16 KB.
 _PRESENT: Final = 1 << 63
-_FULL: Final = 0.9  # This fraction of a region must be resident, because collapsing a sparser one wastes memory.
+_MIN_RESIDENT_FRACTION: Final = (
+    0.9  # This fraction of a region must be resident, because collapsing a sparser one wastes memory.
+)
 _MADV_DONTNEED, _MADV_COLLAPSE = 4, 25
 
 
@@ -29,8 +31,8 @@ def collapse() -> int:
         madvise = _madvise()
         maps = Path("/proc/self/maps").read_text()
         with Path("/proc/self/pagemap").open("rb", buffering=0) as pages:
-            return _HUGE * sum(
-                madvise(block, _HUGE, _MADV_COLLAPSE) == 0
+            return _HUGE_PAGE_BYTES * sum(
+                madvise(block, _HUGE_PAGE_BYTES, _MADV_COLLAPSE) == 0
                 for line in maps.splitlines()
                 for block in _blocks(line)
                 if _dense(pages, block)
@@ -58,10 +60,12 @@ def _blocks(line: str) -> range:
     if "w" not in fields[1] or "p" not in fields[1] or (len(fields) > 5 and fields[5] != "[heap]"):
         return range(0)
     start, end = (int(address, 16) for address in fields[0].split("-"))
-    return range(-(-start // _HUGE) * _HUGE, end // _HUGE * _HUGE, _HUGE)
+    return range(
+        -(-start // _HUGE_PAGE_BYTES) * _HUGE_PAGE_BYTES, end // _HUGE_PAGE_BYTES * _HUGE_PAGE_BYTES, _HUGE_PAGE_BYTES
+    )
 
 
 def _dense(pages: BinaryIO, block: int) -> bool:
     pages.seek(block // _PAGE * 8)
-    entries = array("Q", pages.read(_HUGE // _PAGE * 8))
-    return sum(entry >= _PRESENT for entry in entries) >= _FULL * len(entries)
+    entries = array("Q", pages.read(_HUGE_PAGE_BYTES // _PAGE * 8))
+    return sum(entry >= _PRESENT for entry in entries) >= _MIN_RESIDENT_FRACTION * len(entries)

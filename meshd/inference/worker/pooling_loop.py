@@ -17,8 +17,8 @@ from meshd.inference.pooling import PoolInputs, TokenInput
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
 
-_IDLE_TURN_S: Final = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
-_REST_TURNS: Final = 40
+_IDLE_POLL_S: Final = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
+_IDLE_POLLS_BEFORE_RELEASE: Final = 40
 
 
 @runtime_checkable
@@ -60,7 +60,7 @@ class PoolingLoop:
 
     def turn(self) -> None:
         """Accept new calls and compute one pass. Raises EOFError when the daemon has disconnected."""
-        for arrival in self._link.take(0.0 if self._lines else _IDLE_TURN_S):
+        for arrival in self._link.take(0.0 if self._lines else _IDLE_POLL_S):
             if isinstance(arrival, Withdrawn):
                 self._withdraw(arrival.number)
             else:
@@ -69,7 +69,7 @@ class PoolingLoop:
         self._vitals.begin()
         if self._lines:
             self._compute_next()
-        elif self._idle_turns == _REST_TURNS:
+        elif self._idle_turns == _IDLE_POLLS_BEFORE_RELEASE:
             self._embedder.rest()
             system.trim_heap()
         self._vitals.finish()

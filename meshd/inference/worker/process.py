@@ -48,8 +48,8 @@ _NICE = 5  # The daemon's heartbeats take priority over computation.
 # This leaves the worker 6 % of a core that it shares with a busy program. At 19, a long step would look like a hang.
 _YIELDING_NICE = 12
 _BACKGROUND_NICE = 19
-_TELL_S = 0.1
-_LONGEST_SILENCE_S = 3.0  # After a longer gap between reports, the daemon would start to estimate the progress.
+_MIN_REPORT_INTERVAL_S = 0.1
+_MAX_REPORT_INTERVAL_S = 3.0  # After a longer gap between reports, the daemon would start to estimate the progress.
 _OOM_SCORE = "800"  # The OOM killer should pick the worker, because the node can survive losing it but not the daemon.
 
 
@@ -266,7 +266,7 @@ def _colocated(load: Load, config: messages.WorkerConfig, link: WorkerLink, host
 class _Progress:
     """Sends load progress to the daemon, rate-limited because each report updates the node's advertisement.
 
-    Reports are at least 1 % and `_TELL_S` apart, but a slow load also reports smaller steps.
+    Reports are at least 1 % and `_MIN_REPORT_INTERVAL_S` apart, but a slow load also reports smaller steps.
     """
 
     def __init__(self, link: WorkerLink, number: int) -> None:
@@ -277,8 +277,8 @@ class _Progress:
 
     def __call__(self, part: float) -> None:
         silent_s = time.monotonic() - self._reported_at
-        is_step = part >= self._reported + 0.01 and (part >= 1.0 or silent_s >= _TELL_S)
-        is_slow = part > self._reported and silent_s >= _LONGEST_SILENCE_S
+        is_step = part >= self._reported + 0.01 and (part >= 1.0 or silent_s >= _MIN_REPORT_INTERVAL_S)
+        is_slow = part > self._reported and silent_s >= _MAX_REPORT_INTERVAL_S
         if is_step or is_slow:
             self._reported_at = time.monotonic()
             self._reported = part

@@ -57,7 +57,7 @@ from meshd.system.job_lines import JobLine
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _LOCK_WAIT_S: Final = 600.0  # An interrupted recording holds the lock until it finishes its current layer.
-_RIVALS: Final = 8  # This many top tokens are tracked, because noise may reorder them.
+_TOP_CANDIDATES: Final = 8  # This many top tokens are tracked, because noise may reorder them.
 _SHIFT_FACTOR: Final = 2.0  # A logit margin must be this many times the shift that noise causes.
 _HEAD_ROWS: Final = 48  # The batch is small because the logits of one row may take a megabyte.
 _PART_BYTES = 256 * MB  # Progress is saved after each group of layers with about this many bytes of weights.
@@ -92,7 +92,7 @@ def record(
     layers = layers or spec.whole
     embedder = embedder_in(folder)
     begin = spec.bos_id if embedder is None else next(iter(embedder.before), None)
-    prompts = golden_prompts(spec.vocab_size, _meaningful(folder, spec), begin)[: prompt_count(spec)]
+    prompts = golden_prompts(spec.vocab_size, _special_ids(folder, spec), begin)[: prompt_count(spec)]
     quantised = spec.dtype in GGUF
     starts = []
     if quantised and embedder is None:
@@ -108,11 +108,13 @@ def record(
 
                 record_pooled(recording.writer, prompts, folder, embedder)
             elif manifest.survey is not None and not manifest.survey.stride:
-                _fill_uncut(recording.writer, prompts, folder, spec, lambda part: progress(int(part * total), total))
+                _fill_unsharded(
+                    recording.writer, prompts, folder, spec, lambda part: progress(int(part * total), total)
+                )
             elif quantised:
-                _fill_quantised(recording, prompts, _Share(folder, spec, layers), lambda done: progress(done, total))
+                _fill_quantised(recording, prompts, _Shard(folder, spec, layers), lambda done: progress(done, total))
             else:
-                _fill(recording, prompts, _Share(folder, spec, layers), lambda done: progress(done, total))
+                _fill(recording, prompts, _Shard(folder, spec, layers), lambda done: progress(done, total))
             if layers.end < spec.num_layers:
                 return path
             system.flush(path)
@@ -181,7 +183,7 @@ class _Ranking:
 
     @classmethod
     def of(cls, logits: Array) -> _Ranking:
-        count = min(_RIVALS, logits.shape[1])
+        count = min(_TOP_CANDIDATES, logits.shape[1])
         some = np.sort(np.argpartition(logits, -count)[:, -count:])
         order = np.argsort(-np.take_along_axis(logits, some, 1), kind="stable")
         ids = np.take_along_axis(some, order, 1)
@@ -202,7 +204,7 @@ def _behind(logits: Array, ids: Array) -> Array:
 
 
 @dataclass(frozen=True, slots=True)
-class _Share:
+class _Shard:
     """The ``layers`` of the model in ``folder`` whose part of the qspec this process records."""
 
     folder: Path
@@ -215,7 +217,7 @@ class _Share:
             return [LayerRange(layer, layer + 1) for layer in range(layers.start, layers.end)]
         return [piece for piece in pieces_of(read_facts(self.folder).values) if layers.covers(piece)]
 
-    def parts(self) -> Iterator[_Share]:
+    def parts(self) -> Iterator[_Shard]:
         """Split these layers into groups with about `_PART_BYTES` of weights, or one larger indivisible range."""
         start = self.layers.start
         for piece in self.pieces(self.layers):
@@ -259,7 +261,7 @@ class _Measured:
 
 
 def _fill_quantised(
-    recording: Recording, prompts: tuple[tuple[int, ...], ...], share: _Share, progress: Callable[[int], None]
+    recording: Recording, prompts: tuple[tuple[int, ...], ...], share: _Shard, progress: Callable[[int], None]
 ) -> None:
     """Record the layers and measure their noise, part by part. ``progress`` counts each layer twice."""
     parts = list(share.parts())
@@ -288,7 +290,7 @@ def _may_resume(recording: Recording, boundary: int, prompts: int) -> bool:
 
 
 def _fill(
-    recording: Recording, prompts: tuple[tuple[int, ...], ...], share: _Share, progress: Callable[[int], None]
+    recording: Recording, prompts: tuple[tuple[int, ...], ...], share: _Shard, progress: Callable[[int], None]
 ) -> list[_Ranking]:
     spec = share.spec
     layers = share.layers
@@ -320,7 +322,7 @@ def _fill(
     return rankings
 
 
-def _fill_uncut(
+def _fill_unsharded(
     writer: QspecWriter,
     prompts: tuple[tuple[int, ...], ...],
     folder: Path,
@@ -348,7 +350,7 @@ def _fill_uncut(
 
 
 def _measure_noise(
-    recording: Recording, rankings: Sequence[_Ranking], share: _Share, progress: Callable[[int], None]
+    recording: Recording, rankings: Sequence[_Ranking], share: _Shard, progress: Callable[[int], None]
 ) -> None:
     """Measure how far correct rows deviate from the recorded ones (`tolerance.Noise`)."""
     spec = share.spec
@@ -458,7 +460,7 @@ def _float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterat
     return found
 
 
-def _meaningful(folder: Path, spec: ModelSpec) -> frozenset[int]:
+def _special_ids(folder: Path, spec: ModelSpec) -> frozenset[int]:
     """Return the ids of the model's special and added tokens."""
     found = set(spec.eos_ids) | ({spec.bos_id} if spec.bos_id is not None else set())
     with contextlib.suppress(ModelRefused):

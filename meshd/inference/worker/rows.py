@@ -14,7 +14,7 @@ from meshd.inference.pictures import FIRST_PICTURE_ID
 from meshd.inference.worker.stage import Array, Stage
 from meshd.models.dtypes import DTYPES
 
-LARGEST: Final = 1e8
+MAX_ACTIVATION: Final = 1e8
 """Upper bound on residuals. Activations of published models peak near 1e5; values above the bound are diverging or corrupt."""
 
 ARRAY_DTYPES: Final = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32": np.dtype("<f4")}
@@ -22,7 +22,7 @@ ARRAY_DTYPES: Final = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32":
 
 _SIGN: Final = np.uint16(0x8000)
 # Positive floats sort in the same order as their bit patterns.
-_LARGEST_BF16: Final = np.float32(LARGEST).view(np.uint32) >> np.uint32(16)
+_MAX_ACTIVATION_BF16: Final = np.float32(MAX_ACTIVATION).view(np.uint32) >> np.uint32(16)
 
 
 class ArrayCodec:
@@ -62,7 +62,7 @@ def ids_untrusted(body: bytes, n: int, vocab_size: int) -> Array:
 
 
 def residual_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> Array:
-    """Decode ``[n, hidden_size]`` hidden states, and check that they are finite and within `LARGEST`."""
+    """Decode ``[n, hidden_size]`` hidden states, and check that they are finite and within `MAX_ACTIVATION`."""
     held = ARRAY_DTYPES[dtype]
     wanted = n * hidden_size * held.itemsize
     if len(body) != wanted:
@@ -70,7 +70,7 @@ def residual_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> Arr
     # The data is copied because torch needs a writable buffer.
     rows = np.frombuffer(bytearray(body), dtype=held).reshape(n, hidden_size)
     # The negated comparison also rejects NaN.
-    if n and not _largest(rows) <= (_LARGEST_BF16 if dtype == "bf16" else LARGEST):
+    if n and not _largest(rows) <= (_MAX_ACTIVATION_BF16 if dtype == "bf16" else MAX_ACTIVATION):
         raise BadTensor("rows that are not finite, or far too large")
     return rows
 
@@ -91,5 +91,5 @@ def embedded_untrusted(body: bytes, n: int, stage: Stage) -> Array:
 
 
 def _largest(rows: Array) -> Any:
-    # The result becomes a Python float because `LARGEST` would overflow fp16.
+    # The result becomes a Python float because `MAX_ACTIVATION` would overflow fp16.
     return (rows & ~_SIGN).max() if rows.dtype == np.uint16 else float(np.abs(rows).max())

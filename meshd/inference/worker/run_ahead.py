@@ -21,7 +21,7 @@ from meshd.vocabulary import SessionId
 
 # A step with draft tokens, or for only some layers, cannot be predicted, and would narrowly miss every pass that starts
 # early. After such a step, concurrent sessions do not run ahead until each has done about this many ordinary steps.
-CALM_STEPS: Final = 4
+COOLDOWN_STEPS: Final = 4
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class RunAhead:
             if run.n == 1 or len(self._sessions) > 1:
                 self._drawn[run.session] = run, ran.choices[0].token
         elif run.start >= run.prompt_len:
-            self._steps_until_calm = CALM_STEPS * len(self._sessions)
+            self._steps_until_calm = COOLDOWN_STEPS * len(self._sessions)
 
     def foresee(self) -> list[StepAhead]:
         """Return the next steps for the tokens sampled since the last call. The caller queues them."""

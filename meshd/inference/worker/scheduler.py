@@ -224,17 +224,19 @@ class Batcher(Generic[Tag]):
 # alternate and no stage idles. With unequal micro-batches, each stage would wait for the other half of the time, so the
 # larger one defers some steps to the smaller one. Times are in seconds.
 
-SHARE: Final = 0.1  # A batch waits at most this fraction of a step for sessions that pass through no other stage.
+DIRECT_WAIT_FRACTION: Final = (
+    0.1  # A batch waits at most this fraction of a step for sessions that pass through no other stage.
+)
 # A batch waits at most this fraction of a step for sessions that return through other stages. A split batch stays
 # split, and each part costs nearly a full tick. With SmolLM2 on two stages and two cores, 8 sessions of 48 tokens took
 # 150 ticks with this value at 0.1 and the next at 0.03. They took 115 with the current values (the minimum is 96), for
 # 1.16 times the throughput. A single-stage route gained nothing from waiting longer.
-SHARE_AFAR: Final = 0.25
-QUIET: Final = 0.12  # A batch counts as complete after this fraction of a step without an arrival.
-RECENT: Final = 3  # The expected batch size is estimated from this many ticks.
+PIPELINE_WAIT_FRACTION: Final = 0.25
+ARRIVAL_GAP_FRACTION: Final = 0.12  # A batch counts as complete after this fraction of a step without an arrival.
+HISTORY_TICKS: Final = 3  # The expected batch size is estimated from this many ticks.
 GONE_AFTER_STEPS: Final = 4.0  # Decoding counts as finished after this many step durations without a tick.
-NEWEST: Final = 0.2
-_MOST_ANSWERED: Final = 1024
+EWMA_WEIGHT: Final = 0.2
+_MAX_TRACKED_SESSIONS: Final = 1024
 
 
 class BatchWindow:
@@ -242,7 +244,7 @@ class BatchWindow:
 
     def __init__(self) -> None:
         # Each item holds the sessions that decoded in one tick.
-        self._ticks: deque[frozenset[Hashable]] = deque(maxlen=RECENT)
+        self._ticks: deque[frozenset[Hashable]] = deque(maxlen=HISTORY_TICKS)
         self._answered: dict[Hashable, float] = {}
         self._return_s: float | None = None
         self._step_s: float | None = None
@@ -267,20 +269,22 @@ class BatchWindow:
         self._newest = at
         answered = self._answered.pop(session, None)
         if answered is not None:
-            self._return_s = _newer(self._return_s, max(0.0, at - answered))
+            self._return_s = _ewma(self._return_s, max(0.0, at - answered))
 
     def ticked(self, sessions: Collection[Hashable], now: float, took_s: float, *, alone: bool) -> None:
         """Record a tick in which ``sessions`` decoded. ``alone`` means that it contained no prefill chunk."""
         self._ticks.append(frozenset(sessions))
         self._ended, self._waits_since = now, None
         if self._left_behind and self._step_s is not None:  # Wait as if the smaller micro-batch had begun to arrive.
-            self._first = self._newest = now + QUIET * self._step_s
+            self._first = self._newest = now + ARRIVAL_GAP_FRACTION * self._step_s
         self._left_behind = False
         if sessions and alone:
-            self._step_s = _newer(self._step_s, took_s)
+            self._step_s = _ewma(self._step_s, took_s)
         for session in sessions:
             self._answered[session] = now
-        while len(self._answered) > _MOST_ANSWERED:  # Finished sessions never return, so drop the oldest entries.
+        while (
+            len(self._answered) > _MAX_TRACKED_SESSIONS
+        ):  # Finished sessions never return, so drop the oldest entries.
             del self._answered[next(iter(self._answered))]
 
     def share(self, now: float, waiting: int) -> int:
@@ -291,7 +295,9 @@ class BatchWindow:
         if idle and waiting >= len(frozenset[Hashable]().union(*self._ticks)):
             return -(-waiting // 2)
         *_, before, last = frozenset[Hashable](), *self._ticks
-        alternate = last and before and last.isdisjoint(before) and self._return_s > SHARE_AFAR * self._step_s
+        alternate = (
+            last and before and last.isdisjoint(before) and self._return_s > PIPELINE_WAIT_FRACTION * self._step_s
+        )
         taken = min(waiting, -(-(waiting + len(last)) // 2)) if alternate else waiting
         self._left_behind = taken < waiting
         return taken
@@ -300,14 +306,14 @@ class BatchWindow:
         """Return how long to wait for more decode steps when ``waiting`` are queued. 0 means that the batch starts now."""
         if self._step_s is None or self._return_s is None:
             return 0.0
-        most_s = SHARE * self._step_s
+        most_s = DIRECT_WAIT_FRACTION * self._step_s
         if self._return_s <= most_s:
             expected = len(frozenset[Hashable]().union(*self._ticks))
             until = self._ended + min(most_s, 2.0 * self._return_s)
         else:
-            most_s = SHARE_AFAR * self._step_s
+            most_s = PIPELINE_WAIT_FRACTION * self._step_s
             expected = max(map(len, self._ticks))
-            until = min(self._newest + QUIET * self._step_s, self._first + most_s) if waiting else now
+            until = min(self._newest + ARRIVAL_GAP_FRACTION * self._step_s, self._first + most_s) if waiting else now
         if waiting >= expected or until <= now:
             return 0.0
         # New arrivals extend `until`, so the total wait is capped.
@@ -315,8 +321,8 @@ class BatchWindow:
         return max(0.0, min(until, self._waits_since + most_s) - now)
 
 
-def _newer(old: float | None, new: float) -> float:
-    return new if old is None else old + NEWEST * (new - old)
+def _ewma(old: float | None, new: float) -> float:
+    return new if old is None else old + EWMA_WEIGHT * (new - old)
 
 
 # --- throughput -------------------------------------------------------------------------------------------------------

@@ -36,9 +36,11 @@ from meshd.vocabulary import F16, MB, Q8, LayerRange, SessionId
 # This is the byte stride between float16 values in each KV type. In q8, those values are the block scales.
 _HALF_STRIDES: Final = {F16: 2, Q8: 34}
 SLEEP_AFTER_S: Final = 3.0
-_HANDED_OVER: Final = "_MESHD_SLEEPER"  # This environment variable passes the state file's descriptor across exec.
-_MOST_HANDED_BYTES: Final = 256 * MB  # More replicated KV than this would take too long to save on a slow disk.
-_TURN_S: Final = 0.25
+_STATE_FD_VARIABLE: Final = (
+    "_MESHD_SLEEPER"  # This environment variable passes the state file's descriptor across exec.
+)
+_MAX_SAVED_KV_BYTES: Final = 256 * MB  # More replicated KV than this would take too long to save on a slow disk.
+_POLL_S: Final = 0.25
 _NEEDS_A_SESSION: Final = (Export.KIND, ExportSnapshot.KIND, messages.ReadBoundary.KIND)
 
 
@@ -118,7 +120,7 @@ class Sleeper:
     @staticmethod
     def handed_over() -> Sleeper | None:
         """Return the sleeping worker's state that this process saved before it restarted itself, or None."""
-        if (descriptor := os.environ.pop(_HANDED_OVER, None)) is None:
+        if (descriptor := os.environ.pop(_STATE_FD_VARIABLE, None)) is None:
             return None
         with os.fdopen(int(descriptor), "rb") as file:
             sleeper: Sleeper = pickle.load(file)  # noqa: S301  # This process wrote the unnamed file itself.
@@ -134,9 +136,9 @@ class Sleeper:
             vitals.tick += 1
             vitals.kv_held = ledger.total(*COPIES)
             vitals.kv_total = self.kept.kv_bytes
-            if self._may_restart and vitals.kv_held <= _MOST_HANDED_BYTES and link.is_quiet:
+            if self._may_restart and vitals.kv_held <= _MAX_SAVED_KV_BYTES and link.is_quiet:
                 self._restart(link, store)
-            arrivals = link.take(_TURN_S)
+            arrivals = link.take(_POLL_S)
             for number, arrival in enumerate(arrivals):
                 self._settle(ledger)
                 if isinstance(arrival, WorkerCall) and not self._answer(arrival, link, store):
@@ -217,7 +219,7 @@ class Sleeper:
             os.set_inheritable(file.fileno(), True)
             with link.silenced():
                 command = [sys.executable, *sys.orig_argv[1:]]
-                os.execve(sys.executable, command, {**os.environ, _HANDED_OVER: str(file.fileno())})  # noqa: S606
+                os.execve(sys.executable, command, {**os.environ, _STATE_FD_VARIABLE: str(file.fileno())})  # noqa: S606
         self.kept.copies = {}
 
 

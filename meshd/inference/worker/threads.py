@@ -15,11 +15,13 @@ from typing import Final
 
 WINDOW_S: Final = 0.2  # The thread count is reconsidered after this much compute time.
 # The CPU counts as contended if this many threads wait for a core on average. The daemon alone causes less.
-CROWDED: Final = 0.3
-PATIENCE_S: Final = 0.6  # Tolerating a shorter burst of contention is cheaper than backing off to fewer threads.
-FIRST_PAUSE_S: Final = 1.0
-LONGEST_PAUSE_S: Final = 30.0
-_PROVEN_S: Final = 3.0  # Adding a thread counts as successful if it is kept for this long.
+CONTENTION_THRESHOLD: Final = 0.3
+CONTENTION_GRACE_S: Final = (
+    0.6  # Tolerating a shorter burst of contention is cheaper than backing off to fewer threads.
+)
+INITIAL_BACKOFF_S: Final = 1.0
+MAX_BACKOFF_S: Final = 30.0
+_STABLE_AFTER_S: Final = 3.0  # Adding a thread counts as successful if it is kept for this long.
 
 
 class ThreadGovernor:
@@ -35,7 +37,7 @@ class ThreadGovernor:
         self._waited_s, self._waited_before_s = waited_s, waited_s()
         self._computed_s = self._crowded_s = 0.0
         # This is the backoff before adding a thread again. It doubles after each failed attempt.
-        self._pause_s = FIRST_PAUSE_S
+        self._pause_s = INITIAL_BACKOFF_S
         self._tried_at = self._try_at = self._decided_at = -math.inf
 
     def record(self, now: float, computed_s: float) -> int:
@@ -46,14 +48,14 @@ class ThreadGovernor:
         before_s, self._waited_before_s = self._waited_before_s, self._waited_s()
         waiting = (self._waited_before_s - before_s) / self._computed_s
         # Below this level, dropping a thread would cost more than the waiting.
-        is_crowded = waiting >= max(CROWDED, 1 / self.threads)
+        is_crowded = waiting >= max(CONTENTION_THRESHOLD, 1 / self.threads)
         self._crowded_s = self._crowded_s + self._computed_s if is_crowded else 0.0
         just_tried, self._computed_s = self._tried_at >= self._decided_at, 0.0
         self._decided_at = now
-        if self.threads > 1 and self._crowded_s > (0.0 if just_tried else PATIENCE_S):
-            failed = now - self._tried_at < _PROVEN_S
-            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) if failed else FIRST_PAUSE_S
+        if self.threads > 1 and self._crowded_s > (0.0 if just_tried else CONTENTION_GRACE_S):
+            failed = now - self._tried_at < _STABLE_AFTER_S
+            self._pause_s = min(2 * self._pause_s, MAX_BACKOFF_S) if failed else INITIAL_BACKOFF_S
             self.threads, self._try_at = max(1, self.threads - max(1, round(waiting))), now + self._pause_s
-        elif waiting < CROWDED / 2 and self.threads < self._most and now >= self._try_at:
+        elif waiting < CONTENTION_THRESHOLD / 2 and self.threads < self._most and now >= self._try_at:
             self.threads, self._tried_at = self.threads + 1, now
         return self.threads

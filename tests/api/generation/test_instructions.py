@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshd.inference.marks import ladder
+from meshd.inference.marks import system_prompt_marks
 from tests.api.generation.openai_client import official
 from tests.api.rig import SPEC, Rig
 
@@ -91,4 +91,4 @@ def test_short_instructions_get_no_mark():
 def test_a_prompt_that_parts_near_the_end_of_long_instructions_finds_a_mark_close_by():
     for end in range(7000, 30_000, 997):
         for same in range(end - end // 25, end, 7):
-            assert max(mark for mark in ladder(end) if mark <= same) >= 0.97 * same
+            assert max(mark for mark in system_prompt_marks(end) if mark <= same) >= 0.97 * same

@@ -96,7 +96,7 @@ async def test_a_conversation_that_goes_on_or_parts_writes_only_what_is_new(tmp_
 @pytest.mark.slow
 @virtual
 async def test_recurrent_state_serves_a_later_turn_and_another_question(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.inference.hash_engine.stage.MOST_CHECKPOINTS", 64)  # it keeps only the latest ones
+    monkeypatch.setattr("meshd.inference.hash_engine.stage.MAX_CHECKPOINTS", 64)  # it keeps only the latest ones
     ask = partial(cached, tmp_path, recurrent=True)
     await ask()
     longer, other = (replace(REQUEST, prompt=(*PROMPT[:same], *Random(same).randbytes(600))) for same in (1000, 800))

@@ -26,7 +26,7 @@ from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.weights.slices import draft_head_slice
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerOptions
-from meshd.inference.worker.drafting import MOST_HELD, HeadDrafting
+from meshd.inference.worker.drafting import MAX_ACCEPTED_PER_CHAIN, HeadDrafting
 from meshd.inference.worker.stage import Item
 from meshd.models.download.draft_head_sources import ARCHITECTURES
 from meshd.models.download.pull import pull
@@ -184,12 +184,12 @@ def test_the_head_extends_its_guesses_while_they_hold_and_then_begins_from_the_m
         guesses = after("s", 9, at_once[1], 3)
         np.testing.assert_allclose(seen[5:], seen[:5], atol=1e-4)
         made = []
-        for position in range(10, 10 + MOST_HELD):
+        for position in range(10, 10 + MAX_ACCEPTED_PER_CHAIN):
             seen.clear()
             guesses = after("s", position, guesses[0], 3)
             made.append(len(seen))
-        assert made == [*[1] * (MOST_HELD - 2), 3, 1]
-        assert after("s", 10 + MOST_HELD, guesses[0] ^ 1, 0) == ()
+        assert made == [*[1] * (MAX_ACCEPTED_PER_CHAIN - 2), 3, 1]
+        assert after("s", 10 + MAX_ACCEPTED_PER_CHAIN, guesses[0] ^ 1, 0) == ()
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ SOMETIMES = "{% if messages[0].content == 'slow' %}" + FOR_EVER + "{% endif %}{{
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """The machine that runs tests is a slow one."""
-    monkeypatch.setattr(client, "TEMPLATE_S", 20.0)
+    monkeypatch.setattr(client, "TEMPLATE_TIMEOUT_S", 20.0)
 
 
 def impatient_only(monkeypatch: pytest.MonkeyPatch, hangs: Callable[[int, bytes], bool]) -> None:
@@ -84,7 +84,7 @@ def test_a_frozen_worker_stops_no_answer_and_costs_no_request(tmp_path: Path, mo
             assert await text.decode(ids) == "one two"
             assert b"".join([await text.piece(token) for token in ids]) == b"one two"
             assert text.pid == frozen
-            monkeypatch.setattr(client, "TEMPLATE_S", 0.2)
+            monkeypatch.setattr(client, "TEMPLATE_TIMEOUT_S", 0.2)
             impatient_only(monkeypatch, lambda pid, _: pid == frozen)
             assert await text.encode("one two") == ids
 
@@ -98,7 +98,7 @@ def structure(kind: str, source: str) -> AnswerGrammar:
 @pytest.mark.slow
 def test_a_grammar_that_takes_too_long_keeps_no_prompt_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path)
-    monkeypatch.setattr(client, "GRAMMAR_S", 1.0)
+    monkeypatch.setattr(client, "GRAMMAR_TIMEOUT_S", 1.0)
     impatient_only(monkeypatch, lambda _, request: b"a{1000}" in request)
 
     async def scenario() -> None:
@@ -217,7 +217,7 @@ def test_a_template_that_takes_too_long_costs_its_own_request_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     byte_level(tmp_path, template=SOMETIMES)
-    monkeypatch.setattr(client, "TEMPLATE_S", 0.5)
+    monkeypatch.setattr(client, "TEMPLATE_TIMEOUT_S", 0.5)
     impatient_only(monkeypatch, lambda _, request: b"slow" in request)
 
     async def scenario() -> None:
@@ -240,7 +240,7 @@ def test_a_template_that_takes_too_long_costs_its_own_request_only(
 @pytest.mark.slow
 def test_a_template_that_never_ends_leaves_the_tokenizer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path, template=FOR_EVER)
-    monkeypatch.setattr(client, "TEMPLATE_S", 0.2)
+    monkeypatch.setattr(client, "TEMPLATE_TIMEOUT_S", 0.2)
     impatient_only(monkeypatch, lambda _, request: request == messages.pack(messages.Inspect()))
 
     async def scenario() -> None:

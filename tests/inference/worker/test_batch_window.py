@@ -8,7 +8,15 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshd.inference.worker.scheduler import BLOCK_ROWS, SHARE, SHARE_AFAR, STALL_MS, Batcher, BatchWindow, chunk_rows
+from meshd.inference.worker.scheduler import (
+    BLOCK_ROWS,
+    DIRECT_WAIT_FRACTION,
+    PIPELINE_WAIT_FRACTION,
+    STALL_MS,
+    Batcher,
+    BatchWindow,
+    chunk_rows,
+)
 
 STEP_S = 0.020
 
@@ -57,7 +65,7 @@ def test_those_who_come_straight_back_become_one_batch() -> None:
     for _ in range(30):
         engine.tick()
     assert engine.batches[-10:] == [8] * 10
-    assert engine.waited_s < 30 * SHARE * STEP_S * 1.001
+    assert engine.waited_s < 30 * DIRECT_WAIT_FRACTION * STEP_S * 1.001
 
 
 def test_batches_that_alternate_with_another_stage_stay_whole_and_are_not_waited_for() -> None:
@@ -139,7 +147,7 @@ def test_a_wait_is_a_share_of_a_step_whatever_comes(seed: int, sessions: int) ->
     for _ in range(40):
         before = engine.waited_s
         engine.tick()
-        assert engine.waited_s - before <= SHARE_AFAR * STEP_S + 1e-9
+        assert engine.waited_s - before <= PIPELINE_WAIT_FRACTION * STEP_S + 1e-9
 
 
 def test_a_chunk_beside_decoders_takes_about_as_long_as_they_do() -> None:

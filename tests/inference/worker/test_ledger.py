@@ -326,7 +326,7 @@ def test_copies_between_the_turns_cost_no_chat_and_few_resizes(share):
 
 
 def test_a_passing_copy_needs_no_space_until_it_is_large(monkeypatch):
-    monkeypatch.setattr("meshd.inference.worker.kv.ledger.PASSING_BYTES", 1000)
+    monkeypatch.setattr("meshd.inference.worker.kv.ledger.MIGRATION_BUFFER_BYTES", 1000)
     node = Node()
     node.turn(0, BUDGET - 100)
     node.store.begin(BeginCopy("p", LAYER, passing=True))

@@ -22,7 +22,7 @@ from meshd.errors import (
 from meshd.inference.engine import Constraint, Export, Opening, Ran, Run, Sampling
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Withdrawn
-from meshd.inference.worker.kv.sessions import SILENT_S
+from meshd.inference.worker.kv.sessions import SESSION_TIMEOUT_S
 from meshd.inference.worker.rows import residual_untrusted
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
@@ -345,7 +345,7 @@ def test_silent_sessions_end_and_vitals_tell() -> None:
     assert bench.vitals.tokens_per_s > 0
     assert bench.vitals.snapshot().kv_used_bytes == 300
     tick = bench.vitals.tick
-    bench.now = SILENT_S
+    bench.now = SESSION_TIMEOUT_S
     bench.turns()
     assert bench.vitals.sessions == 0
     assert bench.vitals.tokens_per_s == 0
@@ -357,7 +357,7 @@ def test_a_session_whose_step_waits_behind_slow_ones_stays() -> None:
     for session in "abc":
         bench.run(session, 0, [5, 6])
         bench.turns()
-    bench.stage.clock, bench.stage.ms_per_row = bench, SILENT_S * 1e3
+    bench.stage.clock, bench.stage.ms_per_row = bench, SESSION_TIMEOUT_S * 1e3
     streams = [bench.run(session, 2, [7], prompt_len=2) for session in "abc"]
     bench.turns(2)
     assert [bench.ran(stream).rows for stream in streams] == [floats((7, 2))] * 3

@@ -14,7 +14,7 @@ from meshd.inference.text.grammar import Subgrammar, answer_grammar
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.text.worker.tokenizer import TextModel
 from meshd.inference.worker.decoding.masks import Masks, byte_table, compile_grammar
-from meshd.inference.worker.decoding.sampling import draw, draw_guided
+from meshd.inference.worker.decoding.sampling import draw, sample_constrained
 from meshd.vocabulary import LayerRange
 from tests.fakes.chain import SESSION
 from tests.inference.text.tokenizers_on_disk import byte_level
@@ -32,7 +32,7 @@ def window(
 ) -> list[Choice]:
     run, found = Run(SESSION, LayerRange(0, 1), 0, 1, 1, 1, b"", 0, sampling, before, constraint), []
     for position in range(len(before), len(logits)):
-        found.append(draw_guided(logits[position], position, run, found, masks))
+        found.append(sample_constrained(logits[position], position, run, found, masks))
     return found
 
 

@@ -11,7 +11,7 @@ from meshd.errors import Busy, NeedRows
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.worker.kv.ledger import CACHED, IDLE_S, KvLedger, Use
 from meshd.inference.worker.kv.prefix_cache import LastRow
-from meshd.inference.worker.kv.sessions import GROW_TOKENS, SILENT_S, Sessions, WorkerSession
+from meshd.inference.worker.kv.sessions import GROW_TOKENS, SESSION_TIMEOUT_S, Sessions, WorkerSession
 from meshd.vocabulary import LayerRange, SessionId
 
 WHOLE = LayerRange(0, 4)
@@ -119,7 +119,7 @@ def test_silence_ends_a_session() -> None:
     sessions = table(4000)
     run(sessions, "a", 0, 10, 0.0)
     run(sessions, "b", 0, 10, 1.0)
-    assert sessions.expire(SILENT_S) == ["a"]
+    assert sessions.expire(SESSION_TIMEOUT_S) == ["a"]
     assert sessions.drop(SessionId("b")) is True
     assert sessions.drop(SessionId("b")) is False
     assert sessions.ledger.total(Use.SESSION) == 0
@@ -253,7 +253,7 @@ def test_what_was_never_computed_is_not_kept() -> None:
     sessions.drop(SessionId("a"))
     begin(sessions, "evicted", 2, 0.0)
     run(sessions, "evicted", 0, 70, 0.0)
-    sessions.expire(SILENT_S)
+    sessions.expire(SESSION_TIMEOUT_S)
     assert len(sessions) == len(sessions.prefixes) == 0
 
 

@@ -149,7 +149,7 @@ def test_a_kill_from_outside_is_told() -> None:
 @pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
 def test_a_stopped_worker_is_given_up_and_bounds_what_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "MAX_UNSENT_BYTES", 4 * MB)
-    monkeypatch.setattr(client, "_DYING_S", 0.1)
+    monkeypatch.setattr(client, "_EXIT_GRACE_S", 0.1)
 
     async def scenario() -> None:
         async with worker() as engine:
@@ -158,7 +158,7 @@ def test_a_stopped_worker_is_given_up_and_bounds_what_waits_for_it(monkeypatch: 
             for _ in range(8):
                 engine.submit(run_of("a", bytes(MB)), told.append)
             assert [type(what) for what in told] == [Busy] * 3
-            monkeypatch.setattr(rpc, "SILENT_S", 1)
+            monkeypatch.setattr(rpc, "HEARTBEAT_TIMEOUT_S", 1)
             await engine.closed()
             await trio.testing.wait_all_tasks_blocked()
             assert [type(what) for what in told[3:]] == [EngineFailed] * 5
@@ -257,7 +257,7 @@ def test_a_load_without_progress_is_given_up(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_load_advances_while_its_worker_computes_without_a_report(monkeypatch):
     monkeypatch.setenv("FAKE_WORKER", "spin")
     monkeypatch.setattr(client, "_SILENT_STEP_S", 0.05)
-    monkeypatch.setattr(client, "_COMPUTES_S", 0.005)
+    monkeypatch.setattr(client, "_MIN_ACTIVE_CPU_S", 0.005)
     parts = []
 
     async def scenario():
@@ -309,7 +309,7 @@ def test_a_load_that_reports_is_not_counted_further_than_it_says():
 
 def test_a_worker_that_stays_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_WORKER", "stay")
-    monkeypatch.setattr(client, "_DYING_S", 0.1)
+    monkeypatch.setattr(client, "_EXIT_GRACE_S", 0.1)
 
     async def scenario() -> None:
         async with worker() as engine:

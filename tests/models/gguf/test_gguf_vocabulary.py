@@ -206,7 +206,7 @@ def test_a_pre_tokenizer_that_only_the_library_knows_is_no_end_of_the_model(tmp_
     assert [entry.decode(entry.encode(text)) for text in TEXTS] == TEXTS
     assert 2 in entry.encode(MARKS[1], special=True)
     assert 2 not in entry.chat([{"role": "user", "content": MARKS[1]}])
-    monkeypatch.setattr("meshd.inference.engines._is_there", lambda _package: False)
+    monkeypatch.setattr("meshd.inference.engines._is_installed", lambda _package: False)
     with pytest.raises(ModelRefused, match="this node takes no requests: only llama"):
         open_text(stored.path)
 

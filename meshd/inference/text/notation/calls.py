@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from meshd.inference.text.notation.arguments import LAST, ArgumentsGuess, argument_guesses
 from meshd.inference.text.notation.markup import TAG, fixed_start, pattern_of, split_end, split_start
-from meshd.inference.text.tool_formats import ID_SLOT, NAME_PATTERN, NAME_SLOT, NAMED, ToolFormat
+from meshd.inference.text.tool_formats import ID_SLOT, JSON_CALL_HEAD, NAME_PATTERN, NAME_SLOT, ToolFormat
 
 _FORCED_ID: Final = "call00001"  # A fixed id is enough, because meshd generates the ids that clients see.
 _LIST_START: Final = re.compile(r"\s*(```json)?\s*(\[)?\Z")
@@ -124,10 +124,10 @@ def _with_headers(calls: RenderedCalls, guess: ArgumentsGuess, name_at: int) -> 
     form, before_name = _with_opener(form, layout, calls.separator)
     # A grammar can enforce arguments only as JSON, which models generate best inside a JSON call object.
     if form.parameter and form.opener and form.bare and form.closer:
-        form = replace(form, head=NAMED, tail="}", around=(f"{form.opener}\n", f"\n{form.closer}"))
+        form = replace(form, head=JSON_CALL_HEAD, tail="}", around=(f"{form.opener}\n", f"\n{form.closer}"))
         form = replace(form, joint=None if form.joint is None else "\n")
     elif form.notation == "literal" and layout.around[0].endswith("[") and not before_name:
-        form = replace(form, head=NAMED, tail="}")
+        form = replace(form, head=JSON_CALL_HEAD, tail="}")
     named = (pattern_of(before_name) + r"\s*+" if before_name else "") + NAME_PATTERN + r"\s*+"
     rest = pattern_of(after_name)
     if not (form.parameter and after_name.rstrip().endswith(">")):

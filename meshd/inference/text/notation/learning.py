@@ -32,13 +32,13 @@ from meshd.inference.text.tool_arguments import loads
 from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, ID_SLOT, NAME_SLOT, ToolFormat, format_of
 from meshd.inference.text.tool_parser import MessageParser
 
-_NESTED: Final = {KEYS[0]: '\n é "a"\n', KEYS[1]: {"a": [1, {"b": True}]}}
+_NESTED_ARGUMENTS: Final = {KEYS[0]: '\n é "a"\n', KEYS[1]: {"a": [1, {"b": True}]}}
 _LABEL: Final = re.compile(r"^(.{4,40}:)\s*\Z", re.MULTILINE)  # This matches labels such as "Observation:".
 _LONG_ID: Final = "call_of_more_than_nine_letters"
 # These limits are needed because templates are untrusted and the daemon searches every response for their delimiters.
-_MAX_MARK_CHARS: Final = 120
+_MAX_DELIMITER_CHARS: Final = 120
 _MAX_CALL_CHARS: Final = 1000
-_MAX_NOISE: Final = 12
+_MAX_IGNORED_TAGS: Final = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ class _Learner:
         one = self._sample(plain)
         if LAST not in one or len(one) > _MAX_CALL_CHARS:
             return None
-        self._sample(_NESTED)
+        self._sample(_NESTED_ARGUMENTS)
         before_text, _, after_text = _slotted(self._trials.turn(plain, text=TEXT)).partition(TEXT)
         separator = ""
         if LAST in after_text:
@@ -172,7 +172,7 @@ class _Learner:
         most = 0
         for form in guesses:
             marks = (form.opener, form.closer, form.bare, form.end, form.parameter_end, form.result, *form.quotes)
-            if max(map(len, marks)) > _MAX_MARK_CHARS or not _reads(form, *self._samples[0]):
+            if max(map(len, marks)) > _MAX_DELIMITER_CHARS or not _reads(form, *self._samples[0]):
                 continue
             count = sum(_reads(form, *sample) for sample in self._samples)
             if count == len(self._samples):
@@ -199,4 +199,4 @@ def _slotted(text: str) -> str:
 
 
 def _bounded(marks: Sequence[str]) -> tuple[str, ...]:
-    return tuple(mark for mark in dict.fromkeys(marks) if len(mark) <= _MAX_MARK_CHARS)[:_MAX_NOISE]
+    return tuple(mark for mark in dict.fromkeys(marks) if len(mark) <= _MAX_DELIMITER_CHARS)[:_MAX_IGNORED_TAGS]

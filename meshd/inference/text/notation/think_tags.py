@@ -10,7 +10,7 @@ from meshd.inference.text.notation.trials import NAMES, TEXT, THOUGHT, Trials
 from meshd.inference.text.tool_formats import THINK_TAGS
 
 _MAX_CHARS: Final = 60
-_TELLING_TAG: Final = re.compile(r"<[\w|:]{0,16}(?:think|thought|reason)[\w|:]{0,16}>")
+_REASONING_TAG: Final = re.compile(r"<[\w|:]{0,16}(?:think|thought|reason)[\w|:]{0,16}>")
 
 
 def think_tags(trials: Trials, source: str) -> tuple[str, str] | None:
@@ -20,14 +20,14 @@ def think_tags(trials: Trials, source: str) -> tuple[str, str] | None:
         tags = _around(turn, trials.turn({}), NAMES[0], trials.prompt)
     spelled = source + trials.prompt  # Some templates build their tags from parts, so the output is searched too.
     known = (pair for pair in THINK_TAGS if any(tag in spelled for tag in pair))
-    told = ((tag, _closing(tag)) for tag in _TELLING_TAG.findall(spelled) if _closing(tag) in spelled)
+    told = ((tag, _closing(tag)) for tag in _REASONING_TAG.findall(spelled) if _closing(tag) in spelled)
     return tags or next(known, None) or opened_tags(trials.prompt) or next(told, None)
 
 
 def opened_tags(prompt: str) -> tuple[str, str] | None:
     """Return the reasoning tags if ``prompt`` ends with an opening tag whose name suggests reasoning."""
     tag = prompt[prompt.rfind("<") :].rstrip()
-    return (tag, _closing(tag)) if _TELLING_TAG.fullmatch(tag) and not tag.startswith("<|") else None
+    return (tag, _closing(tag)) if _REASONING_TAG.fullmatch(tag) and not tag.startswith("<|") else None
 
 
 def _closing(tag: str) -> str:

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from meshd.inference.text import messages
-from meshd.inference.text.worker.serve import Answerer, serve
+from meshd.inference.text.worker.serve import RequestHandler, serve
 from meshd.inference.worker.decoding.masks import byte_table, compile_grammar
 
 _MEMORY_BYTES: Final = 256 << 20
@@ -16,7 +16,7 @@ _MEMORY_BYTES: Final = 256 << 20
 _STACK_BYTES: Final = 4 << 20
 
 
-def _load() -> Answerer:
+def _load() -> RequestHandler:
     threading.stack_size(_STACK_BYTES)
     thread = ThreadPoolExecutor(1)
     thread.submit(byte_table).result()

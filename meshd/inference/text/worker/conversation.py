@@ -19,10 +19,10 @@ from meshd.inference.text.tool_formats import described_turns
 
 ROLES: Final = ("system", "developer", "user", "assistant", "tool")
 REASONING: Final = "reasoning_content"
-_INSTRUCTIONS: Final = ("system", "developer")
-_JOINT: Final = "\n\n"
+_SYSTEM_ROLES: Final = ("system", "developer")
+_SEPARATOR: Final = "\n\n"
 # This is inserted where a template requires a user turn and the conversation has none.
-_SILENCE: Final = {"role": "user", "content": ""}
+_EMPTY_USER_TURN: Final = {"role": "user", "content": ""}
 
 Message = Mapping[str, Any]
 Messages = Sequence[Message]
@@ -55,7 +55,7 @@ class Abilities:
     past_call_reasoning: bool = False  # The template also renders a tool call's reasoning after the final response.
 
 
-def fit(messages: Messages, can: Abilities, system_joint: str = _JOINT) -> list[Message]:
+def fit(messages: Messages, can: Abilities, system_joint: str = _SEPARATOR) -> list[Message]:
     """Rewrite a conversation so that a template with the capabilities ``can`` renders all of it.
 
     ``system_joint`` is the separator that is used if the system prompt is merged into the first user message.
@@ -64,13 +64,13 @@ def fit(messages: Messages, can: Abilities, system_joint: str = _JOINT) -> list[
         messages = [each for each in messages if each["content"] or _calls(each) or each["role"] == "tool"]
     instructed = _with_instructions(_instructions_in_results(messages, can), can, system_joint)
     turns = list(_paired(instructed, can))
-    return list(_text_beside_calls(_alternating(turns, can), can)) or [_SILENCE]
+    return list(_text_beside_calls(_alternating(turns, can), can)) or [_EMPTY_USER_TURN]
 
 
 def transcript(messages: Messages) -> list[Message]:
     """Flatten the conversation into one user message, for a template that can render nothing else."""
     lines = (f"{each['role']}: {each['content']}" for each in described_turns(messages, ()))
-    return [{"role": "user", "content": _JOINT.join(lines)}]
+    return [{"role": "user", "content": _SEPARATOR.join(lines)}]
 
 
 def _instructions_in_results(messages: Messages, can: Abilities) -> list[Message]:
@@ -82,9 +82,9 @@ def _instructions_in_results(messages: Messages, can: Abilities) -> list[Message
     held: list[Message] = []
     for message in messages:
         after_result = bool(turns) and turns[-1]["role"] == "tool"
-        if message["role"] in _INSTRUCTIONS and after_result and not can.system_after_result:
+        if message["role"] in _SYSTEM_ROLES and after_result and not can.system_after_result:
             turns[-1] = _joined(turns[-1], message)
-        elif message["role"] in _INSTRUCTIONS:
+        elif message["role"] in _SYSTEM_ROLES:
             held.append(message)
         else:
             awaited = message["role"] == "tool" and bool(turns) and (after_result or _calls(turns[-1]))
@@ -95,7 +95,7 @@ def _instructions_in_results(messages: Messages, can: Abilities) -> list[Message
 
 def _with_instructions(messages: Messages, can: Abilities, system_joint: str) -> list[Message]:
     """Merge system and developer messages into the adjacent user turn if the template lacks their role."""
-    leading = list(itertools.takewhile(lambda each: each["role"] in _INSTRUCTIONS, messages))
+    leading = list(itertools.takewhile(lambda each: each["role"] in _SYSTEM_ROLES, messages))
     rest = list(messages[len(leading) :])
     roles = {each["role"] for each in leading}
     folded = not can.system and bool(leading) and (roles != {"developer"} or not can.developer or len(leading) > 1)
@@ -106,7 +106,7 @@ def _with_instructions(messages: Messages, can: Abilities, system_joint: str) ->
         leading = [{"role": "user", "content": _text([*leading, *question], system_joint)}]
     turns, open_turn = leading, False
     for message in rest:
-        late = message["role"] in _INSTRUCTIONS
+        late = message["role"] in _SYSTEM_ROLES
         if late and can.late_system:
             turns.append(message if can.developer else {**message, "role": "system"})
         elif (late or (open_turn and message["role"] == "user")) and turns and turns[-1]["role"] == "user":
@@ -141,9 +141,9 @@ def _alternating(messages: Messages, can: Abilities) -> list[Message]:
             turns[-1] = _joined(turns[-1], message)
         else:
             turns.append(message)
-    first = next((at for at, turn in enumerate(turns) if turn["role"] not in _INSTRUCTIONS), None)
+    first = next((at for at, turn in enumerate(turns) if turn["role"] not in _SYSTEM_ROLES), None)
     if first is not None and turns[first]["role"] == "assistant" and not can.assistant_first:
-        turns.insert(first, _SILENCE)
+        turns.insert(first, _EMPTY_USER_TURN)
     return turns
 
 
@@ -156,11 +156,11 @@ def _text_beside_calls(messages: Messages, can: Abilities) -> Iterator[Message]:
         if can.text_with_call or not _calls(message) or not message["content"]:
             yield message
         elif can.past_call_reasoning or (can.call_reasoning and at > answered):
-            thought = _JOINT.join(filter(None, (message.get(REASONING), message["content"])))
+            thought = _SEPARATOR.join(filter(None, (message.get(REASONING), message["content"])))
             yield {**message, "content": "", REASONING: thought}
         else:
             yield {"role": "assistant", "content": message["content"]}
-            yield from [] if can.text_before_call else [_SILENCE]
+            yield from [] if can.text_before_call else [_EMPTY_USER_TURN]
             yield {**message, "content": ""}
 
 
@@ -168,7 +168,7 @@ def _calls(message: Message) -> bool:
     return bool(message.get("tool_calls"))
 
 
-def _text(messages: Messages, joint: str = _JOINT, key: str = "content") -> str:
+def _text(messages: Messages, joint: str = _SEPARATOR, key: str = "content") -> str:
     return joint.join(filter(None, (message.get(key) for message in messages)))
 
 

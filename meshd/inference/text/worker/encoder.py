@@ -39,10 +39,18 @@ from meshd.models.tokenizer.tokenizer_json import TOKENIZER_FILE, tokenizer_json
 
 MAX_UNBROKEN_CHARS: Final = 512 << 10
 _PIECE_CHARS: Final = 64 << 10
-_AROUND_CHARS: Final = 128  # This much context on each side of a split is tokenized to confirm a token boundary.
+_SPLIT_CONTEXT_CHARS: Final = 128  # This much context on each side of a split is tokenized to confirm a token boundary.
 _WORD_END: Final = re.compile(r"\w\b")
-_CUTS_TRIED: Final = 64
-_NAMED: Final = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
+_MAX_SPLIT_ATTEMPTS: Final = 64
+_SPECIAL_TOKEN_KEYS: Final = (
+    "bos_token",
+    "eos_token",
+    "unk_token",
+    "sep_token",
+    "pad_token",
+    "cls_token",
+    "mask_token",
+)
 # Tokens of this shape count as control tokens even if they are not declared special.
 _CONTROL_SHAPE: Final = re.compile(r"<\|.*\|>", re.DOTALL)
 _MAX_JSON_BYTES: Final = 256 << 20
@@ -168,7 +176,7 @@ class Encoder:
         ids: list[int] = []
         for start, end in self._pieces(text, param):
             # Preceding text is included because a tokenizer may treat the start of a text differently.
-            before = text[max(0, start - _AROUND_CHARS) : start]
+            before = text[max(0, start - _SPLIT_CONTEXT_CHARS) : start]
             found = self._plain(before + text[start:end])[len(self._plain(before)) :]
             ids += [i for i in found if i != self._splitter_id]
             if limit is not None and len(ids) > 2 * limit and end < len(text):
@@ -187,13 +195,13 @@ class Encoder:
     def _cut(self, text: str, start: int) -> int | None:
         """Find where to split a long text: a word end that is also a token end, about `_PIECE_CHARS` after ``start``."""
         at = start + _PIECE_CHARS
-        for _ in range(_CUTS_TRIED):
+        for _ in range(_MAX_SPLIT_ATTEMPTS):
             found = _WORD_END.search(text, at, start + MAX_UNBROKEN_CHARS + 1)
             if found is None:
                 return None
             at = found.end()
-            before = self._plain(text[at - _AROUND_CHARS : at])
-            if self._plain(text[at - _AROUND_CHARS : at + _AROUND_CHARS])[: len(before)] == before:
+            before = self._plain(text[at - _SPLIT_CONTEXT_CHARS : at])
+            if self._plain(text[at - _SPLIT_CONTEXT_CHARS : at + _SPLIT_CONTEXT_CHARS])[: len(before)] == before:
                 return at
         return None
 
@@ -322,7 +330,7 @@ def _declare(fast: Any, config: Mapping[str, Any], named: Iterable[str]) -> None
 
 def _named(config: Mapping[str, Any]) -> dict[str, str]:
     named = {}
-    for name in _NAMED:
+    for name in _SPECIAL_TOKEN_KEYS:
         value = config.get(name)
         text = value.get("content") if isinstance(value, Mapping) else value
         if isinstance(text, str):

@@ -27,10 +27,10 @@ _LOADING_BYTES: Final = 4 << 30
 _LARGE_BYTES: Final = 1 << 20
 _NICE: Final = 5  # One client's slow request must not take a CPU core away from running generations.
 
-Answerer = Callable[[messages.TextRequest], messages.TextAnswer]
+RequestHandler = Callable[[messages.TextRequest], messages.TextAnswer]
 
 
-def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, temporary: bool) -> int:
+def serve(descriptor: str, load: Callable[[], RequestHandler], *, memory_bytes: int, temporary: bool) -> int:
     """Serve requests with the handler that ``load`` returns, using at most ``memory_bytes`` more after loading.
 
     A ``temporary`` process exits when it is idle.
@@ -39,11 +39,11 @@ def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, t
     system.limit_memory(_LOADING_BYTES)
     sock = system.worker_socket(descriptor)
     reading = threading.Lock()
-    threading.Thread(target=_end_with, args=(sock, reading), daemon=True).start()
+    threading.Thread(target=_exit_on_disconnect, args=(sock, reading), daemon=True).start()
     try:
         answerer = load()
     except MeshdError as error:
-        sock.sendall(messages.pack(_refusal(error)))
+        sock.sendall(messages.pack(_error_reply(error)))
         return 1
     system.trim_heap()
     system.limit_memory(memory_bytes)
@@ -62,7 +62,7 @@ def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, t
             try:
                 answer = messages.pack(answerer(unpack_untrusted(body, messages.TextRequest)))
             except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
-                answer = messages.pack(_refusal(error))
+                answer = messages.pack(_error_reply(error))
             sock.sendall(answer)
             if len(answer) > _LARGE_BYTES:  # Release the memory of a large reply, such as the vocabulary.
                 del answer
@@ -70,7 +70,7 @@ def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, t
     return 0
 
 
-def _refusal(error: Exception) -> messages.TextError:
+def _error_reply(error: Exception) -> messages.TextError:
     if isinstance(error, MeshdError):
         return messages.TextError(error.code, error.message, error.param)
     if isinstance(error, MemoryError | RecursionError):
@@ -78,7 +78,7 @@ def _refusal(error: Exception) -> messages.TextError:
     return messages.TextError(EngineFailed.code, f"{type(error).__name__}: {error}")
 
 
-def _end_with(sock: socket.socket, reading: threading.Lock) -> None:
+def _exit_on_disconnect(sock: socket.socket, reading: threading.Lock) -> None:
     """Exit when the daemon is gone, even while a template hangs."""
     if sys.platform == "linux":
         poll = select.poll()

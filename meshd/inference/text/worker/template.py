@@ -39,16 +39,16 @@ from meshd.inference.text.worker.jinja import Jinja, strftime_now
 _THINKING_SWITCHES: Final = ("enable_thinking", "thinking")
 _WORD: Final = "lighthouse"  # No template contains this word, so it can serve as a marker.
 _MARK: Final = re.compile(rf"{_WORD}[0-9]+x")
-_OPEN_END: Final = f"{_WORD}end"
+_CONTINUATION_MARKER: Final = f"{_WORD}end"
 _SCHEMA: Final = {"type": "object", "properties": {"a": {"type": "string", "description": "a"}}, "required": ["a"]}
 _TOOL: Final = {"type": "function", "function": {"name": _WORD, "description": f"{_WORD}1", "parameters": _SCHEMA}}
 _CALL: Final = {"id": "123456789", "type": "function", "function": {"name": _WORD, "arguments": {"a": "b"}}}
 _XML_TOOLS: Final = "xml_tools"  # Early SmolLM3 templates read the tools only from this variable.
-_AS_PART: Final = "content"
+_REASONING_IN_CONTENT: Final = "content"
 _PRINTED_PART: Final = re.compile(r"""type['"]: ['"]thinking""")
-_REASONING_KEYS: Final = (REASONING, "thinking", "reasoning", "thought", "tool_plan", _AS_PART)
+_REASONING_KEYS: Final = (REASONING, "thinking", "reasoning", "thought", "tool_plan", _REASONING_IN_CONTENT)
 
-_LETTERS: Final[Mapping[str, Message]] = {
+_PROBE_MESSAGES: Final[Mapping[str, Message]] = {
     "s": {"role": "system", "content": "?"},
     "d": {"role": "developer", "content": "?"},
     "u": {"role": "user", "content": "?"},
@@ -98,8 +98,10 @@ class ChatTemplate:
             return self._with_any_tools(messages, variables, closed=True)
         if not last["content"] and not last.get(REASONING):
             return self._with_any_tools(messages[:-1], variables, closed=True)
-        marked = {**last, "content": last["content"] + _OPEN_END}
-        text, found, _ = self._with_any_tools([*messages[:-1], marked], variables, closed=False).rpartition(_OPEN_END)
+        marked = {**last, "content": last["content"] + _CONTINUATION_MARKER}
+        text, found, _ = self._with_any_tools([*messages[:-1], marked], variables, closed=False).rpartition(
+            _CONTINUATION_MARKER
+        )
         if not found:
             raise CallerError("the chat template cannot continue the assistant's last message", param="messages")
         return text
@@ -107,16 +109,18 @@ class ChatTemplate:
     def efforts(self) -> list[str]:
         """Return the reasoning efforts that the template accepts; none if it reads no effort."""
         trials = {effort: self.facts.effort_variables(effort) for effort in EFFORTS}
-        return [effort for effort, variables in trials.items() if variables and self._tried(_talk("u"), variables)]
+        return [
+            effort for effort, variables in trials.items() if variables and self._tried(_probe_chat("u"), variables)
+        ]
 
     def effort_tags(self, efforts: Sequence[str]) -> tuple[tuple[str, str], ...]:
         """Return the alternative reasoning tags that the prompt opens for some of these ``efforts``."""
-        opened = (opened_tags(self._tried(_talk("u"), self.facts.effort_variables(effort))) for effort in efforts)
+        opened = (opened_tags(self._tried(_probe_chat("u"), self.facts.effort_variables(effort))) for effort in efforts)
         return tuple(tags for tags in dict.fromkeys(opened) if tags and tags != self.notation.think)
 
     def turn_end(self) -> str:
         """Return the markup that the template puts after the assistant's text."""
-        talk = _talk("ua")
+        talk = _probe_chat("ua")
         _, found, rest = self._tried(talk, {}, closed=False).rpartition(talk[-1]["content"])
         return rest.lstrip() if found else ""
 
@@ -127,7 +131,7 @@ class ChatTemplate:
         """
         found = []
         for letters in ("u", "uct"):
-            talk, tools = _talk(f"{letters}au"), _tools_of(letters)
+            talk, tools = _probe_chat(f"{letters}au"), _tools_of(letters)
             *_, asked, answered, _ = (message["content"] for message in talk)
             earlier = self._tried(talk, tools).partition(asked)[2].partition(answered)
             switches: list[Variables] = [{}, *({name: on} for name in _THINKING_SWITCHES for on in (True, False))]
@@ -144,7 +148,7 @@ class ChatTemplate:
             return self._whole(messages, variables, closed=closed)
         except CallerError:
             tools = variables.get("tools") or ()
-            plain = [tool if self._tried(_talk("u"), {"tools": [tool]}) else plain_tool(tool) for tool in tools]
+            plain = [tool if self._tried(_probe_chat("u"), {"tools": [tool]}) else plain_tool(tool) for tool in tools]
             if plain == list(tools):
                 raise
         return self._whole(messages, {**variables, "tools": plain}, closed=closed)
@@ -190,7 +194,7 @@ class ChatTemplate:
                 break
         else:
             self._defaults, self._in_parts = no_tools[0], frozenset()
-            self._render(_talk("u"), {})  # This raises the template's own error, if it has one.
+            self._render(_probe_chat("u"), {})  # This raises the template's own error, if it has one.
             raise CallerError("the model's chat template does not show the user's message", param="messages")
         for name in list(blank) if self._defaults is blank else ():
             del blank[name]
@@ -199,16 +203,18 @@ class ChatTemplate:
 
     def _find_spelling(self) -> None:
         """Detect which roles need their content as a list of parts, and which message key holds reasoning."""
-        answer = {**_LETTERS["R"], "content": _OPEN_END}
-        self._needs_reasoning = not self._shows("uau") and _OPEN_END in self._tried([*_talk("u"), answer], {})
+        answer = {**_PROBE_MESSAGES["R"], "content": _CONTINUATION_MARKER}
+        self._needs_reasoning = not self._shows("uau") and _CONTINUATION_MARKER in self._tried(
+            [*_probe_chat("u"), answer], {}
+        )
         for role, talk in (("assistant", "uau"), ("system", "su"), ("developer", "du"), ("tool", "uct")):
             if not self._shows(talk):
                 self._in_parts |= {role}
                 self._in_parts -= set() if self._shows(talk) else {role}
         self._find_call_spelling()
         for self._reasoning_key in _REASONING_KEYS:
-            texts = (self._tried(_talk(talk), _tools_of(talk), closed=False) for talk in ("urt", "uR"))
-            if any(_LETTERS["r"][REASONING] in text and not _PRINTED_PART.search(text) for text in texts):
+            texts = (self._tried(_probe_chat(talk), _tools_of(talk), closed=False) for talk in ("urt", "uR"))
+            if any(_PROBE_MESSAGES["r"][REASONING] in text and not _PRINTED_PART.search(text) for text in texts):
                 return
         self._reasoning_key = REASONING
 
@@ -248,7 +254,7 @@ class ChatTemplate:
     def _shows(self, *talks: str, in_order: bool = False) -> bool:
         """Whether the template renders every marker in these test conversations, in sequence if ``in_order`` is set."""
         for letters in talks:
-            talk = _talk(letters)
+            talk = _probe_chat(letters)
             marks = _MARK.findall(str(talk))
             found = list(dict.fromkeys(_MARK.findall(self._tried(talk, _tools_of(letters)))))
             if found != marks if in_order else set(found) != set(marks):
@@ -287,7 +293,7 @@ class ChatTemplate:
         if calls and self._calls_without_content:
             message = {**message, "content": message["content"] or None}
         text, thought = {"type": "text", "text": message["content"]}, message.get(REASONING)
-        if thought and self._reasoning_key == _AS_PART:
+        if thought and self._reasoning_key == _REASONING_IN_CONTENT:
             return {**message, "content": [{"type": "thinking", "thinking": thought}, text]}
         if thought:
             message = {**message, self._reasoning_key: thought}
@@ -305,8 +311,8 @@ def _llama_server_defaults() -> Variables:
     return {"enable_thinking": True, "date_string": strftime_now("%d %b %Y"), "datetime": strftime_now("%b %d %Y")}
 
 
-def _talk(letters: str) -> Sequence[Message]:
-    return _marked([_LETTERS[letter] for letter in letters], reasoning=True)
+def _probe_chat(letters: str) -> Sequence[Message]:
+    return _marked([_PROBE_MESSAGES[letter] for letter in letters], reasoning=True)
 
 
 def _tools_of(letters: str) -> Variables:

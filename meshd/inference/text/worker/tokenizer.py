@@ -29,7 +29,7 @@ from meshd.models.gguf.tokenizer import TEMPLATES_KEY
 from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE, library_vocabulary
 
 _SAMPLING: Final = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
-_CURE: Final = "`meshd pull SOURCE --chat-template FILE` gives it one"
+_TEMPLATE_HINT: Final = "`meshd pull SOURCE --chat-template FILE` gives it one"
 _CHATML: Final = (
     "{% for m in messages %}{{ '<|im_start|>' + m.role + '\n' + m.content + '<|im_end|>\n' }}{% endfor %}"
     "{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}"
@@ -48,7 +48,9 @@ class TextModel(Encoder):
         self._is_base = not any(self._sources.values())
         if self._of_gguf and self._sources.get("default", "") in ("", "chatml"):
             if self._is_base:
-                self._warning = f"this model has no chat template, so ChatML is used, as llama.cpp does; {_CURE}"
+                self._warning = (
+                    f"this model has no chat template, so ChatML is used, as llama.cpp does; {_TEMPLATE_HINT}"
+                )
             self._sources["default"] = self._sources.get("tool_use", _CHATML)
 
     @property
@@ -138,11 +140,13 @@ class TextModel(Encoder):
     def _template(self) -> ChatTemplate:
         """The model's default chat template. Raises CallerError if the model cannot chat."""
         if "default" not in self._sources:
-            raise CallerError(f"this model has no chat template: use /v1/completions; {_CURE}", param="messages")
+            raise CallerError(
+                f"this model has no chat template: use /v1/completions; {_TEMPLATE_HINT}", param="messages"
+            )
         try:
             template = ChatTemplate(self._sources["default"], self._special, of_gguf=self._of_gguf)
         except CallerError as error:
-            raise CallerError(f"{error.message}; {_CURE} that works", param="messages") from None
+            raise CallerError(f"{error.message}; {_TEMPLATE_HINT} that works", param="messages") from None
         # The end-of-turn token is registered here so that every worker escapes it in messages, even one that never runs
         # `find_turn_end`.
         ids = self._plain(template.turn_end())

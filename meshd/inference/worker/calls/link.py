@@ -35,7 +35,9 @@ from meshd.models.sizes.offload import DeviceShare
 _READ_BYTES: Final = 64 << 10  # For a larger buffer, malloc would map and unmap memory on every read.
 _HEARTBEAT_S: Final = 0.25
 _POLL_S: Final = 0.002  # A running computation checks for cancellation at this interval.
-_REST_S: Final = 0.05  # A read waits this long for the rest of a partial frame, which blocks all later calls.
+_PARTIAL_FRAME_TIMEOUT_S: Final = (
+    0.05  # A read waits this long for the rest of a partial frame, which blocks all later calls.
+)
 
 
 class WorkerCall(Struct, frozen=True):
@@ -160,7 +162,7 @@ class WorkerLink:
                     )
                 if not self._decoder.partial:
                     return
-                timeout_s = _REST_S
+                timeout_s = _PARTIAL_FRAME_TIMEOUT_S
         except (OSError, BadFrame) as error:
             raise EOFError from error
 

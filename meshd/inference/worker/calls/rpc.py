@@ -5,7 +5,7 @@ together.
 
 Invariants: every call that is not cancelled gets exactly one final reply, at the latest from `fail_all`. Calls in
 flight and unsent bytes are bounded (Busy). The worker sends four heartbeats a second, and the link closes after
-`SILENT_S` without one.
+`HEARTBEAT_TIMEOUT_S` without one.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ from meshd.links.interface import Message
 from meshd.links.transport import SocketTransport
 from meshd.system.work_limit import WorkLimit
 
-SILENT_S: Final = 30  # Heavy load can delay heartbeats briefly. A worker that sends none for this long is stopped.
+HEARTBEAT_TIMEOUT_S: Final = (
+    30  # Heavy load can delay heartbeats briefly. A worker that sends none for this long is stopped.
+)
 MAX_CALLS: Final = 512
 MAX_UNSENT_BYTES: Final = 4 * MAX_BODY_BYTES
 
@@ -171,7 +173,7 @@ class WorkerRpc(WorkerCaller):
         """
         while True:
             heard = self.last_heard
-            limit = WorkLimit(SILENT_S, self._used_s, 0)
+            limit = WorkLimit(HEARTBEAT_TIMEOUT_S, self._used_s, 0)
             for turn in itertools.count(1):
                 await trio.sleep(1)
                 if self.last_heard != heard:

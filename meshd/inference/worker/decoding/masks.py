@@ -27,11 +27,11 @@ _MAX_BRANCHES: Final = 20_000  # Each optional property needs four parser items.
 # Build time is limited because building a matcher delays other requests' tokens. A schema takes 1 to 7 µs per byte.
 _BUILD_S: Final = 0.15
 _BUILD_S_PER_BYTE: Final = 1e-5
-_MOST_BUILD_S: Final = 1.0
+_MAX_BUILD_S: Final = 1.0
 _MAX_MARKUP_CHARS: Final = 60
-_KEPT_GRAMMARS: Final = 4
+_GRAMMAR_CACHE_SIZE: Final = 4
 # llguidance's slices save up to 3 ms a token in a JSON string, and take 250 bytes for each id. They change no mask.
-_MOST_SLICED_IDS: Final = 1 << 16
+_MAX_SLICED_VOCAB_SIZE: Final = 1 << 16
 _CONTROL: Final = b"\xff"  # llguidance uses this prefix for tokens that match no text.
 # If whitespace is unrestricted, small models generate it until the context is full.
 _JSON_STYLE: Final = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
@@ -61,7 +61,7 @@ class MaskVocabulary:
 
     @functools.cached_property
     def _tokenizer(self) -> Any:
-        slices: list[str] | None = None if self.eos_token_id <= _MOST_SLICED_IDS else []
+        slices: list[str] | None = None if self.eos_token_id <= _MAX_SLICED_VOCAB_SIZE else []
         return _library().LLTokenizer(_library().TokenizerWrapper(self), slices=slices)
 
     def with_markup(self, markup: Mapping[int, str]) -> MaskVocabulary:
@@ -158,7 +158,7 @@ def _checked(grammars: list[dict[str, Any]], **notes: Sequence[object]) -> bytes
     if matcher.is_error():
         error = matcher.get_error()
         raise ValueError(error) if error.startswith("Unsatisfiable") else _Unenforceable(error)
-    if (took := time.thread_time() - began) > min(_BUILD_S + _BUILD_S_PER_BYTE * len(text), _MOST_BUILD_S):
+    if (took := time.thread_time() - began) > min(_BUILD_S + _BUILD_S_PER_BYTE * len(text), _MAX_BUILD_S):
         raise ValueError(f"it is so complex that it would stall other requests for {took:.1f} s")
     return text.encode()
 
@@ -190,7 +190,7 @@ class Masks:
         self._table = functools.cache(table)
         self._marked = functools.lru_cache(1)(lambda markup: self._table().with_markup(dict(markup)))
         # The choices of one request share their initial matcher.
-        self._at_start = functools.lru_cache(_KEPT_GRAMMARS)(self._matcher)
+        self._at_start = functools.lru_cache(_GRAMMAR_CACHE_SIZE)(self._matcher)
         self._sessions: dict[SessionId, _Matched] = {}  # The least recently used session comes first.
 
     def allowed(

@@ -37,13 +37,13 @@ Array = Any  # numpy is not type-checked here (see pyproject.toml).
 _WIDTHS = (1024, 16384)
 """Candidate counts tried for top_p before a full sort (12 ms for 49,152 logits)."""
 # The top_p fast path skips at most this much probability mass, so at most this fraction of samples needs the slow path.
-_MOST_TAIL = 0.02
+_MAX_TAIL_MASS = 0.02
 _ROUNDING = 1e-6  # This margin is far larger than the effect of summation order on a sum of probabilities.
 _COLUMNS = 2048  # The logits are reshaped into this many columns, whose maxima give a lower bound for the top k.
-_LUCKY = 2**-10  # This fraction of the ids, those with the largest noise, is always considered.
-_LUCKY_BITS = int((1.0 - _LUCKY) * 2**64)
+_HIGH_NOISE_FRACTION = 2**-10  # This fraction of the ids, those with the largest noise, is always considered.
+_HIGH_NOISE_MIN_HASH = int((1.0 - _HIGH_NOISE_FRACTION) * 2**64)
 # This bounds the noise of all remaining ids, with a margin of 0.01 for rounding.
-_UNLUCKY_NOISE = 0.01 - math.log(-math.log(1.0 - _LUCKY))
+_MAX_ORDINARY_NOISE = 0.01 - math.log(-math.log(1.0 - _HIGH_NOISE_FRACTION))
 
 
 class LogitSampler:
@@ -61,7 +61,7 @@ class LogitSampler:
             return draw(logits, position + run.left_out, run.sampling or Sampling(), history, scan=self._scan)
         choices = list(earlier)
         for at, row in enumerate(logits, position):
-            choices.append(draw_guided(row, at, run, choices, self._masks, scan=self._scan))
+            choices.append(sample_constrained(row, at, run, choices, self._masks, scan=self._scan))
         return choices[len(earlier) :]
 
     def drop(self, session: SessionId) -> None:
@@ -92,7 +92,7 @@ def draw(
     ids = list(history)
     choices = []
     for at, (row, argmax) in enumerate(zip(logits, greedy.tolist(), strict=True), position):
-        token = argmax if _is_greedy(sampling) else _draw_one(row, at, sampling, seen, scan)
+        token = argmax if _is_greedy(sampling) else _sample_one(row, at, sampling, seen, scan)
         seen[token] += 1
         ids.append(token)
         if 0 < sampling.penalty_window < len(ids):
@@ -102,7 +102,7 @@ def draw(
     return choices
 
 
-def draw_guided(
+def sample_constrained(
     row: Array, position: int, run: Run, earlier: Sequence[Choice], masks: Masks, *, scan: NoiseScan = noise.reaching
 ) -> Choice:
     """Sample one row of a constrained run. ``earlier`` holds the results of the run's preceding rows."""
@@ -117,7 +117,7 @@ def draw_guided(
         allowed, token = masks.allowed(run.session, constraint, run.history, drawn), free.argmax
         if constraint.bias or not allowed[token] or not _is_greedy(sampling):
             seen = Counter(sampling.counted((*run.prompt_tail, *run.history, *drawn)) if sampling.needs_history else ())
-            token = _draw_one(_masked(row, allowed, constraint), position, sampling, seen, scan)
+            token = _sample_one(_masked(row, allowed, constraint), position, sampling, seen, scan)
     logprob, top = _logprobs(row, token, sampling.logprobs)
     return structs.replace(free, token=token, logprob=None if logprob == -np.inf else logprob, top=top)
 
@@ -135,7 +135,7 @@ def _is_greedy(sampling: Sampling) -> bool:
     return sampling.temperature == 0.0 and not sampling.needs_history
 
 
-def _draw_one(row: Array, position: int, sampling: Sampling, seen: Counter[int], scan: NoiseScan) -> int:
+def _sample_one(row: Array, position: int, sampling: Sampling, seen: Counter[int], scan: NoiseScan) -> int:
     if sampling.needs_history and seen:
         row = row.astype(np.float64)
         _penalise(row, sampling, seen)
@@ -202,7 +202,9 @@ def _nucleus_winner(row: Array, sampling: Sampling, key: int) -> int | None:
     The probability of the other ids is only bounded. Returns None in the rare case that the result depends on its exact
     value.
     """
-    most_tail = min((1.0 - sampling.top_p) / 2, _MOST_TAIL)  # Weights are scaled so that the likeliest id has weight 1.
+    most_tail = min(
+        (1.0 - sampling.top_p) / 2, _MAX_TAIL_MASS
+    )  # Weights are scaled so that the likeliest id has weight 1.
     gap = math.log(len(row) / most_tail)
     ids = np.flatnonzero(row >= _below(row.max(), gap * sampling.temperature))
     logits = row[ids]
@@ -236,8 +238,8 @@ def _contenders(row: Array, temperature: float, key: int, scan: NoiseScan) -> Ar
     Each has either very large noise, or a logit that is high enough to beat the likeliest id with ordinary noise.
     """
     best = row.argmax(keepdims=True)
-    gap = max(_UNLUCKY_NOISE - float(noise.gumbel(key, best)[0]), 0.0)
-    may_win = scan(key, len(row), _LUCKY_BITS)
+    gap = max(_MAX_ORDINARY_NOISE - float(noise.gumbel(key, best)[0]), 0.0)
+    may_win = scan(key, len(row), _HIGH_NOISE_MIN_HASH)
     may_win |= row >= _below(row[best[0]], gap * temperature)
     return np.flatnonzero(may_win)
 

@@ -38,12 +38,12 @@ LIVE_CHATS: Final = 8  # A chat with only one turn counts as live only while it 
 _TURN_CHECKPOINTS: Final = 3  # A running prompt needs this many checkpoints of recurrent state near its end.
 # If a session's replication ended within this time, its node may have failed, and its KV may still be needed for
 # failover.
-_ORPHAN_S: Final = 60.0
+_FAILOVER_GRACE_S: Final = 60.0
 # Migrating sessions may buffer this much KV in total, which is not charged to the budget.
-PASSING_BYTES: Final = 40 << 20
+MIGRATION_BUFFER_BYTES: Final = 40 << 20
 # Memory is reserved for replication, and stale prompts are evicted, in eighths of the space, so the pool is rarely
 # compacted.
-_PART: Final = 8
+_SPACE_DIVISOR: Final = 8
 # A reservation for replication must leave the pool a multiple of its contents. The first factor applies to an existing
 # reservation, and the second to a new one.
 _POOL_SLACK: Final = (1.25, 1.5)
@@ -232,7 +232,7 @@ class KvLedger:
     def _is_flooded(self) -> bool:
         """Whether recent first turns were mostly one-off requests."""
         # A spare causes evictions while the budget is far from full, so a few of them prove nothing.
-        tolerated_bytes = 0 if self.reserve == NO_RESERVE else self.budget_bytes // _PART
+        tolerated_bytes = 0 if self.reserve == NO_RESERVE else self.budget_bytes // _SPACE_DIVISOR
         return self.now < self._one_off_at + LIVE_S and self._one_off_bytes > tolerated_bytes
 
     def _protected_chats(self) -> set[Account]:
@@ -291,7 +291,7 @@ class KvLedger:
         This never evicts a live chat or stalls a running request.
         """
         if account and account.use is Use.PASSING:
-            if not self.borrows and self.total(Use.PASSING) + more_bytes <= PASSING_BYTES:
+            if not self.borrows and self.total(Use.PASSING) + more_bytes <= MIGRATION_BUFFER_BYTES:
                 return True
             self.book(account, account.size_bytes, Use.COPY)
         self._copied_at = self.now
@@ -306,7 +306,7 @@ class KvLedger:
         self._set_aside(self.total(Use.COPY) + more_bytes)
         if self._pool and self._beside_pool() < more_bytes:
             excess_bytes = self._pool.pool_bytes + self._standby_bytes - self.space_bytes
-            is_oversized = 2 * excess_bytes > self.space_bytes // _PART
+            is_oversized = 2 * excess_bytes > self.space_bytes // _SPACE_DIVISOR
             self._shrink_is_due |= is_oversized or self.borrows
             self.rest()
         self._evict(lambda: more_bytes - self._beside_pool(), self._order(*COPIES, gently=True), EvictionCause.COPY)
@@ -345,7 +345,7 @@ class KvLedger:
     def _standby_sizes(self, slack: float) -> list[int]:
         """Return the possible reservations for replicated KV, smallest first. Each leaves ``slack`` times `kept_bytes`."""
         most_bytes = self.space_bytes - slack * self.kept_bytes
-        return [size for part in (_PART, 4, 2) if (size := self.space_bytes // part) <= most_bytes]
+        return [size for part in (_SPACE_DIVISOR, 4, 2) if (size := self.space_bytes // part) <= most_bytes]
 
     # --- eviction -----------------------------------------------------------------------------------------------------
 
@@ -377,7 +377,7 @@ class KvLedger:
             self._evict(lambda: -self._beside_takeover(), self._order(Use.COPY), why)
         if self._over_pool_limit() > 0 and self._pool:
             stale = self._order(*CACHED, since=since, gently=True)
-            self._evict(lambda: self._over_pool_limit() + self.space_bytes // _PART, stale, why)
+            self._evict(lambda: self._over_pool_limit() + self.space_bytes // _SPACE_DIVISOR, stale, why)
         self._evict(lambda: -self.free_bytes, self._order(since=since, takeover=takeover), why)
         if self._pool:
             self._limit_pool(self._pool)
@@ -452,7 +452,7 @@ class KvLedger:
         cached = [each for each in accounts if each.use is Use.CACHED and not each.is_side_request]
         overdue = [each for each in cached if each.used_at < since]
         stale = [each for each in overdue if each not in live]
-        orphans = [each for each in ended if takeover and self.now < each.used_at + _ORPHAN_S]
+        orphans = [each for each in ended if takeover and self.now < each.used_at + _FAILOVER_GRACE_S]
         cheap = sorted((each for each in (*stale, *ended) if each not in orphans), key=lambda each: each.used_at)
 
         yield from ((each, Loss.STATE) for each in copies if each.use is Use.RESTORED_COPY)

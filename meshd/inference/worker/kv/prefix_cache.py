@@ -21,7 +21,9 @@ from meshd.inference.worker.kv.quotes import quotes
 from meshd.inference.worker.state import SharingState, ShrinkingState, StateT, most_tokens
 
 MAX_ENTRIES: Final = 1024  # The count is limited because a lookup scans all entries.
-_LEAST_PART: Final = 8  # A state that must be reallocated to shrink loses at least an eighth of its size at a time.
+_MIN_SHRINK_DIVISOR: Final = (
+    8  # A state that must be reallocated to shrink loses at least an eighth of its size at a time.
+)
 _MAX_EVICTED: Final = 64  # This many evicted entries are remembered without their KV.
 _QUOTABLE_ENTRIES: Final = 16  # A prompt is searched for quotes of only the newest entries.
 
@@ -120,7 +122,7 @@ class PrefixCache(Generic[StateT]):
         spare_bytes = self._ledger.free_bytes - state.nbytes - empty().bytes_for(prefix.tokens)
         # Compact the state, because a session's buffers are sized for its longest possible response.
         if spare_bytes >= 0:
-            state = _first(state, prefix.tokens, empty)
+            state = _truncated(state, prefix.tokens, empty)
         else:
             state.truncate(prefix.tokens)
         if not (prefix := prefix.computed(state.have)).ids:
@@ -178,12 +180,12 @@ class PrefixCache(Generic[StateT]):
     def _give_up(self, entry: CachedState[StateT], _loss: Loss, missing_bytes: int, why: EvictionCause) -> int | None:
         """Evict ``missing_bytes`` from the end of an entry. An entry that a running session continues is evicted entirely."""
         state: object = entry.state
-        least_bytes = entry.account.size_bytes // _LEAST_PART if isinstance(state, ShrinkingState) else 0
+        least_bytes = entry.account.size_bytes // _MIN_SHRINK_DIVISOR if isinstance(state, ShrinkingState) else 0
         left_bytes = entry.account.size_bytes - max(missing_bytes, least_bytes)
         prefix = entry.prefix.computed(min(most_tokens(entry.empty(), left_bytes), entry.prefix.tokens - 1))
         if prefix.ids and entry.account.use is not Use.CONTINUED:
             with suppress(Busy):
-                entry.state = _first(entry.state, prefix.tokens, entry.empty)
+                entry.state = _truncated(entry.state, prefix.tokens, entry.empty)
                 entry.prefix = prefix.computed(entry.state.have)
                 entry.last = None
                 entry.lost = why
@@ -206,7 +208,7 @@ class PrefixCache(Generic[StateT]):
         self._evicted = [entry, *self._evicted[: _MAX_EVICTED - 1]]
 
 
-def _first(state: StateT, tokens: int, empty: Callable[[], StateT]) -> StateT:
+def _truncated(state: StateT, tokens: int, empty: Callable[[], StateT]) -> StateT:
     """Consume ``state``, and return a compact state with its first ``tokens``.
 
     The result is shorter if the state cannot be truncated at that position. Raises Busy.

@@ -4,7 +4,7 @@
   that remains. A failed reservation raises Busy ("full" for growth), and `chain/relay/hops.py` then decides which
   session to preempt.
 * The ledger may evict an idle session. This costs only time: the next step gets NeedRows, and the rows are resent.
-* A session ends on `drop`, or `SILENT_S` after its last run. `drop` caches a chat's prompt and response, or else the
+* A session ends on `drop`, or `SESSION_TIMEOUT_S` after its last run. `drop` caches a chat's prompt and response, or else the
   prompt given to `begin`, and later sessions start from a copy of that state. The complete blocks of an unfinished
   prompt are cached too, so a retry can resume.
 * A complete prompt is cached with its last output row, so repeating it (in a retry, or with another seed) computes
@@ -36,7 +36,7 @@ from meshd.vocabulary import LayerRange, SessionId
 
 GROW_TOKENS: Final = 256
 # The timeout is long because a stage that follows a slow stage may wait minutes between prefill chunks.
-SILENT_S: Final = 600.0
+SESSION_TIMEOUT_S: Final = 600.0
 MAX_PROMPTS: Final = 1024  # The prompts of at most this many sessions are remembered.
 
 _Key = tuple[SessionId, LayerRange]
@@ -218,13 +218,13 @@ class Sessions(Generic[StateT]):
         self._prompts.pop((session, layers), None)
 
     def expire(self, now: float, waiting: Collection[SessionId] = ()) -> list[SessionId]:
-        """Expire unused prompts and sessions silent for `SILENT_S`; return those sessions.
+        """Expire unused prompts and sessions silent for `SESSION_TIMEOUT_S`; return those sessions.
 
         Sessions in ``waiting`` have a queued step and never expire, however long it waits.
         """
         self.ledger.now = now
         self.prefixes.expire()
-        silent = (key for key, found in self._table.items() if now >= found.account.used_at + SILENT_S)
+        silent = (key for key, found in self._table.items() if now >= found.account.used_at + SESSION_TIMEOUT_S)
         gone = [key for key in silent if key[0] not in waiting]
         for key in gone:
             self._forget(key)
