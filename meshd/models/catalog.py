@@ -18,7 +18,7 @@ BUILT_IN: Final = "smollm2-135m"
 GGUF_SUFFIX: Final = "-GGUF"
 # With a draft model this many times smaller, a draft token costs a sixth of a normal token, which pays off at an
 # acceptance rate of two thirds.
-_SIBLING_RATIO: Final = 6
+_MIN_DRAFT_SIZE_RATIO: Final = 6
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class CatalogEntry:
     @cached_property
     def plain_names(self) -> frozenset[str]:
         """Return the model's name and aliases, normalised so that their usual spellings compare equal."""
-        return frozenset(map(_plain, (self.name, *self.aliases)))
+        return frozenset(map(_normalise_name, (self.name, *self.aliases)))
 
     def is_in(self, name: str) -> bool:
         """Return whether a stored model's name refers to this catalog model, in any quantisation from any publisher."""
@@ -80,7 +80,7 @@ MENU: Final = tuple(_ROWS[name] for name in _FILE["menu"])
 
 
 @lru_cache(maxsize=512)
-def _plain(name: str) -> str:
+def _normalise_name(name: str) -> str:
     return re.sub(r"-(instruct|it)$", "", re.sub(r"[:_]", "-", name.lower().removesuffix(":latest")))
 
 
@@ -88,7 +88,7 @@ def listed(given: str) -> CatalogEntry | None:
     """Look up a short name in any common spelling: ``qwen3-30b-a3b``, ``Qwen3_30B`` or Ollama's ``qwen3:30b``."""
     if "/" in given or len(given) > 200:
         return None
-    name = _plain(given)
+    name = _normalise_name(given)
     return next((row for row in CATALOG if name in row.plain_names), None)
 
 
@@ -114,7 +114,7 @@ def is_short_name(given: str) -> bool:
     return bool(hub_names(given.partition("@")[0]))
 
 
-def seeing_form(given: str) -> str:
+def vision_gguf_name(given: str) -> str:
     """Map a catalog vision checkpoint to the name of its GGUF, since only the GGUF accepts images.
 
     Any other name is returned unchanged.
@@ -161,7 +161,7 @@ def pays_on_one_processor(name: str, kernels: str) -> bool:
     if large is None or small is None or kernels in ("", "library"):
         return False
     has_experts = re.search(r"-a\d+b$", large.name) is not None
-    return not has_experts and large.gguf_mb >= _SIBLING_RATIO * small.gguf_mb
+    return not has_experts and large.gguf_mb >= _MIN_DRAFT_SIZE_RATIO * small.gguf_mb
 
 
 def sizes_of(given: str) -> list[str]:

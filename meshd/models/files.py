@@ -23,7 +23,7 @@ from meshd.errors import StateError, StoreFull
 from meshd.system.full_disk import is_full
 from meshd.vocabulary import MB
 
-ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # Only these errors indicate a corrupt file.
+CORRUPTION_ERRNOS: Final = (errno.EIO, errno.EBADMSG)  # Only these errors indicate a corrupt file.
 MIN_FREE_BYTES: Final = 64 * MB  # Installing a model leaves at least this much disk space free.
 
 
@@ -51,7 +51,7 @@ def usable_bytes(folder: Path) -> int:
 
 
 @contextlib.contextmanager
-def unless_rotten() -> Iterator[None]:
+def suppress_corruption_errors() -> Iterator[None]:
     """Suppress the errors which mean that the disk can no longer read a file's bytes.
 
     Other errors say nothing about the file.
@@ -59,7 +59,7 @@ def unless_rotten() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno not in ROTTEN:
+        if error.errno not in CORRUPTION_ERRNOS:
             raise
 
 
@@ -83,7 +83,7 @@ def file_sha256(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def draft_of(path: Path) -> Path:
+def temporary_path_for(path: Path) -> Path:
     """Return a temporary path beside ``path`` for its replacement. It is random, since two containers may have the same PID."""
     return path.with_name(f".{path.name}.{secrets.randbits(40)}")
 

@@ -21,12 +21,12 @@ from meshd.models.catalog import BUILT_IN, CATALOG, hub_names, is_short_name, li
 HUB_NAMES: Final[Mapping[str, str]] = {BUILT_IN: hub_names(BUILT_IN)[-1]}
 """Hub names of the models that are stored under a short name."""
 
-USUAL_QUANTISATION: Final = "Q4_K_M"
+DEFAULT_QUANTISATION: Final = "Q4_K_M"
 
 _HUB: Final = re.compile(r"(?:https?://+)?(?:www\.)?(?:hf\.co|huggingface\.co)/+", re.IGNORECASE)
 _OLLAMA: Final = re.compile(r"(?:https?://+)?(?:www\.|registry\.)?ollama\.(?:com|ai)/library/([^/?#]+)", re.IGNORECASE)
 _DIGEST_PREFIX: Final = re.compile(r"[0-9a-f]{8,32}")
-_PAGES: Final = ("tree", "blob", "resolve", "raw", "commit")
+_HUB_PAGE_TYPES: Final = ("tree", "blob", "resolve", "raw", "commit")
 _QUANTISATION: Final = re.compile(
     r"(?<![A-Za-z0-9])(?:UD[-_])?(?:I?Q[1-8]_[0-9A-Z]+(?:_[0-9A-Z]+)*|TQ[12]_0|MXFP4(?:_MOE)?|NVFP4|BF16|FP?16|FP?32)(?![A-Za-z0-9])",
     re.IGNORECASE,
@@ -47,7 +47,7 @@ def without_host(given: str) -> str:
         return given
     path, _, query = given[host.end() :].partition("#")[0].partition("?")
     parts = [unquote(part) for part in path.strip("/").split("/")]
-    revision = parts[3] if len(parts) > 3 and parts[2] in _PAGES else "main"
+    revision = parts[3] if len(parts) > 3 and parts[2] in _HUB_PAGE_TYPES else "main"
     file = [*parse_qs(query).get("show_file_info", []), *parts[4:]][-1:]
     file = file or parts[2:3]  # The path may also be ORG/NAME/FILE.gguf.
     tag = f":{file[0].rpartition('/')[2]}" if file and ".gguf" in file[0].lower() else ""
@@ -90,7 +90,7 @@ def plain_quantisation(text: str) -> str | None:
     ``F16``.
     """
     kind = (quantisation_in(text) or "").removeprefix("UD-")
-    return {"FP16": "F16", "FP32": "F32", "Q4": USUAL_QUANTISATION, "Q8": "Q8_0"}.get(kind, kind) or None
+    return {"FP16": "F16", "FP32": "F32", "Q4": DEFAULT_QUANTISATION, "Q8": "Q8_0"}.get(kind, kind) or None
 
 
 def find_model(given: str, known: Iterable[str]) -> str | None:
@@ -106,7 +106,7 @@ def find_model(given: str, known: Iterable[str]) -> str | None:
         found = found or [name for name in names if ":" in name and _is_on_hub(name.partition(":")[0], wanted)]
         found = found or [name for name in names if _is_quantised_alike(name, wanted)]
         if len(found) > 1:
-            found = [name for name in found if name.endswith(f":{USUAL_QUANTISATION}")]
+            found = [name for name in found if name.endswith(f":{DEFAULT_QUANTISATION}")]
         if found:
             return found[0] if len(found) == 1 else None
     return next((name for name in names if row is not None and listed(name) is row and is_imported(name)), None)

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 
 from meshd import system
 from meshd.errors import StateError
-from meshd.models.files import FileLock, disk_errors, draft_of
+from meshd.models.files import FileLock, disk_errors, temporary_path_for
 from meshd.models.storage.store import ModelStore
 
 MAX_PRESETS: Final = 256
@@ -24,7 +24,7 @@ _MAX_STAMP: Final = 1 << 62
 _FILE: Final = "presets.json"
 _LOCK_WAIT_S: Final = 30.0
 
-_Share = Annotated[float, Meta(ge=0, le=1)]
+_Fraction = Annotated[float, Meta(ge=0, le=1)]
 _Penalty = Annotated[float, Meta(ge=-2, le=2)]
 _Stop = Annotated[str, Meta(min_length=1, max_length=256)]
 
@@ -33,9 +33,9 @@ class Parameters(Struct, frozen=True, omit_defaults=True):
     """Defaults for requests, with the names and limits of a chat completion."""
 
     temperature: Annotated[float, Meta(ge=0, le=10)] | None = None
-    top_p: _Share | None = None
+    top_p: _Fraction | None = None
     top_k: Annotated[int, Meta(ge=-1, le=1_000_000)] | None = None
-    min_p: _Share | None = None
+    min_p: _Fraction | None = None
     presence_penalty: _Penalty | None = None
     frequency_penalty: _Penalty | None = None
     repetition_penalty: Annotated[float, Meta(ge=0.01, le=10)] | None = None
@@ -124,7 +124,7 @@ def set_preset(store: ModelStore, name: str, files: str, preset: Preset) -> bool
 def keep_presets(store: ModelStore, records: Iterable[PresetRecord]) -> None:
     """Add records to the store's file, and drop those of models that have gone. Raises StateError, StoreFull."""
     store.folder.make()
-    draft = draft_of(store.root / _FILE)
+    draft = temporary_path_for(store.root / _FILE)
     with disk_errors(store.root), FileLock(store.root / "presets.lock").held(_LOCK_WAIT_S):
         try:
             draft.write_bytes(msgspec.json.encode(latest([*_readable(store), *records])))

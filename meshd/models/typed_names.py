@@ -18,7 +18,7 @@ import msgspec
 from meshd import system
 from meshd.errors import StateError
 from meshd.models.catalog import is_short_name
-from meshd.models.files import draft_of
+from meshd.models.files import temporary_path_for
 from meshd.models.names import find_model, with_host, without_host
 from meshd.models.storage.store_folder import StoreFolder
 from meshd.vocabulary import is_model_name, stored_name
@@ -44,7 +44,7 @@ def note_typed(store: Path, name: str, given: str, state: Path | None = None) ->
     typed = to_remember(name, given, before)
     if before.get(name, name) == typed:
         return
-    draft = draft_of(store / _FILE)
+    draft = temporary_path_for(store / _FILE)
     try:
         StoreFolder(store, state).make()
         draft.write_text(json.dumps({**before, name: typed}, indent=1), encoding="utf-8")

@@ -36,7 +36,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.models.eviction.service import Evictor
 from meshd.models.files import usable_bytes
-from meshd.models.formats.qspec import DRAFT_FILE, REFUSED
+from meshd.models.formats.qspec import REFUSED, TEMPORARY_QSPEC_FILE
 from meshd.models.names import find_model
 from meshd.models.spread import messages
 from meshd.models.spread.messages import Acknowledged, KeeperRequest, SharePiece, ShareState, TurnState
@@ -296,7 +296,9 @@ class KeeperService:
                 turn.progress = _CHECKING + (1 - _CHECKING) * line.percent / 100
 
         folder = await trio.to_thread.run_sync(share.check, turn.layers, checked)
-        command = module_command("meshd.inference.worker.record_qspec", folder, "--draft", folder / DRAFT_FILE)
+        command = module_command(
+            "meshd.inference.worker.record_qspec", folder, "--draft", folder / TEMPORARY_QSPEC_FILE
+        )
         command += ["--layers", str(turn.layers.start), str(turn.layers.end)]
         result = await run_job(command, on_line=recorded, says_on_stdout=True)
         if result.status == REFUSED:

@@ -17,7 +17,7 @@ from typing import Final
 
 from meshd.models.dtypes import GGUF, SAFETENSORS
 from meshd.models.sizes.kv_budget import as_stored, kv_bytes_for, token_bytes, tokens_held
-from meshd.models.sizes.offload import WORKING_MB, GpuLimit, standing_tokens
+from meshd.models.sizes.offload import WORKING_MB, GpuLimit, reserved_kv_tokens
 from meshd.planning.capacity import weight_budget
 from meshd.planning.footprint import Footprint
 from meshd.planning.settings import ElectionSettings
@@ -332,5 +332,5 @@ def _needed_mb(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
 def _standing_mb(gpu: GpuLimit, spec: ModelSpec, layers: LayerRange) -> int:
     """Return the MB that layers use on a GPU, including the KV cache that their engine always reserves."""
     kv_a_token = kv_bytes_for(spec, layers, spec.context) // max(spec.context, 1)
-    tokens = standing_tokens(kv_a_token, spec.context, gpu.size_mb * MB)
+    tokens = reserved_kv_tokens(kv_a_token, spec.context, gpu.size_mb * MB)
     return min(gpu.size_mb, _needed_mb(spec, layers, tokens))

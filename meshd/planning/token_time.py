@@ -14,7 +14,7 @@ from typing import Final
 
 from meshd.models.sizes.experts import experts_of
 from meshd.models.sizes.kv_budget import states_bytes, token_bytes
-from meshd.models.sizes.offload import RAM, LayerBytes, LayerPlace, offload, standing_tokens, states_budget
+from meshd.models.sizes.offload import RAM, LayerBytes, LayerPlace, offload, reserved_kv_tokens, states_budget
 from meshd.planning.capacity import sane_mb
 from meshd.planning.room import RoomDevice
 from meshd.vocabulary import MB, GpuMemory, LayerRange, ModelSpec
@@ -60,7 +60,7 @@ def placed(
     """
     gpu_bytes = [gpu.size_mb * MB for gpu in gpus]
     kv_a_token = token_bytes(spec, held)
-    kv_bytes = kv_a_token * standing_tokens(kv_a_token, spec.context, sum(gpu_bytes)) // len(held)
+    kv_bytes = kv_a_token * reserved_kv_tokens(kv_a_token, spec.context, sum(gpu_bytes)) // len(held)
     kv_bytes += states_bytes(spec, held, states_budget(sum(gpu_bytes))) // len(held)
     tensors = experts_of(spec).tensor_bytes
     layers = [

@@ -17,7 +17,7 @@ from meshd.models.formats.manifest import write_manifest
 from meshd.models.names import find_model
 from meshd.models.sources.table import recognise
 from meshd.models.storage.backup import BACKUP_FILE
-from meshd.models.storage.store import ModelStore, second_name
+from meshd.models.storage.store import ModelStore, fallback_name
 from meshd.vocabulary import LayerRange, is_model_name
 from tests.models.checkpoints import write_model
 from tests.models.download.hub_server import Hub
@@ -129,7 +129,7 @@ def test_the_former_built_in_model_is_kept(hub, store, former):
     assert not hub.asked
     warnings = []
     assert pull(f"{BUILT_IN}@main", store, hooks=PullHooks(warn=warnings.append)).spec.digest != former.spec.digest
-    kept = second_name(BUILT_IN, former.spec.digest)
+    kept = fallback_name(BUILT_IN, former.spec.digest)
     assert store.names() == [BUILT_IN, kept]
     assert kept in warnings[-1]
 
@@ -143,7 +143,7 @@ def test_its_missing_layers_never_come_from_the_hub(hub, store, former):
 
 def test_a_name_changes_between_two_digests(hub, store, former):
     new = pull(f"{BUILT_IN}@main", store).spec.digest
-    assert store.prefer(BUILT_IN, former.spec.digest) == second_name(BUILT_IN, new)
+    assert store.prefer(BUILT_IN, former.spec.digest) == fallback_name(BUILT_IN, new)
     assert store.prefer(BUILT_IN, former.spec.digest) is None
     assert [model.spec.digest for model in store.models()] == [former.spec.digest, new]
     (store.root / "registry.json").unlink()

@@ -21,7 +21,7 @@ from meshd.models.formats.checkpoint import read_header
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tokenizer import tokenizer_files
 from meshd.models.quantize.blocks import quantize
-from meshd.models.quantize.mixtures import MIXTURES, Build, tensor_type
+from meshd.models.quantize.mixtures import MIXTURES, ModelShape, tensor_type
 from meshd.models.quantize.vocabulary import vocabulary_keys
 from meshd.models.repair import repair_from_source
 from meshd.models.storage.store import ModelStore
@@ -88,7 +88,7 @@ def test_every_mixture_has_the_types_of_llama_cpp(tmp_path, store, layers, exper
     pytest.importorskip("llama_cpp")
     folder = checkpoint(tmp_path / "m", width=256, layers=layers, experts=experts, tied=tied)
     source = export(pull(str(folder), store, PullOptions(quantize="BF16")), folder, tmp_path / "m.gguf")
-    build = Build("llama", layers, 4, experts, tied)
+    build = ModelShape("llama", layers, 4, experts, tied)
     for mixture in MIXTURES if layers < 80 else ["Q4_K_S"]:
         for tensor in by_llama_cpp(source, mixture).tensors:
             assert tensor_type(mixture, build, tensor.name, tensor.shape) == tensor.kind, (mixture, tensor.name)
@@ -210,7 +210,7 @@ def test_an_interrupted_pull_goes_on(hub, store, monkeypatch):
         if stage == "quantize" and done > 0.8 * total:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("meshd.models.quantize.writer._NOTE_EVERY_BYTES", 1)
+    monkeypatch.setattr("meshd.models.quantize.writer._SAVE_PROGRESS_BYTES", 1)
     with pytest.raises(KeyboardInterrupt):
         pull("org/name", store, PullOptions(quantize="Q4_K_M"), hooks=PullHooks(progress=interrupt))
     seen = []
@@ -241,8 +241,8 @@ def test_what_came_wrong_before_an_interruption_is_found_after_it(hub, store, mo
         if stage == "quantize" and done > 0.5 * total:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("meshd.models.quantize.writer._NOTE_EVERY_BYTES", 1)
-    monkeypatch.setattr("meshd.models.quantize.writer._MOST_THREADS", 1)
+    monkeypatch.setattr("meshd.models.quantize.writer._SAVE_PROGRESS_BYTES", 1)
+    monkeypatch.setattr("meshd.models.quantize.writer._MAX_THREADS", 1)
     file = hub.folder / "model.safetensors"
     hub.flips = [(file.name, min(tensor.start for tensor in read_header(file)))]
     with pytest.raises(KeyboardInterrupt):
@@ -254,7 +254,7 @@ def test_what_came_wrong_before_an_interruption_is_found_after_it(hub, store, mo
 
 @pytest.mark.slow
 def test_a_damaged_download_is_thrown_away(hub, store, monkeypatch):
-    monkeypatch.setattr("meshd.models.quantize.writer._NOTE_EVERY_BYTES", 1)
+    monkeypatch.setattr("meshd.models.quantize.writer._SAVE_PROGRESS_BYTES", 1)
     file = hub.folder / "model-00002-of-00002.safetensors"
     hub.rot = file.name
     with pytest.raises(LocalError, match="arrived corrupted"):

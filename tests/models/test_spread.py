@@ -122,7 +122,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
         monkeypatch.setattr(ModelStore, "require_space", require_space)
         monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (1 << 14,))
         monkeypatch.setattr("meshd.models.spread.download.PIECE_BYTES", 1 << 17)
-        monkeypatch.setattr("meshd.models.spread.download.RETURN_S", 0.0)
+        monkeypatch.setattr("meshd.models.spread.download.KEEPER_TIMEOUT_S", 0.0)
         yield hub
 
 

@@ -31,7 +31,7 @@ from meshd.cli.shared.reports import first_hive
 from meshd.errors import LocalError
 from meshd.inference.engines import ENGINES, why_not_from_disk
 from meshd.models.catalog import BUILT_IN
-from meshd.models.names import USUAL_QUANTISATION
+from meshd.models.names import DEFAULT_QUANTISATION
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, ModelSpec
 
@@ -93,7 +93,7 @@ def demo(
 
 def _default_model() -> str:
     """Return the smallest model, in the form for the best engine here. Its bare name would mean whichever form is stored."""
-    return f"{BUILT_IN}:{USUAL_QUANTISATION}" if ENGINES["llama"].installed else f"{BUILT_IN}@bf16"
+    return f"{BUILT_IN}:{DEFAULT_QUANTISATION}" if ENGINES["llama"].installed else f"{BUILT_IN}@bf16"
 
 
 def _forget_settings() -> None:

@@ -61,7 +61,7 @@ from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import DoesNotFit, LocalError, MeshdError, StoreMissing, UsageError
 from meshd.hosting.sized_model import SizedModel
 from meshd.inference.engines import ENGINES
-from meshd.models.catalog import BUILT_IN, MENU, CatalogEntry, listed, row_of, seeing_form
+from meshd.models.catalog import BUILT_IN, MENU, CatalogEntry, listed, row_of, vision_gguf_name
 from meshd.models.dtypes import DTYPES, SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, is_imported, without_host
@@ -486,7 +486,7 @@ class Launch:
         if model is None:
             wanted = base + suffix if listed(base) else base
             if named and not suffix and resources.engines != {"torch"}:
-                wanted = seeing_form(wanted)
+                wanted = vision_gguf_name(wanted)
             self._check_source(wanted, resources, [*served, *self._store.names()])
             accept = partial(self._accept_file if is_on_disk(wanted) else self._accept, base)
             time_left = self._time_left()

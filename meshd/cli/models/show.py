@@ -17,7 +17,7 @@ from meshd.cli.shared.reach import foreign_urls, reach
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, ModelNotFound
 from meshd.hosting.sized_model import SizedModel
-from meshd.models.catalog import hub_names, row_of, seeing_form, sibling_of, title_of, with_quantisation
+from meshd.models.catalog import hub_names, row_of, sibling_of, title_of, vision_gguf_name, with_quantisation
 from meshd.models.dtypes import DTYPES
 from meshd.models.names import ascii_name, find_model, nearest_model, quantisation_in, short_name, without_host
 from meshd.models.storage.store import StoredModel
@@ -144,7 +144,7 @@ def _elsewhere(found: FoundModel) -> ModelFacts:
 
 def _listed(typed: str, resources: Resources) -> ModelFacts | None:
     """Look a model up in the catalog, by its short name or by the full name that `meshd run` expands it to."""
-    full = seeing_form(typed)
+    full = vision_gguf_name(typed)
     short = short_name(full, [full]) or ""
     meant = short if hub_names(short)[:1] == (full,) else typed
     row, other = with_quantisation(meant)

@@ -22,7 +22,7 @@ from meshd.gossip.room_list.table import ListTable
 from meshd.hosting.lifecycle.situation import Origin, Situation
 from meshd.hosting.stored.store_snapshot import StoreSnapshot
 from meshd.models.names import exact_model, find_model
-from meshd.models.storage.registry import second_name
+from meshd.models.storage.registry import fallback_name
 from meshd.vocabulary import stored_name
 
 
@@ -60,7 +60,7 @@ def deletion_of_replaced(record: ListRecord, store: StoreSnapshot, situation: Si
     is_own_copy = former != record.replaces and any(each.files == former for each in store.whole)
     if former is None or is_own_copy or situation.rekeyed or record.model.name not in situation.to_give_up:
         return None
-    return Delete(second_name(name, former), former, keys=situation.table.keys, replaced=name)
+    return Delete(fallback_name(name, former), former, keys=situation.table.keys, replaced=name)
 
 
 def heeds_deletion(model: ListEntry, situation: Situation) -> bool:
@@ -124,7 +124,7 @@ def deletion_by_copy(name: str, former: str | None, files: str) -> Delete | None
     """Return the deletion of the ``former`` files when a copy of a model overwrites their name, or None."""
     if former is None or former == files:
         return None
-    return Delete(second_name(name, former), former, replaced=name)
+    return Delete(fallback_name(name, former), former, replaced=name)
 
 
 def deletions_of_downloads(

@@ -63,7 +63,7 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """Point a listed name at the list's files, which are already stored. The old files get a `second_name`.
+    """Point a listed name at the list's files, which are already stored. The old files get a `fallback_name`.
 
     If the name had no old files, the following effects are skipped. ``keeps_former`` is true if no `Delete` follows.
     """

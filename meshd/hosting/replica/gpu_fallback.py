@@ -24,7 +24,7 @@ from meshd.hosting.replica.placement import Placement
 from meshd.inference.engine import Engine
 from meshd.inference.gpu_trial import is_out_of_memory
 from meshd.inference.supervisor import Loader
-from meshd.models.sizes.offload import AFTER_FAILURE, GpuLimit
+from meshd.models.sizes.offload import OOM_BACKOFF_FACTOR, GpuLimit
 from meshd.vocabulary import LayerRange
 
 REPEATED_FAILURE_WINDOW_S: Final = 600.0
@@ -105,7 +105,7 @@ class GpuFallback:
         self._retreats += 1
         occupied_mb = self._occupied_mb()
         gpus = tuple(
-            GpuLimit(gpu.name, int(AFTER_FAILURE * occupied_mb.get(gpu.name, gpu.size_mb))) for gpu in before.gpus
+            GpuLimit(gpu.name, int(OOM_BACKOFF_FACTOR * occupied_mb.get(gpu.name, gpu.size_mb))) for gpu in before.gpus
         )
         sizes = ", ".join(f"{gpu.size_mb} MB of {gpu.name}" for gpu in gpus)
         warning = f"the engine takes at most {sizes}, because the GPU ran out of memory: {reason}"

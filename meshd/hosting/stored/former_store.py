@@ -11,7 +11,7 @@ from pathlib import Path
 
 from meshd.errors import StateError
 from meshd.gossip.room_list import service as room_list
-from meshd.models.storage.store_folder import NOTES_FOLDER, StoreFolder
+from meshd.models.storage.store_folder import KNOWN_STORES_FOLDER, StoreFolder
 from meshd.system.state_folder import STORE_FILE
 
 
@@ -19,6 +19,6 @@ def note_former_store(state: Path) -> None:
     """Note where the node's last run had models, once for each state folder. Blocking."""
     with suppress(OSError, StateError):
         root = Path(os.fsdecode((state / STORE_FILE).read_bytes()))
-        if not (state / NOTES_FOLDER).exists() and room_list.read(state).own.digests:
-            (state / NOTES_FOLDER).mkdir()
+        if not (state / KNOWN_STORES_FOLDER).exists() and room_list.read(state).own.digests:
+            (state / KNOWN_STORES_FOLDER).mkdir()
             StoreFolder(root, state).remember()

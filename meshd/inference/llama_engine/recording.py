@@ -12,7 +12,7 @@ from typing import Final
 from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.models.formats.manifest import read_facts
-from meshd.models.formats.qspec import LONGEST_TOKENS, PROMPTS
+from meshd.models.formats.qspec import MAX_PROMPT_TOKENS, PROMPTS
 from meshd.models.gguf.architectures import architecture_of, pieces_of
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
@@ -73,4 +73,4 @@ def _size_passes(stage: LlamaStage) -> None:
     elif stage.layers.end < stage.num_layers:
         # The last stage is excluded, because llama.cpp would allocate logits for every row.
         # Use one large pass, because every pass dequantises the weights again.
-        stage.answer_rows = PROMPTS * LONGEST_TOKENS
+        stage.answer_rows = PROMPTS * MAX_PROMPT_TOKENS

@@ -44,7 +44,7 @@ from meshd.inference.tolerance import COMPARED, STEPS, later_starts, least_noise
 from meshd.inference.worker.rows import row_bytes
 from meshd.inference.worker.stage import Array, Item, Stage
 from meshd.models.dtypes import GGUF
-from meshd.models.files import FileLock, disk_errors, draft_of
+from meshd.models.files import FileLock, disk_errors, temporary_path_for
 from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.formats.qspec import DISK_FULL, REFUSED, QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
@@ -85,7 +85,7 @@ def record(
     if manifest.missing_files:
         raise ModelRefused(f"{folder} lacks {manifest.missing_files[0]}: a qspec needs every layer")
     spec = manifest.spec
-    path = draft or draft_of(out)
+    path = draft or temporary_path_for(out)
     notes = notes_of(path)
     # A separate file is locked, because on SMB a lock blocks all other writes to the file.
     lock = FileLock(notes.with_suffix(".lock"))

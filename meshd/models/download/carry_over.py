@@ -33,8 +33,8 @@ def carry_over(old: Path, new: Path, *, adds_a_name: bool) -> list[str]:
     reason.
     """
     _take_weights(old, new)
-    if _is_sound(old, QSPEC_FILE) and not (new / QSPEC_FILE).exists():
-        _take(old, new, QSPEC_FILE)
+    if _is_intact(old, QSPEC_FILE) and not (new / QSPEC_FILE).exists():
+        _link_or_copy(old, new, QSPEC_FILE)
     try:
         before = read_manifest(old)
     except (ModelRefused, FileNotFoundError):
@@ -47,13 +47,13 @@ def carry_over(old: Path, new: Path, *, adds_a_name: bool) -> list[str]:
             continue
         if brought is not None:
             overruled.append(str(sidecar))
-        _take(old, new, sidecar.file)
+        _link_or_copy(old, new, sidecar.file)
         manifest = replace(manifest, **sidecar.recorded(record))
-    if adds_a_name and _is_sound(old, _GENERATION_FILE):
+    if adds_a_name and _is_intact(old, _GENERATION_FILE):
         own = new / _GENERATION_FILE
         if own.is_file() and own.read_bytes() != (old / _GENERATION_FILE).read_bytes():
             overruled.append("generation config")
-        _take(old, new, _GENERATION_FILE)
+        _link_or_copy(old, new, _GENERATION_FILE)
         manifest = replace(manifest, spec=replace(before.spec, name=manifest.spec.name))
     write_manifest(new, manifest)
     return overruled
@@ -70,17 +70,17 @@ def _take_weights(old: Path, new: Path) -> None:
     with suppress(ModelRefused):  # If the index is unreadable, layer files are recognised by name.
         places |= {name: tensor.file for name, tensor in read_checkpoint(old).tensors.items() if name in brought.absent}
     for file in set(places.values()) - {tensor.file for tensor in brought.tensors.values()}:
-        _take(old, new, file)
+        _link_or_copy(old, new, file)
     if any(brought.absent[name] != file for name, file in places.items()):
         index = {name: tensor.file for name, tensor in brought.tensors.items()} | dict(brought.absent) | places
         (new / INDEX_FILE).write_text(json.dumps({"weight_map": index}), encoding="utf-8")
 
 
-def _is_sound(folder: Path, name: str) -> bool:
+def _is_intact(folder: Path, name: str) -> bool:
     return (folder / name).is_file() and not backup.differs(folder, [name])
 
 
-def _take(old: Path, new: Path, name: str) -> None:
+def _link_or_copy(old: Path, new: Path, name: str) -> None:
     """Link or copy one file from ``old`` into ``new``, if it exists.
 
     A sidecar listed in the manifest may be absent if this device does not hold the layer that uses it.

@@ -17,7 +17,7 @@ from typing import Any, Final
 from meshd.errors import MeshdError, ModelRefused
 from meshd.models.catalog import head_repository
 from meshd.models.download.shared_progress import SharedProgress
-from meshd.models.download.sidecar_sources import SidecarSource, likeness, named_after
+from meshd.models.download.sidecar_sources import SidecarSource, name_similarity, named_after
 from meshd.models.dtypes import GGUF
 from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import read_json
@@ -38,11 +38,11 @@ ARCHITECTURES: Final = ("qwen35", "qwen35moe", "qwen3next", "glm4moe")
 """The architectures whose draft head is one attention block after the final norm. Tests compare each with llama.cpp."""
 
 # These architectures are always trained with a draft head, so a file without one deserves a warning.
-_ALWAYS_TRAINED: Final = ("qwen35", "qwen35moe")
+_TRAINED_WITH_HEAD: Final = ("qwen35", "qwen35moe")
 _ALWAYS_F32: Final = ("norm.weight", ".bias", "output_scale.weight", "rope_freqs.weight")
-_NAME: Final = re.compile(r"mtp[-_.](.*\.)?gguf", re.IGNORECASE)
+_HEAD_FILE_PATTERN: Final = re.compile(r"mtp[-_.](.*\.)?gguf", re.IGNORECASE)
 # Higher-precision types are slower and barely improve the acceptance rate.
-_BEST_FIRST: Final = ("Q8_0", "Q6_K", "Q5_K_M", "Q4_K_M", "Q4_0")
+_PREFERRED_QUANTISATIONS: Final = ("Q8_0", "Q6_K", "Q5_K_M", "Q4_K_M", "Q4_0")
 
 
 class DraftHeadSource(SidecarSource):
@@ -65,7 +65,7 @@ class DraftHeadSource(SidecarSource):
             return search.on_hub(repository)
         if repository:
             search.warn(f"its files have none: `meshd run` fetches it from {repository}")
-        elif search.faults or search.architecture in _ALWAYS_TRAINED:
+        elif search.faults or search.architecture in _TRAINED_WITH_HEAD:
             search.warn("its files have none: look for a repository with MTP in its name or files")
         return None
 
@@ -167,11 +167,15 @@ def _candidates(files: FilesBeside, *, built_in: bool) -> Iterator[str]:
 
     def order(name: str) -> tuple[int, int, str]:
         kind = plain_quantisation(PurePosixPath(name).name)
-        return -likeness(name, own), _BEST_FIRST.index(kind) if kind in _BEST_FIRST else len(_BEST_FIRST), name
+        return (
+            -name_similarity(name, own),
+            _PREFERRED_QUANTISATIONS.index(kind) if kind in _PREFERRED_QUANTISATIONS else len(_PREFERRED_QUANTISATIONS),
+            name,
+        )
 
     if built_in:
         yield own
-    heads = (name for name in files.names() if _NAME.fullmatch(PurePosixPath(name).name))
+    heads = (name for name in files.names() if _HEAD_FILE_PATTERN.fullmatch(PurePosixPath(name).name))
     yield from sorted(named_after(own, heads, files), key=order)
 
 

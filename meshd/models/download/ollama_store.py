@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from meshd import user_text
 from meshd.errors import ModelRefused
-from meshd.models.download.source_hashes import require_stated
+from meshd.models.download.source_hashes import verify_source_hashes
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, read_capped
 from meshd.models.modelfile import OWN_TEMPLATE, Modelfile
 from meshd.models.presets import Preset
@@ -27,8 +27,8 @@ from meshd.models.side_files import is_side_file
 
 # The runners are in order of preference. MLX is omitted because it has no GGUF.
 _RUNNERS: Final = ("llamacpp", "llama.cpp", "llama-cpp", "llama_cpp", "ggml", "")
-_TAKEN: Final = ("model", "projector", "system", "params", "messages", "license")
-_LEFT_OUT: Final = {
+_IMPORTED_LAYER_TYPES: Final = ("model", "projector", "system", "params", "messages", "license")
+_IGNORED_LAYER_DESCRIPTIONS: Final = {
     "adapter": "its ADAPTER (so it answers as its base model does; merge the LoRA into the weights to keep it)",
     "template": OWN_TEMPLATE,
     "prompt": OWN_TEMPLATE,
@@ -80,9 +80,13 @@ class OllamaModel:
 
         Raises ModelRefused, OSError.
         """
-        require_stated([self.file], {})
+        verify_source_hashes([self.file], {})
         kinds = [layer.kind for layer in self.manifest.layers or ()]
-        left_out = [_LEFT_OUT.get(kind, f"its layer {kind[:80]!r}") for kind in kinds if kind not in _TAKEN]
+        left_out = [
+            _IGNORED_LAYER_DESCRIPTIONS.get(kind, f"its layer {kind[:80]!r}")
+            for kind in kinds
+            if kind not in _IMPORTED_LAYER_TYPES
+        ]
         left_out += [f"a second {kind} file" for kind in ("model", "projector") if kinds.count(kind) > 1]
         if renderer := self._renderer():
             left_out.append(f"its RENDERER {renderer[:80]!r} (the chat template in the GGUF is used)")
@@ -99,7 +103,7 @@ class OllamaModel:
     def _content(self, kind: str) -> bytes:
         """Return the content of the last layer of a kind."""
         files = self.blobs(kind)[-1:]
-        require_stated(files, {})
+        verify_source_hashes(files, {})
         return read_capped(files[0], JSON_CAP_BYTES) if files else b""
 
     def _renderer(self) -> str:

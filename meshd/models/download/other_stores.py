@@ -26,9 +26,9 @@ OLLAMA: Final = "Ollama"
 LM_STUDIO: Final = "LM Studio"
 HUB_CACHE: Final = "the hub's cache"
 
-_OLLAMA_SERVICE: Final = ("/usr/share/ollama/.ollama/models", "/var/lib/ollama/models")
-_SEES: Final = ("completion", "vision")
-_UNREADABLE: Final = (OSError, MeshdError, ValueError, KeyError, TypeError, AttributeError, RuntimeError)
+_OLLAMA_SERVICE_FOLDERS: Final = ("/usr/share/ollama/.ollama/models", "/var/lib/ollama/models")
+_VISION_CAPABILITIES: Final = ("completion", "vision")
+_READ_ERRORS: Final = (OSError, MeshdError, ValueError, KeyError, TypeError, AttributeError, RuntimeError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ def find_elsewhere(given: str, *, quantised: bool) -> FoundModel | None:
     same = _in_repository((hub_names(typed) or (typed,))[0], found)
     if same or typed.lower() == BUILT_IN:  # The built-in name always refers to the original publisher's weights.
         return same
-    ollamas = [model for model in found if model.owner == OLLAMA and _spells(typed, model.name)]
+    ollamas = [model for model in found if model.owner == OLLAMA and _is_same_ollama_name(typed, model.name)]
     ollamas.sort(key=lambda model: model.name.lower() != typed.lower())
     alike = [model for model in found if row and model.gguf and title_of(model.name.partition(":")[0]) == row.title]
     other = next(iter(ollamas), None) or _choose([model for model in alike if "/" in model.name], quantisation)
@@ -116,7 +116,7 @@ def cached_file(repository: str, etag: str, size_bytes: int) -> Path | None:
     return None
 
 
-def _spells(typed: str, ollamas: str) -> bool:
+def _is_same_ollama_name(typed: str, ollamas: str) -> bool:
     """Return whether two Ollama names mean the same model, as ``llama3.2`` and ``llama3.2:3b`` do in the catalog."""
     (family, _, tag), (its_family, _, its_tag) = typed.lower().partition(":"), ollamas.lower().partition(":")
     return family == its_family and (tag == its_tag or (listed(typed) is not None and listed(typed) is listed(ollamas)))
@@ -138,20 +138,20 @@ def _choose(models: list[FoundModel], wanted: str) -> FoundModel | None:
 
 def _ollama_roots() -> list[Path]:
     named = os.environ.get("OLLAMA_MODELS")
-    return list(map(_path, [named] if named else ["~/.ollama/models", *_OLLAMA_SERVICE]))
+    return list(map(_path, [named] if named else ["~/.ollama/models", *_OLLAMA_SERVICE_FOLDERS]))
 
 
 def _of_ollama(root: Path) -> Iterator[FoundModel]:
     for name, model in ollama_models(root).items():
-        with suppress(*_UNREADABLE):
+        with suppress(*_READ_ERRORS):
             weights = model.blobs("model")[-1]
-            can = _SEES if model.blobs("projector") else ()
+            can = _VISION_CAPABILITIES if model.blobs("projector") else ()
             yield FoundModel(OLLAMA, name, weights, weights.stat().st_size, capabilities=can, ollama=model)
 
 
 def _lm_studio_homes() -> list[Path]:
     homes = [_path("~/.lmstudio"), _path("~/.cache/lm-studio")]
-    with suppress(*_UNREADABLE):
+    with suppress(*_READ_ERRORS):
         homes.insert(0, _path(_path("~/.lmstudio-home-pointer").read_text(encoding="utf-8").strip()))
     return homes
 
@@ -160,10 +160,10 @@ def _lm_studio_hashes() -> dict[Path, str]:
     """Return the SHA-256 of each file in LM Studio's download history."""
     hashes = {}
     for home in _lm_studio_homes():
-        with suppress(*_UNREADABLE):
+        with suppress(*_READ_ERRORS):
             jobs = _json(home / ".internal/download-jobs-info.json")["jobs"]
             for task in (task for job in jobs for task in job.get("tasks") or ()):
-                with suppress(*_UNREADABLE):
+                with suppress(*_READ_ERRORS):
                     hashes[Path(task["request"]["savePath"]).resolve()] = task["request"]["sha256"].lower()
     return hashes
 
@@ -172,7 +172,7 @@ def _lm_studio_roots() -> list[Path]:
     homes = _lm_studio_homes()
     roots = [home / "models" for home in homes]
     for home in homes:
-        with suppress(*_UNREADABLE):
+        with suppress(*_READ_ERRORS):
             roots.append(_path(_json(home / "settings.json")["downloadsFolder"]))
     return [root for root in dict.fromkeys(roots) if root.is_absolute()]
 
@@ -181,13 +181,13 @@ def _of_hub_cache(folder: Path) -> list[FoundModel]:
     """Return the models of a cached repository, from the snapshot of ``main`` or else from its only snapshot."""
     repository = folder.name.removeprefix("models--").replace("--", "/", 1)
     snapshots, main = _folders(folder / "snapshots", "*"), ""
-    with suppress(*_UNREADABLE):
+    with suppress(*_READ_ERRORS):
         main = (folder / "refs/main").read_text(encoding="utf-8").strip()
     snapshot = next((each for each in snapshots if each.name == main or len(snapshots) == 1), None)
     if snapshot is None:
         return []
     found = _ggufs(HUB_CACHE, repository, snapshot)
-    with suppress(*_UNREADABLE):
+    with suppress(*_READ_ERRORS):
         if (snapshot / "config.json").is_file() and not (checkpoint := read_checkpoint(snapshot)).absent:
             size_bytes = sum(tensor.size_bytes for tensor in checkpoint.tensors.values())
             can = _checkpoint_capabilities(snapshot)
@@ -214,9 +214,9 @@ def _ggufs(owner: str, repository: str, folder: Path) -> list[FoundModel]:
     found = []
     with suppress(OSError):
         names = [file.relative_to(folder).as_posix() for file in folder.rglob("*.gguf")]
-        can = _SEES if any(map(is_projector, names)) else ()
+        can = _VISION_CAPABILITIES if any(map(is_projector, names)) else ()
         for tag, files in gguf_models(names).items():
-            with suppress(*_UNREADABLE):
+            with suppress(*_READ_ERRORS):
                 size_bytes = sum(part.stat().st_size for part in gguf_parts(folder / files[0]))
                 found.append(FoundModel(owner, f"{repository}:{tag}", folder / files[0], size_bytes, capabilities=can))
     return found

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from meshd.errors import ModelRefused
 from meshd.models.download.huggingface.hub_choice import is_projector
-from meshd.models.download.sidecar_sources import SidecarSource, is_alone, likeness, named_after
+from meshd.models.download.sidecar_sources import SidecarSource, is_alone, name_similarity, named_after
 from meshd.models.formats.checkpoint import read_json
 from meshd.models.formats.manifest import SidecarRecord
 from meshd.models.formats.sidecars import PROJECTOR, record_of
@@ -26,8 +26,8 @@ from meshd.models.sources.gguf_file import copy_checked
 from meshd.models.sources.source import FilesBeside
 
 # A vision encoder suffers more from quantisation than a language model does.
-_BEST_FIRST: Final = ("F16", "BF16", "Q8_0", "F32")
-_UNSTATED_WIDTH: Final = (
+_PREFERRED_QUANTISATIONS: Final = ("F16", "BF16", "Q8_0", "F32")
+_TYPES_WITHOUT_OUTPUT_SIZE: Final = (
     None,
     "mlp",
     "ldp",
@@ -78,7 +78,7 @@ class ProjectorSource(SidecarSource):
 
         def order(name: str) -> tuple[int, int, str]:
             kind = plain_quantisation(PurePosixPath(name).name)
-            return -likeness(name, model), (*_BEST_FIRST, kind).index(kind), name
+            return -name_similarity(name, model), (*_PREFERRED_QUANTISATIONS, kind).index(kind), name
 
         faults = []
         for name in sorted(named_after(model, projectors, files), key=order):
@@ -106,6 +106,6 @@ def _fault(projector: Gguf, config: _Config) -> str:
         return "it is not a vision projector"
     if any(tensor.name.startswith("v.deepstack.") for tensor in projector.tensors):
         return "it feeds several layers of the model (DeepStack, as in Qwen3-VL), which meshd does not support"
-    if kind not in _UNSTATED_WIDTH and (own := about.get("clip.vision.projection_dim") or width) != width:
+    if kind not in _TYPES_WITHOUT_OUTPUT_SIZE and (own := about.get("clip.vision.projection_dim") or width) != width:
         return f"its rows have {own} values and the model's {width}, so it belongs to another model"
     return why_no_pictures({key: value for key, (_, value) in config[SECTION]["metadata"].items()}, kind)

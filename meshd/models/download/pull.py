@@ -52,7 +52,7 @@ from meshd.models.sources.steps import as_embedder
 from meshd.models.sources.table import recognise, remembered_source, to_quantize
 from meshd.models.spread.download import KeeperRoom
 from meshd.models.storage import backup, downloads, repair_log
-from meshd.models.storage.registry import second_name
+from meshd.models.storage.registry import fallback_name
 from meshd.models.storage.spare_files import unmark_spare
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
@@ -437,13 +437,13 @@ class _Pull:
         before = self.store.digests()
         model = assemble(source, held, self.context, record=self.hooks.record, settle=settle, mmproj=mmproj)
         former = before.get(model.name, model.spec.digest)
-        if former != model.spec.digest and second_name(model.name, former) not in before:
+        if former != model.spec.digest and fallback_name(model.name, former) not in before:
             self._give_up_replaced(model.name, former)
         return model
 
     def _give_up_replaced(self, name: str, digest: str) -> None:
         """Delete the model previously called ``name`` if the eviction rules allow it, or else report its new name."""
-        kept = second_name(name, digest)
+        kept = fallback_name(name, digest)
         facts = replaced.examine(self.store, kept, name)
         if not facts.ground and not self.options.offline:
             facts = replace(facts, is_at_hub=is_at_hub(self.store.folder_of(kept), self.context.endpoint))

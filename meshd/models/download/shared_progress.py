@@ -23,7 +23,7 @@ _WRITE_EVERY_S: Final = 1.0
 _FILE_BYTES: Final = 1024
 
 
-class _Note(msgspec.Struct):
+class _ProgressRecord(msgspec.Struct):
     """The content of the progress file: the model name, and the completed and total bytes of each phase."""
 
     name: str = ""
@@ -36,7 +36,7 @@ class SharedProgress:
     def __init__(self, show: Progress) -> None:
         self._show = show
         self._file: Path | None = None
-        self._note = _Note()
+        self._note = _ProgressRecord()
         self._write_at = 0.0
 
     def __call__(self, stage: str, done_bytes: int, total_bytes: int) -> None:
@@ -52,7 +52,7 @@ class SharedProgress:
         """Hold ``lock`` to pull the model ``name``. Until it is free, show the progress of its holder."""
         file = lock.path.with_suffix(".progress")
         with lock.held(_LOCK_WAIT_S, waiting=_Follower(file, name, self._show, warn).poll):
-            self._note = _Note(name)
+            self._note = _ProgressRecord(name)
             self._file = file
             with contextlib.suppress(OSError):
                 file.touch()  # The file is created only here, because the store's disk may disappear later.
@@ -78,15 +78,15 @@ class _Follower:
         self._name = name
         self._show = show
         self._warn = warn
-        self._seen: _Note | None = None
+        self._seen: _ProgressRecord | None = None
 
     def poll(self) -> None:
         if self._seen is None:
-            self._seen = _Note(self._name)
+            self._seen = _ProgressRecord(self._name)
             self._show("waiting", 0, 0)
         try:
             with self._file.open("rb") as opened:
-                note = msgspec.json.decode(opened.read(_FILE_BYTES), type=_Note)
+                note = msgspec.json.decode(opened.read(_FILE_BYTES), type=_ProgressRecord)
         except (OSError, ValueError):  # The file is being written, or the other pull is an older meshd version.
             return
         if note.name not in (self._name, self._seen.name):

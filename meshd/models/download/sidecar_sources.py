@@ -22,7 +22,7 @@ from meshd.models.storage.later_sidecar import add_sidecar
 from meshd.models.storage.store import StoredModel
 from meshd.vocabulary import LayerRange
 
-_FILLER: Final = re.compile(r"mmproj|mtp|model|[^a-z0-9]")
+_GENERIC_NAME_PARTS: Final = re.compile(r"mmproj|mtp|model|[^a-z0-9]")
 
 
 class SidecarSource(ABC):
@@ -71,7 +71,7 @@ def named_after(model: str, candidates: Iterable[str], files: FilesBeside) -> li
     """Return the ``candidates`` that may belong to the file ``model``. In a repository of one model, all may."""
     if files.are_published_together and is_alone(model, files.names()):
         return list(candidates)
-    return [name for name in candidates if likeness(name, model) >= 0]
+    return [name for name in candidates if name_similarity(name, model) >= 0]
 
 
 def is_alone(model: str, names: Iterable[str]) -> bool:
@@ -79,7 +79,7 @@ def is_alone(model: str, names: Iterable[str]) -> bool:
     return {_family(name) for name in names if is_gguf_model(name)} <= {_family(model)}
 
 
-def likeness(name: str, model: str) -> int:
+def name_similarity(name: str, model: str) -> int:
     """Score how well a sidecar's file name matches a model's file name. Returns -1 if it names another model."""
     theirs, own = _family(name), _family(model)
     return len(theirs) if theirs in own or own in theirs else -1
@@ -88,4 +88,4 @@ def likeness(name: str, model: str) -> int:
 def _family(name: str) -> str:
     """Return a file name without its quantisation and generic words such as "mmproj"."""
     stem = gguf_name(Path(PurePosixPath(name).name)).lower()
-    return _FILLER.sub("", stem.replace((quantisation_in(stem) or "").lower(), ""))
+    return _GENERIC_NAME_PARTS.sub("", stem.replace((quantisation_in(stem) or "").lower(), ""))

@@ -19,9 +19,9 @@ from meshd.errors import ModelRefused
 from meshd.models.files import Progress
 
 _HASH: Final = re.compile(r"[0-9a-f]{64}|[0-9a-f]{40}")
-_GIT_CHARS: Final = 40
+_SHA1_HEX_LENGTH: Final = 40
 _PIECE_BYTES: Final = 4 << 20
-_RECORDS: Final = ".cache/huggingface/download"
+_DOWNLOAD_METADATA_FOLDER: Final = ".cache/huggingface/download"
 
 
 @dataclass(slots=True)
@@ -47,7 +47,7 @@ class FileCheck:
     def __init__(self, stated: str, size_bytes: int, excerpts: Iterable[Excerpt] = ()) -> None:
         self._stated = stated
         self._hash = hashlib.sha256()
-        if len(stated) == _GIT_CHARS:
+        if len(stated) == _SHA1_HEX_LENGTH:
             self._hash = hashlib.sha1(b"blob %d\0" % size_bytes, usedforsecurity=False)
         self._excerpts = [(replace(each), Excerpt(each.start, each.start)) for each in excerpts]
         self._at = 0
@@ -86,7 +86,7 @@ def is_hash(text: str) -> bool:
     return _HASH.fullmatch(text) is not None
 
 
-def require_stated(files: Iterable[Path], recorded: Mapping[Path, str], tell: Progress | None = None) -> None:
+def verify_source_hashes(files: Iterable[Path], recorded: Mapping[Path, str], tell: Progress | None = None) -> None:
     """Raise ModelRefused if a local file does not match its expected hash. ``recorded`` maps resolved paths to hashes."""
     for file in files:
         stated = _stated(file, recorded)
@@ -126,7 +126,7 @@ def _in_download_record(file: Path) -> str:
     edited by the user.
     """
     for folder in file.parents[:2]:
-        record = folder / _RECORDS / f"{file.relative_to(folder)}.metadata"
+        record = folder / _DOWNLOAD_METADATA_FOLDER / f"{file.relative_to(folder)}.metadata"
         with suppress(OSError, ValueError):
             _, etag, when = record.read_text(encoding="utf-8").split()
             return etag if file.stat().st_mtime <= float(when) + 1 else ""

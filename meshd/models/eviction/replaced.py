@@ -1,6 +1,6 @@
 """Collects the facts that decide whether a replaced model may be deleted.
 
-When a name is reassigned, the store keeps the previous model as ``NAME-DIGEST`` (`second_name`) until the rules in
+When a name is reassigned, the store keeps the previous model as ``NAME-DIGEST`` (`fallback_name`) until the rules in
 `gate.py` allow its deletion. All calls block, and may raise StateError.
 """
 

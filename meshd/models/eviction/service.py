@@ -28,9 +28,9 @@ from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
-HUB_S: Final = 60.0
+HUB_CHECK_TIMEOUT_S: Final = 60.0
 # Nodes that try to delete the same layers at once cancel each other, so they try up to this many times.
-_ROUNDS: Final = 8
+_MAX_EVICTION_ROUNDS: Final = 8
 _ROUND_PAUSE_S: Final = 1.0
 
 AskNeighbours = Callable[[str, str, Mapping[str, int], int, bool], Awaitable[Mapping[str, str]]]
@@ -158,7 +158,7 @@ class Evictor:
         rounds.
         """
         is_twin = successor is not None and await in_store_thread(replaced.differs_only_in_template, model, successor)
-        for round_ in range(_ROUNDS):
+        for round_ in range(_MAX_EVICTION_ROUNDS):
             if not (files := await in_store_thread(layer_files.other_layers, model.path, [])):
                 return
             await trio.sleep(random.uniform(0, round_ * _ROUND_PAUSE_S))  # noqa: S311 - no secret
@@ -267,7 +267,9 @@ def _is_from_hub(model: StoredModel) -> bool:
 async def _is_at_hub(model: StoredModel) -> bool:
     """Return whether the Hub still has the model's files. A subprocess checks, to keep the large Hub client out of the daemon."""
     with suppress(OSError, trio.TooSlowError):
-        return (await run_job(module_command("meshd.models.eviction.hub_check", model.path), limit_s=HUB_S)).status == 0
+        return (
+            await run_job(module_command("meshd.models.eviction.hub_check", model.path), limit_s=HUB_CHECK_TIMEOUT_S)
+        ).status == 0
     return False
 
 

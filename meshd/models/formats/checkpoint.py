@@ -22,7 +22,7 @@ from typing import Any, Final, Protocol, TypeGuard
 
 from meshd import user_text
 from meshd.errors import ModelRefused
-from meshd.models.files import ROTTEN
+from meshd.models.files import CORRUPTION_ERRNOS
 from meshd.models.side_files import is_side_file
 from meshd.models.unfinished.holes import HOLE_BYTES
 
@@ -46,8 +46,8 @@ DIMENSIONS_CAP: Final = 8
 FILES_CAP: Final = 4096
 
 _SHARD: Final = re.compile(r"(.+?)[-_.]([0-9]+)[-_]of[-_]([0-9]+)\.safetensors\Z")
-_NO_WEIGHTS: Final = (QSPEC_FILE, "adapter_model.safetensors")
-_INSIDE_LAYER: Final = re.compile(r"\.([0-9]{1,6})\.")
+_NON_CHECKPOINT_FILES: Final = (QSPEC_FILE, "adapter_model.safetensors")
+_LAYER_NUMBER_PATTERN: Final = re.compile(r"\.([0-9]{1,6})\.")
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}\Z")
 
 
@@ -155,7 +155,7 @@ def unindexed_files(names: Iterable[str], where: str) -> list[str]:
     missing, or there are several."""
     sets: dict[tuple[str, int], list[str]] = {}
     for name in sorted(names):
-        if name.endswith(".safetensors") and is_plain_file_name(name) and name not in _NO_WEIGHTS:
+        if name.endswith(".safetensors") and is_plain_file_name(name) and name not in _NON_CHECKPOINT_FILES:
             part = _SHARD.match(name)
             sets.setdefault((part[1], int(part[3])) if part else (name, 1), []).append(name)
     if not sets:
@@ -180,7 +180,7 @@ def _header_of(path: Path, damaged: dict[str, str]) -> dict[str, TensorInfo] | N
     except ModelRefused as error:
         damaged[path.name] = error.message
     except OSError as error:
-        if error.errno not in ROTTEN:
+        if error.errno not in CORRUPTION_ERRNOS:
             raise
         damaged[path.name] = f"{path} cannot be read: {error.strerror}"
     return None
@@ -302,8 +302,8 @@ def _no_constant(text: str) -> Any:
 
 def _summary(names: list[str]) -> str:
     """Summarise tensor names in one line, grouping layer tensors as ``layer 15, layer 16``."""
-    layers = {int(match[1]) for name in names if (match := _INSIDE_LAYER.search(f".{name}"))}
-    others = [name for name in names if not _INSIDE_LAYER.search(f".{name}")]
+    layers = {int(match[1]) for name in names if (match := _LAYER_NUMBER_PATTERN.search(f".{name}"))}
+    others = [name for name in names if not _LAYER_NUMBER_PATTERN.search(f".{name}")]
     shown = [f"layer {layer}" for layer in sorted(layers)][:40] + others[:4]
     return ", ".join(shown) + (" ..." if len(shown) < len(layers) + len(others) else "")
 

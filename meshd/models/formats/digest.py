@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from meshd.errors import ModelRefused
-from meshd.models.files import Progress, unless_rotten
+from meshd.models.files import Progress, suppress_corruption_errors
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, Checkpoint, TensorInfo, parse_json_untrusted, read_capped
 from meshd.models.formats.manifest import (
     Manifest,
@@ -34,8 +34,10 @@ from meshd.models.gguf.embedder import embedder_in
 from meshd.system import device
 
 _CHUNK_BYTES: Final = 1 << 20
-_MOST_THREADS: Final = 4  # More threads would hash faster than most disks can read.
-_TELL_S: Final = 0.25  # Progress reports are rate-limited, because each may update the node's gossip advertisement.
+_MAX_THREADS: Final = 4  # More threads would hash faster than most disks can read.
+_PROGRESS_INTERVAL_S: Final = (
+    0.25  # Progress reports are rate-limited, because each may update the node's gossip advertisement.
+)
 
 
 class RunningHash(Protocol):
@@ -66,7 +68,7 @@ def hash_tensors(
     """
     ordered = sorted(tensors, key=lambda tensor: (tensor.file, tensor.start))
     total = sum(tensor.size_bytes for tensor in ordered)
-    pool = ThreadPoolExecutor(max(1, min(device.cores(), _MOST_THREADS)))
+    pool = ThreadPoolExecutor(max(1, min(device.cores(), _MAX_THREADS)))
     hashed_bytes = {tensor.name: 0 for tensor in ordered}
     try:
         hashing = [
@@ -78,7 +80,7 @@ def hash_tensors(
         for tensor, hashed in zip(ordered, hashing, strict=True):
             while progress is not None and wait([hashed], max(0.0, due - time.monotonic())).not_done:
                 progress(stage, sum(hashed_bytes.values()), total)
-                due = time.monotonic() + _TELL_S
+                due = time.monotonic() + _PROGRESS_INTERVAL_S
             found[tensor.name] = hashed.result()
     finally:
         pool.shutdown(cancel_futures=True)
@@ -94,7 +96,7 @@ def hash_tensor(
     total = new(tensor)
     left = tensor.size_bytes
     buffer = memoryview(bytearray(min(left, _CHUNK_BYTES)))
-    with unless_rotten(), (folder / tensor.file).open("rb", buffering=0) as file:
+    with suppress_corruption_errors(), (folder / tensor.file).open("rb", buffering=0) as file:
         file.seek(tensor.start)
         while left and (got := file.readinto(buffer[:left])):
             total.update(buffer[:got])

@@ -51,10 +51,10 @@ from meshd.vocabulary import ModelSpec
 PROMPTS: Final = 12
 QSPEC_CAP_BYTES: Final = 256 << 20  # Earlier releases reject a larger file from a peer.
 _SLOW_BYTES = 500 << 20  # For models of this size or more, the trial run takes over five seconds on a PC.
-_FEWEST_PROMPTS: Final = 5  # One verification probe uses this many prompts.
-_BESIDE_ROWS_BYTES: Final = 1 << 20  # This allows for the header, token ids and noise values.
-SHORTEST_TOKENS: Final = 9
-LONGEST_TOKENS: Final = 16
+_MIN_PROMPTS: Final = 5  # One verification probe uses this many prompts.
+_OVERHEAD_BYTES: Final = 1 << 20  # This allows for the header, token ids and noise values.
+MIN_PROMPT_TOKENS: Final = 9
+MAX_PROMPT_TOKENS: Final = 16
 _SEED: Final = "meshd golden prompts 1"
 
 
@@ -71,8 +71,8 @@ def golden_prompts(vocab_size: int, avoid: Container[int], begin: int | None = N
 
 def prompt_count(spec: ModelSpec) -> int:
     """Return how many golden prompts to record. Very large models get fewer, because every node stores the file."""
-    counts = range(_FEWEST_PROMPTS, PROMPTS + 1)
-    return max((count for count in counts if _size_bytes(spec, count) <= QSPEC_CAP_BYTES), default=_FEWEST_PROMPTS)
+    counts = range(_MIN_PROMPTS, PROMPTS + 1)
+    return max((count for count in counts if _size_bytes(spec, count) <= QSPEC_CAP_BYTES), default=_MIN_PROMPTS)
 
 
 def is_slow_to_record(spec: ModelSpec) -> bool:
@@ -95,11 +95,11 @@ def largest_qspec_bytes(spec: ModelSpec) -> int:
 
 def _size_bytes(spec: ModelSpec, prompts: int) -> int:
     tokens = sum(map(_length, range(prompts)))
-    return tokens * (spec.num_layers + 1) * spec.hidden_size * _VALUE_BYTES + _BESIDE_ROWS_BYTES
+    return tokens * (spec.num_layers + 1) * spec.hidden_size * _VALUE_BYTES + _OVERHEAD_BYTES
 
 
 def _length(prompt: int) -> int:
-    return SHORTEST_TOKENS + prompt % (LONGEST_TOKENS - SHORTEST_TOKENS + 1)
+    return MIN_PROMPT_TOKENS + prompt % (MAX_PROMPT_TOKENS - MIN_PROMPT_TOKENS + 1)
 
 
 def _draw(prompt: int, place: int, below: int) -> int:
@@ -113,7 +113,7 @@ FORMAT: Final = "meshd qspec 1"
 _REVISION: Final = "2"
 PROMPTS_CAP: Final = 64
 _VALUE_BYTES: Final = 4
-DRAFT_FILE: Final = f".{QSPEC_FILE}.new"
+TEMPORARY_QSPEC_FILE: Final = f".{QSPEC_FILE}.new"
 REFUSED: Final = 1  # The recording process exits with this status if the model itself fails.
 DISK_FULL: Final = 73  # The recording process exits with this status if the disk is full (EX_CANTCREAT).
 
@@ -302,7 +302,7 @@ def _read_header(path: Path, digest: str) -> tuple[Mapping[str, object], dict[st
 
 def _check_shapes(residual: TensorInfo, parts: Sequence[TensorInfo], shape: tuple[int, int, int]) -> None:
     n = shape[1]
-    right = residual.dtype == "F32" and residual.shape == shape and 4 <= n <= LONGEST_TOKENS
+    right = residual.dtype == "F32" and residual.shape == shape and 4 <= n <= MAX_PROMPT_TOKENS
     for part, dtype in zip(parts, ("I32", "I32", "F32"), strict=True):
         right = right and part.dtype == dtype and part.shape == (n,)
     if not right:

@@ -45,7 +45,7 @@ from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.vocabulary import LayerRange, ModelSpec
 
 # --- tensors by layer -------------------------------------------------------------------------------------------------
-# `dissect` finds the decoder's layer list from tensor names (``model.layers.N.``, ``transformer.h.N.``, ...).
+# `group_tensors` finds the decoder's layer list from tensor names (``model.layers.N.``, ``transformer.h.N.``, ...).
 # Embeddings go with the first layer, and the final norm and head with the last. Vision and audio parts are left out.
 #
 # Invariants: every layer below ``num_layers`` has tensors, and a tied head is the embedding. As in transformers, a
@@ -53,7 +53,7 @@ from meshd.vocabulary import LayerRange, ModelSpec
 # first and the last layer, because an extra tensor costs little and a missing one breaks the model.
 
 _HEAD_PARTS: Final = frozenset({"lm_head", "embed_out", "output"})
-_TABLE_PARTS: Final = (
+_EMBEDDING_NAMES: Final = (
     "embed_tokens",
     "wte",
     "word_embeddings",
@@ -65,13 +65,13 @@ _TABLE_PARTS: Final = (
 )
 _TAIL_PART: Final = re.compile(r"norm|ln_f|layernorm_f|project_out|^head$")
 _FIRST_PART: Final = re.compile(r"emb|wte|wpe|project_in")
-_OTHER_SENSES: Final = re.compile(r"vision|visual|image|audio|speech|multi_modal|mm_projector|patch|^mtp$")
-_NATIVE: Final = re.compile(r"\.attention\.wq\.weight\Z")
+_NON_TEXT_PATTERN: Final = re.compile(r"vision|visual|image|audio|speech|multi_modal|mm_projector|patch|^mtp$")
+_VENDOR_FORMAT_PATTERN: Final = re.compile(r"\.attention\.wq\.weight\Z")
 _BUFFERS: Final = re.compile(r"rotary_emb\.inv_freq\Z|\.attn\.(masked_)?bias\Z|attention\.(masked_)?bias\Z")
 
 
 @dataclass(frozen=True, slots=True)
-class Anatomy:
+class TensorGroups:
     """A model's tensor names, grouped into the layers, the embedding before them, and the norm and head after them.
 
     ``table`` is the embedding matrix. It also appears in ``last`` if the output head is tied to it.
@@ -106,10 +106,10 @@ class Anatomy:
         return list(wanted)
 
 
-def dissect(names: Iterable[str], num_layers: int, tie: bool | None) -> Anatomy:
+def group_tensors(names: Iterable[str], num_layers: int, tie: bool | None) -> TensorGroups:
     """Group a checkpoint's tensors by layer. ``tie`` is the config's tied-head setting, or None if unset."""
     usable = [name for name in sorted(names) if not _BUFFERS.search(name)]
-    if any(_NATIVE.search(name) for name in usable):
+    if any(_VENDOR_FORMAT_PATTERN.search(name) for name in usable):
         raise ModelRefused(
             "the tensors have the names of their makers' own format (attention.wq), which transformers does not load: "
             "take the model's other files (model*.safetensors)"
@@ -133,7 +133,7 @@ def dissect(names: Iterable[str], num_layers: int, tie: bool | None) -> Anatomy:
     body = [name for name in outer if name not in heads]
     first = tuple(name for name in body if _is_first(name) or not _is_last(name))
     last = tuple(name for name in body if _is_last(name) or not _is_first(name))
-    return Anatomy(
+    return TensorGroups(
         layers=tuple(tuple(layer) for layer in layers),
         first=first,
         last=(*last, *((table,) if tied else ()), *heads),
@@ -156,7 +156,7 @@ def _layer_list(names: list[str], num_layers: int) -> str:
             prefix = ".".join(parts[:at])
             found[prefix].add(int(parts[at]))
             sizes[prefix] += 1
-    text = {prefix: held for prefix, held in found.items() if not _OTHER_SENSES.search(prefix)}
+    text = {prefix: held for prefix, held in found.items() if not _NON_TEXT_PATTERN.search(prefix)}
     whole = [prefix for prefix, held in text.items() if held.issuperset(range(num_layers))]
     if whole:
         return max(whole, key=lambda prefix: (sizes[prefix], prefix))
@@ -178,7 +178,7 @@ def _index(name: str, prefix: str) -> int | None:
 
 def _is_text(name: str, root: str) -> bool:
     parts = name.split(".")
-    if any(_OTHER_SENSES.search(part) for part in parts):
+    if any(_NON_TEXT_PATTERN.search(part) for part in parts):
         return False
     return not root or name.startswith(root + ".") or bool(_HEAD_PARTS.intersection(parts))
 
@@ -197,7 +197,7 @@ def _is_last(name: str) -> bool:
 
 
 def _table(outer: list[str]) -> str:
-    for part in _TABLE_PARTS:
+    for part in _EMBEDDING_NAMES:
         found = [name for name in outer if name.split(".")[-2:] == [part, "weight"]]
         if found:
             return min(found, key=len)
@@ -211,12 +211,12 @@ DEFAULT_CONTEXT: Final = 2048  # Models whose config has no context length (BLOO
 
 _CLASS_ENDING: Final = re.compile(r"(Config|Model|LMHeadModel|PreTrainedModel|For[A-Z]\w+)\Z")
 _TEXT_PARTS: Final = ("text_config", "llm_config", "language_config", "thinker_config")
-_LAYERS: Final = ("num_hidden_layers", "n_layer", "num_layers", "n_layers")
-_HIDDEN: Final = ("hidden_size", "n_embd", "d_model", "dim")
-_HEADS: Final = ("num_attention_heads", "n_head", "num_heads", "n_heads")
-_KV_HEADS: Final = ("num_key_value_heads", "num_kv_heads", "n_head_kv")
-_HEAD_DIM: Final = ("head_dim", "kv_channels", "attention_head_dim", "global_head_dim", "swa_head_dim")
-_CONTEXT: Final = (
+_LAYER_COUNT_KEYS: Final = ("num_hidden_layers", "n_layer", "num_layers", "n_layers")
+_HIDDEN_SIZE_KEYS: Final = ("hidden_size", "n_embd", "d_model", "dim")
+_HEAD_COUNT_KEYS: Final = ("num_attention_heads", "n_head", "num_heads", "n_heads")
+_KV_HEAD_COUNT_KEYS: Final = ("num_key_value_heads", "num_kv_heads", "n_head_kv")
+_HEAD_DIM_KEYS: Final = ("head_dim", "kv_channels", "attention_head_dim", "global_head_dim", "swa_head_dim")
+_CONTEXT_KEYS: Final = (
     "max_position_embeddings",
     "n_positions",
     "n_ctx",
@@ -233,7 +233,7 @@ class ModelFolder:
     path: Path
     config: Mapping[str, Any]
     checkpoint: Checkpoint
-    anatomy: Anatomy
+    anatomy: TensorGroups
 
     def tensors_of(self, layers: LayerRange) -> tuple[TensorInfo, ...]:
         """Return the tensors that serving ``layers`` needs. ModelRefused names a missing file and the layers it holds."""
@@ -254,7 +254,7 @@ def open_folder(path: Path) -> ModelFolder:
     refuse_unsafe(config)
     text = text_config(config)
     checkpoint = read_checkpoint(path)
-    anatomy = dissect(checkpoint.names, _number(text, _LAYERS, cap=100_000), _tie(config, text))
+    anatomy = group_tensors(checkpoint.names, _number(text, _LAYER_COUNT_KEYS, cap=100_000), _tie(config, text))
     return ModelFolder(path, config, checkpoint, anatomy)
 
 
@@ -270,7 +270,7 @@ def tensors_of(path: Path, layers: LayerRange) -> tuple[TensorInfo, ...]:
 def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None = None) -> ModelSpec:
     """Build the spec of a model folder. A layer whose file is missing is assumed to have the median layer size."""
     text = text_config(folder.config)
-    hidden = _number(text, _HIDDEN)
+    hidden = _number(text, _HIDDEN_SIZE_KEYS)
     tensors, anatomy = folder.checkpoint.tensors, folder.anatomy
     facts = facts_of(folder.config, survey)
     dtype = _dtype(folder.checkpoint) if facts is None else facts.dtype
@@ -305,7 +305,7 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
         head_bytes=tail_bytes + (embed_bytes if anatomy.tied else 0),
         tied=anatomy.tied,
         kv_bytes_per_token_layer=ceil(values * DTYPES[dtype].kv_bytes),
-        context=_number(text, _CONTEXT, default=DEFAULT_CONTEXT),
+        context=_number(text, _CONTEXT_KEYS, default=DEFAULT_CONTEXT),
         eos_ids=tuple(sorted(token for token in ends.eos if 0 <= token < vocab)),
         bos_id=ends.bos if ends.bos is not None and 0 <= ends.bos < vocab else None,
     )
@@ -335,7 +335,7 @@ def text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
 def refuse_unsafe(config: Mapping[str, Any]) -> None:
     """Raise ModelRefused if a config needs remote code, or describes an encoder-decoder or quantised weights."""
     for part in (config, text_config(config)):
-        if _wants_code(part):
+        if _needs_remote_code(part):
             raise ModelRefused("config.json has auto_map: the model wants code from its repository, which is never run")
         if part.get("is_encoder_decoder") is True:
             raise ModelRefused("config.json describes an encoder-decoder; only causal language models can be sharded")
@@ -349,7 +349,7 @@ def refuse_unsafe(config: Mapping[str, Any]) -> None:
             )
 
 
-def _wants_code(part: Mapping[str, Any]) -> bool:
+def _needs_remote_code(part: Mapping[str, Any]) -> bool:
     """Return whether ``auto_map`` names classes that transformers does not provide.
 
     Phi-3 and others shipped custom code before transformers supported them, and still refer to it. Tokenizer classes
@@ -453,16 +453,18 @@ def kv_values(text: Mapping[str, Any], hidden: int) -> int:
 
     This is an upper bound if layers differ or keys are compressed. MLA is counted in its expanded form.
     """
-    heads = _number(text, _HEADS, default=1)
+    heads = _number(text, _HEAD_COUNT_KEYS, default=1)
     if type(text.get("kv_lora_rank")) is int:
         keys = _number(text, ("qk_nope_head_dim",), default=0) + _number(text, ("qk_rope_head_dim",), default=0)
         return heads * (keys + _number(text, ("v_head_dim",), default=keys))
-    return 2 * _number(text, _KV_HEADS, default=heads) * head_size(text, hidden)
+    return 2 * _number(text, _KV_HEAD_COUNT_KEYS, default=heads) * head_size(text, hidden)
 
 
 def head_size(text: Mapping[str, Any], hidden: int) -> int:
     """Return the attention head size, or the largest one if they differ."""
-    return max(_number(text, (key,), default=0) for key in _HEAD_DIM) or -(-hidden // _number(text, _HEADS, default=1))
+    return max(_number(text, (key,), default=0) for key in _HEAD_DIM_KEYS) or -(
+        -hidden // _number(text, _HEAD_COUNT_KEYS, default=1)
+    )
 
 
 def _tie(config: Mapping[str, Any], text: Mapping[str, Any]) -> bool | None:

@@ -117,23 +117,25 @@ PLANNED_STATES: Final = 13
 WINDOW_KEY: Final = "attention.sliding_window"
 
 _SURVEY: Final = "meshd.survey"  # The survey is stored under this key in `GgufFacts.values`.
-_WINDOWED: Final = "attention.sliding_window_pattern"
-_RECURRENT: Final = "attention.recurrent_layers"
-_DENSE: Final = "leading_dense_block_count"
+_WINDOW_PATTERN_KEY: Final = "attention.sliding_window_pattern"
+_RECURRENT_LAYERS_KEY: Final = "attention.recurrent_layers"
+_DENSE_LAYERS_KEY: Final = "leading_dense_block_count"
 _INDEXED_RATIO: Final = 4  # DeepSeek V4 layers with this token compression ratio have an indexer.
 # These keys hold lists that are not indexed by layer.
 _NOT_BY_LAYER: Final = re.compile(r"\.rope\.dimension_sections\Z|\.(ple|engram)\.")
 _SOFTMAX, _SIGMOID = 1, 2  # These are llama.cpp's ids for the expert gating functions.
 
 
-def _own(metadata: Metadata, key: str) -> Any:
+def _architecture_value(metadata: Metadata, key: str) -> Any:
     """Return the value of the metadata key ``ARCHITECTURE.key``, or None."""
     return metadata.get(f"{metadata['general.architecture']}.{key}")
 
 
 def listed(metadata: Metadata) -> Architecture | None:
     """Return the architecture table's rules for a model. None if they do not cover it, so that it needs a `Survey`."""
-    needs_ids = _own(metadata, "attention.shared_kv_layers") or _own(metadata, "embedding_length_per_layer_input")
+    needs_ids = _architecture_value(metadata, "attention.shared_kv_layers") or _architecture_value(
+        metadata, "embedding_length_per_layer_input"
+    )
     rotated = "prism.hadamard.version" in metadata
     return None if needs_ids or rotated else ARCHITECTURES.get(metadata["general.architecture"])
 
@@ -220,14 +222,16 @@ def windowed_layers(metadata: Metadata) -> list[int]:
     if (survey := metadata.get(_SURVEY)) is not None:
         return list(survey.windowed)
     usual = architecture_of(metadata).window
-    declared = usual and _own(metadata, WINDOW_KEY)
-    return _marked(_own(metadata, _WINDOWED) or usual, layer_count(metadata)) if declared else []
+    declared = usual and _architecture_value(metadata, WINDOW_KEY)
+    return (
+        _marked(_architecture_value(metadata, _WINDOW_PATTERN_KEY) or usual, layer_count(metadata)) if declared else []
+    )
 
 
 def attention_span(metadata: Metadata) -> int:
     """Return the sliding window size in tokens, or 0 if the model has none."""
     survey = metadata.get(_SURVEY)
-    return int(_own(metadata, WINDOW_KEY) or 0 if survey is None else survey.span)
+    return int(_architecture_value(metadata, WINDOW_KEY) or 0 if survey is None else survey.span)
 
 
 def window_of(metadata: Metadata) -> SlidingWindow | None:
@@ -236,7 +240,11 @@ def window_of(metadata: Metadata) -> SlidingWindow | None:
     This requires that the file declares the window size and that the model has no recurrent layers.
     """
     windowed = windowed_layers(metadata)
-    if not windowed or recurrent_layers(metadata) or _own(metadata, WINDOW_KEY) != (span := attention_span(metadata)):
+    if (
+        not windowed
+        or recurrent_layers(metadata)
+        or _architecture_value(metadata, WINDOW_KEY) != (span := attention_span(metadata))
+    ):
         return None
     sizes = tuple(2 * cached_values(metadata, [layer]) for layer in range(layer_count(metadata)))
     return SlidingWindow(span, tuple(windowed), sizes)
@@ -254,7 +262,11 @@ def recurrent_layers(metadata: Metadata) -> list[int]:
     if (survey := metadata.get(_SURVEY)) is not None:
         return _marked(list(survey.states), len(survey.states))
     usual = architecture_of(metadata).recurrent
-    pattern = _own(metadata, _RECURRENT) or _own(metadata, "full_attention_interval") or usual
+    pattern = (
+        _architecture_value(metadata, _RECURRENT_LAYERS_KEY)
+        or _architecture_value(metadata, "full_attention_interval")
+        or usual
+    )
     return _marked(pattern, layer_count(metadata)) if usual else []
 
 
@@ -282,7 +294,7 @@ def _cached_heads(metadata: Metadata, layers: Iterable[int]) -> list[tuple[int, 
     windowed = windowed_layers(metadata)
 
     def number(key: str, layer: int) -> int:
-        value = _own(metadata, key)
+        value = _architecture_value(metadata, key)
         return int((value[layer] if isinstance(value, list) else value) or 0)
 
     def width(key: str, layer: int) -> int:
@@ -323,7 +335,8 @@ def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:
     if (survey := metadata.get(_SURVEY)) is not None:
         return int(sum(survey.states[layer] for layer in layers))
     kernel, inner, size, groups = (
-        int(_own(metadata, f"ssm.{key}") or 0) for key in ("conv_kernel", "inner_size", "state_size", "group_count")
+        int(_architecture_value(metadata, f"ssm.{key}") or 0)
+        for key in ("conv_kernel", "inner_size", "state_size", "group_count")
     )
     recurrent = recurrent_layers(metadata)
     return 4 * (size * inner + (kernel - 1) * (inner + 2 * groups * size)) * sum(layer in recurrent for layer in layers)
@@ -369,7 +382,7 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
 def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) -> BlockLayout:
     count = layer_count(metadata)
     # Dense layers and hash layers must come first.
-    leading = max(_own(metadata, key) or 0 for key in (_DENSE, "hash_layer_count"))
+    leading = max(_architecture_value(metadata, key) or 0 for key in (_DENSE_LAYERS_KEY, "hash_layer_count"))
     if not {layers.start, layers.end} <= {0, *division.cuts, count}:
         legal = ", ".join(map(str, division.cuts))
         raise ModelRefused(f"layers {layers} are not a valid range: this model can be split only at {legal}")
@@ -389,20 +402,22 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     after: list[int] = []
     # Unless some layer reads the per-layer embedding table, llama.cpp saves a hybrid model's indexer cells without
     # their positions.
-    at_table = _own(metadata, TABLE_LAYERS) if recurrent and others else None
+    at_table = _architecture_value(metadata, TABLE_LAYERS) if recurrent and others else None
     for kind in (at_table, windowed_layers(metadata), recurrent, others, rotating, indexing):
         if kind and set(kind).isdisjoint([*before, *own, *after]):
             layer = stand_in(kind)
             goes_first = layers.end == count or layer < min(leading, layers.start)
             (before if goes_first else after).append(layer)
     if not layers.start:
-        after += [_own(metadata, TABLE_LAYERS)[0] for each in division.looked_up if each.layer not in own]
+        after += [
+            _architecture_value(metadata, TABLE_LAYERS)[0] for each in division.looked_up if each.layer not in own
+        ]
     return BlockLayout((*before, *own, *after), range(len(before), len(before) + len(own)))
 
 
 def _layers_with(metadata: Metadata, key: str, value: int) -> list[int]:
     """Return the layers whose entry in the metadata list ``key`` is ``value``, or none if the key is not a list."""
-    values = _own(metadata, key)
+    values = _architecture_value(metadata, key)
     return _marked([each == value for each in values], layer_count(metadata)) if isinstance(values, list) else []
 
 
@@ -411,7 +426,7 @@ def has_table(metadata: Metadata, layout: BlockLayout) -> bool:
 
     For a model with a `Division`, the table is omitted if no block reads it, because llama.cpp rejects unused tensors.
     """
-    readers = _own(metadata, TABLE_LAYERS) or ()
+    readers = _architecture_value(metadata, TABLE_LAYERS) or ()
     return division_of(metadata) is None or any(layer in readers for layer in layout.blocks)
 
 
@@ -431,7 +446,7 @@ def _is_lite(metadata: Metadata, blocks: int) -> bool:
 def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
     """Return the GGUF keys in which a slice differs from the whole model; None marks a key to drop."""
     name, count, blocks = metadata["general.architecture"], layer_count(metadata), layout.blocks
-    if architecture_of(metadata).uncut and not _own(metadata, "nextn_predict_layers"):
+    if architecture_of(metadata).uncut and not _architecture_value(metadata, "nextn_predict_layers"):
         return {}
     changed: dict[str, Any] = {"block_count": len(blocks), "nextn_predict_layers": None}
     by_layer = {
@@ -439,21 +454,26 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
         for key, value in metadata.items()
         if isinstance(value, list) and len(value) >= count and not _NOT_BY_LAYER.search(key)
     }
-    for key, kind in ((_WINDOWED, windowed_layers(metadata)), (_RECURRENT, recurrent_layers(metadata))):
+    for key, kind in (
+        (_WINDOW_PATTERN_KEY, windowed_layers(metadata)),
+        (_RECURRENT_LAYERS_KEY, recurrent_layers(metadata)),
+    ):
         if kind:
             changed[key] = [int(layer in kind) for layer in blocks]
-    if dense := _own(metadata, _DENSE):
-        changed[_DENSE] = sum(layer < dense for layer in blocks)
+    if dense := _architecture_value(metadata, _DENSE_LAYERS_KEY):
+        changed[_DENSE_LAYERS_KEY] = sum(layer < dense for layer in blocks)
     if division_of(metadata) is not None:
         own = {key.removeprefix(f"{name}."): value for key, value in metadata.items()}
         changed |= renumbered(own, blocks, layout.real)
     heads = by_layer.get(f"{name}.attention.head_count")
     if heads and not heads[0]:  # llama.cpp sizes every layer's attention by the first layer's head count.
-        heads[0] = _own(metadata, "attention.head_count")[0]
+        heads[0] = _architecture_value(metadata, "attention.head_count")[0]
     if name == "deepseek2":  # For older files, llama.cpp infers these two keys from the layer count.
-        glm = count in (47, 48) and _own(metadata, "vocab_size") == 154_880
-        changed["expert_gating_func"] = _own(metadata, "expert_gating_func") or (_SIGMOID if glm else _SOFTMAX)
-        changed["attention.q_lora_rank"] = _own(metadata, "attention.q_lora_rank") or 0
+        glm = count in (47, 48) and _architecture_value(metadata, "vocab_size") == 154_880
+        changed["expert_gating_func"] = _architecture_value(metadata, "expert_gating_func") or (
+            _SIGMOID if glm else _SOFTMAX
+        )
+        changed["attention.q_lora_rank"] = _architecture_value(metadata, "attention.q_lora_rank") or 0
     return by_layer | {f"{name}.{key}": value for key, value in changed.items()}
 
 
@@ -464,9 +484,9 @@ def attention_widths(metadata: Metadata, layout: BlockLayout) -> tuple[int, int]
     """
     if layer_count(metadata) != architecture_of(metadata).large or len(layout.blocks) == layer_count(metadata):
         return None
-    heads = _own(metadata, "attention.head_count")
-    right = _own(metadata, "embedding_length") // (heads[0] if isinstance(heads, list) else heads)
-    return _own(metadata, "attention.key_length") or right, right
+    heads = _architecture_value(metadata, "attention.head_count")
+    right = _architecture_value(metadata, "embedding_length") // (heads[0] if isinstance(heads, list) else heads)
+    return _architecture_value(metadata, "attention.key_length") or right, right
 
 
 def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, bytes]]:
@@ -480,8 +500,8 @@ def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, b
     # nodes. Both sets therefore get the values used at the model's full context length.
     sets = "rope_factors_short.weight", "rope_factors_long.weight"
     if all(name in shared for name in sets):
-        context = _own(metadata, "context_length") or 0
-        long = context > (_own(metadata, "rope.scaling.original_context_length") or context)
+        context = _architecture_value(metadata, "context_length") or 0
+        long = context > (_architecture_value(metadata, "rope.scaling.original_context_length") or context)
         shared |= dict.fromkeys(sets, shared[sets[long]])
     return shared
 

@@ -29,7 +29,7 @@ from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import TensorPlan, write_safetensors
 from meshd.models.gguf import architectures
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
-from meshd.models.gguf.tokenizer import beside_digest, tokenizer_files
+from meshd.models.gguf.tokenizer import generation_config_extras, tokenizer_files
 
 # --- names and layouts ------------------------------------------------------------------------------------------------
 # llama.cpp rotates adjacent pairs where transformers rotates halves, so its converter permutes the rows of ``attn_q`` and
@@ -294,7 +294,7 @@ def write_small_files(
         value = metadata.get(f"general.sampling.{key}")
         if isinstance(value, int | float) and abs(value) < 1e9:
             generation[name] = round(value, 6)  # Rounding removes the noise of float32 storage.
-    _write_json(target / "generation_config.json", generation | beside_digest(metadata))
+    _write_json(target / "generation_config.json", generation | generation_config_extras(metadata))
 
 
 def _refuse_unknown_types(model: Gguf) -> None:

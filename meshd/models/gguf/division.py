@@ -40,7 +40,7 @@ ID_UNIT: Final = 2.0**-24
 It is lossless, and small enough not to mask errors in the other columns during verification.
 """
 
-_LEAST_BUCKETS: Final = 2  # This is the minimum vocabulary size of one head of the per-layer embedding table.
+_MIN_BUCKETS: Final = 2  # This is the minimum vocabulary size of one head of the per-layer embedding table.
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,5 +149,5 @@ def _table_keys(own: Mapping[str, Any], blocks: Sequence[int], *, is_first: bool
         TABLE_LAYERS: readers,
         "ple.layer_multipliers": [1] * len(readers) * own["ple.ngram_size"],
         "ple.head_offsets": [0] * heads,
-        "ple.head_vocab_sizes": [_LEAST_BUCKETS] * heads,
+        "ple.head_vocab_sizes": [_MIN_BUCKETS] * heads,
     }

@@ -30,7 +30,7 @@ HeadStep = Literal["linear", "tanh", "gelu", "silu", "relu", "norm", "softmax", 
 
 POOLING_TYPES: Final[Mapping[PoolingMode, int]] = {"mean": 1, "cls": 2, "last": 3}
 """llama.cpp's ids for the pooling modes that a GGUF can declare."""
-_RANK: Final = 4
+_RANK_POOLING_TYPE: Final = 4
 
 ENCODERS: Final = frozenset(
     {"bert", "nomic-bert", "nomic-bert-moe", "jina-bert-v2", "jina-bert-v3", "modern-bert", "neo-bert", "eurobert"}
@@ -72,7 +72,10 @@ class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
 def is_embedder(metadata: Mapping[str, Any]) -> bool:
     """Return whether a GGUF's metadata describes an encoder or declares a pooling type."""
     name = metadata.get("general.architecture")
-    return str(name) in ENCODERS or metadata.get(f"{name}.pooling_type") in (*POOLING_TYPES.values(), _RANK)
+    return str(name) in ENCODERS or metadata.get(f"{name}.pooling_type") in (
+        *POOLING_TYPES.values(),
+        _RANK_POOLING_TYPE,
+    )
 
 
 def embedder_in(folder: Path) -> EmbedderSpec | None:
@@ -102,7 +105,7 @@ def read_embedder(metadata: Mapping[str, Any], shapes: Mapping[str, tuple[int, .
     if own("decision.block_count"):
         raise ModelRefused(f"this GGUF of architecture {name!r} answers fixed questions, and gives no embeddings")
     classifier = [stem for stem in ("cls", "cls.norm", "cls.output") if f"{stem}.weight" in shapes]
-    if own("pooling_type") != _RANK and (own("pooling_type") in modes or not classifier):
+    if own("pooling_type") != _RANK_POOLING_TYPE and (own("pooling_type") in modes or not classifier):
         dense = [stem for stem in ("dense_2", "dense_3") if f"{stem}.weight" in shapes]
         width = shapes[f"{dense[-1]}.weight"][0] if dense else own("embedding_length_out", own("embedding_length"))
         pooling, head = modes.get(own("pooling_type"), "mean"), [(stem, "linear") for stem in dense]

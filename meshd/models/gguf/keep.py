@@ -24,7 +24,7 @@ import msgspec
 from meshd.errors import ModelRefused
 from meshd.models.dtypes import GGUF
 from meshd.models.formats.checkpoint import write_index
-from meshd.models.formats.spec import dissect
+from meshd.models.formats.spec import group_tensors
 from meshd.models.gguf.architectures import ARCHITECTURES, SECTION, layer_count, listed
 from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.embedder import EMBEDDER_SECTION, EmbedderSpec, is_embedder, read_embedder
@@ -34,10 +34,10 @@ from meshd.models.gguf.word_piece import word_piece_tokenizer
 from meshd.system.imports import paused_collector
 
 _LAYER: Final = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
-_ENDS: Final = ("token_embd.weight", "output_norm.weight", "output.weight")
+_INPUT_OUTPUT_TENSORS: Final = ("token_embd.weight", "output_norm.weight", "output.weight")
 _SHARED_CAP_BYTES: Final = 64 << 10
-_KEPT: Final = ("general.architecture", "general.quantization_version")
-_DESCRIPTIVE: Final = ("general.", "tokenizer.", "split.", "quantize.")
+_KEPT_GENERAL_KEYS: Final = ("general.architecture", "general.quantization_version")
+_DESCRIPTIVE_KEY_PREFIXES: Final = ("general.", "tokenizer.", "split.", "quantize.")
 _INTEGERS: Final = frozenset({"I8", "I16", "I32", "I64"})  # Some architectures have integer lookup tables.
 
 
@@ -53,7 +53,7 @@ def lay_out(
         embedder = embedder or read_embedder(model.metadata, {tensor.name: tensor.shape for tensor in model.tensors})
         config |= {EMBEDDER_SECTION: msgspec.to_builtins(embedder), "max_position_embeddings": embedder.context}
         tokenizer = tokenizer or word_piece_tokenizer(model.metadata)
-    files = {file: names for file, names in dissect(placed, layers, None).files().items() if names}
+    files = {file: names for file, names in group_tensors(placed, layers, None).files().items() if names}
     with paused_collector():  # A vocabulary has about a million objects, which makes garbage collection slow.
         write_small_files(
             target, config, kept_tokenizer(model) if tokenizer is None else (tokenizer, {}), model.metadata
@@ -88,7 +88,7 @@ def needs_survey(model: Gguf) -> bool:
     Embedding models are never inspected.
     """
     outer = (tensor for tensor in model.tensors if not _LAYER.match(tensor.name) and not is_shared(tensor))
-    unlisted = listed(model.metadata) is None or any(tensor.name not in _ENDS for tensor in outer)
+    unlisted = listed(model.metadata) is None or any(tensor.name not in _INPUT_OUTPUT_TENSORS for tensor in outer)
     # Adding a survey makes the meshd versions that lack this type reject the model.
     new = any(tensor.kind == "Q2_0" for tensor in model.tensors)
     return (unlisted or new) and not is_embedder(model.metadata)
@@ -140,7 +140,9 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
             "metadata": {
                 key: [model.types[key], _as_json(value)]
                 for key, value in metadata.items()
-                if key in _KEPT or key.startswith(f"{name}.") or (surveyed and not key.startswith(_DESCRIPTIVE))
+                if key in _KEPT_GENERAL_KEYS
+                or key.startswith(f"{name}.")
+                or (surveyed and not key.startswith(_DESCRIPTIVE_KEY_PREFIXES))
             },
             "types": {stored: tensor.kind for stored, tensor in placed.items()},
             "shared": dict(_shared(model)),
@@ -176,7 +178,7 @@ def _shared(model: Gguf) -> Iterator[tuple[str, list[str]]]:
 
 def is_shared(tensor: GgufTensor) -> bool:
     """True for a small tensor outside the layers, which is stored in the config."""
-    other = _LAYER.match(tensor.name) is None and tensor.name not in (*_ENDS, "output.bias")
+    other = _LAYER.match(tensor.name) is None and tensor.name not in (*_INPUT_OUTPUT_TENSORS, "output.bias")
     return other and len(tensor.shape) == 1 and tensor.size_bytes <= _SHARED_CAP_BYTES
 
 

@@ -27,7 +27,7 @@ from meshd.models.storage.checksums import Sha256WithChecksum
 from meshd.system.deletion import delete_own
 
 WRITERS: Final = 2  # A single core may hash more slowly than the disk copies.
-_TELL_S: Final = 0.25
+_PROGRESS_INTERVAL_S: Final = 0.25
 
 
 class LayerCopy:
@@ -68,7 +68,7 @@ class LayerCopy:
             begin()
             copies += [writers.submit(self._complete, file, flusher) for file in names[early:]]
             for copy in copies:
-                while wait([copy], _TELL_S).not_done:
+                while wait([copy], _PROGRESS_INTERVAL_S).not_done:
                     progress("copy", min(sum(self._done_bytes.values()), total - 1), total)
                 hashes |= copy.result()
             for flush in self._flushes:

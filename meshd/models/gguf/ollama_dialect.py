@@ -35,7 +35,7 @@ def ollama_mark(metadata: Mapping[str, Any], tensors: Iterable[str] = ()) -> str
     return marks[0] if marks else ""
 
 
-def mended_by_ollama(metadata: Mapping[str, Any]) -> str:
+def patched_by_ollama(metadata: Mapping[str, Any]) -> str:
     """Name the tokenizer setting that Ollama corrects in this otherwise standard GGUF; "" if there is none."""
     architecture = metadata.get("general.architecture")
     if architecture == "gemma4" and metadata.get("tokenizer.ggml.model") == "llama":

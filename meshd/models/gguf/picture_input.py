@@ -9,7 +9,7 @@ from meshd.models.gguf.architectures import Metadata, listed
 _SURVEYED: Final = ("qwen2vl", "lfm2", "lfm2moe", "llama4", "muse-glimmer", "gemma4")
 """Additional architectures that accept image embeddings just like token embeddings, apart from `picture_scale`."""
 
-_ON_A_GRID: Final = ("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger", "qwen2.5o")
+_MROPE_PROJECTOR_TYPES: Final = ("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger", "qwen2.5o")
 
 
 def has_grid(metadata: Metadata) -> bool:
@@ -32,6 +32,6 @@ def why_no_pictures(metadata: Metadata, projector_type: str | None) -> str:
     name = metadata["general.architecture"]
     if listed(metadata) is None and name not in _SURVEYED:
         return f"meshd cannot give images to this model of the architecture {name!r} yet"
-    if has_grid(metadata) and projector_type not in _ON_A_GRID:
+    if has_grid(metadata) and projector_type not in _MROPE_PROJECTOR_TYPES:
         return f"meshd cannot place the rows of a projector of type {projector_type!r} yet"
     return ""

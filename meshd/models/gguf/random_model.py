@@ -10,7 +10,7 @@ import numpy as np
 
 _LAYERS: Final = 4
 _WIDTH: Final = 768
-_FEED: Final = 2048
+_FEED_FORWARD_WIDTH: Final = 2048
 _HEADS: Final = 12
 _KV_HEADS: Final = 4
 _KV_WIDTH: Final = _WIDTH // _HEADS * _KV_HEADS
@@ -19,9 +19,9 @@ _MATRICES: Final = {
     "attn_k": (_KV_WIDTH, _WIDTH),
     "attn_v": (_KV_WIDTH, _WIDTH),
     "attn_output": (_WIDTH, _WIDTH),
-    "ffn_gate": (_FEED, _WIDTH),
-    "ffn_up": (_FEED, _WIDTH),
-    "ffn_down": (_WIDTH, _FEED),
+    "ffn_gate": (_FEED_FORWARD_WIDTH, _WIDTH),
+    "ffn_up": (_FEED_FORWARD_WIDTH, _WIDTH),
+    "ffn_down": (_WIDTH, _FEED_FORWARD_WIDTH),
 }
 _CONTROL: Final = ("<unk>", "<s>", "</s>")
 _BYTES: Final = tuple(f"<0x{byte:02X}>" for byte in range(256))
@@ -34,7 +34,7 @@ def write_random_model(path: Path) -> None:
     writer.add_block_count(_LAYERS)
     writer.add_context_length(2048)
     writer.add_embedding_length(_WIDTH)
-    writer.add_feed_forward_length(_FEED)
+    writer.add_feed_forward_length(_FEED_FORWARD_WIDTH)
     writer.add_head_count(_HEADS)
     writer.add_head_count_kv(_KV_HEADS)
     writer.add_layer_norm_rms_eps(1e-5)

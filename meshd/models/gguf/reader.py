@@ -31,11 +31,11 @@ _PIECE_BYTES: Final = 4 << 20
 _PART: Final = re.compile(
     r"(?P<name>.+)-(?P<number>[0-9]{5})-of-(?P<count>[0-9]{5})(?P<suffix>\.gguf)\Z", re.IGNORECASE
 )
-_KINDS: Final = (
+_VALUE_TYPES: Final = (
     *("UINT8", "INT8", "UINT16", "INT16", "UINT32", "INT32", "FLOAT32", "BOOL"),
     *("STRING", "ARRAY", "UINT64", "INT64", "FLOAT64"),
 )
-_FORMS: Final = dict(zip(_KINDS, "BbHhIif?--Qqd", strict=True))
+_STRUCT_FORMATS: Final = dict(zip(_VALUE_TYPES, "BbHhIif?--Qqd", strict=True))
 """`struct` formats by value type, except strings and arrays."""
 _UNPARSABLE: Final = (ValueError, IndexError, KeyError, struct.error, RecursionError)
 
@@ -153,10 +153,10 @@ def _read(path: Path, full_size: int | None) -> Gguf:
             with header.refusing_holes(path):
                 return header.read(path, full_size or size)
     except _UNPARSABLE as error:
-        raise ModelRefused(f"{path.name} is not a readable GGUF file: {_mistaken(path) or error}") from error
+        raise ModelRefused(f"{path.name} is not a readable GGUF file: {_wrong_file_hint(path) or error}") from error
 
 
-def _mistaken(path: Path) -> str:
+def _wrong_file_hint(path: Path) -> str:
     """Explain that a supposed GGUF is a Git LFS pointer, a web page or empty, and what to do; "" if it is none of these."""
     with path.open("rb") as file:
         head = file.read(64).lstrip()
@@ -213,7 +213,7 @@ class _Header:
             key = self._text()
             if key in metadata:
                 raise ValueError(f"key {key!r} appears twice")
-            types[key], metadata[key] = self._value(_KINDS[self._number("I")])
+            types[key], metadata[key] = self._value(_VALUE_TYPES[self._number("I")])
         _drop_unknown_tokens(metadata)
         facts = [self._tensor() for _ in range(count)]
         self._is_parsed = True
@@ -252,13 +252,13 @@ class _Header:
         if kind == "STRING":
             return kind, self._text()
         if kind != "ARRAY":
-            return kind, self._number(_FORMS[kind])
-        inner, count = _KINDS[self._number("I")], self._count("Q")
+            return kind, self._number(_STRUCT_FORMATS[kind])
+        inner, count = _VALUE_TYPES[self._number("I")], self._count("Q")
         if inner == "STRING":
             return inner, [self._text() for _ in range(count)]
         if inner == "ARRAY":
             raise ValueError("it has an array of arrays")
-        form = f"<{count}{_FORMS[inner]}"
+        form = f"<{count}{_STRUCT_FORMATS[inner]}"
         return inner, list(struct.unpack(form, self._bytes(struct.calcsize(form))))
 
     def _number(self, form: str) -> Any:

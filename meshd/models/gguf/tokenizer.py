@@ -35,7 +35,7 @@ _CONFIG_KEYS: Final = frozenset(
     | {"bos_token", "eos_token", "unk_token", "pad_token"}
 )
 
-_ENDS: Final = frozenset(
+_STOP_TOKENS: Final = frozenset(
     [
         "<|eot_id|>",
         "<|eom_id|>",
@@ -64,8 +64,8 @@ def _camel(upper: str, lower: str) -> tuple[str, str]:
 
 
 _CAMEL, _CAMEL_IN_LIBRARY = _camel(_UPPER, _LOWER), _camel(_NOT_LOWER, _NOT_UPPER)
-_MARKS: Final = r" ?[^\s\p{L}\p{N}]+[\r\n]*"
-_PATHS: Final = r" ?[^\s\p{L}\p{N}]+[\r\n/]*"
+_PUNCTUATION: Final = r" ?[^\s\p{L}\p{N}]+[\r\n]*"
+_PUNCTUATION_WITH_SLASH: Final = r" ?[^\s\p{L}\p{N}]+[\r\n/]*"
 _ASIAN: Final = "[一-龥ࠀ-一가-퟿]"
 _SPACES: Final = r"\s*[\r\n]+|\s+(?!\S)|\s+"
 
@@ -96,17 +96,17 @@ class PreTokenizer:
 _DIGITS: Final[Json] = {"type": "Digits", "individual_digits": True}
 _GPT2: Final = _byte_level(True)
 _ONE_DIGIT: Final = _sequence(_DIGITS, _byte_level(True))
-_QWEN2: Final = _sequence(_split(_SUFFIX, _WORD, r"\p{N}", _MARKS, _SPACES), _byte_level(False))
-_LLAMA3: Final = _sequence(_split(_SUFFIX, _WORD, r"\p{N}{1,3}", _MARKS, _SPACES), _byte_level(False))
+_QWEN2: Final = _sequence(_split(_SUFFIX, _WORD, r"\p{N}", _PUNCTUATION, _SPACES), _byte_level(False))
+_LLAMA3: Final = _sequence(_split(_SUFFIX, _WORD, r"\p{N}{1,3}", _PUNCTUATION, _SPACES), _byte_level(False))
 
 
 def _gpt4o(words: tuple[str, ...]) -> Json:
     suffixed = (rf"{word}{_SUFFIX}?" for word in words)
-    return _sequence(_split(*suffixed, r"\p{N}{1,3}", _PATHS, _SPACES), _byte_level(False))
+    return _sequence(_split(*suffixed, r"\p{N}{1,3}", _PUNCTUATION_WITH_SLASH, _SPACES), _byte_level(False))
 
 
 def _tekken(words: tuple[str, ...]) -> Json:
-    return _sequence(_split(*words, r"\p{N}", _PATHS, _SPACES), _byte_level(False))
+    return _sequence(_split(*words, r"\p{N}", _PUNCTUATION_WITH_SLASH, _SPACES), _byte_level(False))
 
 
 _DEFAULT: Final = _sequence(
@@ -218,7 +218,7 @@ def library_config(metadata: Mapping[str, Any], types: Mapping[str, str]) -> Jso
     return {**config, LIBRARY_KEY: {key: [types[key], metadata[key]] for key in keys}}
 
 
-def beside_digest(metadata: Mapping[str, Any]) -> Json:
+def generation_config_extras(metadata: Mapping[str, Any]) -> Json:
     """Return the GGUF's tool-use template and suppressed tokens as keys for ``generation_config.json``.
 
     Adding them to the tokenizer files would change the model's digest. The generation config is outside the digest, and
@@ -245,7 +245,9 @@ def end_tokens(metadata: Mapping[str, Any]) -> list[int]:
     """
     named = [metadata.get(f"tokenizer.ggml.{key}_token_id") for key in ("eos", "eot", "eom")]
     tokens = metadata.get("tokenizer.ggml.tokens")
-    known = {text: index for index, text in enumerate(tokens if isinstance(tokens, list) else ()) if text in _ENDS}
+    known = {
+        text: index for index, text in enumerate(tokens if isinstance(tokens, list) else ()) if text in _STOP_TOKENS
+    }
     ends = {index for index in (*named, *known.values()) if type(index) is int}
     if "<|return|>" in known:  # GPT-OSS ends its reasoning with <|end|> and then continues.
         ends.discard(known.get("<|end|>", -1))

@@ -14,7 +14,7 @@ from meshd.models.gguf.tokenizer import Json, added_token
 _WORD_START: Final = "\u2581"  # GGUF marks the pieces that begin a word, while BERT marks the continuations.
 _CONTINUED: Final = "##"
 _SPECIAL_TYPES: Final = (2, 3)  # These are the token types UNKNOWN and CONTROL.
-_USUAL_UNKNOWN: Final = 100
+_DEFAULT_UNKNOWN_ID: Final = 100
 
 
 def word_piece_tokenizer(metadata: Mapping[str, Any]) -> Json | None:
@@ -23,7 +23,11 @@ def word_piece_tokenizer(metadata: Mapping[str, Any]) -> Json | None:
     None for another kind of vocabulary, and for an irregular one, which llama.cpp may still read.
     """
     keys = {key.removeprefix("tokenizer.ggml."): value for key, value in metadata.items()}
-    tokens, types, unknown = keys.get("tokens"), keys.get("token_type"), keys.get("unknown_token_id", _USUAL_UNKNOWN)
+    tokens, types, unknown = (
+        keys.get("tokens"),
+        keys.get("token_type"),
+        keys.get("unknown_token_id", _DEFAULT_UNKNOWN_ID),
+    )
     if keys.get("model") != "bert" or not (isinstance(tokens, list) and isinstance(types, list)):
         return None
     special = {at for at, kind in enumerate(types) if kind in _SPECIAL_TYPES or at == unknown}

@@ -22,7 +22,7 @@ Array = Any  # numpy's type hints are not used here (see pyproject.toml).
 
 _BLOCK: Final = 256
 # A batch of this many weights fits the CPU cache, yet is large enough that threads rarely wait for the GIL.
-_AT_ONCE: Final = 1 << 18
+_BATCH_WEIGHTS: Final = 1 << 18
 _TINY: Final = 1e-15  # A group whose values are all smaller than this counts as zero.
 _F: Final = np.float32
 
@@ -33,7 +33,7 @@ def quantize(rows: Array, kind: str) -> bytes:
         if kind not in _K_QUANTS:
             return bytes(gguf.quants.quantize(rows, gguf.GGMLQuantizationType[kind]).tobytes())
         flat = rows.reshape(-1)
-        parts = (_K_QUANTS[kind](flat[at : at + _AT_ONCE]) for at in range(0, flat.size, _AT_ONCE))
+        parts = (_K_QUANTS[kind](flat[at : at + _BATCH_WEIGHTS]) for at in range(0, flat.size, _BATCH_WEIGHTS))
         return b"".join(np.hstack(fields).tobytes() for fields in parts)
 
 

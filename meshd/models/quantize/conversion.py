@@ -24,7 +24,7 @@ from meshd.models.gguf.convert import LAYER_NAMES, OUTER_NAMES, ROPE_FACTORS, SA
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.gguf.reader import Gguf, GgufTensor
 from meshd.models.gguf.tokenizer import Json
-from meshd.models.quantize.mixtures import Build, tensor_type
+from meshd.models.quantize.mixtures import ModelShape, tensor_type
 from meshd.models.quantize.projector import language_config, language_tensors
 from meshd.models.quantize.vocabulary import Keys, vocabulary_keys
 
@@ -48,7 +48,7 @@ _ASSUMED: Final[Mapping[str, Any]] = {
 
 _MIXTRAL: Final = {"block_sparse_moe": "mlp", "w1": "gate_proj", "w2": "down_proj", "w3": "up_proj"}
 _YARN: Final = {"attention_factor": "yarn_attn_factor", "beta_fast": "yarn_beta_fast", "beta_slow": "yarn_beta_slow"}
-_MOST: Final = 1 << 24  # This is the upper limit for any integer in a config.
+_MAX_CONFIG_INTEGER: Final = 1 << 24  # This is the upper limit for any integer in a config.
 
 Shape = tuple[int, ...]
 
@@ -103,9 +103,9 @@ def plan_weights(
     config = _Config(given)
     keys = general_keys(config.architecture, mixture) | more
     keys |= {f"{config.architecture}.{key}": value for key, value in _model_keys(config).items()}
-    sources = {each.name: each for tensor in read_headers() for each in _as_usual(tensor)}
+    sources = {each.name: each for tensor in read_headers() for each in _standard_tensors(tensor)}
     tied = "lm_head.weight" not in sources and bool(config.given.get("tie_word_embeddings", True))
-    build = Build(config.architecture, config.layers, config.heads // config.kv_heads, config.experts, tied)
+    build = ModelShape(config.architecture, config.layers, config.heads // config.kv_heads, config.experts, tied)
     made: list[GgufTensor] = []
     parts: list[SourcePart] = []
     for name, names, shape in _expected(config, tied=tied):
@@ -181,7 +181,7 @@ class _Config:
 def count_in(given: Mapping[str, Any], key: str, default: int | None = None) -> int:
     """Read a positive integer from a config."""
     value = default if given.get(key) is None else given[key]
-    if type(value) is not int or not 0 < value <= _MOST:
+    if type(value) is not int or not 0 < value <= _MAX_CONFIG_INTEGER:
         raise ModelRefused(f"config.json: {key} is {value!r}, and must be a count")
     return value
 
@@ -222,7 +222,7 @@ def _expected(config: _Config, *, tied: bool) -> Iterator[tuple[str, list[str], 
                 yield f"{ours}.ffn_{role}_exps.weight", experts, shape
 
 
-def _as_usual(tensor: TensorInfo) -> Iterator[TensorInfo]:
+def _standard_tensors(tensor: TensorInfo) -> Iterator[TensorInfo]:
     """Yield a checkpoint tensor under its standard name.
 
     A fused tensor of all experts, as transformers 5 can save, is split into the individual experts' tensors.

@@ -36,7 +36,7 @@ from meshd.models.quantize.conversion import (
     size_of,
     take_tensor,
 )
-from meshd.models.quantize.mixtures import Build, tensor_type
+from meshd.models.quantize.mixtures import ModelShape, tensor_type
 from meshd.models.quantize.sentence_transformers import CheckpointFiles, is_classifier, read_pipeline, read_tokenizer
 
 _WRAPPERS: Final = ("bert.", "roberta.", "distilbert.", "mpnet.", "model.", "0.auto_model.")
@@ -87,7 +87,7 @@ class _Plan:
         tensor = take_tensor(self.sources, source, (shape[0] + skipped, *shape[1:]))
         tensor = replace(tensor, shape=shape, start=tensor.start + tensor.size_bytes // tensor.shape[0] * skipped)
         large = name == "token_embd.weight" or name.startswith("blk.")
-        build = Build(self.architecture, self.layers, 1, 0, tied=True)
+        build = ModelShape(self.architecture, self.layers, 1, 0, tied=True)
         kind = tensor_type(self.mixture, build, name, shape) if large else "F32"
         start = self.made[-1].end if self.made else 0
         self.made.append(GgufTensor(name, kind, shape, self.scratch, start, start + size_of(math.prod(shape), kind)))

@@ -23,12 +23,12 @@ MIXTURES: Final[Mapping[str, str]] = {
 """The quantisation schemes that meshd can produce, and the default tensor type of each."""
 
 _ALIASES: Final = {"Q3_K": "Q3_K_M", "Q4_K": "Q4_K_M", "Q5_K": "Q5_K_M", "FP16": "F16"}
-_NARROW: Final = {"Q2_K": "Q4_0", "Q3_K": "Q4_0", "Q4_K": "Q5_0", "Q5_K": "Q5_1", "Q6_K": "Q8_0"}
+_FALLBACK_TYPES: Final = {"Q2_K": "Q4_0", "Q3_K": "Q4_0", "Q4_K": "Q5_0", "Q5_K": "Q5_1", "Q6_K": "Q8_0"}
 """K-quants need rows of a multiple of 256 weights. Other rows get these types."""
 
 
 @dataclass(frozen=True, slots=True)
-class Build:
+class ModelShape:
     """The model properties that determine its tensors' quantisation types.
 
     ``group`` is the number of query heads per KV head.
@@ -49,7 +49,7 @@ def mixture_named(text: str) -> str:
     return name
 
 
-def tensor_type(mixture: str, build: Build, name: str, shape: tuple[int, ...]) -> str:
+def tensor_type(mixture: str, build: ModelShape, name: str, shape: tuple[int, ...]) -> str:
     """Return the quantisation type for the GGUF tensor ``name``."""
     usual = MIXTURES[mixture]
     if len(shape) == 1 or "ffn_gate_inp" in name:  # Norms, biases and the MoE router are not quantised.
@@ -65,11 +65,11 @@ def tensor_type(mixture: str, build: Build, name: str, shape: tuple[int, ...]) -
         if role == "attn_v" and kind in ("Q3_K", "Q4_K") and _is_70b(build):
             kind = "Q5_K"
     if shape[-1] % 256:
-        kind = _NARROW.get(kind, kind)
+        kind = _FALLBACK_TYPES.get(kind, kind)
     return "F16" if shape[-1] % 32 else kind
 
 
-def _in_layer(build: Build, layer: int, role: str) -> Mapping[str, str]:
+def _in_layer(build: ModelShape, layer: int, role: str) -> Mapping[str, str]:
     """Return this matrix's type in each quantisation scheme that gives it more bits than the default."""
     eighth = build.layers // 8
     favoured = layer < eighth or layer >= 7 * build.layers // 8 or (layer - eighth) % 3 == 2
@@ -97,5 +97,5 @@ def _in_layer(build: Build, layer: int, role: str) -> Mapping[str, str]:
     }
 
 
-def _is_70b(build: Build) -> bool:
+def _is_70b(build: ModelShape) -> bool:
     return build.layers == 80 and (build.architecture == "qwen2" or (build.architecture == "llama" and build.group > 1))

@@ -23,15 +23,15 @@ from meshd.models.formats.checkpoint import TensorInfo, parse_json_untrusted, re
 from meshd.models.formats.spec import open_folder
 from meshd.models.unfinished.local_files import local_tensors
 
-_SEEING: Final = ("idefics3", "smolvlm")
-_OF_VISION: Final = ("model.vision_model.", "model.connector.")
-_OF_TEXT: Final = "model.text_model."
+_VISION_MODEL_TYPES: Final = ("idefics3", "smolvlm")
+_VISION_PREFIXES: Final = ("model.vision_model.", "model.connector.")
+_TEXT_PREFIX: Final = "model.text_model."
 _PREPROCESSOR: Final = "preprocessor_config.json"
 
 
 def has_projector(config: Mapping[str, Any]) -> bool:
     """Return whether `convert_projector` can build a vision projector from this checkpoint."""
-    return config.get("model_type") in _SEEING
+    return config.get("model_type") in _VISION_MODEL_TYPES
 
 
 def language_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -45,8 +45,8 @@ def language_tensors(config: Mapping[str, Any], tensors: Iterable[TensorInfo]) -
     """Yield a checkpoint's tensors except the vision tensors, renamed as in a text-only model."""
     seeing = has_projector(config)
     for tensor in tensors:
-        if not (seeing and tensor.name.startswith(_OF_VISION)):
-            yield replace(tensor, name=tensor.name.replace(_OF_TEXT, "model.")) if seeing else tensor
+        if not (seeing and tensor.name.startswith(_VISION_PREFIXES)):
+            yield replace(tensor, name=tensor.name.replace(_TEXT_PREFIX, "model.")) if seeing else tensor
 
 
 def convert_projector(origin: Path | HubRepository, target: Path, tell: Progress, *, trusts_zeros: bool) -> None:
@@ -55,7 +55,7 @@ def convert_projector(origin: Path | HubRepository, target: Path, tell: Progress
     if not has_projector(config):
         return
     found = open_folder(origin).checkpoint.tensors.values() if isinstance(origin, Path) else read_headers(origin)
-    tensors = sorted((each for each in found if each.name.startswith(_OF_VISION)), key=lambda each: each.name)
+    tensors = sorted((each for each in found if each.name.startswith(_VISION_PREFIXES)), key=lambda each: each.name)
     writer = gguf.GGUFWriter(target, "clip")
     try:
         layers = _describe(writer, config, _json(origin, _PREPROCESSOR), tensors)

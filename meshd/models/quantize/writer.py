@@ -43,10 +43,10 @@ from meshd.system import device
 from meshd.vocabulary import LayerRange
 
 _CHUNK_WEIGHTS: Final = 1 << 19
-_EXCERPTS: Final = "excerpts.json.notes"
-_MOST_THREADS: Final = 8
+_RANGE_CHECKSUMS_FILE: Final = "excerpts.json.notes"
+_MAX_THREADS: Final = 8
 # Progress is saved after this many checkpoint bytes, which limits what a crash or power cut can lose.
-_NOTE_EVERY_BYTES: Final = 64 << 20
+_SAVE_PROGRESS_BYTES: Final = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,13 +146,13 @@ class Quantizer:
         total, done = (sum(part.source.size_bytes for part in some) for some in (parts, parts[:count]))
         noted, unflushed = done, set[Path]()
         if count:
-            self._recall_excerpts(folder / _EXCERPTS, parts[count:])
+            self._recall_excerpts(folder / _RANGE_CHECKSUMS_FILE, parts[count:])
         try:
             for part, chunks in groupby(self._quantised(parts[count:], checked=True), lambda rows: rows.part):
-                if done - noted >= _NOTE_EVERY_BYTES:
+                if done - noted >= _SAVE_PROGRESS_BYTES:
                     while unflushed:
                         system.flush(unflushed.pop())
-                    self._note_excerpts(folder / _EXCERPTS, part)
+                    self._note_excerpts(folder / _RANGE_CHECKSUMS_FILE, part)
                     note.write_text(str(count))
                     noted = done
                 path, start = places[part.tensor.name]
@@ -190,7 +190,7 @@ class Quantizer:
 
     def _quantised(self, parts: Sequence[SourcePart], *, checked: bool = False) -> Iterator[_Rows]:
         """Yield the quantised rows of ``parts`` in order. Worker threads quantise while the calling thread reads."""
-        threads = max(1, min(device.cores(), _MOST_THREADS))
+        threads = max(1, min(device.cores(), _MAX_THREADS))
         waiting: deque[Future[_Rows]] = deque()
         with ThreadPoolExecutor(threads) as pool:
             for chunk in _chunks(parts, self._read([part.source for part in parts], checked=checked)):

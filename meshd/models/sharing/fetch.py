@@ -45,7 +45,7 @@ from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.manifest import DIVIDED_FORMAT, Manifest, SidecarRecord, as_dtype, parse_manifest_untrusted
 from meshd.models.formats.qspec import QspecFile, largest_qspec_bytes
 from meshd.models.formats.sidecars import Sidecar
-from meshd.models.formats.spec import dissect
+from meshd.models.formats.spec import group_tensors
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.sharing.file_transfer import FileTransfer
 from meshd.models.sharing.messages import ManifestRequest, ShareOffer
@@ -57,19 +57,19 @@ from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.status.coverage import missing
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus, stored_name
 
-NEIGHBOURS: Final = 4  # A fetch downloads from this many peers at once.
-OFFER_S: Final = 10.0
-BARRED_S: Final = 60.0
+MAX_SOURCE_PEERS: Final = 4  # A fetch downloads from this many peers at once.
+OFFER_TIMEOUT_S: Final = 10.0
+PEER_BAN_S: Final = 60.0
 PART_BYTES: Final = 512 * MB  # A long layer range is installed in parts of at least this size.
-_MOST_PARTS: Final = 6  # Each installed part rewrites the backup of the model's small files.
+_MAX_PARTS: Final = 6  # Each installed part rewrites the backup of the model's small files.
 # The transfer counts for this fraction of the reported progress. The rest is for verifying and flushing the last part.
-_TRANSFER: Final = 0.95
+_TRANSFER_PROGRESS_FRACTION: Final = 0.95
 
 Progress = Callable[[float], None]
 
 
 @dataclass(frozen=True, slots=True)
-class _Found:
+class _VerifiedOffer:
     """A peer's offer of a model, with its verified manifest."""
 
     node: NodeId
@@ -132,7 +132,11 @@ class Fetcher:
                 async with self._first_qspec(digest, found) as qspec:
                     await self._require_space(await trio.to_thread.run_sync(shard.lacking_bytes, layers))
                     receive = partial(
-                        self._receive_layers, shard, layers, found, lambda share: progress(_TRANSFER * share)
+                        self._receive_layers,
+                        shard,
+                        layers,
+                        found,
+                        lambda share: progress(_TRANSFER_PROGRESS_FRACTION * share),
                     )
                     install = partial(self._install, shard, chosen, digest, layers, progress, qspec=qspec)
                     await receive()
@@ -145,7 +149,7 @@ class Fetcher:
                     return await install()
 
     async def _receive_layers(
-        self, shard: IncomingShard, layers: LayerRange, found: list[_Found], progress: Progress
+        self, shard: IncomingShard, layers: LayerRange, found: list[_VerifiedOffer], progress: Progress
     ) -> None:
         """Fetch the missing tensors of ``layers``.
 
@@ -177,7 +181,7 @@ class Fetcher:
     async def repair(self, digest: str, folder: Path, names: Collection[str]) -> None:
         """Fetch and overwrite the damaged tensors ``names`` of the model in ``folder``."""
         async with self._one_at_a_time:
-            found = await self._proven(digest, await self._offers(digest), most=2 * NEIGHBOURS)
+            found = await self._proven(digest, await self._offers(digest), most=2 * MAX_SOURCE_PEERS)
             repair = await trio.to_thread.run_sync(TensorRepair, folder, names)
             transfer = self._new_transfer(repair, repair.wanted(), self._base(found[0]), lambda _share: None)
             await self._run(transfer, _sources(found))
@@ -252,7 +256,7 @@ class Fetcher:
             if offer.qspec_bytes in (0, dated_bytes):
                 continue
             try:
-                async with self._qspec_from(_Found(node, offer, stored.manifest), digest) as path:
+                async with self._qspec_from(_VerifiedOffer(node, offer, stored.manifest), digest) as path:
                     await trio.to_thread.run_sync(self._keep_qspec, stored, path)
             except MeshdError as error:
                 last = error
@@ -281,8 +285,8 @@ class Fetcher:
         alive = (each for each in directory.peers if each.state is NodeStatus.ALIVE and each.incompatible is None)
         for members in (serving, [member for member in alive if member.node_id not in known]):
             suitable = [member for member in members if self._suits(member.node_id)]
-            for at in range(0, len(suitable), 2 * NEIGHBOURS):
-                yield suitable[at : at + 2 * NEIGHBOURS]
+            for at in range(0, len(suitable), 2 * MAX_SOURCE_PEERS):
+                yield suitable[at : at + 2 * MAX_SOURCE_PEERS]
 
     async def _offers(self, digest: str, layers: LayerRange | None = None) -> list[tuple[NodeId, ShareOffer]]:
         """Return the nearest peers' offers for a model. Raises ModelNotFound if there are none.
@@ -298,7 +302,7 @@ class Fetcher:
                 break
         if not found:
             raise ModelNotFound(f"no peer that can be reached has model {digest}")
-        if layers is not None and not _cover(found[:NEIGHBOURS], layers):
+        if layers is not None and not _cover(found[:MAX_SOURCE_PEERS], layers):
             found.sort(key=lambda each: _lacking(each[1], layers))
         return found
 
@@ -307,7 +311,7 @@ class Fetcher:
 
         async def ask(node: NodeId) -> None:
             try:
-                with trio.fail_after(OFFER_S):
+                with trio.fail_after(OFFER_TIMEOUT_S):
                     stream = await (await self._links.get(node)).open(
                         ManifestRequest(digest, DIVIDED_FORMAT).message(), bulk=True
                     )
@@ -329,17 +333,17 @@ class Fetcher:
         return [(m.node_id, answers[m.node_id]) for m in asked if m.node_id in answers]
 
     async def _proven(
-        self, digest: str, offers: list[tuple[NodeId, ShareOffer]], most: int = NEIGHBOURS
-    ) -> list[_Found]:
+        self, digest: str, offers: list[tuple[NodeId, ShareOffer]], most: int = MAX_SOURCE_PEERS
+    ) -> list[_VerifiedOffer]:
         """Return up to ``most`` offers whose manifests match ``digest``."""
-        found: list[_Found] = []
+        found: list[_VerifiedOffer] = []
         for node, offer in offers:
             try:
                 manifest = await trio.to_thread.run_sync(_manifest_of, offer, digest)
             except ModelRefused as error:
                 self._bar(node, error.message)
             else:
-                found.append(_Found(node, offer, manifest))
+                found.append(_VerifiedOffer(node, offer, manifest))
             if len(found) == most:
                 break
         if not found:
@@ -359,7 +363,7 @@ class Fetcher:
             yield
 
     @contextlib.asynccontextmanager
-    async def _first_qspec(self, digest: str, found: list[_Found]) -> AsyncIterator[Path | None]:
+    async def _first_qspec(self, digest: str, found: list[_VerifiedOffer]) -> AsyncIterator[Path | None]:
         """Yield the path of the first qspec that a peer delivers, or None if none is offered or the model is already stored."""
         is_new = await trio.to_thread.run_sync(self._store.by_digest, digest) is None
         offering = [each for each in found if is_new and each.offer.qspec_bytes]
@@ -375,7 +379,7 @@ class Fetcher:
             yield path
 
     @contextlib.asynccontextmanager
-    async def _qspec_from(self, found: _Found, digest: str) -> AsyncIterator[Path]:
+    async def _qspec_from(self, found: _VerifiedOffer, digest: str) -> AsyncIterator[Path]:
         """Download a peer's qspec, and yield the temporary file that holds it."""
         size = found.offer.qspec_bytes
         if size > largest_qspec_bytes(found.manifest.spec):
@@ -387,14 +391,16 @@ class Fetcher:
             self.received_bytes += size
             yield path
 
-    async def _begin(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
+    async def _begin(self, digest: str, found: list[_VerifiedOffer]) -> tuple[IncomingShard, _VerifiedOffer]:
         """Start receiving a shard, and return it with the offer whose manifest it uses."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             return await self._begin_with_theirs(digest, found)
         return await self._begin_with_own(stored, found[0]), found[0]
 
-    async def _begin_with_theirs(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
+    async def _begin_with_theirs(
+        self, digest: str, found: list[_VerifiedOffer]
+    ) -> tuple[IncomingShard, _VerifiedOffer]:
         """Start the shard with the config and tokenizer of the first peer whose files match the manifest."""
         last: MeshdError = ModelNotFound(f"no peer gave the files of model {digest}")
         for each in found:
@@ -415,7 +421,7 @@ class Fetcher:
                 last = error
         raise last
 
-    async def _begin_with_own(self, stored: StoredModel, found: _Found) -> IncomingShard:
+    async def _begin_with_own(self, stored: StoredModel, found: _VerifiedOffer) -> IncomingShard:
         """Start the shard with the local config and tokenizer. A mismatch with the manifest is not blamed on the peer."""
         small = await trio.to_thread.run_sync(companions_of, stored)
         try:
@@ -456,7 +462,7 @@ class Fetcher:
     async def _install(
         self,
         shard: IncomingShard,
-        found: _Found,
+        found: _VerifiedOffer,
         digest: str,
         layers: LayerRange | None,
         progress: Progress = lambda _share: None,
@@ -464,7 +470,9 @@ class Fetcher:
         qspec: Path | None,
     ) -> StoredModel:
         def hashed(_stage: str, done_bytes: int, total_bytes: int) -> None:
-            trio.from_thread.run_sync(progress, 1.0 - (1.0 - _TRANSFER) * (1.0 - done_bytes / max(total_bytes, 1)))
+            trio.from_thread.run_sync(
+                progress, 1.0 - (1.0 - _TRANSFER_PROGRESS_FRACTION) * (1.0 - done_bytes / max(total_bytes, 1))
+            )
 
         name = await trio.to_thread.run_sync(free_name, self._store, found.offer.name, self._base(found))
         await trio.to_thread.run_sync(shard.install, name, layers, hashed, qspec)
@@ -479,7 +487,7 @@ class Fetcher:
         self._store.add_qspec(stored, path)
 
     @staticmethod
-    def _base(found: _Found) -> str:
+    def _base(found: _VerifiedOffer) -> str:
         """Return the digest of the offered base model, since a dtype variant has no files under its own digest."""
         return found.manifest.spec.digest
 
@@ -487,7 +495,7 @@ class Fetcher:
         directory = self._roster.directory
         member = directory.get(node)
         if member is not None:
-            self.barred[node], self._barred_until[node] = member.advert.epoch, trio.current_time() + BARRED_S
+            self.barred[node], self._barred_until[node] = member.advert.epoch, trio.current_time() + PEER_BAN_S
         label = directory.label(node)
         self._log.emit("liar", text=f"{label} sent corrupt data: {reason}", peer=node, peer_name=label, reason=reason)
 
@@ -514,13 +522,13 @@ def holders(directory: Directory, digest: str) -> list[Member]:
     )
 
 
-def _sources(found: list[_Found]) -> list[PeerSource]:
+def _sources(found: list[_VerifiedOffer]) -> list[PeerSource]:
     return [PeerSource(each.node, _names(each.manifest, each.offer.held)) for each in found]
 
 
 def _parts(spec: ModelSpec, layers: LayerRange) -> list[LayerRange]:
     """Split ``layers`` into the parts that are installed one after another."""
-    count = max(1, min(spec.stored_bytes(layers) // PART_BYTES, _MOST_PARTS, len(layers)))
+    count = max(1, min(spec.stored_bytes(layers) // PART_BYTES, _MAX_PARTS, len(layers)))
     return [LayerRange(*ends) for ends in pairwise(layers.start + len(layers) * at // count for at in range(count + 1))]
 
 
@@ -554,7 +562,7 @@ def _manifest_of(offer: ShareOffer, digest: str) -> Manifest:
 def _names(manifest: Manifest, held: tuple[LayerRange, ...]) -> frozenset[str]:
     """Return the names of the tensors in a peer's layer ranges. Ranges beyond the model's end are ignored."""
     layers = manifest.spec.num_layers
-    anatomy = dissect(manifest.tensors, layers, manifest.spec.tied)
+    anatomy = group_tensors(manifest.tensors, layers, manifest.spec.tied)
     return frozenset(name for part in held if part.end <= layers for name in anatomy.names(part))
 
 

@@ -17,7 +17,7 @@ from meshd.errors import BadFrame, Busy, LinkLost, ModelRefused
 from meshd.links.interface import Links
 from meshd.models.files import disk_errors
 from meshd.models.sharing.messages import FilePiece, FileRequest
-from meshd.models.sharing.transfer import TRIES, closed_in_thread, stalled
+from meshd.models.sharing.transfer import MAX_PEER_FAILURES, closed_in_thread, stalled
 from meshd.system.open_files import OpenFiles
 from meshd.vocabulary import NodeId
 
@@ -68,7 +68,7 @@ class FileTransfer:
                     await self._receive(lambda data: trio.to_thread.run_sync(append, data))
             except (LinkLost, Busy):
                 failures = 1 if self._at > before else failures + 1
-                if not (sha256 and self._at) or failures > TRIES:
+                if not (sha256 and self._at) or failures > MAX_PEER_FAILURES:
                     raise
                 await trio.sleep(_PAUSE_S * failures)
         if sha256 and total.hexdigest() != sha256:

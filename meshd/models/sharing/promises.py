@@ -15,7 +15,7 @@ import trio
 
 from meshd.errors import MeshdError
 from meshd.links.interface import Links
-from meshd.models.sharing.fetch import OFFER_S, Fetcher
+from meshd.models.sharing.fetch import OFFER_TIMEOUT_S, Fetcher
 from meshd.models.sharing.messages import PROMISED_FILES_CAP, Promise, PromiseRequest
 from meshd.vocabulary import MB, NodeId
 
@@ -44,11 +44,11 @@ async def ask_for_promises(
 
     async def ask(node: NodeId, name: str) -> None:
         files = [file for file in sizes if file not in promised][:PROMISED_FILES_CAP]
-        with trio.fail_after(OFFER_S):
+        with trio.fail_after(OFFER_TIMEOUT_S):
             stream = await (await links.get(node)).open(PromiseRequest(digest, token, files).message(), bulk=True)
         try:
             for file in files:
-                with trio.fail_after(OFFER_S + sizes[file] / _SLOWEST_BYTES_PER_S):
+                with trio.fail_after(OFFER_TIMEOUT_S + sizes[file] / _SLOWEST_BYTES_PER_S):
                     message = await stream.receive()
                 if message is not None and Promise.read_untrusted(message) == Promise(file, is_given=True):
                     promised[file] = name

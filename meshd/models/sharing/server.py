@@ -47,14 +47,14 @@ from meshd.models.storage.store_thread import in_store_thread
 from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.vocabulary import LayerRange, NodeId
 
-STREAMS: Final = 4
+MAX_STREAMS: Final = 4
 MAX_WAITING: Final = 32
 STALLED_S: Final = 30.0  # A send times out after this long if the peer stops reading.
-_KNOWN: Final = 4
+_MAX_OPEN_MODELS: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
-class _Shelf:
+class _OpenModel:
     """A stored model that is open for sharing: its layer ranges, its tensors' locations and its qspec's hash."""
 
     model: StoredModel
@@ -83,10 +83,12 @@ class ShareServer:
     def __init__(self, store: ModelStore, rehearsals: Callable[[], Iterable[HashModel]]) -> None:
         self._store = store
         self._rehearsals = rehearsals
-        self._places = trio.CapacityLimiter(STREAMS)
+        self._places = trio.CapacityLimiter(MAX_STREAMS)
         # These requests have their own limiters, so that they do not queue behind multi-gigabyte transfers.
-        self._own_places = {kind: trio.CapacityLimiter(STREAMS) for kind in (ManifestRequest.KIND, PromiseRequest.KIND)}
-        self._shelves: dict[str, _Shelf] = {}
+        self._own_places = {
+            kind: trio.CapacityLimiter(MAX_STREAMS) for kind in (ManifestRequest.KIND, PromiseRequest.KIND)
+        }
+        self._shelves: dict[str, _OpenModel] = {}
         self._damaged: set[tuple[str, str]] = set()  # Each entry is a model digest and a tensor name.
         self.sent_bytes = 0
 
@@ -129,16 +131,16 @@ class ShareServer:
             is_given = await in_store_thread(_keeps, model, folder, file)
             await _send(stream, Promise(file, is_given).message())
 
-    async def _shelf(self, digest: str) -> _Shelf:
+    async def _shelf(self, digest: str) -> _OpenModel:
         shelf = self._shelves.get(digest)
         if shelf is None:
             shelf = await in_store_thread(self._open, digest)
-            while len(self._shelves) >= _KNOWN:
+            while len(self._shelves) >= _MAX_OPEN_MODELS:
                 del self._shelves[next(iter(self._shelves))]
             self._shelves[digest] = shelf
         return shelf
 
-    def _open(self, digest: str) -> _Shelf:
+    def _open(self, digest: str) -> _OpenModel:
         try:
             model = self._store.by_digest(digest)
         except StoreMissing:  # The peer would mistake StoreMissing for a problem with its own store.
@@ -149,9 +151,9 @@ class ShareServer:
         folder = model.open()
         with disk_errors(model.path):
             qspec_sha256 = backup.qspec_sha256(model.path)
-            return _Shelf(model, folder.held(), folder.checkpoint.tensors, qspec_sha256, TensorChecks(model.path))
+            return _OpenModel(model, folder.held(), folder.checkpoint.tensors, qspec_sha256, TensorChecks(model.path))
 
-    async def _give_file(self, shelf: _Shelf, name: str, offset: int, stream: Stream) -> None:
+    async def _give_file(self, shelf: _OpenModel, name: str, offset: int, stream: Stream) -> None:
         path = shelf.model.path / name
         try:
             size_bytes = (await in_store_thread(path.stat)).st_size
@@ -171,13 +173,13 @@ class ShareServer:
         await trio.to_thread.run_sync(backup.restore, shelf.model.path)
         raise ModelNotFound(f"{name} of {shelf.model.name} is damaged on the peer's disk")
 
-    async def _give_parts(self, shelf: _Shelf, request: PartsRequest, stream: Stream) -> None:
+    async def _give_parts(self, shelf: _OpenModel, request: PartsRequest, stream: Stream) -> None:
         piece_bytes = LARGE_PIECE_BYTES if request.large else PIECE_BYTES
         for index, (name, offset) in enumerate(request.parts):
             await self._give_tensor(shelf, name, offset, piece_bytes, partial(self._give, stream, index))
 
     async def _give_tensor(
-        self, shelf: _Shelf, name: str, offset: int, piece_bytes: int, give: Callable[[int, bytes], Awaitable[None]]
+        self, shelf: _OpenModel, name: str, offset: int, piece_bytes: int, give: Callable[[int, bytes], Awaitable[None]]
     ) -> None:
         model = shelf.model
         tensor, sha256 = shelf.find(name)
@@ -250,7 +252,7 @@ def _hash(model: StoredModel, tensor: TensorInfo) -> str:
 
 
 def _keeps(model: StoredModel, folder: ModelFolder, file: str) -> bool:
-    """Return whether all tensors of a layer file (`Anatomy.files`) are on this disk and intact.
+    """Return whether all tensors of a layer file (`TensorGroups.files`) are on this disk and intact.
 
     This also cancels any pending eviction of the file.
     """
@@ -268,7 +270,7 @@ def _keeps(model: StoredModel, folder: ModelFolder, file: str) -> bool:
     return not damaged
 
 
-def _offer_of(shelf: _Shelf) -> ShareOffer:
+def _offer_of(shelf: _OpenModel) -> ShareOffer:
     path, sidecars = shelf.model.path, sidecars_of(shelf.model.manifest)
     sizes = {name: (path / name).stat().st_size for name in (*COMPANIONS, QSPEC_FILE) if (path / name).is_file()}
     files = {name: size for name, size in sizes.items() if size <= COMPANION_CAP_BYTES}

@@ -35,11 +35,13 @@ from meshd.vocabulary import MB, NodeId
 
 BATCH_BYTES: Final = 16 * MB
 STALLED_S: Final = 10.0
-TRIES: Final = 3  # A peer is dropped from the transfer after this many failures.
+MAX_PEER_FAILURES: Final = 3  # A peer is dropped from the transfer after this many failures.
 IDLE_S: Final = 5.0  # A peer takes over a slower peer's batch after being idle for this long.
 _PAUSE_S: Final = 0.5
 _SLOW_BYTES_PER_S: Final = MB
-_TELL_S: Final = 0.25  # Progress reports are rate-limited, because each may update the node's gossip advertisement.
+_PROGRESS_INTERVAL_S: Final = (
+    0.25  # Progress reports are rate-limited, because each may update the node's gossip advertisement.
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,10 +182,10 @@ class Transfer:
             if failures == 1:
                 reconnect_until = trio.current_time() + RECONNECT_TIMEOUT_S
             is_expected = self._has_hiccup(source.node) and trio.current_time() < reconnect_until
-            if failures >= TRIES and not is_expected:
+            if failures >= MAX_PEER_FAILURES and not is_expected:
                 return
             # After losing a batch, this worker pauses so that the faster peer can take it.
-            await trio.sleep(_PAUSE_S * (min(failures, TRIES) + running.scope.cancelled_caught))
+            await trio.sleep(_PAUSE_S * (min(failures, MAX_PEER_FAILURES) + running.scope.cancelled_caught))
 
     def _relieve(self, source: PeerSource) -> None:
         """Work stealing: cancel the slowest batch that ``source`` could supply at more than twice the rate."""
@@ -260,7 +262,7 @@ class Transfer:
         self._running[source.node].came_bytes += len(data)
         self.received_bytes += len(data)
         self._have_bytes += len(data)
-        if self._have_bytes == self._total or trio.current_time() >= self._told_at + _TELL_S:
+        if self._have_bytes == self._total or trio.current_time() >= self._told_at + _PROGRESS_INTERVAL_S:
             self._told_at = trio.current_time()
             self._progress(self._have_bytes / self._total)
 

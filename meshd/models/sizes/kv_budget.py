@@ -30,11 +30,11 @@ RECURRENT_SESSIONS: Final = (8, 16)
 verification probe uses five.
 """
 _PASS_TOKENS: Final = 64  # One forward pass adds this many tokens to a window before the oldest are evicted.
-_LEAST_CELL_BYTES: Final = 64  # This is llama.cpp's bookkeeping cost per position.
-_POOL_GRAIN: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
+_MIN_CELL_BYTES: Final = 64  # This is llama.cpp's bookkeeping cost per position.
+_POOL_ALIGNMENT: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
 _SMALL_POOL: Final = 2048  # Caches with fewer cells are not rounded down, which would lose too much context.
-_BUFFER_GRAIN: Final = 64  # The torch engine's attention reads whole blocks of this many tokens.
-_HALF_BYTES: Final = 2
+_BUFFER_ALIGNMENT: Final = 64  # The torch engine's attention reads whole blocks of this many tokens.
+_F16_BYTES: Final = 2
 Q8_BLOCK_VALUES: Final = 32
 _Q8_BLOCK_BYTES: Final = 34
 
@@ -103,7 +103,7 @@ def in_kv_type(spec: ModelSpec, f16_bytes: int) -> int:
     """Return the bytes that keys and values take in the spec's KV type, given those in `F16`."""
     if kv_type_of(spec) != Q8 or spec.dtype not in GGUF:
         return f16_bytes
-    return -(-f16_bytes * _Q8_BLOCK_BYTES // (Q8_BLOCK_VALUES * _HALF_BYTES))
+    return -(-f16_bytes * _Q8_BLOCK_BYTES // (Q8_BLOCK_VALUES * _F16_BYTES))
 
 
 def as_stored(spec: ModelSpec) -> ModelSpec:
@@ -122,7 +122,7 @@ class TokenCost:
     @classmethod
     def split(cls, whole_bytes: int, window_bytes: int, span: int) -> TokenCost:
         """Build the cost of a token that takes ``whole_bytes``, of which ``window_bytes`` are in sliding-window layers."""
-        return cls(max(whole_bytes - window_bytes, _LEAST_CELL_BYTES if window_bytes else 1), window_bytes, span)
+        return cls(max(whole_bytes - window_bytes, _MIN_CELL_BYTES if window_bytes else 1), window_bytes, span)
 
     @property
     def kept(self) -> int:
@@ -141,7 +141,7 @@ class TokenCost:
         """Return the number of cells in the largest KV pool that fits in ``kv_bytes``."""
         beyond_window = (kv_bytes - (self.kept + RESERVED_CELLS) * self.window_bytes) // self.lasting_bytes
         cells = max(kv_bytes // (self.lasting_bytes + self.window_bytes), beyond_window, 0)
-        return cells if cells < _SMALL_POOL else cells - cells % _POOL_GRAIN
+        return cells if cells < _SMALL_POOL else cells - cells % _POOL_ALIGNMENT
 
 
 def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
@@ -150,7 +150,7 @@ def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
     if isinstance(spec, WindowedSpec):
         size = max(1, sum(spec.window.token_bytes[layers.start : layers.end]))
     elif spec.dtype in GGUF:  # Stored specs include a third extra as headroom, which is removed here.
-        size = max(1, round(size * _HALF_BYTES / DTYPES[spec.dtype].kv_bytes))
+        size = max(1, round(size * _F16_BYTES / DTYPES[spec.dtype].kv_bytes))
     size = in_kv_type(spec, size)
     if layers.end < spec.num_layers and spec.dtype in DTYPES:
         size += spec.hidden_size * WIRE_BYTES.get(DTYPES[spec.dtype].wire, 0)
@@ -191,16 +191,16 @@ def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
         left_bytes = beside_states(kv_bytes, states_bytes(spec, layers, kv_bytes))
         return max(0, token_cost(spec, layers).cells_in(left_bytes) - RESERVED_CELLS)
     tokens = max(0, kv_bytes) // token_bytes(spec, layers)
-    return tokens - tokens % _BUFFER_GRAIN if spec.dtype in SAFETENSORS else tokens
+    return tokens - tokens % _BUFFER_ALIGNMENT if spec.dtype in SAFETENSORS else tokens
 
 
 def kv_bytes_for(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
     """Return the smallest KV budget that holds ``tokens`` in ``layers``, including any recurrent states."""
     if spec.dtype in GGUF:
         tokens += RESERVED_CELLS
-        tokens += 0 if tokens < _SMALL_POOL else -tokens % _POOL_GRAIN
+        tokens += 0 if tokens < _SMALL_POOL else -tokens % _POOL_ALIGNMENT
     elif spec.dtype in SAFETENSORS:
-        tokens += -tokens % _BUFFER_GRAIN
+        tokens += -tokens % _BUFFER_ALIGNMENT
     kv_bytes = cells_bytes = token_cost(spec, layers).bytes_for(tokens)
     # This iterates because a larger budget allocates more recurrent states.
     while (more := cells_bytes + states_bytes(spec, layers, kv_bytes)) > kv_bytes:

@@ -25,10 +25,10 @@ GPU_PASS_ROWS: Final = 1024
 """The prefill batch size on a GPU, in tokens. Weights in RAM are copied to the GPU for every batch, however short."""
 WORKING_MB: Final = 512
 """The approximate GPU memory needed for the intermediate results of a forward pass."""
-AFTER_FAILURE: Final = 0.75
+OOM_BACKOFF_FACTOR: Final = 0.75
 """The factor by which a GPU's memory limit is scaled after an out-of-memory error."""
-_STANDING_TOKENS: Final = 32_768
-_STANDING_SHARE: Final = 0.2
+_MAX_RESERVED_KV_TOKENS: Final = 32_768
+_RESERVED_KV_FRACTION: Final = 0.2
 _NOTHING: Final = "nothing"
 
 
@@ -79,13 +79,13 @@ class DeviceShare:
     holds: str
 
 
-def standing_tokens(token_bytes: int, context: int, gpu_bytes: int) -> int:
+def reserved_kv_tokens(token_bytes: int, context: int, gpu_bytes: int) -> int:
     """Return the number of tokens for which KV cache space is always reserved on the GPUs.
 
     A longer context moves weights to RAM.
     """
-    affordable = int(_STANDING_SHARE * gpu_bytes) // max(token_bytes, 1)
-    return min(context, _STANDING_TOKENS, affordable)
+    affordable = int(_RESERVED_KV_FRACTION * gpu_bytes) // max(token_bytes, 1)
+    return min(context, _MAX_RESERVED_KV_TOKENS, affordable)
 
 
 def states_budget(gpu_bytes: int) -> int:
@@ -93,7 +93,7 @@ def states_budget(gpu_bytes: int) -> int:
 
     The states are allocated at startup, and displace weights.
     """
-    return int(_STANDING_SHARE * gpu_bytes)
+    return int(_RESERVED_KV_FRACTION * gpu_bytes)
 
 
 def offload(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[LayerPlace, ...]:

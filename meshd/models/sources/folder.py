@@ -13,9 +13,9 @@ from typing import Final
 
 from meshd.errors import ModelRefused, UsageError
 from meshd.models.catalog import hub_names
-from meshd.models.download.huggingface.hub import SMALL_FILES, without_config
+from meshd.models.download.huggingface.hub import SMALL_FILES, missing_config_message
 from meshd.models.download.huggingface.hub_choice import is_gguf_model
-from meshd.models.download.source_hashes import has_hubs_hash, require_stated
+from meshd.models.download.source_hashes import has_hubs_hash, verify_source_hashes
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import INDEX_FILE, QSPEC_FILE, SINGLE_FILE, read_checkpoint
 from meshd.models.formats.manifest import MANIFEST_FILE, read_manifest, tokenizer_sha256
@@ -33,8 +33,8 @@ from meshd.models.tokenizer.tokenizer_json import SENTENCEPIECE_FILE
 from meshd.models.unfinished.local_files import copy_file, local_tensors, require_finished_text
 from meshd.vocabulary import is_model_name
 
-_CACHED: Final = "models--"
-_SMALL: Final = (".json", ".jinja", ".txt", ".model")
+_HUB_CACHE_PREFIX: Final = "models--"
+_SMALL_FILE_SUFFIXES: Final = (".json", ".jinja", ".txt", ".model")
 _MODEL_FILES: Final = (
     *(
         *SMALL_FILES,
@@ -124,13 +124,13 @@ def _folder(path: Path) -> Source:
 
     Cached folders look like ``models--ORG--NAME/snapshots/COMMIT``.
     """
-    if path.name.startswith(_CACHED) and (path / "snapshots").is_dir():
+    if path.name.startswith(_HUB_CACHE_PREFIX) and (path / "snapshots").is_dir():
         main = path / "refs/main"
         commits = [entry.name for entry in (path / "snapshots").iterdir() if not is_side_file(entry.name)]
         path = path / "snapshots" / (main.read_text().strip() if main.is_file() else max(commits, default=""))
     repository = path.parent.parent.name
-    if path.parent.name == "snapshots" and repository.startswith(_CACHED):
-        name = repository.removeprefix(_CACHED).replace("--", "/", 1)
+    if path.parent.name == "snapshots" and repository.startswith(_HUB_CACHE_PREFIX):
+        name = repository.removeprefix(_HUB_CACHE_PREFIX).replace("--", "/", 1)
         if is_model_name(name):
             return FolderSource(name, str(path), path.name)
     return FolderSource(name_from(path.name), str(path))
@@ -158,9 +158,11 @@ def _refuse_damaged(place: Path, tell: Progress) -> None:
         for text in filter(Path.is_file, (place / name for name in (*SMALL_FILES, INDEX_FILE))):
             require_finished_text(text)
         files = [file for file in (*place.glob("*"), *place.glob("*/*")) if file.is_file()]
-        require_stated([file for file in files if file.suffix in _SMALL or file.name == SINGLE_FILE], {}, tell)
+        verify_source_hashes(
+            [file for file in files if file.suffix in _SMALL_FILE_SUFFIXES or file.name == SINGLE_FILE], {}, tell
+        )
         weights = {tensor.file for tensor in read_checkpoint(place).tensors.values()} - {SINGLE_FILE}
-        require_stated([place / name for name in sorted(weights)], {}, tell)
+        verify_source_hashes([place / name for name in sorted(weights)], {}, tell)
 
 
 def _copy_folder(
@@ -175,7 +177,7 @@ def _copy_folder(
         if not any(map(is_gguf_model, names)):
             for whole in chunked_files(names):
                 refuse_chunks(source / whole)
-        raise ModelRefused(without_config(names, str(source), f"'meshd pull \"{source}/{{file}}\"'"))
+        raise ModelRefused(missing_config_message(names, str(source), f"'meshd pull \"{source}/{{file}}\"'"))
     opened = open_folder(source)
     opened.checkpoint.refuse_damaged()
     survey = read_manifest(source).survey if SECTION in opened.config and (source / MANIFEST_FILE).is_file() else None

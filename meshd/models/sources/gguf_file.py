@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from meshd.errors import ModelRefused, UsageError
-from meshd.models.download.source_hashes import has_hubs_hash, require_stated
+from meshd.models.download.source_hashes import has_hubs_hash, verify_source_hashes
 from meshd.models.gguf.chunks import refuse_chunks
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.keep import lay_out, needs_survey
@@ -28,7 +28,7 @@ from meshd.models.storage.own_files import make_download_folder, version_folders
 from meshd.models.unfinished.local_files import copy_file, open_local_gguf
 from meshd.vocabulary import is_model_name
 
-USUAL_FILE: Final = "`meshd search WORDS` finds the model's usual GGUF"
+STANDARD_GGUF_HINT: Final = "`meshd search WORDS` finds the model's usual GGUF"
 # The keys are values of ``general.type`` or ``general.architecture``.
 _NOT_MODELS: Final = {
     "adapter": "a LoRA adapter: merge it with `llama-export-lora -m BASE.gguf --lora ADAPTER.gguf -o MERGED.gguf`, and pull that",
@@ -75,7 +75,7 @@ class GgufFileSource(Source):
         return 0
 
     def fill(self, folder: Path, _scratch: Path, settle: Settle, context: PullContext) -> Filled:
-        require_stated(gguf_parts(Path(self.place)), self.hashes, context.report)
+        verify_source_hashes(gguf_parts(Path(self.place)), self.hashes, context.report)
         model = open_local_gguf(Path(self.place), context.watch, trusts_zeros=self.origin.trusts_zeros)
         refuse_unusable(model)
         if self.quantised:
@@ -155,13 +155,13 @@ class _FolderFiles:
         path = self.model.with_name(name)
         self.context.watch.add(path)
         if path != self.model:
-            require_stated([path], self.hashes, self.context.report)
+            verify_source_hashes([path], self.hashes, self.context.report)
         return _open_side_file(path, self.hashes, self.context)
 
 
 def copy_checked(path: Path, target: Path, hashes: Mapping[Path, str], context: PullContext) -> None:
     """Copy a GGUF into the store, checking that it is complete, matches its recorded hash and fits on the disk."""
-    require_stated([path], hashes, context.report)
+    verify_source_hashes([path], hashes, context.report)
     context.store.require_space(path.stat().st_size)
     copy_file(path, _open_side_file(path, hashes, context).tensors, target, lambda _size_bytes: None)
 
@@ -176,4 +176,6 @@ def refuse_unusable(model: Gguf) -> None:
         if kind := _NOT_MODELS.get(str(model.metadata.get(key))):
             raise ModelRefused(f"this GGUF is not a model but {kind}")
     if mark := ollama_mark(model.metadata, (tensor.name for tensor in model.tensors)):
-        raise ModelRefused(f"it is in Ollama's own dialect of GGUF ({mark}), which llama.cpp misreads; {USUAL_FILE}")
+        raise ModelRefused(
+            f"it is in Ollama's own dialect of GGUF ({mark}), which llama.cpp misreads; {STANDARD_GGUF_HINT}"
+        )

@@ -22,12 +22,12 @@ from meshd.models.formats.checkpoint import read_json
 from meshd.models.formats.manifest import Provenance
 from meshd.models.gguf.architectures import SECTION
 from meshd.models.gguf.embedder import is_embedder
-from meshd.models.gguf.ollama_dialect import mended_by_ollama, ollama_mark
+from meshd.models.gguf.ollama_dialect import ollama_mark, patched_by_ollama
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.names import is_imported, without_host
 from meshd.models.presets import NO_PRESET, set_preset
 from meshd.models.sources.folder import FolderSource
-from meshd.models.sources.gguf_file import USUAL_FILE, GgufFileSource, refuse_unusable
+from meshd.models.sources.gguf_file import STANDARD_GGUF_HINT, GgufFileSource, refuse_unusable
 from meshd.models.sources.source import Source
 from meshd.models.sources.table import remembered_source
 from meshd.models.storage.store import ModelStore, StoredModel
@@ -69,8 +69,10 @@ def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
     found.ollama.preset()  # This reports a damaged Modelfile before the weights are copied.
     model = open_gguf(found.path)
     refuse_unusable(model)
-    if part := mended_by_ollama(model.metadata):
-        raise ModelRefused(f"Ollama corrects {part} while it loads the file, and llama.cpp does not; {USUAL_FILE}")
+    if part := patched_by_ollama(model.metadata):
+        raise ModelRefused(
+            f"Ollama corrects {part} while it loads the file, and llama.cpp does not; {STANDARD_GGUF_HINT}"
+        )
     has_template = has_template or bool(model.metadata.get("tokenizer.chat_template"))
     if is_short_name(found.name) and not has_template and not is_embedder(model.metadata):
         raise ModelRefused("its GGUF has no chat template")

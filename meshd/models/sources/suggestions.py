@@ -12,7 +12,7 @@ from meshd.models.catalog import CATALOG, CatalogEntry, family_of, sizes_of
 NAME_FORMS: Final = (
     "give a name that `meshd run` offers, org/name or org/name:Q4_K_M of the hub, a folder, or a .gguf file"
 )
-_FROM_OLLAMA: Final = "`meshd search WORDS` finds more, also the models of Ollama's library"
+_SEARCH_HINT: Final = "`meshd search WORDS` finds more, also the models of Ollama's library"
 
 
 def suggestion(text: str, known: Iterable[str], room_mb: float = math.inf) -> str:
@@ -30,7 +30,7 @@ def suggestion(text: str, known: Iterable[str], room_mb: float = math.inf) -> st
     for row in sorted(CATALOG, key=lambda row: row.gguf_mb):
         if near := _nearest_listed(text, (), [row]):
             return f"{near} The room is too small for it, and `meshd run` offers models that fit"
-    return f": {NAME_FORMS}. {_FROM_OLLAMA}"
+    return f": {NAME_FORMS}. {_SEARCH_HINT}"
 
 
 def _nearest_listed(text: str, known: Iterable[str], rows: Collection[CatalogEntry]) -> str:

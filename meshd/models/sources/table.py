@@ -31,7 +31,7 @@ SOURCES: Final[tuple[type[Source], ...]] = (GgufFileSource, FolderSource, HubSou
 """The kinds of source, in the order in which they are asked to recognise a name."""
 
 # These sections of the Hugging Face site do not contain models.
-_NO_MODELS: Final = ("datasets", "spaces", "collections", "papers", "blog", "docs")
+_NON_MODEL_SECTIONS: Final = ("datasets", "spaces", "collections", "papers", "blog", "docs")
 
 
 def recognise(given: str, *, quantised: bool = False, known: Collection[str] = (), room_mb: float = math.inf) -> Source:
@@ -44,7 +44,11 @@ def recognise(given: str, *, quantised: bool = False, known: Collection[str] = (
     text = without_host(given)
     if not given or "\0" in text:
         raise UsageError(f"{given!r} is not a model to pull: {NAME_FORMS}")
-    if text != given and "ollama." not in given.lower() and ("/" not in text or text.partition("/")[0] in _NO_MODELS):
+    if (
+        text != given
+        and "ollama." not in given.lower()
+        and ("/" not in text or text.partition("/")[0] in _NON_MODEL_SECTIONS)
+    ):
         raise UsageError(
             f"{given[:200]!r} is not the page of a model, which looks like https://huggingface.co/ORG/NAME"
         )

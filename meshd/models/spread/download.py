@@ -24,7 +24,7 @@ from meshd.errors import LocalError, StoreFull
 from meshd.models.download.huggingface.hub_scatter import ScatteredDownload
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import QSPEC_FILE
-from meshd.models.formats.qspec import DRAFT_FILE, noise_of, notes_of, qspec_bytes
+from meshd.models.formats.qspec import TEMPORARY_QSPEC_FILE, noise_of, notes_of, qspec_bytes
 from meshd.models.formats.spec import open_folder
 from meshd.models.spread.messages import (
     PIECE_BYTES,
@@ -47,11 +47,11 @@ from meshd.models.storage.layer_files import files_of
 from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, LayerRange, NodeId
 
-RETURN_S = 90.0  # The pull waits this long for a node to respond again, for example after a reboot.
+KEEPER_TIMEOUT_S = 90.0  # The pull waits this long for a node to respond again, for example after a reboot.
 PAUSE_S = 1.0
 _POLL_S: Final = 0.1
-_ROUNDS: Final = 5  # One pull assigns layers to nodes at most this many times.
-_ASKED_AT_ONCE: Final = 16
+_MAX_ASSIGNMENT_ROUNDS: Final = 5  # One pull assigns layers to nodes at most this many times.
+_MAX_CONCURRENT_REQUESTS: Final = 16
 _COPIES: Final = 3  # Installing needs space for this many copies of the small files and the qspec.
 
 _Result = TypeVar("_Result")
@@ -152,7 +152,7 @@ class SpreadDownload:
         self._ask(next(iter(self._names)), ListModel(self._model.spec.name, digest), Acknowledged)
 
     def _in_rounds(self, work: Callable[[], _Result]) -> _Result:
-        for _ in range(_ROUNDS - 1):
+        for _ in range(_MAX_ASSIGNMENT_ROUNDS - 1):
             try:
                 return work()
             except KeeperFailed as error:
@@ -170,8 +170,8 @@ class SpreadDownload:
                 return self._room.ask(node, request, answer)
             except KeeperAway as error:
                 if give_up is None:
-                    give_up = time.monotonic() + RETURN_S
-                    self._warn(f"{self._names[node]} does not answer; waiting up to {RETURN_S:.0f} s for it")
+                    give_up = time.monotonic() + KEEPER_TIMEOUT_S
+                    self._warn(f"{self._names[node]} does not answer; waiting up to {KEEPER_TIMEOUT_S:.0f} s for it")
                 if time.monotonic() >= give_up:
                     raise KeeperFailed(f"{self._names[node]} is still offline ({error.message})") from error
             except KeeperFailed as error:
@@ -183,7 +183,7 @@ class SpreadDownload:
     def _choose_shares(self) -> None:
         self._names = self._room.nodes()
         self._states = {}
-        with ThreadPoolExecutor(_ASKED_AT_ONCE) as pool:
+        with ThreadPoolExecutor(_MAX_CONCURRENT_REQUESTS) as pool:
             asked = {
                 node: pool.submit(self._room.ask, node, AskShare(*self._about), ShareState) for node in self._names
             }
@@ -225,7 +225,7 @@ class SpreadDownload:
                 if node not in keepers.setdefault(file, []):
                     keepers[file].append(node)
         with ThreadPoolExecutor(1) as sender:
-            files = _KeptFiles(self._ask, self._about, keepers, self._states, sender)
+            files = _RemoteLayerFiles(self._ask, self._about, keepers, self._states, sender)
             return self._source.run(self._tell, files)
 
     # --- the qspec ----------------------------------------------------------------------------------------------------
@@ -234,7 +234,7 @@ class SpreadDownload:
         """Have each node in turn record the qspec for its layers, passing the partial file on through the local folder."""
         folder = self._folder
         spec = self._model.spec
-        draft = folder / DRAFT_FILE
+        draft = folder / TEMPORARY_QSPEC_FILE
         small = [folder / name for name in SMALL_FILES if name != QSPEC_FILE and (folder / name).is_file()]
         handed: list[Path] = []
         for node, layers in self._shares:
@@ -277,7 +277,7 @@ class _Ask(Protocol):
     def __call__(self, node: NodeId, request: KeeperRequest, answer: type[Answer]) -> Answer: ...
 
 
-class _KeptFiles:
+class _RemoteLayerFiles:
     """Implements `hub_scatter.LayerFiles` on the disks of the room's nodes.
 
     ``keepers`` maps each file to the nodes that store it. A tied embedding goes to the nodes of both the first and the

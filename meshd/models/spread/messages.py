@@ -23,8 +23,8 @@ PIECE_BYTES: Final = 4 << 20
 MESSAGE_CAP_BYTES: Final = PIECE_BYTES + (64 << 10)
 SMALL_FILES: Final = (*COMPANIONS, QSPEC_FILE, INDEX_FILE, MANIFEST_FILE)
 
-_OF_RECORDING: Final = rf"\.{re.escape(QSPEC_FILE)}\.(new|new\.notes|[0-9]{{1,6}})"
-_FILES: Final = "|".join([*map(re.escape, SMALL_FILES), LAYER_FILE.pattern, _OF_RECORDING])
+_QSPEC_TEMPORARY_PATTERN: Final = rf"\.{re.escape(QSPEC_FILE)}\.(new|new\.notes|[0-9]{{1,6}})"
+_FILES: Final = "|".join([*map(re.escape, SMALL_FILES), LAYER_FILE.pattern, _QSPEC_TEMPORARY_PATTERN])
 _File = Annotated[str, Meta(pattern=rf"\A({_FILES})\Z")]  # Only known file names are allowed, never a path.
 _Size = Annotated[int, Meta(ge=0, lt=1 << 60)]
 _Digest = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]

@@ -25,13 +25,13 @@ from typing import Final
 
 from meshd import system
 from meshd.errors import ModelRefused, StateError, StoreFull
-from meshd.models.files import FileLock, disk_errors, file_sha256, unless_rotten
+from meshd.models.files import FileLock, disk_errors, file_sha256, suppress_corruption_errors
 from meshd.models.formats.checkpoint import QSPEC_FILE, read_raw_header
 from meshd.models.formats.digest import verify_small_files
 from meshd.models.storage import repair_log
 from meshd.models.storage.own_files import BACKUP_FILE, MODEL_FOLDER, own_names
 
-_SMALL: Final = (".json", ".jinja", ".txt")
+_SMALL_FILE_SUFFIXES: Final = (".json", ".jinja", ".txt")
 _LOCK_WAIT_S: Final = 60.0
 _TABLE_CAP_BYTES: Final = 4 << 20
 
@@ -182,7 +182,11 @@ def _renew(folder: Path) -> list[repair_log.RepairEvent]:
 def _open(folder: Path) -> _Backup | None:
     """Read a folder's backup; None if there is none, or a damaged one."""
     stated = table = packed = b""
-    with contextlib.suppress(FileNotFoundError), unless_rotten(), (folder / BACKUP_FILE).open("rb") as file:
+    with (
+        contextlib.suppress(FileNotFoundError),
+        suppress_corruption_errors(),
+        (folder / BACKUP_FILE).open("rb") as file,
+    ):
         stated = file.readline()
         table = file.readline()
         # Reading without a size would hold the data in memory twice.
@@ -209,11 +213,11 @@ def _wrong(folder: Path, backup: _Backup, lost_weights: bool, qspec: bool) -> li
         if not path.is_file():
             sound = name == QSPEC_FILE or (name in backup.table.sizes and not lost_weights)
         elif name in backup.table.files:
-            with unless_rotten():
+            with suppress_corruption_errors():
                 sound = file_sha256(path) == backup.table.files[name]
         elif path.stat().st_size == backup.table.sizes[name]:
             header = backup.archive.read(name)
-            with unless_rotten():
+            with suppress_corruption_errors():
                 sound = _beginning(path, len(header)) == header
         if not sound:
             wrong.append(name)
@@ -232,7 +236,9 @@ def _covered(folder: Path) -> list[str]:
         for name in own_names(folder, (path.name for path in folder.iterdir()))
         if not name.startswith(".")
     )
-    return sorted(path.name for path in files if path.suffix in (*_SMALL, ".safetensors") and path.is_file())
+    return sorted(
+        path.name for path in files if path.suffix in (*_SMALL_FILE_SUFFIXES, ".safetensors") and path.is_file()
+    )
 
 
 def _is_weights(name: str) -> bool:

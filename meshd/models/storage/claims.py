@@ -23,8 +23,8 @@ from meshd.system.deletion import delete_own
 from meshd.system.machine import this_machine
 
 # Another machine's claim is honoured for this long, which exceeds a pull's duration and any clock skew.
-RECENT_S: Final = 24 * 3600.0
-TURN_S: Final = 20.0  # Another machine that holds a lock for this long is assumed to have crashed.
+FOREIGN_CLAIM_TTL_S: Final = 24 * 3600.0
+STALE_LOCK_S: Final = 20.0  # Another machine that holds a lock for this long is assumed to have crashed.
 _LOCK_WAIT_S: Final = 30.0
 _CLAIM: Final = re.compile(r"\..+\.(?P<host>[0-9a-f]{8})-(?P<boot>[0-9a-f]{8})-[0-9a-f]{8}\.claim")
 
@@ -58,13 +58,13 @@ def is_live(claim: Path) -> bool:
     if FileLock(claim).is_held():
         return True
     try:
-        return _is_foreign(claim) and time.time() - claim.stat().st_mtime < RECENT_S
+        return _is_foreign(claim) and time.time() - claim.stat().st_mtime < FOREIGN_CLAIM_TTL_S
     except FileNotFoundError:
         return False
 
 
 @contextlib.contextmanager
-def turn_on(path: Path) -> Iterator[None]:
+def cross_machine_lock(path: Path) -> Iterator[None]:
     """Lock ``path`` against other machines inside this block. The caller must already hold the local lock.
 
     Each machine writes its claim before checking for others, so if two arrive at once, at least one backs off.
@@ -82,7 +82,7 @@ def turn_on(path: Path) -> Iterator[None]:
         now = time.monotonic()
         first_seen = {rival: first_seen.get(rival, now) for rival in rivals}
         for rival in rivals:
-            if now - first_seen[rival] >= TURN_S:
+            if now - first_seen[rival] >= STALE_LOCK_S:
                 rival.unlink(missing_ok=True)
         time.sleep(secrets.randbelow(100) / 1000)
 

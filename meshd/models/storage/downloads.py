@@ -28,7 +28,7 @@ _ID_CHARS: Final = 12
 _LOCK_WAIT_S: Final = 600.0  # A download waits this long for a deletion to finish.
 
 
-class _Note(msgspec.Struct):
+class _DownloadRecord(msgspec.Struct):
     """The record in a download's folder: the model's names and a process id.
 
     ``pid`` is the last process that worked on the download, which may also have left temporary folders.
@@ -120,7 +120,9 @@ class PartialDownloads:
         self._store.make()
         with contextlib.suppress(OSError):
             folder.mkdir(parents=True, exist_ok=True)
-            (folder / own_files.DOWNLOAD_FILE).write_bytes(msgspec.json.encode(_Note([*names, name], os.getpid())))
+            (folder / own_files.DOWNLOAD_FILE).write_bytes(
+                msgspec.json.encode(_DownloadRecord([*names, name], os.getpid()))
+            )
 
     def all(self) -> list[PartialDownload]:
         """Return the downloads that take disk space, running or not."""
@@ -213,8 +215,8 @@ def discard(folder: Path) -> None:
     delete_own(folder.parent, own_files.of_download(folder))
 
 
-def _read_note(folder: Path) -> _Note:
+def _read_note(folder: Path) -> _DownloadRecord:
     try:
-        return msgspec.json.decode((folder / own_files.DOWNLOAD_FILE).read_bytes(), type=_Note)
+        return msgspec.json.decode((folder / own_files.DOWNLOAD_FILE).read_bytes(), type=_DownloadRecord)
     except (OSError, msgspec.DecodeError, UnicodeError):
-        return _Note()
+        return _DownloadRecord()

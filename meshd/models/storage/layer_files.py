@@ -13,7 +13,7 @@ from typing import Final
 
 from meshd.models.eviction.gate import LayerFile
 from meshd.models.files import disk_errors, usable_bytes
-from meshd.models.formats.spec import Anatomy, open_folder
+from meshd.models.formats.spec import TensorGroups, open_folder
 from meshd.models.storage.own_files import LAYER_FILE
 from meshd.models.storage.shard import COMPANIONS, shard_key
 from meshd.models.storage.store import ModelStore
@@ -25,7 +25,7 @@ _BLOCK_BYTES: Final = 512
 _HEADERS_BYTES: Final = MB
 
 
-def files_of(anatomy: Anatomy, layers: LayerRange) -> list[str]:
+def files_of(anatomy: TensorGroups, layers: LayerRange) -> list[str]:
     """Return the names of the files that serving ``layers`` needs."""
     names = set(anatomy.names(layers))
     return [file for file, members in anatomy.files().items() if not names.isdisjoint(members)]

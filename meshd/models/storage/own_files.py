@@ -47,13 +47,13 @@ NOTICE: Final = re.compile(
     r"((?:embedding|layer-\d{5}|tail)\.safetensors)\.[0-9a-f]{16}\.notice"
 )  # This matches the marker files of `eviction/notices.py`.
 
-_OF_ANY_MODEL: Final = frozenset(
+_STANDARD_MODEL_FILES: Final = frozenset(
     {"config.json", "generation_config.json", *TOKENIZER_FILES, SINGLE_FILE, INDEX_FILE, QSPEC_FILE}
     | {MANIFEST_FILE, BACKUP_FILE, SOURCE_FILE, LOG_FILE, CHECKSUMS_FILE, VERDICT_FILE}
 )
 LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
 # This matches a temporary file, and captures the name of the file that it will replace.
-_DRAFT: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes|\.lock)?")
+_TEMPORARY_FILE: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes|\.lock)?")
 _UNFINISHED: Final = re.compile(
     r".+\.(gguf|safetensors|json|jinja|txt|model)\.(part|rest|done|notes|lock)|done|\.?progress\.json(\.\d+)?"
     r"|(embedding|layer-\d{5}|tail)\.new|model-\d+-of-\d+\.safetensors|tokenizer\.model"
@@ -92,7 +92,7 @@ def spare_mark(path: Path) -> Path:
 def own_names(folder: Path, among: Iterable[str]) -> set[str]:
     """Return the file names in ``among`` that belong to the model in ``folder``."""
     names = set(among)
-    own = set(filter(_is_of_any_model, names))
+    own = set(filter(_is_standard_model_file, names))
     if any(name.endswith(".safetensors") or name in SIDECARS for name in names - own):
         own |= names & _recorded_names(folder)
     return own
@@ -111,10 +111,12 @@ def of_model(folder: Path) -> list[Path]:
     return [*(folder / name for name in names if is_real_file(folder / name)), folder]
 
 
-def _is_of_any_model(name: str) -> bool:
-    if draft := _DRAFT.fullmatch(name):
-        return _is_of_any_model(draft[1])
-    return name in _OF_ANY_MODEL or any(kind.fullmatch(name) for kind in (LAYER_FILE, SLICE_FILE, SPARE_MARK, NOTICE))
+def _is_standard_model_file(name: str) -> bool:
+    if draft := _TEMPORARY_FILE.fullmatch(name):
+        return _is_standard_model_file(draft[1])
+    return name in _STANDARD_MODEL_FILES or any(
+        kind.fullmatch(name) for kind in (LAYER_FILE, SLICE_FILE, SPARE_MARK, NOTICE)
+    )
 
 
 def _recorded_names(folder: Path) -> set[str]:
@@ -170,7 +172,7 @@ def of_download(folder: Path) -> list[Path]:
 
 
 def _is_unfinished(name: str) -> bool:
-    return _is_of_any_model(name) or name in SIDECARS or bool(_UNFINISHED.fullmatch(name))
+    return _is_standard_model_file(name) or name in SIDECARS or bool(_UNFINISHED.fullmatch(name))
 
 
 def _fetched_names(folder: Path) -> list[str]:

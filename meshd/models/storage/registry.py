@@ -90,7 +90,7 @@ class Registry:
         for folder in sorted(folders):
             with contextlib.suppress(ModelRefused, OSError):
                 name = read_manifest(self._root / folder).spec.name
-                names.setdefault(second_name(name, folder.removeprefix("m-")) if name in names else name, folder)
+                names.setdefault(fallback_name(name, folder.removeprefix("m-")) if name in names else name, folder)
         if names != before:
             self.write(names)
 
@@ -164,7 +164,7 @@ class Registry:
         return found
 
 
-def second_name(name: str, digest: str) -> str:
+def fallback_name(name: str, digest: str) -> str:
     """Return the fallback name, ending in its digest's first digits, for a model whose name is taken by another."""
     return f"{name[:180]}-{digest[:8]}"
 
@@ -177,13 +177,13 @@ def give_name(folders: dict[str, str], name: str, folder: str) -> str | None:
     former = folders.get(name)
     if former == folder:
         return None
-    fallback = second_name(name, folder.removeprefix("m-"))
+    fallback = fallback_name(name, folder.removeprefix("m-"))
     if folders.get(fallback) == folder:
         del folders[fallback]
     folders[name] = folder
     if former is None:
         return None
-    kept = second_name(name, former.removeprefix("m-"))
+    kept = fallback_name(name, former.removeprefix("m-"))
     folders[kept] = former
     return kept
 

@@ -22,7 +22,7 @@ from typing import Final
 
 from meshd import system
 from meshd.errors import Conflict, ModelRefused
-from meshd.models.files import FileLock, Progress, disk_errors, draft_of
+from meshd.models.files import FileLock, Progress, disk_errors, temporary_path_for
 from meshd.models.formats.checkpoint import (
     DTYPE_BYTES,
     INDEX_FILE,
@@ -46,10 +46,10 @@ from meshd.models.formats.manifest import (
     tokenizer_sha256,
 )
 from meshd.models.formats.qspec import QSPEC_CAP_BYTES
-from meshd.models.formats.spec import Anatomy, dissect, open_folder, refuse_unsafe
+from meshd.models.formats.spec import TensorGroups, group_tensors, open_folder, refuse_unsafe
 from meshd.models.storage import backup
 from meshd.models.storage.checksums import Sha256WithChecksum, copy_checksums
-from meshd.models.storage.registry import second_name
+from meshd.models.storage.registry import fallback_name
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.system.deletion import size_of
@@ -60,11 +60,11 @@ COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 """Files transferred whole, along with the manifest. The qspec is too large for that."""
 
 COMPANION_CAP_BYTES: Final = QSPEC_CAP_BYTES
-_NOTE_EVERY_BYTES: Final = 32 << 20
+_SAVE_PROGRESS_BYTES: Final = 32 << 20
 _FEW_TENSORS: Final = 256  # With more tensors than this, the progress file is no longer rewritten after each one.
 # Another node that shares this store may hold the install lock while it hashes its download.
 _INSTALL_WAIT_S: Final = 3600.0
-_NOTES: Final = "progress.json"
+_PROGRESS_FILE: Final = "progress.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ def free_name(store: ModelStore, name: str, digest: str) -> str:
     # The name may belong to a model that exists but is unreadable.
     meant = taken.manifest.spec.digest if taken else store.digests().get(name, digest)
     is_free = meant == digest or (taken is None and not store.folder_of(name).exists())
-    return name if is_free else second_name(name, digest)
+    return name if is_free else fallback_name(name, digest)
 
 
 class _RunningHashes:
@@ -133,7 +133,7 @@ class IncomingShard:
         self.manifest = _checked_manifest(manifest_text, digest)
         self._store = store
         self._folder = store.partial(shard_key(digest))
-        self._anatomy = dissect(self.manifest.tensors, self.manifest.spec.num_layers, self.manifest.spec.tied)
+        self._anatomy = group_tensors(self.manifest.tensors, self.manifest.spec.num_layers, self.manifest.spec.tied)
         self._tensors, self._headers = _plan_files(self.manifest, self._anatomy)
         self._have = self._read_notes()
         self._unnoted_bytes = 0
@@ -181,13 +181,13 @@ class IncomingShard:
             self._unnoted_bytes += len(data)
             self._hashing.add(tensor, offset, data)
             if self._have[name] < tensor.size_bytes:
-                self._note(_NOTE_EVERY_BYTES)
+                self._note(_SAVE_PROGRESS_BYTES)
                 return False
             right = self._hashing.proves(tensor, self.manifest.tensors[name].sha256)
             if not right:
                 del self._have[name]
             is_note_short = len(self._have) <= _FEW_TENSORS
-            self._note(0 if is_note_short or not right else _NOTE_EVERY_BYTES)
+            self._note(0 if is_note_short or not right else _SAVE_PROGRESS_BYTES)
         if not right:
             raise ModelRefused(f"tensor {name!r} arrived corrupted: its SHA-256 is not the manifest's")
         return True
@@ -377,7 +377,7 @@ class IncomingShard:
         """Return the saved progress of each tensor whose file still exists."""
         notes: dict[str, int] = {}
         with contextlib.suppress(OSError, ModelRefused):
-            notes = parse_json_untrusted(read_capped(self._folder / _NOTES, JSON_CAP_BYTES), _NOTES)
+            notes = parse_json_untrusted(read_capped(self._folder / _PROGRESS_FILE, JSON_CAP_BYTES), _PROGRESS_FILE)
         return {
             name: have
             for name, have in notes.items()
@@ -389,7 +389,7 @@ class IncomingShard:
 
     def _note(self, at_least_bytes: int) -> None:
         if self._unnoted_bytes >= at_least_bytes:
-            _replace(self._folder / _NOTES, json.dumps(self._have).encode())
+            _replace(self._folder / _PROGRESS_FILE, json.dumps(self._have).encode())
             self._unnoted_bytes = 0
 
     def _forget(self, files: Iterable[str]) -> None:
@@ -470,7 +470,7 @@ def _checked_manifest(text: bytes, digest: str) -> Manifest:
     return manifest
 
 
-def _plan_files(manifest: Manifest, anatomy: Anatomy) -> tuple[dict[str, TensorInfo], dict[str, bytes]]:
+def _plan_files(manifest: Manifest, anatomy: TensorGroups) -> tuple[dict[str, TensorInfo], dict[str, bytes]]:
     """Return each tensor's planned location and each file's header. Sizes come from validated shapes."""
     tensors: dict[str, TensorInfo] = {}
     headers: dict[str, bytes] = {}
@@ -494,7 +494,7 @@ def _form(name: str, manifest: Manifest) -> tuple[str, tuple[int, ...], int]:
 
 def _replace(path: Path, content: bytes, *, lasting: bool = False) -> None:
     """Replace a file atomically. ``lasting`` flushes before the rename, which is too slow for progress updates."""
-    draft = draft_of(path)
+    draft = temporary_path_for(path)
     draft.write_bytes(content)
     if lasting:
         system.flush(draft)

@@ -41,7 +41,7 @@ from meshd.models.files import MIN_FREE_BYTES, FileLock, disk_errors
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.formats.forms import keep_form, take_form
 from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
-from meshd.models.formats.qspec import DRAFT_FILE
+from meshd.models.formats.qspec import TEMPORARY_QSPEC_FILE
 from meshd.models.formats.spec import ModelFolder, open_folder, with_session_memory
 from meshd.models.gguf.architectures import GgufFacts, division_of, facts_of, stride_of, why_no_q8
 from meshd.models.gguf.division import TABLE
@@ -61,9 +61,9 @@ from meshd.models.sizes.experts import experts_in, with_experts, with_table
 from meshd.models.sizes.kv_budget import with_kv_type
 from meshd.models.sizes.projector import with_projector
 from meshd.models.storage import backup, own_files
-from meshd.models.storage.claims import claimed, claims_on, is_in_use, turn_on
+from meshd.models.storage.claims import claimed, claims_on, cross_machine_lock, is_in_use
 from meshd.models.storage.downloads import PartialDownload, PartialDownloads
-from meshd.models.storage.registry import Registry, RegistryEntry, give_name, second_name
+from meshd.models.storage.registry import Registry, RegistryEntry, fallback_name, give_name
 from meshd.models.storage.store_folder import StoreFolder
 from meshd.system.deletion import delete_own, entries, is_real_file, size_of
 from meshd.system.full_disk import is_full
@@ -290,7 +290,7 @@ class ModelStore:
     def prefer(self, name: str, digest: str) -> str | None:
         """Point ``name`` at the stored model with ``digest``, which may be a dtype variant's.
 
-        If another model had that name, it is kept under its `second_name`, which is returned. Raises ModelNotFound.
+        If another model had that name, it is kept under its `fallback_name`, which is returned. Raises ModelNotFound.
         """
         name = stored_name(name)
         with self._changing():
@@ -432,7 +432,7 @@ class ModelStore:
 
         If the store already has that digest, the new folder replaces the old one and inherits its extra files
         (`carry_over`). If ``replaces`` is false, Conflict is raised instead. ``flushed`` lists the files that are
-        already flushed. A different model with the same name is kept under its `second_name` until `give_up` removes
+        already flushed. A different model with the same name is kept under its `fallback_name` until `give_up` removes
         it.
         """
         if not is_model_name(name) or "@" in name or name.startswith("hash:"):
@@ -479,7 +479,7 @@ class ModelStore:
         self, folder: Path, target: Path, name: str, warn: Callable[[str], None], flushed: Collection[str]
     ) -> None:
         """Prepare ``folder`` for installing: carry over the parts that only ``target`` has, back it up, and flush it."""
-        set_aside_as = second_name(name, target.name.removeprefix("m-"))
+        set_aside_as = fallback_name(name, target.name.removeprefix("m-"))
         sharing = [each for each, its in self._registry.read().items() if its == target.name and each != set_aside_as]
         if keep_form(target, folder) and not read_manifest(folder).divided:
             warn(f"{name} stays whole, as an earlier version has stored it: to shard it, delete it and pull it again")
@@ -546,7 +546,7 @@ class ModelStore:
     def qspec_draft(self, spec: ModelSpec) -> Iterator[Path]:
         """Yield the temporary path for recording a model's qspec. It is stable, so that recording can resume."""
         with self.downloads.running(_recording_key(spec), spec.name):
-            yield self.partial(_recording_key(spec)) / DRAFT_FILE
+            yield self.partial(_recording_key(spec)) / TEMPORARY_QSPEC_FILE
 
     def finish_qspec_draft(self, spec: ModelSpec) -> None:
         """Schedule a qspec recording's leftover files for deletion when `qspec_draft` exits."""
@@ -719,7 +719,7 @@ class ModelStore:
     def _changing(self) -> Iterator[None]:
         self.folder.make()
         lock = FileLock(self.root / "registry.lock")
-        with disk_errors(self.root), lock.held(timeout_s=30.0), turn_on(lock.path):
+        with disk_errors(self.root), lock.held(timeout_s=30.0), cross_machine_lock(lock.path):
             yield
             with contextlib.suppress(OSError):  # If the disk is full, the next change tries again.
                 self._registry.forget_deleted()

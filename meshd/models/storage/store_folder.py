@@ -21,7 +21,7 @@ from meshd.system.mounts import vacant_mount_point
 
 MARK_FILE: Final = ".meshd-store"
 REGISTRY_FILE: Final = "registry.json"
-NOTES_FOLDER: Final = "stores"
+KNOWN_STORES_FOLDER: Final = "stores"
 
 
 class StoreFolder:
@@ -119,7 +119,7 @@ class StoreFolder:
         if self._state is None:
             return None
         root = self.root.absolute()
-        note = self._state / NOTES_FOLDER / hashlib.sha256(os.fsencode(root)).hexdigest()[:12]
+        note = self._state / KNOWN_STORES_FOLDER / hashlib.sha256(os.fsencode(root)).hexdigest()[:12]
         if root != self._state.absolute() / "models":
             return note
         leads_elsewhere = os.path.ismount(root) or Path(os.path.realpath(root)).parent != self._state.resolve()

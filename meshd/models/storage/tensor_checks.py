@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from meshd.errors import WeightsDamaged
-from meshd.models.files import Progress, unless_rotten
+from meshd.models.files import Progress, suppress_corruption_errors
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.digest import check_shape, damaged_tensors, hash_tensor
 from meshd.models.formats.manifest import Manifest, read_manifest
@@ -75,7 +75,7 @@ class TensorChecks:
         """
         check_shape(tensor, self._manifest)
         total = self.new_hash(tensor)
-        with unless_rotten():
+        with suppress_corruption_errors():
             for piece in pieces:
                 total.update(memoryview(piece))
                 yield piece

@@ -31,7 +31,7 @@ _MERGES: Final = msgspec.json.Decoder(list[tuple[str, str] | str])
 _AFTER_PAIR: Final = re.compile(rb"(?<=\]),")
 _AFTER_LINE: Final = re.compile(rb'(?<="),')
 _BATCH_BYTES: Final = 4096  # Decoding more merges at once would trigger garbage collection.
-_CUTS_TRIED: Final = 64
+_MAX_SPLIT_ATTEMPTS: Final = 64
 
 
 def load_tokenizer(data: bytes) -> Any:
@@ -93,7 +93,7 @@ def _batch_at(text: bytes, start: int, commas: re.Pattern[bytes]) -> tuple[list[
 
     Splitting at a comma inside a merge gives invalid JSON, in which case the next comma is tried.
     """
-    for comma in islice(commas.finditer(text, start + _BATCH_BYTES), _CUTS_TRIED):
+    for comma in islice(commas.finditer(text, start + _BATCH_BYTES), _MAX_SPLIT_ATTEMPTS):
         with suppress(msgspec.DecodeError):
             return _MERGES.decode(b"[%b]" % text[start : comma.start()]), comma.end()
     return _MERGES.decode(b"[" + text[start:]), len(text)

@@ -43,7 +43,7 @@ _NEXT_FILE: Final = (
 INFILL_ENDS: Final = (*_NEXT_FILE, "<|endoftext|>", "<file_sep>", "<|file_separator|>", "▁<EOT>", "<EOT>")
 """The stop tokens for a fill-in-the-middle completion."""
 
-_ENDS: Final = (
+_STOP_TOKENS: Final = (
     *("<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|ifm|im_end|>", "<|end|>", "<end_of_turn>", "<turn|>"),
     *("<|return|>", "<|call|>", "<|flush|>", "<|calls|>", "<|tool_response>", "<end_of_utterance>"),
     *("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<EOT>", "_<EOT>", "[EOT]", "[EOS]", "[e~["),
@@ -55,7 +55,7 @@ _HARMONY: Final = ("<|channel|>", "<|message|>", "<|start|>", "<|constrain|>", "
 
 def end_texts(has: Callable[[str], bool]) -> list[str]:
     """Return the tokens at which llama.cpp stops generating. ``has`` tests whether a token is in the vocabulary."""
-    ends = list(filter(has, _ENDS))
+    ends = list(filter(has, _STOP_TOKENS))
     if has("<|end|>") and (has("<|return|>") or has("<|flush|>")) and (has("<|call|>") or has("<|calls|>")):
         ends.remove("<|end|>")  # GPT-OSS ends its reasoning with this token and then continues.
     if has("</s>") and (has("<|tool_response>") or has("<|plamo:eos|>") or has('<rfl:parameter name="')):

@@ -21,17 +21,17 @@ HOLE_BYTES: Final = 4096  # The smallest hole is one disk page. Torrent blocks a
 # This many zeros at a tensor's edge may be part of a hole that continues in the adjacent tensor.
 _STUB_BYTES: Final = 64
 _PROBE_STEP: Final = 509  # The step is odd, because every other byte of an upcast value may be zero.
-_LEAST_CONTEXT_BYTES: Final = 256
+_MIN_CONTEXT_BYTES: Final = 256
 _BLOCK_WEIGHTS: Final = 32  # Quantisation blocks and hidden sizes are multiples of this.
-_MOST_BLOCK_WEIGHTS: Final = 256
+_MAX_BLOCK_WEIGHTS: Final = 256
 _PADDED_TO: Final = 128
-_MOST_PADDING: Final = 512
+_MAX_PADDING: Final = 512
 _MARGIN: Final = 4  # A misaligned run of zeros must be this many times longer than any run in the surrounding rows.
 
-WAY_OUT: Final = "If those zeros are real, pull it with --allow-zeros"
+ALLOW_ZEROS_HINT: Final = "If those zeros are real, pull it with --allow-zeros"
 
 _NOT_ZERO: Final = re.compile(rb"[^\0]")
-_VITAL: Final = re.compile(r"(token_embd|output|output_norm|lm_head|(.+\.)?embed_tokens|(.+\.)?wte)\.weight")
+_ESSENTIAL_TENSOR: Final = re.compile(r"(token_embd|output|output_norm|lm_head|(.+\.)?embed_tokens|(.+\.)?wte)\.weight")
 _NORM: Final = re.compile(r".*(norm|ln_[12f])\.weight")
 _EXPERT: Final = re.compile(r"experts?\.|_exps|_shexp")
 _OUTPUT: Final = re.compile(r"\.(o_proj|out_proj|down_proj|c_proj|wo|w2|attn_output|ffn_down|ssm_out)\.")
@@ -82,7 +82,7 @@ class HoleSearch:
         """Record an all-zero tensor, and return whether that is impossible in a valid model."""
         layer = _LAYER.match(tensor.name)
         if layer is None:
-            return _VITAL.fullmatch(tensor.name) is not None
+            return _ESSENTIAL_TENSOR.fullmatch(tensor.name) is not None
         if _NORM.fullmatch(tensor.name):
             self._layers_with_blank_norm.add(layer[0])
         elif len(tensor.shape) > 1 and not (_EXPERT.search(tensor.name) or _OUTPUT.search(tensor.name)):
@@ -97,7 +97,7 @@ def unfinished(file: str, place: str) -> str:
 
 def unfinished_tensor(file: str, tensor: str) -> str:
     """Return the error message for a hole in a tensor, with a hint in case the zeros are legitimate."""
-    return f"{unfinished(file, f'tensor {tensor!r}')}. {WAY_OUT}"
+    return f"{unfinished(file, f'tensor {tensor!r}')}. {ALLOW_ZEROS_HINT}"
 
 
 def _may_have_zeros(piece: bytes | memoryview) -> bool:
@@ -115,7 +115,7 @@ def _is_torn(tensor: NamedTensor, at: int, data: bytes) -> bool:
     if _POSITIONS.search(tensor.name):
         return False
     row_bytes = tensor.size_bytes // prod(tensor.shape[:-1])
-    context_bytes = 2 * (row_bytes + _LEAST_CONTEXT_BYTES)
+    context_bytes = 2 * (row_bytes + _MIN_CONTEXT_BYTES)
     for start, end in _zero_runs(data, is_first=at == 0, is_last=is_last):
         into_row_before = -(at + start) % row_bytes if start else 0
         into_row_after = (at + end) % row_bytes if end < len(data) else 0
@@ -132,14 +132,14 @@ def _is_padding(norm: NamedTensor, zero_bytes: int) -> bool:
     """Return whether the trailing zeros of a norm look like padding to a round width."""
     width = prod(norm.shape)
     zeros = zero_bytes * width // norm.size_bytes
-    return width % _PADDED_TO == 0 and zeros % _BLOCK_WEIGHTS == 0 and zeros < min(_MOST_PADDING, width // 2)
+    return width % _PADDED_TO == 0 and zeros % _BLOCK_WEIGHTS == 0 and zeros < min(_MAX_PADDING, width // 2)
 
 
 def _is_few_blocks(zero_bytes: int, row_bytes: int, columns: int) -> bool:
     """Return whether the zeros at the edge of a quantised row are a few whole blocks, which dead weights can produce."""
     is_quantised = row_bytes % columns != 0
     weights, rest = divmod(zero_bytes * columns, row_bytes)
-    return is_quantised and not rest and weights % _BLOCK_WEIGHTS == 0 and weights <= _MOST_BLOCK_WEIGHTS
+    return is_quantised and not rest and weights % _BLOCK_WEIGHTS == 0 and weights <= _MAX_BLOCK_WEIGHTS
 
 
 def _zero_runs(data: bytes, *, is_first: bool, is_last: bool) -> Iterator[tuple[int, int]]:

@@ -17,7 +17,7 @@ from meshd.models.gguf.reader import Gguf, GgufTensor, gguf_parts, open_gguf
 from meshd.models.source_watch import SourceWatch
 from meshd.models.unfinished.holes import HOLE_BYTES, HoleSearch, unfinished, unfinished_tensor
 
-_ZEROS_OF_NO_TEXT: Final = 16  # No text has this many consecutive zero bytes, although UTF-16 has single ones.
+_TEXT_HOLE_BYTES: Final = 16  # No text has this many consecutive zero bytes, although UTF-16 has single ones.
 _TOKEN_TYPE_BYTES: Final = 4
 
 
@@ -86,7 +86,7 @@ def copy_file(path: Path, tensors: Iterable[GgufTensor], target: Path, copied: C
 def require_finished_text(path: Path) -> None:
     """Raise ModelRefused if a config, tokenizer or template file contains a run of zero bytes."""
     with path.open("rb") as file:
-        if bytes(_ZEROS_OF_NO_TEXT) in file.read(JSON_CAP_BYTES):
+        if bytes(_TEXT_HOLE_BYTES) in file.read(JSON_CAP_BYTES):
             raise ModelRefused(unfinished(path.name, "its text"))
 
 

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.digest import NewHash, RunningHash
 from meshd.models.formats.manifest import Manifest
-from meshd.models.unfinished.holes import WAY_OUT, HoleSearch
+from meshd.models.unfinished.holes import ALLOW_ZEROS_HINT, HoleSearch
 
 
 class _SearchingHash:
@@ -43,4 +43,7 @@ def why_unfinished(manifest: Manifest, search: HoleSearch, damaged: Collection[s
     trusts_zeros = kind == "hub" or (manifest.origin is not None and manifest.origin.trusts_zeros)
     if not holes or trusts_zeros:
         return ""
-    return f"{file} was unfinished when it was pulled: part of tensor {holes[0]!r} is zeros. Pull the finished one. {WAY_OUT}"
+    return (
+        f"{file} was unfinished when it was pulled: part of tensor {holes[0]!r} is zeros. "
+        f"Pull the finished one. {ALLOW_ZEROS_HINT}"
+    )

@@ -32,7 +32,7 @@ from meshd.hosting.lifecycle.reconcile import (
 )
 from meshd.hosting.lifecycle.situation import Origin, SlotPhase
 from meshd.hosting.lifecycle.wanted import DesiredModel, wanted
-from meshd.models.storage.registry import second_name
+from meshd.models.storage.registry import fallback_name
 from meshd.vocabulary import MAX_MODELS
 from tests.hosting.lifecycle.situations import NOW, entry, own, plan, room_of, situation, slot, store_of, table_of
 
@@ -139,7 +139,7 @@ def replaced(**change):
 
 
 def test_replaced_files_go_after_their_model_has_ended():
-    delete = Delete(second_name("a", A.files), A.files, keys=table_of().keys, replaced="a")
+    delete = Delete(fallback_name("a", A.files), A.files, keys=table_of().keys, replaced="a")
     assert replaced() == {"a": [Rename(NEW_A, keeps_former=False), Restart("a"), delete]}
     assert replaced(read_at=None) == {}
 

@@ -12,7 +12,7 @@ import pytest
 
 from meshd.errors import ModelRefused
 from meshd.models.download.pull import pull
-from meshd.models.formats.qspec import DRAFT_FILE, REFUSED, QspecFile, noise_of, notes_of
+from meshd.models.formats.qspec import REFUSED, TEMPORARY_QSPEC_FILE, QspecFile, noise_of, notes_of
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange
@@ -41,7 +41,7 @@ def test_turns_give_the_qspec_of_one_device(model: StoredModel, tmp_path: Path) 
         folder = part_of(model, LayerRange(start, end), tmp_path / f"from-{start}")
         for file in handed:
             shutil.copy(file, folder)
-        written = record(folder, draft=folder / DRAFT_FILE, layers=LayerRange(start, end))
+        written = record(folder, draft=folder / TEMPORARY_QSPEC_FILE, layers=LayerRange(start, end))
         handed = [written, notes_of(written), noise_of(written, end)]
     turns = QspecFile(written, model.manifest.spec)
     alone = QspecFile(record(model.path), model.manifest.spec)
@@ -55,12 +55,12 @@ def test_turns_give_the_qspec_of_one_device(model: StoredModel, tmp_path: Path) 
 
 def test_a_turn_may_be_repeated(model: StoredModel) -> None:
     for layers in (LayerRange(0, 3), LayerRange(0, 3), LayerRange(3, 4)):
-        written = record(model.path, draft=model.path / DRAFT_FILE, layers=layers)
+        written = record(model.path, draft=model.path / TEMPORARY_QSPEC_FILE, layers=layers)
     assert written == model.qspec
 
 
 def test_a_turn_needs_all_that_came_before(model: StoredModel) -> None:
-    draft = model.path / DRAFT_FILE
+    draft = model.path / TEMPORARY_QSPEC_FILE
     with pytest.raises(ModelRefused, match="the layers before 1 are not recorded yet"):
         record(model.path, draft=draft, layers=LayerRange(1, 2))
     record(model.path, draft=draft, layers=LayerRange(0, 1))
@@ -74,7 +74,7 @@ def test_a_turn_needs_all_that_came_before(model: StoredModel) -> None:
 def test_an_interrupted_recording_repeats_only_its_last_part(model, tmp_path, monkeypatch, torn):
     monkeypatch.setattr("meshd.inference.worker.record_qspec._PART_BYTES", 1)
     whole = record(model.path, tmp_path / "whole").read_bytes()
-    draft = tmp_path / "drafts" / DRAFT_FILE
+    draft = tmp_path / "drafts" / TEMPORARY_QSPEC_FILE
     draft.parent.mkdir()
 
     def interrupt(done, _total):

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from meshd.errors import ModelRefused
 from meshd.models.formats.qspec import (
-    LONGEST_TOKENS,
+    MAX_PROMPT_TOKENS,
     PROMPTS,
     QSPEC_CAP_BYTES,
     QspecFile,
@@ -44,7 +44,7 @@ def test_golden_prompts_hang_on_the_vocabulary_alone(vocab_size: int, avoid: set
     prompts = golden_prompts(vocab_size, avoid)
     assert prompts == golden_prompts(vocab_size, frozenset(avoid))
     assert len(prompts) == PROMPTS
-    assert all(4 < len(ids) <= LONGEST_TOKENS and 0 <= min(ids) <= max(ids) < vocab_size for ids in prompts)
+    assert all(4 < len(ids) <= MAX_PROMPT_TOKENS and 0 <= min(ids) <= max(ids) < vocab_size for ids in prompts)
     if vocab_size > 1000:
         assert not avoid & {token for ids in prompts for token in ids}
         assert len(set(prompts)) == PROMPTS

@@ -127,7 +127,7 @@ def test_an_interrupted_import_does_not_resume_with_another_version(kind, home, 
     def interrupt(_folder):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("meshd.models.quantize.writer._NOTE_EVERY_BYTES", 1)
+    monkeypatch.setattr("meshd.models.quantize.writer._SAVE_PROGRESS_BYTES", 1)
     name, arguments, file = make_source(kind, home, gguf)
     with pytest.raises(KeyboardInterrupt):
         pull(name, store, hooks=PullHooks(record=interrupt), **arguments)

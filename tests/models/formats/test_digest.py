@@ -159,7 +159,7 @@ def test_the_hash_of_one_long_tensor_shows_progress(tmp_path: Path, monkeypatch:
 
     monkeypatch.setattr(digest, "hash_tensor", slowly)
     monkeypatch.setattr(digest, "_CHUNK_BYTES", 4)
-    monkeypatch.setattr(digest, "_TELL_S", 0.001)
+    monkeypatch.setattr(digest, "_PROGRESS_INTERVAL_S", 0.001)
     table = TensorInfo("table", "file", "U8", (8,), 0, 8)
     digest.hash_tensors(tmp_path, [table], lambda _stage, done, _total: done == 4 and half_is_told.set())
     assert half_is_told.is_set()

@@ -216,7 +216,7 @@ def test_a_file_that_was_changed_here_makes_no_neighbour_a_liar(original: Stored
 
 
 def test_a_neighbour_finds_its_own_damage_and_is_asked_again_after_a_repair(original, tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.models.sharing.fetch.BARRED_S", 0.0)
+    monkeypatch.setattr("meshd.models.sharing.fetch.PEER_BAN_S", 0.0)
     giver, name = having(original, "a", tmp_path), "model.layers.1.self_attn.q_proj.weight"
     theirs, tensor = giver.store.get("m").path, original.open().checkpoint.tensors[name]
     flip(theirs / tensor.file, tensor.start)

@@ -11,8 +11,8 @@ from meshd.models.sizes.offload import (
     LayerPlace,
     bytes_on,
     offload,
+    reserved_kv_tokens,
     shares_of,
-    standing_tokens,
 )
 from meshd.vocabulary import MB, LayerRange
 
@@ -74,6 +74,6 @@ def test_a_dense_model_is_divided_by_layers():
 
 
 def test_kv_keeps_neither_a_whole_long_context_nor_most_of_a_gpu_from_the_weights():
-    assert standing_tokens(20_000, 2048, 8000 * MB) == 2048
-    assert standing_tokens(20_000, 262_144, 8000 * MB) == 32_768
-    assert standing_tokens(MB // 8, 262_144, 8000 * MB) == 12_800
+    assert reserved_kv_tokens(20_000, 2048, 8000 * MB) == 2048
+    assert reserved_kv_tokens(20_000, 262_144, 8000 * MB) == 32_768
+    assert reserved_kv_tokens(MB // 8, 262_144, 8000 * MB) == 12_800

@@ -18,7 +18,7 @@ from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.sources.table import recognise
 from meshd.models.storage import backup, claims
 from meshd.models.storage.own_files import BACKUP_FILE
-from meshd.models.storage.registry import second_name
+from meshd.models.storage.registry import fallback_name
 from meshd.models.storage.shard import IncomingShard, companions_of, read_part, shard_key
 from meshd.models.storage.store import ModelStore
 from meshd.system.machine import MachineId
@@ -55,7 +55,7 @@ def test_what_another_container_uses_stays_although_its_pid_is_unknown_here(stor
     store.retain(served.path)
     with store.new_folder() as folder, mock.patch("meshd.system.is_running", return_value=False):
         install(ModelStore(store.root), "poet", rope_theta=5.0)
-        ModelStore(store.root).give_up(second_name("poet", served.spec.digest), served.spec.digest)
+        ModelStore(store.root).give_up(fallback_name("poet", served.spec.digest), served.spec.digest)
         ModelStore(store.root).sweep()
         assert folder.is_dir()
     assert served.open().held()
@@ -68,7 +68,7 @@ def test_two_containers_with_one_pid_each_keep_what_they_serve(store):
     store.retain(served.path)
     other.retain(served.path)
     install(store, "poet", rope_theta=5.0)
-    store.give_up(second_name("poet", served.spec.digest), served.spec.digest)
+    store.give_up(fallback_name("poet", served.spec.digest), served.spec.digest)
     other.release(served.path)
     assert served.open().held()
     store.release(served.path)
@@ -116,7 +116,7 @@ def test_without_common_locks_machines_take_turns_at_the_registry(store, monkeyp
 def test_a_machine_that_died_during_its_turn_locks_nobody_out(store, monkeypatch):
     install(store, "poet")
     unlocked_claim(store.root / "registry.lock", OTHER_MACHINE)
-    monkeypatch.setattr(claims, "TURN_S", 0.0)
+    monkeypatch.setattr(claims, "STALE_LOCK_S", 0.0)
     assert store.remove("poet")
 
 
@@ -156,7 +156,7 @@ def test_a_deleted_model_that_is_copied_back_stays(store, tmp_path, is_replaced)
     shutil.copytree(model.path, tmp_path / "saved")
     if is_replaced:
         install(store, "poet", rope_theta=5.0)
-        store.give_up(second_name("poet", model.spec.digest), model.spec.digest)
+        store.give_up(fallback_name("poet", model.spec.digest), model.spec.digest)
     else:
         store.remove("poet")
     shutil.copytree(tmp_path / "saved", model.path)

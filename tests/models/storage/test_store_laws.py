@@ -21,7 +21,7 @@ from meshd.models.download.pull import PullOptions, pull
 from meshd.models.download.variant import Variant
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.formats.sidecars import PROJECTOR
-from meshd.models.storage.registry import second_name
+from meshd.models.storage.registry import fallback_name
 from meshd.models.storage.shard import IncomingShard, companions_of, read_part, shard_key
 from meshd.models.storage.store import ModelStore
 from tests.chain.vision.tiny import tiny_projector
@@ -101,10 +101,10 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.store.downloads_of(name)
 
     @rule(name=NAMES, other=NAMES)
-    def second_name(self, name, other):
+    def fallback_name(self, name, other):
         if name in self.names and other not in self.names:
             self.store.prefer(other, self.names[name])
-            self.names.pop(second_name(other, self.names[name]), None)
+            self.names.pop(fallback_name(other, self.names[name]), None)
             self.names[other] = self.names[name]
 
     @rule(name=NAMES, full=st.booleans())
@@ -181,9 +181,9 @@ class StoreMachine(RuleBasedStateMachine):
         former, digest = self.names.get(name), model.spec.digest
         self.names[name] = digest
         if former != digest:
-            self.names.pop(second_name(name, digest), None)
+            self.names.pop(fallback_name(name, digest), None)
         if former not in (None, digest):
-            kept = second_name(name, former)
+            kept = fallback_name(name, former)
             if former not in self.names.values() or kept in self.store.names():  # a kill may leave a needless name
                 self.names[kept] = former
         self.seeing &= set(self.names.values())

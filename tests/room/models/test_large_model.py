@@ -136,7 +136,7 @@ def test_a_pull_goes_on_after_the_hub_has_broken_and_a_device_has_died(room, hub
 
     hub.cut = None
     hub.refuses = 0
-    monkeypatch.setattr("meshd.models.spread.download.RETURN_S", 0.0)
+    monkeypatch.setattr("meshd.models.spread.download.KEEPER_TIMEOUT_S", 0.0)
     told: list[str] = []
     model = pull_at(room, "n1", hub, once("qspec", 0.0, lambda: room.kill("n3")), warn=told.append)
     assert model.spec.digest == hub.digest

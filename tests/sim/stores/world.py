@@ -33,7 +33,7 @@ from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.models.formats import manifest
 from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import write_manifest
-from meshd.models.storage.store import second_name
+from meshd.models.storage.store import fallback_name
 from meshd.node.leaving import forget_room
 from tests.fakes.links import FakeNet
 from tests.models.checkpoints import CONFIG, write_model
@@ -321,7 +321,7 @@ class World:
         for order in self._orders:
             knew = order.name not in truth.changed or truth.changed[order.name] in order.knew
             if (
-                name in (order.name, second_name(order.name, files))
+                name in (order.name, fallback_name(order.name, files))
                 and order.but != files
                 and order.stays.get(device) == truth.stay
                 and knew

@@ -31,7 +31,7 @@ from meshd.models.files import MIN_FREE_BYTES
 from meshd.models.formats.checkpoint import INDEX_FILE, write_safetensors
 from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import write_manifest
-from meshd.models.formats.spec import dissect
+from meshd.models.formats.spec import group_tensors
 from meshd.models.hash_model import HashModel
 from meshd.models.spread import messages
 from meshd.models.storage.own_files import LAYER_FILE
@@ -56,7 +56,7 @@ def install(store):
     """Put the model into a store, as the pull of a local GGUF does: each layer is a file."""
     weights = [plan(f"model.layers.{layer}.mlp.up_proj.weight", (MB // 2 - 1024,)) for layer in range(LAYERS)]
     plans = {each.name: each for each in (*llama_plans(LAYERS), *weights)}
-    files = dissect(plans, LAYERS, None).files()
+    files = group_tensors(plans, LAYERS, None).files()
     with store.new_folder() as folder:
         write_model(folder, [], {**CONFIG, "num_hidden_layers": LAYERS}, files=0)
         for file, names in files.items():

@@ -33,16 +33,16 @@ from meshd.inference.llama_engine.devices import gpu_named
 from meshd.inference.llama_engine.gpu.split import GpuSplit, SliceSizes
 from meshd.inference.llama_engine.kv.pool import GRAIN, INITIAL_CELLS, PASS_ROWS, UNLIMITED_CELLS
 from meshd.models.sizes.offload import (
-    AFTER_FAILURE,
     GPU_PASS_ROWS,
+    OOM_BACKOFF_FACTOR,
     RAM,
     DeviceShare,
     GpuLimit,
     LayerPlace,
     bytes_on,
     offload,
+    reserved_kv_tokens,
     shares_of,
-    standing_tokens,
     weights_on,
 )
 from meshd.vocabulary import MB, LayerRange, ModelSpec
@@ -128,7 +128,7 @@ class GpuBudget:
         used = [gpu for gpu in range(len(self.names)) if failed.claimed(gpu)]
         for gpu in used:
             waiting = sum(self._weight_bytes(layers) for layers, each in self.segments.items() if each is None)
-            self._limits[gpu] = int(AFTER_FAILURE * min(self._limits[gpu], self._claimed(gpu) + waiting))
+            self._limits[gpu] = int(OOM_BACKOFF_FACTOR * min(self._limits[gpu], self._claimed(gpu) + waiting))
         if used:
             self._failures += 1
             sys.stderr.write(f"{self._why_less()}\n")
@@ -294,7 +294,7 @@ class SegmentOffload:
 
         Headroom for more tokens is reserved, unless giving it up lets all weights fit on the GPUs.
         """
-        standing = standing_tokens(self._sizes.token_bytes, self._budget.context, max(sum(space), 0))
+        standing = reserved_kv_tokens(self._sizes.token_bytes, self._budget.context, max(sum(space), 0))
         ample = max(cells, standing + -standing % GRAIN)
         for size in (ample, cells):
             fit = self._offload(size, space, upload_bytes=0)

@@ -33,7 +33,7 @@ from meshd.inference.llama_engine.graph.passage import Passages
 from meshd.inference.llama_engine.survey.crossings import Crossings
 from meshd.inference.llama_engine.survey.trace import GraphTrace, traced
 from meshd.inference.llama_engine.weights.slices import GgufSlice, cut_slice, without_tokenizer
-from meshd.models.formats.spec import dissect
+from meshd.models.formats.spec import group_tensors
 from meshd.models.gguf.architectures import Survey, facts_of, layout_of, text_only
 from meshd.models.gguf.division import Division
 from meshd.models.gguf.tensor_types import TYPES
@@ -66,7 +66,7 @@ class _Surveyor:
         keys = {key: (kind, value) for key, (kind, value) in metadata.items() if text_only(key)}
         self._original = GgufSlice(folder, keys | without_tokenizer(self._config["model_type"], parts), parts)
         stored = self._config["gguf"]["types"]
-        self._anatomy = dissect(stored, self._count, None)
+        self._anatomy = group_tensors(stored, self._count, None)
         self._holes = {part.name: part for part in parts if part.name in stored}
 
     def surveys(self) -> Iterator[Survey]:

@@ -36,7 +36,7 @@ from meshd.models.download.huggingface.hub_errors import (
     storage_host,
 )
 from meshd.models.download.huggingface.hub_ranges import gathered, in_parallel, is_large
-from meshd.models.download.huggingface.proxies import settle_proxies, suspects
+from meshd.models.download.huggingface.proxies import configure_proxies, connection_hint
 from meshd.models.download.huggingface.slow_connections import SlowConnection, ThroughputMonitor
 from meshd.models.download.huggingface.validators import FileValidator, stated_size
 from meshd.models.download.other_stores import cached_file
@@ -65,12 +65,12 @@ FEW_ATTEMPTS: Final = 5  # This lower limit applies to errors that are unlikely 
 PAUSE_S = 1.0  # The delay doubles with each attempt.
 LONGEST_PAUSE_S: Final = 30.0
 TIMEOUT_S = 20.0  # A request times out after this long without receiving a byte.
-WAITS: Final = 20  # A download gives up after this many consecutive rate-limit responses.
+MAX_RATE_LIMIT_WAITS: Final = 20  # A download gives up after this many consecutive rate-limit responses.
 LONGEST_WAIT_S: Final = 900.0  # The Hub's rate limit counts requests in five-minute windows.
 RANGE_BYTES = (
     2 << 30
 )  # Requests are limited to this size, because the Hub's storage may refuse to send a very large file in one response.
-_UNBLOCK: Final = "allow that host in your firewall, proxy or DNS filter, or name a mirror in HF_ENDPOINT"
+_BLOCKED_HOST_HINT: Final = "allow that host in your firewall, proxy or DNS filter, or name a mirror in HF_ENDPOINT"
 _READ_BYTES: Final = 4 << 20
 
 T = TypeVar("T")
@@ -188,7 +188,7 @@ class HubRepository:
         """Fetch config, tokenizer and index, so that a model can be refused before gigabytes are downloaded."""
         config = self.describe("config.json")
         if config is None:
-            raise ModelRefused(without_config(self.names(), self.repository, f"'meshd pull {self.repository}'"))
+            raise ModelRefused(missing_config_message(self.names(), self.repository, f"'meshd pull {self.repository}'"))
         paths = [self._fetch(config, None)]
         refuse_unsafe(parse_json_untrusted(_read(paths[0]), "config.json"))
         found = [self.describe(name) for name in SMALL_FILES[1:]]
@@ -228,7 +228,7 @@ class HubRepository:
         total = sum(remote.size_bytes for remote in weights)
         done, paths = 0, []
         for remote in weights:
-            report = None if progress is None else _Total(progress, done, total)
+            report = None if progress is None else _FileProgress(progress, done, total)
             paths.append(self._fetch(remote, report))
             done += remote.size_bytes
         return paths
@@ -245,7 +245,7 @@ class HubRepository:
             name = f"{number}-{start}-{end}-{PurePosixPath(remote.name).name}"
             note_fetched(self.partial / _key(remote), name)
             parts[target] = self.partial / _key(remote) / f"{name}.part"
-            self._append(parts[target], remote, start, end, _Total(progress, done, total))
+            self._append(parts[target], remote, start, end, _FileProgress(progress, done, total))
             done += end - start
         for target, (remote, start, end) in ranges.items():
             shutil.move(parts[target], target)
@@ -341,7 +341,7 @@ class HubRepository:
         """Send a request, and convert ``huggingface_hub`` errors to meshd errors. Returns None if ``what`` does not exist."""
         from huggingface_hub import errors  # noqa: PLC0415  see _describe
 
-        settle_proxies(self.endpoint)
+        configure_proxies(self.endpoint)
         try:
             return self._with_retries(request) if self._patient else self._client.send(request)
         except errors.GatedRepoError as error:
@@ -367,7 +367,8 @@ class HubRepository:
             raise
         except Exception as error:  # `huggingface_hub` propagates the errors of whichever HTTP client it uses.
             raise LocalError(
-                f"{self.endpoint} cannot be reached for {self.repository}: {self._cause(error)}; {suspects(self.endpoint, error)}"
+                f"{self.endpoint} cannot be reached for {self.repository}: {self._cause(error)}; "
+                f"{connection_hint(self.endpoint, error)}"
             ) from error
 
     def _with_retries(self, request: Callable[[dict[str, str]], T]) -> T:
@@ -390,7 +391,7 @@ class HubRepository:
         """Back off before the next retry, at least as long as a rate limit asks. Returns False if no retry is left."""
         is_rate_limit = status_of(error) == HTTPStatus.TOO_MANY_REQUESTS
         asked_s = retry_after_s(error, time.time()) if is_rate_limit else None
-        if failures >= (self._attempts_for(error) if asked_s is None else WAITS):
+        if failures >= (self._attempts_for(error) if asked_s is None else MAX_RATE_LIMIT_WAITS):
             return False
         pause_s = max(min(PAUSE_S * 2 ** (failures - 1), LONGEST_PAUSE_S), asked_s or 0.0)
         if pause_s > LONGEST_WAIT_S:
@@ -419,7 +420,7 @@ class HubRepository:
         if not host:
             return error_line(error)
         seems_blocked = host not in self._working_hosts and status_of(error) not in TRANSIENT_STATUSES
-        advice = f"; {_UNBLOCK}" if seems_blocked else ""
+        advice = f"; {_BLOCKED_HOST_HINT}" if seems_blocked else ""
         return f"at the storage host {host}: {error_line(error, from_hub=False)}{advice}"
 
     def _held_bytes(self, remote: RemoteFile) -> int:
@@ -434,7 +435,7 @@ class HubRepository:
     def _part(self, remote: RemoteFile) -> Path:
         return self.partial / _key(remote) / f"{remote.name}.part"
 
-    def _fetch(self, remote: RemoteFile, report: _Total | None) -> Path:
+    def _fetch(self, remote: RemoteFile, report: _FileProgress | None) -> Path:
         """Download and verify a file, resuming a partial one."""
         whole, part = self._whole(remote), self._part(remote)
         note_fetched(self.partial / _key(remote), remote.name)
@@ -452,7 +453,7 @@ class HubRepository:
         part.replace(whole)
         return whole
 
-    def _append(self, part: Path, remote: RemoteFile, start: int, end: int, report: _Total | None) -> None:
+    def _append(self, part: Path, remote: RemoteFile, start: int, end: int, report: _FileProgress | None) -> None:
         """Resume downloading bytes ``[start, end)`` of a remote file into the partial file ``part``."""
         if part.is_file() and part.stat().st_size > end - start:
             part.unlink()
@@ -650,14 +651,14 @@ class HubRepository:
             server = f"the storage host {host}" if host else self.endpoint
             raise LocalError(
                 f"{server} sends {size_bytes} bytes instead of the {remote.size_bytes} of {remote.name}, "
-                f"perhaps a block page; {_UNBLOCK}"
+                f"perhaps a block page; {_BLOCKED_HOST_HINT}"
             )
         self._working_hosts.add(host)
         return answer
 
 
 @dataclass(frozen=True, slots=True)
-class _Total:
+class _FileProgress:
     """Reports one file's progress as part of the whole download's."""
 
     progress: Progress
@@ -668,7 +669,7 @@ class _Total:
         self.progress("download", self.before_bytes + done_bytes, self.total_bytes)
 
 
-def without_config(names: Iterable[str], where: str, gguf: str) -> str:
+def missing_config_message(names: Iterable[str], where: str, gguf: str) -> str:
     """Return the error message for a model without ``config.json``, based on the files that it does have.
 
     ``gguf`` is a template for the suggested commands. It may contain ``{file}`` and ``{name}``, the common prefix of a

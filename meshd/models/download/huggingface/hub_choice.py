@@ -14,23 +14,23 @@ from typing import Final
 
 from meshd.errors import ModelNotFound
 from meshd.models.gguf.reader import gguf_name, part_count
-from meshd.models.names import USUAL_QUANTISATION, plain_quantisation, quantisation_in
+from meshd.models.names import DEFAULT_QUANTISATION, plain_quantisation, quantisation_in
 from meshd.models.side_files import is_side_file
 
 HEAD_BYTES: Final = 16 << 10
 """The number of leading bytes of a GGUF that are read to find its type and architecture."""
 
-_BESIDE: Final = re.compile(r"mmproj|^(mtp|eagle3|dflash|dspark)[-_.]", re.IGNORECASE)
-_HELPERS: Final = re.compile(
+_AUXILIARY_FILE_PATTERN: Final = re.compile(r"mmproj|^(mtp|eagle3|dflash|dspark)[-_.]", re.IGNORECASE)
+_AUXILIARY_ARCHITECTURES: Final = re.compile(
     r"clip|eagle\d*|dflash|dspark|.*[-_](assistant|mtp)"
 )  # These architectures only work alongside another model.
-_NEXT_BEST: Final = (
+_FALLBACK_QUANTISATIONS: Final = (
     *("Q4_K_XL", "Q4_K_L", "Q4_K_S", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "MXFP4", "MXFP4_MOE"),
     *("Q5_K_M", "Q5_K_S", "Q6_K", "Q8_0", "Q3_K_M"),
 )
 # llama-quantize treats these names as aliases.
 _SYNONYMS: Final = {"Q3_K": "Q3_K_M", "Q4_K": "Q4_K_M", "Q5_K": "Q5_K_M"}
-_BITS: Final = "456832"  # All other quantisations are ranked by bit width, in this order.
+_BIT_WIDTH_ORDER: Final = "456832"  # All other quantisations are ranked by bit width, in this order.
 
 
 def is_gguf_model(name: str) -> bool:
@@ -38,7 +38,9 @@ def is_gguf_model(name: str) -> bool:
     file = PurePosixPath(name).name.lower()
     # If the name includes a quantisation, the file is a model quantised with an importance matrix.
     is_matrix = "imatrix" in file and quantisation_in(file) is None
-    return file.endswith(".gguf") and not _BESIDE.search(file) and not is_matrix and not is_side_file(name)
+    return (
+        file.endswith(".gguf") and not _AUXILIARY_FILE_PATTERN.search(file) and not is_matrix and not is_side_file(name)
+    )
 
 
 def is_projector(name: str) -> bool:
@@ -107,11 +109,11 @@ def _fitting(models: Mapping[str, Sequence[str]], wanted: str) -> list[str]:
 
 
 def _rank(kind: str) -> tuple[int, int]:
-    best = (USUAL_QUANTISATION, *_NEXT_BEST)
+    best = (DEFAULT_QUANTISATION, *_FALLBACK_QUANTISATIONS)
     if kind in best:
         return 0, best.index(kind)
-    bits = re.search(rf"(?:Q|FP)([{_BITS}])", kind)
-    return (1, _BITS.index(bits[1])) if bits else (2, int(kind == "F32"))
+    bits = re.search(rf"(?:Q|FP)([{_BIT_WIDTH_ORDER}])", kind)
+    return (1, _BIT_WIDTH_ORDER.index(bits[1])) if bits else (2, int(kind == "F32"))
 
 
 def _is_model(head: bytes) -> bool:
@@ -122,7 +124,9 @@ def _is_model(head: bytes) -> bool:
         found = re.search(re.escape(key) + rb"\x08\0\0\0(.)\0{7}", head, re.DOTALL)
         return head[found.end() : found.end() + found[1][0]].decode(errors="replace") if found else None
 
-    return text(b"general.type") in (None, "model") and not _HELPERS.fullmatch(text(b"general.architecture") or "")
+    return text(b"general.type") in (None, "model") and not _AUXILIARY_ARCHITECTURES.fullmatch(
+        text(b"general.architecture") or ""
+    )
 
 
 def _stem(name: str) -> str:

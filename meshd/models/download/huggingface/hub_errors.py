@@ -16,7 +16,7 @@ _CONNECT_ERRORS: Final = {"ConnectError", "ConnectTimeout", "ProxyError"}
 _NETWORK_ERRORS: Final = {"NetworkError", "TimeoutException", "RemoteProtocolError", "ProxyError", "SSLError"}
 # CDNs such as Cloudflare report failures of the server behind them with statuses from 520 up.
 TRANSIENT_STATUSES: Final = frozenset({408, 425, 429, 500, 502, 503, 504, 509, *range(520, 600)})
-_NO_REASON: Final = (
+_FORBIDDEN_HINT: Final = (
     " without a reason. A private model needs a token in HF_TOKEN that may read it; else a proxy or firewall may refuse"
 )
 
@@ -80,5 +80,5 @@ def error_line(error: Exception, *, from_hub: bool = True) -> str:
         status = f"{response.status_code} {response.reason_phrase}".strip()
         if reason.strip():
             return f"{status}: {reason.strip().splitlines()[0][:200]}"
-        return status + (_NO_REASON if from_hub and response.status_code == HTTPStatus.FORBIDDEN else "")
+        return status + (_FORBIDDEN_HINT if from_hub and response.status_code == HTTPStatus.FORBIDDEN else "")
     return (str(error).strip().splitlines() or [type(error).__name__])[0][:200]

@@ -23,7 +23,7 @@ from typing import Final, Protocol
 from meshd.errors import ModelRefused
 from meshd.models.download.huggingface.hub import DamagedDownload, HubRepository, RemoteFile
 from meshd.models.download.huggingface.hub_tensors import split_pieces
-from meshd.models.download.huggingface.proven_file import ProvenFile
+from meshd.models.download.huggingface.proven_file import VerifiedFile
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import TensorInfo, encode_header
 from meshd.models.gguf.keep import stored_form
@@ -34,9 +34,9 @@ from meshd.models.storage.own_files import make_download_folder
 from meshd.system.open_files import OpenFiles
 
 # Progress is saved at this interval, which limits what a crash or power cut can lose.
-_NOTE_EVERY_BYTES: Final = 32 << 20
+_SAVE_PROGRESS_BYTES: Final = 32 << 20
 _PIECE_BYTES: Final = 1 << 20
-_OF_NO_BYTES: Final = hashlib.sha256().hexdigest()
+_EMPTY_SHA256: Final = hashlib.sha256().hexdigest()
 
 
 class LayerFiles(Protocol):
@@ -58,7 +58,7 @@ class LayerFiles(Protocol):
     def discard(self) -> None: ...
 
 
-class _OwnFiles:
+class _LocalLayerFiles:
     """Implements `LayerFiles` in a folder of this disk."""
 
     def __init__(self, folder: Path) -> None:
@@ -118,7 +118,7 @@ class ScatteredDownload:
         self.version = key.hexdigest()[:16]
         self.folder = repository.partial / self.version
         self.tensors: dict[str, TensorInfo] = {}
-        self._own = _OwnFiles(self.folder)
+        self._own = _LocalLayerFiles(self.folder)
         self.checksums: list[Sha256WithChecksum] = []  # `run` fills this with one checksum per tensor.
         self._beginnings = {remote: header for header, remote in remotes.items()}
         self._headers = {name: encode_header(map(stored_form, tensors)) for name, tensors in files.items()}
@@ -175,11 +175,11 @@ class ScatteredDownload:
             if elsewhere:
                 proven.write(self._proof(remote))
             hashes |= proven.hashes
-        return {name: hashes.get(name, _OF_NO_BYTES) for name in self.tensors}
+        return {name: hashes.get(name, _EMPTY_SHA256) for name in self.tensors}
 
     def _prove(
         self, remote: RemoteFile, extents: Sequence[_Extent], layers: LayerFiles, advance: Callable[[str, int], None]
-    ) -> ProvenFile:
+    ) -> VerifiedFile:
         """Finish downloading a remote file, and verify it against the Hub's hash."""
         excerpts = list(self._repository.excerpts.get(remote, ()))
         whole = self._repository.check_of(remote)
@@ -201,11 +201,11 @@ class ScatteredDownload:
             self._own.discard()
             raise
         self.checksums += hashes.values()
-        return ProvenFile({name: own.hexdigest() for name, own in hashes.items()}, excerpts)
+        return VerifiedFile({name: own.hexdigest() for name, own in hashes.items()}, excerpts)
 
-    def _proven_before(self, remote: RemoteFile, extents: Sequence[_Extent]) -> ProvenFile | None:
+    def _proven_before(self, remote: RemoteFile, extents: Sequence[_Extent]) -> VerifiedFile | None:
         """Return the record of a remote file's earlier verification, if all of its data is still stored."""
-        proven = ProvenFile.read(self._proof(remote))
+        proven = VerifiedFile.read(self._proof(remote))
         if proven is None or not all(extent.is_held for extent in extents):
             return None
         tensors = {extent.tensor for extent in extents if extent.tensor}
@@ -256,7 +256,7 @@ class ScatteredDownload:
                     if not is_held:
                         self._files_of(extent, layers).write(extent.file, extent.at + at - extent.start, piece)
                     at += len(piece)
-                    if at - noted >= _NOTE_EVERY_BYTES:
+                    if at - noted >= _SAVE_PROGRESS_BYTES:
                         note()
                         noted = at
                     yield extent, piece

@@ -21,15 +21,19 @@ from meshd.models.download.huggingface.hub import default_endpoint
 from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models, is_projector
 from meshd.models.download.huggingface.hub_client import HubClient
 from meshd.models.download.huggingface.hub_errors import error_line, status_of
-from meshd.models.download.huggingface.proxies import settle_proxies, suspects
+from meshd.models.download.huggingface.proxies import configure_proxies, connection_hint
 from meshd.vocabulary import is_model_name
 
 LIMIT_S = 5.0
-RESULTS: Final = 15
-_CAP_BYTES: Final = 16 << 20
+MAX_RESULTS: Final = 15
+_MAX_RESPONSE_BYTES: Final = 16 << 20
 _BYTES_PER_WEIGHT: Final = 0.61  # This is the average for Q4_K_M.
-_TASKS: Final = {"feature-extraction": "embedding", "sentence-similarity": "embedding", "text-ranking": "rerank"}
-_CHATS: Final = (None, "text-generation", "image-text-to-text", "any-to-any")
+_CAPABILITY_BY_TASK: Final = {
+    "feature-extraction": "embedding",
+    "sentence-similarity": "embedding",
+    "text-ranking": "rerank",
+}
+_CHAT_TASKS: Final = (None, "text-generation", "image-text-to-text", "any-to-any")
 
 T = TypeVar("T")
 
@@ -69,8 +73,8 @@ class HubModel(Struct, frozen=True):
     @property
     def capabilities(self) -> list[str]:
         """What the model can do, as guessed from the repository's task, its files and its chat template."""
-        if self.pipeline_tag not in _CHATS:
-            return [_TASKS[self.pipeline_tag]] if self.pipeline_tag in _TASKS else []
+        if self.pipeline_tag not in _CHAT_TASKS:
+            return [_CAPABILITY_BY_TASK[self.pipeline_tag]] if self.pipeline_tag in _CAPABILITY_BY_TASK else []
         template = (self.gguf and self.gguf.chat_template) or ""
         sees = any(map(is_projector, self.files))
         more = {"tools": "tools" in template, "thinking": "think" in template, "vision": sees}
@@ -90,11 +94,11 @@ class HubModel(Struct, frozen=True):
 
 def search_hub(words: Sequence[str]) -> list[HubModel]:
     """Return the supported GGUF repositories whose names contain these words, most downloaded first."""
-    query = {"search": " ".join(words), "filter": "gguf", "sort": "downloads", "limit": RESULTS}
+    query = {"search": " ".join(words), "filter": "gguf", "sort": "downloads", "limit": MAX_RESULTS}
     found = _ask(
         "models", query | {"expand": ["downloads", "gguf", "pipeline_tag", "siblings", "tags"]}, list[HubModel]
     )
-    return [model for model in found if is_model_name(model.id) and model.capabilities][:RESULTS]
+    return [model for model in found if is_model_name(model.id) and model.capabilities][:MAX_RESULTS]
 
 
 def about(repository: str, revision: str = "", endpoint: str | None = None) -> HubModel:
@@ -107,7 +111,7 @@ def _ask(path: str, query: dict[str, Any], kind: type[T], endpoint: str | None =
     from huggingface_hub import utils  # noqa: PLC0415  heavy, and not for the daemon
 
     hub, answer = endpoint or default_endpoint(), Future[bytes]()
-    settle_proxies(hub)
+    configure_proxies(hub)
     client = HubClient(hub, _log.warning)
 
     def request(headers: dict[str, str]) -> bytes:
@@ -118,7 +122,7 @@ def _ask(path: str, query: dict[str, Any], kind: type[T], endpoint: str | None =
             body = bytearray()
             for piece in response.iter_bytes():
                 body += piece
-                if len(body) > _CAP_BYTES:
+                if len(body) > _MAX_RESPONSE_BYTES:
                     break
         return bytes(body)
 
@@ -144,4 +148,4 @@ def _ask(path: str, query: dict[str, Any], kind: type[T], endpoint: str | None =
             ) from error
         if status is not None:
             raise LocalError(f"{hub} refuses: {error_line(error)}") from error
-        raise LocalError(f"{hub} cannot be reached: {error_line(error)}; {suspects(hub, error)}") from error
+        raise LocalError(f"{hub} cannot be reached: {error_line(error)}; {connection_hint(hub, error)}") from error

@@ -34,7 +34,7 @@ _GAP_BYTES: Final = 1 << 20  # Reading through a gap of this size is faster than
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class TensorLocation:
     """The byte range ``[start, end)`` of a remote file that holds a tensor, or the part of it still to download."""
 
     name: str
@@ -43,7 +43,7 @@ class Place:
     end: int
 
 
-def find_places(repository: HubRepository, tag: str, scratch: Path) -> dict[str, Place]:
+def find_places(repository: HubRepository, tag: str, scratch: Path) -> dict[str, TensorLocation]:
     """Return each tensor's location by its stored name. ``tag`` selects a GGUF, or the checkpoint if it is empty."""
     if tag:
         found = open_hub_gguf(repository, tag, scratch)
@@ -52,9 +52,9 @@ def find_places(repository: HubRepository, tag: str, scratch: Path) -> dict[str,
     return {tensor.name: place_of(repository, tensor) for tensor in read_headers(repository)}
 
 
-def place_of(repository: HubRepository, tensor: TensorInfo) -> Place:
+def place_of(repository: HubRepository, tensor: TensorInfo) -> TensorLocation:
     """Return the remote location of a checkpoint tensor."""
-    return Place(tensor.name, repository.require(tensor.file), tensor.start, tensor.end)
+    return TensorLocation(tensor.name, repository.require(tensor.file), tensor.start, tensor.end)
 
 
 def read_headers(repository: HubRepository) -> list[TensorInfo]:
@@ -78,9 +78,9 @@ class HubGguf:
     model: Gguf
     files: Mapping[Path, RemoteFile]
 
-    def place(self, name: str, tensor: GgufTensor) -> Place:
+    def place(self, name: str, tensor: GgufTensor) -> TensorLocation:
         """Return the remote location of ``tensor``, labelled with its stored name."""
-        return Place(name, self.files[tensor.file], tensor.start, tensor.end)
+        return TensorLocation(name, self.files[tensor.file], tensor.start, tensor.end)
 
 
 def open_hub_gguf(repository: HubRepository, tag: str, folder: Path) -> HubGguf:
@@ -118,7 +118,11 @@ def open_hub_files(repository: HubRepository, names: Sequence[str], folder: Path
 
 
 def fetch_layers(
-    repository: HubRepository, shard: IncomingShard, layers: LayerRange, places: Mapping[str, Place], tell: Progress
+    repository: HubRepository,
+    shard: IncomingShard,
+    layers: LayerRange,
+    places: Mapping[str, TensorLocation],
+    tell: Progress,
 ) -> None:
     """Download the tensors of ``layers`` that ``shard`` lacks. Progress survives an interruption."""
     shard.require_space(layers)
@@ -154,7 +158,7 @@ def fetch_tensors(repository: HubRepository, found: HubGguf, tensors: Sequence[G
     return replace(found.model, tensors=tuple(local.get(tensor.name, tensor) for tensor in found.model.tensors))
 
 
-def read_places(repository: HubRepository, places: Sequence[Place]) -> Iterator[tuple[Place, bytes]]:
+def read_places(repository: HubRepository, places: Sequence[TensorLocation]) -> Iterator[tuple[TensorLocation, bytes]]:
     """Yield the bytes of each range in ``places``, in order.
 
     The data is unverified. The caller must check it against a manifest, or call the repository's `prove`.
@@ -170,20 +174,20 @@ def read_places(repository: HubRepository, places: Sequence[Place]) -> Iterator[
         at = until
 
 
-def read_checked(repository: HubRepository, places: Sequence[Place]) -> Iterator[tuple[Place, bytes]]:
+def read_checked(repository: HubRepository, places: Sequence[TensorLocation]) -> Iterator[tuple[TensorLocation, bytes]]:
     """Yield the bytes of the sorted ranges in ``places``, reading each file in full to verify its hash.
 
     The last chunk from each file is withheld until the file has been verified.
     """
     for file, run in groupby(places, lambda place: place.file):
-        held: list[tuple[Place, bytes]] = []
+        held: list[tuple[TensorLocation, bytes]] = []
         for part in split_pieces(list(run), 0, repository.stream_checked(file)):
             yield from held
             held = [part]
         yield from held
 
 
-def _follows(first: Place, second: Place) -> bool:
+def _follows(first: TensorLocation, second: TensorLocation) -> bool:
     return first.file == second.file and 0 <= second.start - first.end <= _GAP_BYTES
 
 

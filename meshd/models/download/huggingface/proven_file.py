@@ -14,29 +14,29 @@ import msgspec
 from meshd.models.download.source_hashes import Excerpt
 
 
-class ProvenFile(msgspec.Struct, frozen=True):
+class VerifiedFile(msgspec.Struct, frozen=True):
     """The record of a verified file: its tensor ``hashes``, and the byte ranges verified with it, such as its header."""
 
     hashes: dict[str, str]
     excerpts: list[Excerpt]
 
     @classmethod
-    def read(cls, path: Path) -> ProvenFile | None:
+    def read(cls, path: Path) -> VerifiedFile | None:
         try:
             stated, _, rest = path.read_bytes().partition(b"\n")
-            return msgspec.json.decode(rest, type=cls) if stated == _seal(rest) else None
+            return msgspec.json.decode(rest, type=cls) if stated == _checksum(rest) else None
         except (OSError, msgspec.DecodeError):
             return None
 
     def write(self, path: Path) -> None:
         """Save the record. Raises OSError."""
         rest = msgspec.json.encode(self)
-        path.write_bytes(_seal(rest) + b"\n" + rest)
+        path.write_bytes(_checksum(rest) + b"\n" + rest)
 
     def covers(self, tensors: set[str], excerpts: Iterable[Excerpt]) -> bool:
         """Return whether the record lists exactly these tensors, and includes all of these excerpts unchanged."""
         return tensors == set(self.hashes) and all(each in self.excerpts for each in excerpts)
 
 
-def _seal(content: bytes) -> bytes:
+def _checksum(content: bytes) -> bytes:
     return hashlib.sha256(content).hexdigest().encode()

@@ -17,13 +17,13 @@ from urllib.request import proxy_bypass
 
 from meshd.errors import LocalError
 
-_UNDERSTOOD: Final = ("http", "https", "socks5", "socks5h")
-_OF_PIP: Final = ("PIP_CERT", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
-_CERTIFICATES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR", *_OF_PIP)
+_SUPPORTED_SCHEMES: Final = ("http", "https", "socks5", "socks5h")
+_PIP_CERT_VARIABLES: Final = ("PIP_CERT", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
+_CERT_VARIABLES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR", *_PIP_CERT_VARIABLES)
 _UNREADABLE: Final = (FileNotFoundError, IsADirectoryError, PermissionError, ssl.SSLError)
 
 
-def settle_proxies(endpoint: str) -> None:
+def configure_proxies(endpoint: str) -> None:
     """Rewrite or remove proxy variables that the HTTP client does not support.
 
     Raises LocalError if ``endpoint`` needs such a proxy. The client is also given the certificates configured for pip,
@@ -34,13 +34,13 @@ def settle_proxies(endpoint: str) -> None:
         scheme, found, rest = os.environ[name].partition("://")
         if scheme.lower() == "socks":  # GNOME uses this scheme for SOCKS proxies.
             os.environ[name] = f"socks5h://{rest}"
-        elif found and scheme.lower() not in _UNDERSTOOD:
+        elif found and scheme.lower() not in _SUPPORTED_SCHEMES:
             if name == used:
                 raise LocalError(
                     f"{name} names a proxy of the kind {scheme[:20]}: meshd can use http, https and socks5"
                 )
             del os.environ[name]
-    if any(map(os.environ.get, _OF_PIP)):
+    if any(map(os.environ.get, _PIP_CERT_VARIABLES)):
         with suppress(OSError, ValueError, ImportError):  # The request will fail in the same way and report the cause.
             _use_named_certificates()
 
@@ -59,7 +59,7 @@ def _named_certificates() -> ssl.SSLContext:
     import certifi  # noqa: PLC0415  it comes with the hub's client
 
     context = ssl.create_default_context()
-    places = {os.environ[name]: name for name in reversed(_CERTIFICATES) if os.environ.get(name)}
+    places = {os.environ[name]: name for name in reversed(_CERT_VARIABLES) if os.environ.get(name)}
     context.load_verify_locations(certifi.where())
     for place, name in places.items():
         path = Path(place).expanduser()
@@ -73,9 +73,9 @@ def _named_certificates() -> ssl.SSLContext:
     return context
 
 
-def suspects(endpoint: str, error: BaseException) -> str:
+def connection_hint(endpoint: str, error: BaseException) -> str:
     """Return a troubleshooting hint for an ``endpoint`` that cannot be reached."""
-    named = [name for name in _CERTIFICATES if os.environ.get(name)]
+    named = [name for name in _CERT_VARIABLES if os.environ.get(name)]
     if named and (isinstance(error, _UNREADABLE) or "CERTIFICATE" in str(error).upper()):
         return f"check the certificates that {named[0]} names"
     if "CERTIFICATE" in str(error).upper():

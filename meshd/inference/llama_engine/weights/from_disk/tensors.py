@@ -21,7 +21,7 @@ import xxhash
 
 from meshd.errors import WeightsDamaged
 from meshd.inference.llama_engine.kernels.packed import PACKED_ROWS
-from meshd.models.files import ROTTEN, disk_errors
+from meshd.models.files import CORRUPTION_ERRNOS, disk_errors
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.storage import repair_log
 from meshd.models.storage.tensor_checks import TensorChecks
@@ -164,7 +164,7 @@ class CheckedTensors:
                 path = self._folder / stripe.tensor.file
                 return reader.read_sparing(path, stripe.start_of(matrix), stripe.size_bytes, from_cache=self.uses_cache)
             except OSError as error:
-                if error.errno not in ROTTEN:
+                if error.errno not in CORRUPTION_ERRNOS:
                     raise
                 return memoryview(b"")
 
