@@ -1,7 +1,9 @@
-"""The command line. ``meshd start`` goes straight to the daemon; typer handles every other command.
+"""The command-line interface. `meshd start` runs the daemon directly, and typer handles all other commands.
 
-Exit status: 0 success, 1 failure, 2 wrong usage; a few commands add their own (see their help). Errors are one line on stderr.
-``MESHD_TRACEBACK=1`` prints the traceback instead.
+Start with `app`, which maps each command to its module.
+
+The exit status is 0 for success, 1 for a failure and 2 for a usage error. A few commands document others in their help.
+Errors are printed as one line on stderr, or as a traceback if `MESHD_TRACEBACK=1` is set.
 """
 
 from __future__ import annotations
@@ -28,7 +30,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     _make_outputs()
     filter_terminals()
     words = sys.argv[1:] if argv is None else list(argv)
-    with contextlib.suppress(OSError):  # an overlay that cannot be run leaves the installation's meshd
+    # If the node's upgraded build cannot be executed, continue with the installed meshd.
+    with contextlib.suppress(OSError):
         _follow_the_node(words)
     sys.exit(run(words))
 
@@ -42,7 +45,8 @@ def run(argv: list[str]) -> int:
     except MeshdError as error:
         if os.environ.get(_TRACEBACK):
             raise
-        of_the_key = getattr(error, "http_status", 0) == Unauthorized.status  # the node's message is for HTTP clients
+        # The node's authentication error is worded for HTTP clients, so it is reworded for the CLI.
+        of_the_key = getattr(error, "http_status", 0) == Unauthorized.status
         message = with_its_flag(error.message, error.param)
         tell(of_key(message, os.environ.get("MESHD_API_KEY", "")) if of_the_key else message)
         return 2 if isinstance(error, UsageError) else 1
@@ -58,7 +62,7 @@ def run(argv: list[str]) -> int:
         tell(of_system(error))
         _forget_output()
         return 1
-    except (Exception, BaseExceptionGroup) as error:  # internal errors get one line too
+    except (Exception, BaseExceptionGroup) as error:  # Internal errors are also reported in one line.
         if os.environ.get(_TRACEBACK):
             raise
         tell(f"internal error: {of_ours(error)}; {_TRACEBACK}=1 prints the traceback")
@@ -70,7 +74,7 @@ def _make_outputs() -> None:
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
-        elif sys.platform == "win32":  # pipes and files would get the ANSI code page
+        elif sys.platform == "win32":  # By default, Windows uses the ANSI code page for pipes and files.
             getattr(sys, name).reconfigure(encoding="utf-8", errors="replace")
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")
@@ -78,7 +82,7 @@ def _make_outputs() -> None:
 
 def _command(argv: list[str]) -> int:
     if argv[:1] == ["start"]:
-        return _start(argv[1:])  # the daemon must not carry typer and rich (tests/test_imports.py)
+        return _start(argv[1:])  # The daemon must not import typer or rich (see tests/test_imports.py).
     with lasting_imports():
         from meshd.cli.app import run_app
         from meshd.cli.shared import own_node
@@ -88,7 +92,7 @@ def _command(argv: list[str]) -> int:
         status = run_app(argv)
     except NoEntry as error:
         raise own_node.explained(error) from None
-    sys.stdout.flush()  # raise write errors here, not at interpreter exit
+    sys.stdout.flush()  # Flushing raises any write error here instead of at interpreter exit.
     return status
 
 
@@ -119,25 +123,27 @@ def _start(flags: list[str]) -> int:
     try:
         with naming_the_folder(settings.state):
             place = overlay.for_node(settings.state, adds_engines=settings.install_engine is not False)
-    except InstallFailed as error:  # it can do without, and says so when it lacks an engine
+    except InstallFailed as error:
+        # The node can run without the overlay environment, and reports any missing engine itself.
         tell(f"warning: {error}")
     else:
         if place is not None:
             system.execute(module_command("meshd", "start", *flags, python=overlay.python_of(place)))
     system.prepare_daemon()
     _launch_workers(settings.state)
-    from meshd.daemon import start  # with the collector on: the garbage of the imports would leave a megabyte of holes
+    # Garbage collection stays enabled during this import, to avoid about a megabyte of heap fragmentation.
+    from meshd.daemon import start
 
     return start(flags, settings)
 
 
 def _launch_workers(state: Path) -> None:
-    """Let the workers of the node's last run load beside the daemon's imports."""
+    """Start the workers that the node used last time, so that they load in parallel with the daemon's imports."""
     import trio
 
     from meshd.system.head_start import HEAD_START
 
-    if sys.platform != "win32":  # there, a pipe stays with the event loop that has made it
+    if sys.platform != "win32":  # On Windows, a pipe is tied to the event loop that created it.
         trio.run(HEAD_START.begin, state, _EARLY_WORKERS)
 
 

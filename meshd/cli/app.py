@@ -22,7 +22,7 @@ from meshd.cli.room import dashboard, doctor, invite, keys, tables, upgrade
 from meshd.cli.shared.reach import REMOVING_A_DEVICE
 from meshd.errors import UsageError
 
-_OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent
+_OTHER_NAMES: Final = {  # This maps other servers' command names to their meshd equivalents.
     "serve": "meshd start --model NAME",
     "up": "meshd start",
     "update": "meshd upgrade",
@@ -46,7 +46,7 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    # For every command below: --Max_Tokens is --max-tokens, and -h is --help.
+    # Every command accepts spellings such as --Max_Tokens for --max-tokens, and -h for --help.
     context_settings={
         "token_normalize_func": lambda word: word.lower().replace("_", "-"),
         "help_option_names": ["--help", "-h"],
@@ -76,7 +76,7 @@ def _root(
     add_help_option=False,
 )
 def _start() -> None:
-    # Listed here for `meshd --help`; run() in cli/__init__.py takes it before typer is imported.
+    # This entry exists only for `meshd --help`. `meshd.cli.run` handles `start` before typer is imported.
     raise UsageError("start comes first: meshd start …")
 
 
@@ -138,7 +138,7 @@ def _as_flags(argv: Sequence[str]) -> list[str]:
 
 
 def _cure(command: str, message: str, takes: Collection[str]) -> str:
-    """Return a hint for an unknown command or extra argument. ``takes``: the command's flags and positional arguments."""
+    """Return a hint for a usage error. `takes` lists the command's flags and positional arguments."""
     if unknown := re.search(r"^No such command '(.+?)'", message):
         other = _OTHER_NAMES.get(unknown[1].lower())
         return f": use {other}" if other else ""
@@ -174,7 +174,7 @@ def run_app(argv: list[str]) -> int:
         raise
     except typer.TyperException as wrong:
         message = str(wrong.format_message())
-        if "\n" in message:  # no command given: the message is the whole help
+        if "\n" in message:  # No command was given, so the message is the full help text.
             print(message, file=sys.stderr)
             return 2
         context = getattr(wrong, "ctx", None)

@@ -13,7 +13,7 @@ GROUPS: Final = {
     "Device Commands": ("start", "restart", "drain", "resume", "leave", "service", "install", "uninstall", "identity"),
     "Planning and Measuring Commands": ("demo", "selftest", "bench", "plan"),
 }
-RARE_COMMANDS: Final = ("elect", "qspec")  # only named, below the groups
+RARE_COMMANDS: Final = ("elect", "qspec")  # The help lists these commands by name only, below the groups.
 EXAMPLES: Final = {
     "run": ("run smollm2-135m", 'run smollm2-135m "Why is the sky blue?"', "run ./model.gguf --here"),
     "search": ("search qwen",),
@@ -33,16 +33,18 @@ EXAMPLES: Final = {
 
 
 class GroupedHelp(TyperGroup):
-    """Lists the commands by `GROUPS`, and ends their help with their `EXAMPLES`."""
+    """A typer group that lists commands under the headings in `GROUPS`, and appends `EXAMPLES` to their help."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         for name, command in self.commands.items():
             if name in EXAMPLES:
                 lines = (f"  meshd {example}" for example in EXAMPLES[name])
-                command.epilog = "\n".join(("\b", "Examples:", *lines))  # \b keeps the lines from being rewrapped
+                # The \b marker stops typer from rewrapping the lines.
+                command.epilog = "\n".join(("\b", "Examples:", *lines))
 
-    def format_commands(self, ctx: Any, formatter: Any) -> None:  # typer keeps both types private
+    # The arguments are `Any` because typer does not export their types.
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
         del ctx
         left = {name: command for name, command in self.commands.items() if not command.hidden}
         width = max(map(len, left))

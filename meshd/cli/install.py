@@ -26,7 +26,8 @@ from meshd.vocabulary import MB
 if TYPE_CHECKING:
     from meshd.install.engines import Added
 
-_MOST_ASKED: Final = 4  # neighbours; one behind a firewall costs most of a minute
+# At most this many peers are asked for an engine, because one behind a firewall takes almost a minute to time out.
+_MOST_ASKED: Final = 4
 _SYNONYMS: Final = {"llama": "gguf", "llama.cpp": "gguf", "llama-cpp": "gguf"}
 
 
@@ -52,10 +53,11 @@ def install(
     if choice not in (*ENGINE_CHOICES, None):
         raise UsageError(f"{engine!r} is not one of {', '.join(ENGINE_CHOICES)}; a model is fetched with `meshd pull`")
     make_state_dir(state)
-    added = add_engine(choice, background.settings(state_dir(state), ["--insecure-lan"]))  # it opens no port
+    # --insecure-lan is safe here, because this only reads the settings and opens no port.
+    added = add_engine(choice, background.settings(state_dir(state), ["--insecure-lan"]))
     if added.how and restarts and (node := background.find(state_dir(state))):
         with node.client() as client:
-            restart(client, anew=True)  # the installer may have made another environment
+            restart(client, anew=True)  # The installer may have created a new Python environment.
     if added.engine == "gguf":
         typer.echo(f"gguf is installed: llama.cpp {added.how or 'was here already'}")
     else:
@@ -65,8 +67,8 @@ def install(
 
 
 def make_state_dir(given: Path | None = None) -> None:
-    """Make the state folder, so that ``meshd.toml`` can be put there before a node has run. The installer calls this too."""
-    with suppress(OSError):  # the node reports a folder that it cannot use
+    """Create the state folder, so that `meshd.toml` can be added before the first start. The installer also calls this."""
+    with suppress(OSError):  # The node reports an unusable folder when it starts.
         state_dir(given).mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
@@ -83,7 +85,7 @@ def add_engine(choice: str | None, settings: Config) -> Added:
 
 
 def _neighbours(state: Path) -> tuple[str, ...]:
-    """Return the URLs of some other nodes of the room, first those that compute with llama.cpp."""
+    """Return the URLs of a few live peers, starting with those that run llama.cpp."""
     room = background.peers(state)
     alive = [peer for peer in (room.peers if room else ()) if peer.is_alive]
     alive.sort(key=lambda peer: peer.engine != "llama")

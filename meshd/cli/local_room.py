@@ -31,13 +31,14 @@ from meshd.status.model import ModelState
 from meshd.system.python import module_command
 from meshd.vocabulary import HTTP_PORT, MESH_PORT
 
-# Below the ephemeral ports: any connection may take one of those before the node binds it, or while the node is down.
+# This range is below the ephemeral ports, which any outbound connection could take before a node starts or while it is
+# down.
 _PORTS: Final = range(12_000, 32_000)
 
 
 @dataclass(slots=True)
 class LocalNode:
-    """One daemon with its own ``flags``. Its addresses survive restarts. ``within``: a command prefix to enter a namespace."""
+    """One local daemon, which keeps its addresses across restarts. `within` is a command prefix that enters a namespace."""
 
     name: str
     home: Path
@@ -54,7 +55,7 @@ class LocalNode:
 
     @property
     def log(self) -> Path:
-        return self.home.parent / f"{self.name}.log"  # outside the state folder, to survive a wipe
+        return self.home.parent / f"{self.name}.log"  # The log is outside the state folder, so that it survives `wipe`.
 
     @property
     def alive(self) -> bool:
@@ -73,7 +74,7 @@ class LocalNode:
 
 @dataclass(slots=True)
 class LocalRoom:
-    """Daemons on one host. A context manager: leaving it ends them all and removes their folders."""
+    """A room of daemons on one host. As a context manager, it stops them and removes their folders on exit."""
 
     model: str
     store: Path | None = None
@@ -100,8 +101,11 @@ class LocalRoom:
         within: Sequence[str] = (),
         through: Sequence[str] = (),
     ) -> LocalNode:
-        """Create and start a node that joins the first one. A node ``within`` its own namespace uses the default ports.
-        ``through`` is any other prefix of its command."""
+        """Create and start a node that joins the first node.
+
+        `within` is a command prefix that enters a network namespace, where the node uses the default ports. `through`
+        is any other command prefix.
+        """
         host = host or self.host
         where = f"[{host}]" if ":" in host else host
         ports = (HTTP_PORT, MESH_PORT) if within else free_ports(host, 2)
@@ -136,7 +140,7 @@ class LocalRoom:
             "MESHD_YIELD": "false",
             **os.environ,
             "PYTHONUNBUFFERED": "1",
-        }  # or they would yield to the clients
+        }  # MESHD_YIELD is off, or the nodes would yield the CPU to their own clients.
         with node.log.open("ab") as out:
             node.process = subprocess.Popen(  # noqa: S603  # our own interpreter with our own arguments
                 command, stdout=out, stderr=out, stdin=subprocess.DEVNULL, env=variables
@@ -166,7 +170,7 @@ class LocalRoom:
             system.resume(pid)
 
     def _family(self, name: str) -> list[int]:
-        """The pids of a running daemon and its workers: a device fails as a whole."""
+        """Return the pids of a running daemon and its workers, all of which a simulated device failure must affect."""
         process = self.nodes[name].process
         return [process.pid, *system.descendants(process.pid)] if process and process.poll() is None else []
 
@@ -210,7 +214,7 @@ class LocalRoom:
                     time.sleep(0.1)
 
     def close(self) -> None:
-        """End every node and remove the folders."""
+        """Stop every node and remove the folders."""
         for name, node in self.nodes.items():
             if node.alive:
                 self.thaw(name)
@@ -248,7 +252,7 @@ def _loading(client: Client) -> set[str]:
 
 
 def free_ports(host: str, count: int) -> list[int]:
-    """Ports that are free now, for TCP and UDP, and that this process has not given out lately. Raises LocalError."""
+    """Return ports that are free for both TCP and UDP, and were not returned recently. Raises LocalError."""
     free = (port for port in islice(_next_ports(), len(_PORTS)) if _is_free(host, port))
     if len(found := list(islice(free, count))) < count:
         raise LocalError(f"{host} has no free ports between {_PORTS[0]} and {_PORTS[-1]}")
@@ -257,7 +261,7 @@ def free_ports(host: str, count: int) -> list[int]:
 
 @cache
 def _next_ports() -> Iterator[int]:
-    """Return the ports to try next. One order for this process, random so that two processes rarely meet."""
+    """Return this process's cycle of candidate ports, shuffled so that concurrent processes rarely collide."""
     return cycle(random.Random().sample(_PORTS, len(_PORTS)))  # noqa: S311
 
 

@@ -1,6 +1,6 @@
-"""Exponential backoff from nodes that cannot be dialled. Pure.
+"""Exponential backoff for nodes that cannot be dialled. This module does no I/O.
 
-An inbound link, a datagram or a new address resets it: it must not outlive the outage.
+An inbound link, a datagram or a new address resets the backoff, so that it never lasts longer than the outage.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ MAX_NODES: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A node's backoff: dialling these addresses failed ``times`` in a row; not again before ``until``."""
+    """A node's backoff state: the number of consecutive failed dials, and the earliest time for a retry."""
 
     addresses: tuple[Endpoint, ...]
     times: int
@@ -33,7 +33,7 @@ class Backoff:
         self._failures: dict[NodeId, Failure] = {}
 
     def blocks(self, node_id: NodeId, addresses: Sequence[Endpoint], now: float) -> Failure | None:
-        """The failure that forbids dialling these addresses now, if there is one."""
+        """Return the recorded failure if these addresses are still in backoff, or None if they may be dialled."""
         failure = self._failures.get(node_id)
         if failure is None or now >= failure.until or failure.addresses != tuple(addresses):
             return None

@@ -29,7 +29,7 @@ class LargeWrite:
     size_bytes: int
     at: float
     last_ping: int
-    stalled_checks: int = 0  # So many checks in a row saw no progress, although the peer was responsive.
+    stalled_checks: int = 0  # This counts consecutive checks that saw no progress while the peer was responsive.
 
 
 @dataclass(slots=True)
@@ -61,7 +61,10 @@ class BlackHoleDetector:
             stalls.last_at = write.at
 
     def check(self, peer: NodeId, write: LargeWrite, *, heard_at: float, now: float) -> None:
-        """Record, once a second, that ``write`` is unconfirmed. ``heard_at`` is for any connection of the peer."""
+        """Record that `write` is still unconfirmed. Call this once a second.
+
+        `heard_at` is the last time that data arrived on any connection to the peer.
+        """
         is_responsive = now - heard_at < RESPONSIVE_S
         write.stalled_checks = write.stalled_checks + 1 if is_responsive else 0
         if write.stalled_checks >= MIN_STALLED_CHECKS:

@@ -1,10 +1,10 @@
-"""Circuits: connections between two members that run through a third, their *gateway*.
+"""Circuits: connections between two members that are relayed by a third member, the *gateway*.
 
-A circuit is a stream from each end to the gateway, which passes the messages on. The ends run the usual handshake over it, so
-the gateway sees only TLS records. It needs no connection of its own, so the gateway's port serves nobody who has no link.
+Each end has a stream to the gateway, which forwards messages between them. The ends run the usual handshake over the
+circuit, so the gateway sees only TLS records. Circuits use existing links, so only linked peers can use a gateway.
 
-A stream that fails means that the other end has closed or is lost. A stream that is cancelled, or whose own link is lost, says
-nothing about the other end: the circuit is *cut*, and another may be made.
+If a stream fails with an error, the other end has closed the circuit or is unreachable. If the stream is cancelled or
+its own link is lost, the other end may still be healthy. Such a circuit is called *cut*, and can be dialled again.
 """
 
 from __future__ import annotations
@@ -20,13 +20,17 @@ from meshd.links.interface import Message, Stream
 from meshd.links.transport import Buffer, Transport
 
 PREFIX: Final = "circuit."
-INCOMING: Final = "circuit.incoming"  # from the gateway to the circuit's other end
-CALL_BACK: Final = "circuit.call_back"  # asks a peer that cannot be dialled to dial the bulk connection itself
+INCOMING: Final = "circuit.incoming"  # The gateway opens this kind of stream to the circuit's target.
+# This message asks a peer that accepts no inbound connections to dial the bulk connection itself.
+CALL_BACK: Final = "circuit.call_back"
 _BYTES: Final = "bytes"
 
 
 class Connect(Packed, frozen=True):
-    """Asks a gateway for a circuit to ``target``. A ``bulk`` one runs on bulk connections, so that no token waits behind it."""
+    """A request to a gateway for a relayed connection to `target`.
+
+    If `bulk` is set, the circuit uses bulk connections, so that large transfers do not delay tokens.
+    """
 
     KIND: ClassVar[str] = "circuit.connect"
 
@@ -35,7 +39,11 @@ class Connect(Packed, frozen=True):
 
 
 class Circuit(Transport):
-    """One end of a circuit. ``error`` is what has ended its stream, and ``when_cut`` is called if that was a cut."""
+    """One end of a relayed connection.
+
+    `error` is the error that ended its stream. `when_cut` is called if the relay was interrupted, as opposed to closed
+    by the other end.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self.error: MeshdError | None = None

@@ -36,14 +36,14 @@ HexNodeId = Annotated[NodeId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 HexSessionId = Annotated[SessionId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 
 _T = TypeVar("_T")
-_RAW: Final = (bytes,)  # without this, msgspec converts bytes to and from base64 text
+_RAW: Final = (bytes,)  # Without this setting, msgspec converts bytes to and from base64 text.
 
 pack: Final = msgspec.msgpack.encode
 _decoder: Final[Callable[[Any], msgspec.msgpack.Decoder[Any]]] = functools.cache(msgspec.msgpack.Decoder)
 
 
 def unpack_untrusted(data: bytes | bytearray | memoryview, shape: TypeForm[_T]) -> _T:
-    """Decode msgpack as ``shape``. Memory use follows the length of ``data``, whatever lengths it declares."""
+    """Decode msgpack as `shape`. Memory use is proportional to the size of `data`, not to the lengths it declares."""
     try:
         return cast(_T, _decoder(shape).decode(data))
     except (ValueError, OverflowError, RecursionError) as error:
@@ -51,7 +51,7 @@ def unpack_untrusted(data: bytes | bytearray | memoryview, shape: TypeForm[_T]) 
 
 
 def convert_untrusted(value: object, shape: TypeForm[_T]) -> _T:
-    """Validate plain data that is already decoded as ``shape``."""
+    """Validate already decoded data and convert it to the type `shape`."""
     try:
         return cast(_T, msgspec.convert(value, shape, builtin_types=_RAW))
     except (ValueError, OverflowError) as error:
@@ -59,10 +59,10 @@ def convert_untrusted(value: object, shape: TypeForm[_T]) -> _T:
 
 
 class Payload(Struct, frozen=True):
-    """A message whose fields travel in the head of a link message, within the size limits of `frame`.
+    """A message whose fields are sent in the header of a link message, within the size limits of `frame`.
 
-    ``KIND`` is its name on the link. The field named by ``BODY`` travels as the raw body. Fields in ``SPARSE`` are left out while
-    they are empty or zero.
+    `KIND` is the message type on the wire. The field that `BODY` names is sent as the raw body. Fields listed in
+    `SPARSE` are omitted when they are empty or zero.
     """
 
     KIND: ClassVar[str]
@@ -85,9 +85,9 @@ class Payload(Struct, frozen=True):
         return convert_untrusted(cls.from_wire_untrusted({**message.head, cls.BODY: message.body}), cls)
 
     def to_wire(self) -> object:
-        """Return the object to encode, by default this one.
+        """Return the object to encode, which is `self` by default.
 
-        Override where a field travels in another form than it is declared in.
+        Override this method if a field's wire format differs from its declared type.
         """
         return self
 
@@ -97,14 +97,15 @@ class Payload(Struct, frozen=True):
         return fields
 
     def fields(self) -> dict[str, Any]:
-        """The fields by their names on the wire."""
+        """Return the field values, keyed by their wire names."""
         return dict(zip(self.__struct_encode_fields__, msgspec.structs.astuple(self), strict=True))
 
 
 class Packed(Struct, frozen=True):
-    """A message that travels whole in the body of a link message: faster than `Payload`, and free of the head's caps.
+    """A message that is serialised entirely into the body of a link message.
 
-    Use it for new kinds. ``KIND`` is its name on the link.
+    Use it for new message types: it is faster than `Payload`, and the header's size limits do not apply. `KIND` is the
+    message type on the wire.
     """
 
     KIND: ClassVar[str]

@@ -1,7 +1,7 @@
-"""Write coalescing: the messages that one read causes leave in one write for each connection.
+"""Write coalescing: all messages triggered by one read are sent in a single write per connection.
 
-The tokens of one pass then cross every socket together. They share its system calls, its TLS record and the receiver's wake-up,
-and reach an engine as the batch that they were.
+The tokens of one forward pass therefore share system calls, a TLS record and the receiver's wake-up, and reach the next
+engine as one batch.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from typing import Final
 
 
 class Cork(threading.local):
-    """A context that holds flushes back until it ends. Nothing within it may await."""
+    """A context manager that defers flushes until it exits. Code inside it must not await."""
 
     def __init__(self) -> None:
         self._depth = 0
-        self._flushes: dict[Callable[[], None], None] = {}  # an ordered set
+        self._flushes: dict[Callable[[], None], None] = {}  # The dict serves as an ordered set.
 
     def around(self, arrivals: Sized) -> AbstractContextManager[None]:
-        """Return the context in which to handle the ``arrivals`` of one read. What a single one causes leaves at once."""
+        """Return the context in which to handle the events of one read. Flushes are deferred only for multiple events."""
         return self if len(arrivals) > 1 else nullcontext()
 
     def holds(self, flush: Callable[[], None]) -> bool:
-        """Whether ``flush`` must wait. If so, it is called once when the context ends."""
+        """Return whether `flush` is deferred. If so, it is called once when the context exits."""
         if self._depth:
             self._flushes[flush] = None
         return self._depth > 0

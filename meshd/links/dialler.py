@@ -1,7 +1,7 @@
-"""The dialler: makes this node's connections, to a member's addresses or through gateways, with backoff.
+"""Opens this node's outbound connections, directly or through gateways, with backoff.
 
-A dial races its attempts with staggered starts (happy eyeballs). Addresses come first, unless the member was last reached through
-a gateway. A bulk connection takes the way of the main one.
+A dial races several attempts with staggered starts (happy eyeballs). Direct addresses are tried first, unless the peer
+was last reached through a gateway. A bulk connection uses the same path as the main connection.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from meshd.links.settings import PoolSettings
 from meshd.vocabulary import Endpoint, NodeId
 
 DIRECT: Final = "direct"
-"""Beside the roles `MAIN` and `BULK`: a main connection that runs through no gateway."""
+"""A third connection role, in addition to `MAIN` and `BULK`: a main connection that is not relayed."""
 
 _log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class _Dial:
 
 @dataclass(slots=True)
 class _Attempt:
-    """One way to a node. The next starts after ``head_start_s``, or when this one has failed with ``error``."""
+    """One connection attempt. The next attempt starts after `head_start_s`, or as soon as this one fails."""
 
     name: str
     connect: Callable[[], Awaitable[PeerLink]]
@@ -63,7 +63,7 @@ class _Attempt:
 
 
 class Dialler:
-    """Dials for a pool. The callbacks are those of `meshd.links.pool.LinkPool`."""
+    """Opens outbound connections for a pool. `meshd.links.pool.LinkPool` documents the callbacks."""
 
     def __init__(
         self,
@@ -117,24 +117,24 @@ class Dialler:
             raise dial.error.with_traceback(None)
 
     def dial_soon(self, node_id: NodeId) -> None:
-        """Start to dial a main connection, unless a dial runs or may not start yet."""
+        """Dial a main connection in the background, unless a dial is in progress or the node is in backoff."""
         with contextlib.suppress(MeshdError):
             self._begin(node_id, MAIN)
 
     async def dial_address(self, endpoint: Endpoint, expect: NodeId | None, role: str, deadline_s: float) -> PeerLink:
-        """Dial one address, whatever the backoff. Raises LinkLost, WrongPeer."""
+        """Dial one address, ignoring any backoff. Raises LinkLost or WrongPeer."""
         attempt = _Attempt(str(endpoint), partial(self._call, endpoint, expect, role), 0.0)
         return await _race([attempt], expect, deadline_s)
 
     async def bypass(self, node_id: NodeId, role: str, best: Endpoint) -> None:
-        """Dial a better address beside what runs or is being dialled."""
+        """Dial a node's preferred address, even if another connection is open or being dialled."""
         try:
             await self.dial_address(best, node_id, role, self._settings.connect_s)
         except MeshdError as error:
             _log.debug("the best address of %s does not answer: %s", node_id, error)
 
     def heard(self, node_id: NodeId) -> None:
-        """Reset a live node's backoff. A running dial learns of a new address."""
+        """Reset the backoff of a node that is known to be alive. A dial in progress also tries the node's new address."""
         self._forgive(node_id)
         dial = self._dials.get((node_id, MAIN))
         if dial is None:
@@ -144,7 +144,7 @@ class Dialler:
             self._pool.running().start_soon(self.bypass, node_id, MAIN, moved)
 
     def adopted(self, link: PeerLink, role: str) -> None:
-        """Release those who wait for such a connection, whichever end has dialled it."""
+        """Wake the callers that are waiting for this connection, whether it is inbound or outbound."""
         self._forgive(link.peer)
         is_direct = role == MAIN and link.way.gateway is None
         for each in (role, DIRECT) if is_direct else (role,):
@@ -156,7 +156,7 @@ class Dialler:
         for backoff in self._backoffs.values():
             backoff.heard(node_id)
 
-    # --- a dial -------------------------------------------------------------------------------------------------------
+    # --- dialling a node ---
 
     def _begin(self, node_id: NodeId, role: str) -> _Dial:
         dial = self._dials.get((node_id, role))
@@ -182,7 +182,8 @@ class Dialler:
         try:
             await _race(attempts, node_id, self._settings.connect_s)
         except MeshdError as error:
-            if self._dials.get((node_id, role)) is dial:  # else the peer's own dial has succeeded
+            # Otherwise, a connection from the peer has already completed this dial.
+            if self._dials.get((node_id, role)) is dial:
                 dial.error = error
                 self._backoffs[role].failed(node_id, addresses, error.message, trio.current_time())
         finally:
@@ -191,7 +192,7 @@ class Dialler:
             dial.done.set()
 
     def _direct(self, node_id: NodeId, role: str, addresses: Sequence[Endpoint]) -> list[_Attempt]:
-        """Return an attempt for each address. Their head starts add up to ``direct_first_s``."""
+        """Return one attempt per address. The delays between attempts add up to `direct_first_s`."""
         left_s = self._settings.direct_first_s
         attempts = []
         for place, endpoint in enumerate(addresses):
@@ -212,7 +213,9 @@ class Dialler:
         if dial.done.is_set():
             return
         is_refused = bool(direct) and all(isinstance(attempt.error, PortClosed) for attempt in direct)
-        if is_refused and last is not None:  # its process has ended, most likely: let no failover wait for gateways
+        # The peer's process has probably exited. Report the failure now, so that failover does not wait for the
+        # gateways.
+        if is_refused and last is not None:
             dial.error = _failure(direct, node_id, 0.0)
             dial.done.set()
         yield from self._through(self._gateways(node_id), node_id, MAIN)
@@ -235,7 +238,7 @@ class Dialler:
             for gateway in gateways
         ]
 
-    # --- an attempt ---------------------------------------------------------------------------------------------------
+    # --- connection attempts ---
 
     async def _call_best(self, endpoint: Endpoint, node_id: NodeId, role: str) -> PeerLink:
         try:
@@ -254,7 +257,7 @@ class Dialler:
             raise
 
     async def _call_through(self, gateway: NodeId, node_id: NodeId, role: str, *, again: bool = True) -> PeerLink:
-        """Make a circuit. The link to the gateway is watched meanwhile: if it is stuck, its replacement gets the second try."""
+        """Connect through a gateway. If the link to the gateway stalls and is replaced, retry once on the new link."""
         carrier = await self.carrier(gateway)
         is_bulk = role == BULK
         circuit = Circuit(await carrier.open(Connect(node_id, is_bulk).message(), bulk=is_bulk))
@@ -270,7 +273,7 @@ class Dialler:
         return await self._call_through(gateway, node_id, role, again=False)
 
     async def _be_called(self, main: PeerLink) -> PeerLink:
-        """Have a peer dial the bulk connection, as it has dialled the main one."""
+        """Ask the peer that dialled the main connection to dial the bulk connection too."""
         with await main.open(Message(CALL_BACK)) as stream:
             await stream.receive()
         link = self._pool.newest(main.peer, BULK)

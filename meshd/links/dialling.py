@@ -1,4 +1,4 @@
-"""Dialling: opens a TCP connection over a network that drops out."""
+"""Opens TCP connections with fast retries, for networks that have brief outages."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ import trio
 from meshd.errors import LinkLost
 from meshd.vocabulary import Endpoint
 
-AGAIN_S: Final = 0.4  # TCP itself repeats a lost SYN only after 1 s, then 2 s, then 4 s
+AGAIN_S: Final = 0.4  # TCP itself retransmits a lost SYN only after 1 s, then 2 s, then 4 s.
 
 
 class PortClosed(LinkLost):
-    """The device has answered that nothing listens at that port."""
+    """The connection was refused: the host is reachable, but nothing listens on the port."""
 
 
 async def connect(endpoint: Endpoint) -> trio.SocketStream:
-    """Return a connection, trying anew beside the unanswered tries every `AGAIN_S`. Raises LinkLost, PortClosed.
+    """Open a TCP connection, starting another parallel attempt every `AGAIN_S` seconds until one finishes.
 
-    The caller sets the deadline.
+    The caller sets the deadline. Raises LinkLost or PortClosed.
     """
     opened: list[trio.SocketStream] = []
     errors: list[OSError] = []
@@ -47,7 +47,7 @@ async def connect(endpoint: Endpoint) -> trio.SocketStream:
 
 
 def _is_refusal(error: BaseException | None) -> bool:
-    """Whether a connection was refused. trio gives the error of each address as the cause of its own."""
+    """Return whether the connection was refused. trio stores the per-address errors in its exception's `__cause__`."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_refusal, error.exceptions))
     return isinstance(error, ConnectionRefusedError) or (error is not None and _is_refusal(error.__cause__))

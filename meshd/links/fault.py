@@ -1,8 +1,8 @@
-"""Error serialisation: a peer's error is raised locally as the same class. Pure.
+"""Serialises errors, so that a peer's exception is raised locally as the same class.
 
-An error travels as its public code, its message and its class's fields. An unknown code or invalid fields become PeerError with
-the peer's message. So do link errors (link lost, wrong peer, bad bytes): they describe the *peer's* links, and would be mistaken
-for a failure of this one.
+An error is sent as its public code, its message and its class's fields. An unknown code or invalid fields produce a
+PeerError with the peer's message. Link errors (such as LinkLost, WrongPeer and BadFrame) also become PeerError, because
+they describe the peer's other links and would be mistaken for a failure of this link.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from meshd.vocabulary import LayerRange
 
 
 class UnknownStreamKind(PeerError):
-    """The peer is of a version that does not have this kind of stream."""
+    """The peer's version of meshd does not support this kind of stream."""
 
 
 def to_err(stream: int, error: BaseException) -> Err:
@@ -116,7 +116,8 @@ def _tree(root: type[MeshdError]) -> Iterator[type[MeshdError]]:
         yield from _tree(child)
 
 
-# Only the shared tree travels: a package's own leaves would depend on what happens to be imported.
+# Only the classes defined next to `MeshdError` are included. Subclasses in other packages would make this table depend
+# on which modules have been imported.
 _BY_CODE: Final = {cls.code: cls for cls in _tree(MeshdError) if cls.__module__ == MeshdError.__module__}
 _REBUILD: Final[Mapping[type[MeshdError], Callable[[str, Mapping[str, Any]], MeshdError]]] = {
     NeedRows: _need_rows,

@@ -1,9 +1,11 @@
-"""Flow control and the order in which a link's frames leave. Sans-I/O.
+"""Flow control and scheduling for a link's outgoing frames. This module does no I/O.
 
-Credit-based: no stream sends more than it was granted, and its frames leave in order. Priority:
-1. Link-wide frames and WINDOW.
-2. Small frames (a decode step).
-3. Bulk, round-robin by stream. Bulk gets every `BULK_EVERY`-th turn however many small frames wait.
+Flow control is credit-based: a stream never sends more than the peer has granted, and its frames are sent in order. The
+priorities are:
+
+1. Link-level frames and WINDOW frames.
+2. Small frames, such as a decode step.
+3. Bulk frames, round-robin by stream. To avoid starvation, one is sent after every `BULK_EVERY` small frames.
 """
 
 from __future__ import annotations
@@ -31,15 +33,15 @@ from meshd.links.frame import (
 )
 
 STREAM_WINDOW_BYTES: Final = 1 << 20
-"""Credit of a new stream, each way: 1 MiB keeps 100 Mbit full up to an 80 ms round trip."""
+"""The initial credit of a stream in each direction. 1 MiB saturates 100 Mbit/s at round-trip times up to 80 ms."""
 SMALL_BYTES: Final = MAX_HEAD_BYTES + HEAD_COST_BYTES
-"""Every HEAD counts as small, so that streams reach the peer in the order in which they were opened."""
+"""The size limit for high-priority frames. Every HEAD frame fits, so streams reach the peer in opening order."""
 BULK_EVERY: Final = 8
 QUEUE_S: Final = 0.04
-"""The longest that a download should make other packets wait in the network's queues."""
+"""The maximum queueing delay that a download should cause for other traffic."""
 LEAST_IN_FLIGHT_BYTES: Final = (
     2 * MAX_DATA_BYTES + SMALL_BYTES
-)  # one frame travels while the credit for another returns
+)  # This allows one frame to be in flight while the credit for the previous frame returns.
 MOST_IN_FLIGHT_BYTES: Final = 2 * STREAM_WINDOW_BYTES
 _SAMPLE_S: Final = 0.25
 
@@ -53,9 +55,9 @@ class SendWindow:
         self.credit_bytes = credit_bytes
 
     def open_for(self, cost: int) -> bool:
-        """Whether the stream has enough credit to send ``cost`` bytes.
+        """Return whether the stream has enough credit to send `cost` bytes.
 
-        Every frame, or a part of a wide one, fits the smallest window.
+        Even the smallest window fits any normal frame, or one part of a wide frame.
         """
         return cost <= self.credit_bytes
 
@@ -63,7 +65,7 @@ class SendWindow:
         self.credit_bytes -= cost
 
     def grant(self, credit: int) -> None:
-        """Add credit from a WINDOW. Raises BadFrame above `MAX_CREDIT_BYTES`."""
+        """Add the credit from a WINDOW frame. Raises BadFrame if the total would exceed `MAX_CREDIT_BYTES`."""
         if self.credit_bytes + credit > MAX_CREDIT_BYTES:
             raise BadFrame(f"a WINDOW that raises the credit to {self.credit_bytes + credit}")
         self.credit_bytes += credit
@@ -77,16 +79,16 @@ class ReceiveWindow:
     def __init__(self, size_bytes: int = STREAM_WINDOW_BYTES) -> None:
         self._size_bytes = size_bytes
         self._limit_bytes = size_bytes
-        self._step_bytes = size_bytes // 2  # the least credit that is worth a frame
+        self._step_bytes = size_bytes // 2  # Credit is returned in batches of at least this size.
         self._left_bytes = size_bytes
         self._consumed_bytes = 0
 
     def limit(self, limit_bytes: int) -> None:
-        """Return credit only as far as the peer then has ``limit_bytes``. A limit above the window's size widens it."""
+        """Cap future grants so that the peer has at most `limit_bytes` of credit. The window grows if necessary."""
         self._consumed_bytes += max(0, limit_bytes - self._size_bytes)
         self._size_bytes = max(self._size_bytes, limit_bytes)
         self._limit_bytes = limit_bytes
-        self._step_bytes = limit_bytes // 4  # or the path would run empty
+        self._step_bytes = limit_bytes // 4  # Smaller batches keep the sender from idling while it waits for credit.
 
     def charge(self, cost: int) -> None:
         """Deduct the cost of a received frame from the peer's credit. Raises BadFrame when the peer had no credit for it."""
@@ -95,7 +97,7 @@ class ReceiveWindow:
         self._left_bytes -= cost
 
     def consume(self, cost: int) -> int:
-        """Record ``cost`` as read. Returns the credit for a WINDOW, or 0 if too little for a frame."""
+        """Record that `cost` bytes were read. Return the credit to grant now, or 0 until enough has accumulated."""
         self._consumed_bytes += cost
         credit = min(self._consumed_bytes, self._limit_bytes - self._left_bytes)
         if credit < self._step_bytes:
@@ -106,9 +108,9 @@ class ReceiveWindow:
 
 
 class DownloadPace:
-    """Says how many bytes of a download may be in flight: enough to fill its path, and too few to queue there for long.
+    """Limits a download's bytes in flight, so that it saturates the path without causing bufferbloat.
 
-    TCP alone would put a whole window into a slow radio's queue, and every token and ping would wait behind it.
+    TCP alone would put a whole window into the queue of a slow wireless link, delaying every token and ping.
     """
 
     __slots__ = ("_came_bytes", "_since", "limit_bytes")
@@ -119,12 +121,13 @@ class DownloadPace:
         self._came_bytes = 0
 
     def note(self, size_bytes: int, now: float, rtt_s: float) -> None:
-        """Count bytes that have come over a path whose round trip takes ``rtt_s`` while it is empty."""
+        """Record received bytes and update the limit. `rtt_s` is the round-trip time of the idle path."""
         self._came_bytes += size_bytes
         if now - self._since < _SAMPLE_S:
             return
         bytes_per_s = self._came_bytes / (now - self._since)
-        wanted_bytes = int(bytes_per_s * (3 * rtt_s + QUEUE_S))  # more than the path holds, so the pace can grow
+        # The limit exceeds the bandwidth-delay product, so that the rate can grow.
+        wanted_bytes = int(bytes_per_s * (3 * rtt_s + QUEUE_S))
         self.limit_bytes = min(max(wanted_bytes, LEAST_IN_FLIGHT_BYTES), MOST_IN_FLIGHT_BYTES)
         self._since = now
         self._came_bytes = 0
@@ -136,12 +139,12 @@ class _SendQueue:
     __slots__ = ("frames", "queued_bytes", "window")
 
     def __init__(self) -> None:
-        self.frames: deque[tuple[int, Head | Data | Fin | Err]] = deque()  # each with its cost
+        self.frames: deque[tuple[int, Head | Data | Fin | Err]] = deque()  # Each entry is (cost, frame).
         self.window = SendWindow()
         self.queued_bytes = 0
 
     def next_cost(self) -> int | None:
-        """The cost of the next frame if it may go now, else None. A wide frame may go in parts."""
+        """Return the cost of the next frame, or None if none can be sent now. A wide frame can be sent in parts."""
         if not self.frames:
             return None
         cost = self.frames[0][0]
@@ -169,7 +172,8 @@ class Outbox:
     def __init__(self) -> None:
         self._control: deque[Ping | Pong | Goaway | Window | Cancel | Err] = deque()
         self._queues: dict[int, _SendQueue] = {}
-        self._small: dict[int, None] = {}  # streams whose next frame is small and may go, in turn order
+        # This ordered set holds the streams whose next frame is small and has credit, in round-robin order.
+        self._small: dict[int, None] = {}
         self._bulk: dict[int, None] = {}
         self._small_run = 0
 
@@ -178,7 +182,7 @@ class Outbox:
         self._queues[stream] = _SendQueue()
 
     def close(self, stream: int) -> None:
-        """Forget a stream and whatever it had to send; unknown ones are ignored."""
+        """Remove a stream and discard its queued frames. Unknown streams are ignored."""
         self._queues.pop(stream, None)
         self._unlist(stream)
 
@@ -196,7 +200,7 @@ class Outbox:
             self._list(frame.stream, queue)
 
     def grant(self, stream: int, credit: int) -> None:
-        """Apply a WINDOW, unless the stream is gone. Raises BadFrame."""
+        """Add the credit from a WINDOW frame, unless the stream is closed. Raises BadFrame."""
         queue = self._queues.get(stream)
         if queue is not None:
             queue.window.grant(credit)
@@ -204,7 +208,7 @@ class Outbox:
                 self._list(stream, queue)
 
     def queued_bytes(self, stream: int) -> int:
-        """Return the cost of a stream's queued frames; 0 if it is gone."""
+        """Return the total cost of a stream's queued frames, or 0 if the stream is closed."""
         queue = self._queues.get(stream)
         return queue.queued_bytes if queue else 0
 
@@ -218,7 +222,7 @@ class Outbox:
         return bool(self._control or self._small or self._bulk)
 
     def pop(self) -> Frame | None:
-        """The next frame to write, or None when nothing may go."""
+        """Remove and return the next frame to write, or return None if no frame can be sent now."""
         if self._control:
             return self._control.popleft()
         stream = self._turn()

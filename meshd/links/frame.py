@@ -1,14 +1,16 @@
-"""The frame codec: the byte layout and size caps of peer links. Sans-I/O.
+"""The frame codec, which defines the byte layout and size limits of peer links. It does no I/O.
 
-A frame is a 9-byte head (u32 payload length, u8 type, u32 stream id, big-endian) and a payload. Stream 0 is the link itself
-(PING, PONG, GOAWAY); every other frame names a stream. Maps travel as msgpack, bodies raw.
+A frame is a 9-byte header (u32 payload length, u8 type, u32 stream id, big-endian) and a payload. Stream 0 carries
+link-level frames (PING, PONG, GOAWAY), and every other frame belongs to a stream. Maps are encoded as msgpack, and
+bodies are sent as raw bytes.
 
 Invariants:
+
 * `FrameDecoder.feed_untrusted` raises only `BadFrame`.
-* It checks a frame's length before buffering the payload, so a link holds at most one frame beyond what it was fed.
-* A *wide* DATA frame, above `MAX_DATA_BYTES`, is not buffered: it is passed on in the parts in which it arrives. Released nodes
-  refuse it, so it goes only to a peer whose hello allows it.
-* Encoder and decoder enforce the same caps: a head that only the peer rejects would close the link.
+* The decoder checks a frame's length before buffering the payload, so it buffers at most one frame between calls.
+* A *wide* DATA frame (larger than `MAX_DATA_BYTES`) is not buffered, but delivered in parts as it arrives. Older
+  releases reject wide frames, so they are sent only to peers that announce support in their hello.
+* The encoder enforces the same limits as the decoder, because a header that the peer rejects would close the link.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ MAX_ARRAY: Final = 64
 MAX_STR_BYTES: Final = 256
 MAX_DEPTH: Final = 8
 HEAD_COST_BYTES: Final = 256
-"""The credit a HEAD costs on top of its payload: about the memory of an empty message at the receiver."""
+"""The credit that a HEAD frame costs on top of its payload. It approximates the memory use of an empty message."""
 
 _PREFIX: Final = struct.Struct(">IBI")
 _U32: Final = struct.Struct(">I")
@@ -47,7 +49,10 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Head(Struct, frozen=True):  # noqa: PLW1641  # holds a map
-    """Begins a message (the first one opens the stream); ``body_bytes`` of DATA follow. ``packed`` is what goes on the wire."""
+    """The frame that starts a message. A stream's first HEAD frame also opens the stream.
+
+    It is followed by `body_bytes` bytes in DATA frames. `packed` is the encoded payload.
+    """
 
     stream: int
     kind: str
@@ -60,7 +65,7 @@ class Head(Struct, frozen=True):  # noqa: PLW1641  # holds a map
 
 
 class Data(Struct, frozen=True):
-    """The next piece of the message's body; never empty."""
+    """A frame with the next chunk of a message's body. Its payload is never empty."""
 
     stream: int
     payload: bytes | memoryview
@@ -73,7 +78,7 @@ class Fin(Struct, frozen=True):
 
 
 class Window(Struct, frozen=True):
-    """Grants the stream ``credit_bytes`` more to send."""
+    """A frame that allows the peer to send `credit_bytes` more bytes on the stream."""
 
     stream: int
     credit_bytes: int
@@ -86,7 +91,7 @@ class Cancel(Struct, frozen=True):
 
 
 class Err(Struct, frozen=True):
-    """Ends a stream with an error; ``detail`` is what its class needs beside the message."""
+    """A frame that ends a stream with an error. `detail` holds the extra fields of the exception class."""
 
     stream: int
     code: str
@@ -108,7 +113,7 @@ class Pong(Struct, frozen=True):
 
 
 class Goaway(Struct, frozen=True):
-    """Announces that the sender opens and takes no more streams and will close."""
+    """A frame announcing that the sender will close the link, and neither opens nor accepts new streams."""
 
     reason: str
 
@@ -137,12 +142,12 @@ _T = TypeVar("_T")
 
 
 def cost_bytes(frame: Head | Data) -> int:
-    """Return a frame's cost in credit, the same at both ends."""
+    """Return the flow-control credit that a frame uses. Sender and receiver compute the same value."""
     return len(frame.payload) if isinstance(frame, Data) else len(frame.packed) + HEAD_COST_BYTES
 
 
 def message_frames(stream: int, message: Message, data_bytes: int = MAX_DATA_BYTES) -> list[Head | Data]:
-    """The frames of one message; the body is sliced, not copied. Raises ValueError for a message above a cap."""
+    """Split a message into frames without copying its body. Raises ValueError if it exceeds a size limit."""
     body, size = message.body, len(message.body)
     if size > MAX_BODY_BYTES:
         raise ValueError(f"a {message.kind} message of {size} bytes is above {MAX_BODY_BYTES}")
@@ -185,7 +190,7 @@ def encode(frame: Frame) -> tuple[Buffer, ...]:  # noqa: PLR0911  # one return p
 
 
 def clip(text: str) -> str:
-    """Return ``text`` cut to what a string on the wire may hold; lone surrogates are replaced."""
+    """Truncate `text` to the protocol's maximum string length, and replace lone surrogates."""
     raw = text.encode("utf-8", "replace")
     if len(raw) <= MAX_STR_BYTES:
         return raw.decode()
@@ -242,13 +247,13 @@ class FrameDecoder:
     __slots__ = ("_broken", "_rest", "_wide_left_bytes", "_wide_stream")
 
     def __init__(self) -> None:
-        self._rest = b""  # of a frame that is not complete yet; never a whole one
+        self._rest = b""  # This buffers the start of an incomplete frame.
         self._wide_stream = 0
-        self._wide_left_bytes = 0  # of a wide frame that has begun
+        self._wide_left_bytes = 0  # This many bytes of the current wide frame have yet to arrive.
         self._broken = False
 
     def feed_untrusted(self, data: Buffer) -> list[Frame]:
-        """Take received bytes, and return the frames that they complete. Raises only BadFrame, and from then on always."""
+        """Decode received bytes and return the complete frames. Raises only BadFrame, after which every call fails."""
         if self._broken:
             raise BadFrame("bytes after a bad frame")
         buffer = memoryview(self._rest + data if self._rest else data)
@@ -275,11 +280,12 @@ class FrameDecoder:
         return frames
 
     def _pass_wide(self, buffer: memoryview, frames: list[Frame]) -> int:
-        """Add what ``buffer`` begins with of the wide frame to ``frames``, and return its length."""
+        """Append the next part of the current wide frame to `frames`, and return the number of bytes consumed."""
         part = buffer[: self._wide_left_bytes]
         self._wide_left_bytes -= len(part)
         if part:
-            may_share = part.readonly and len(part) >= MAX_DATA_BYTES  # a short part would keep the whole read alive
+            # Short parts are copied, because a view would keep the whole read buffer in memory.
+            may_share = part.readonly and len(part) >= MAX_DATA_BYTES
             frames.append(Data(self._wide_stream, part if may_share else bytes(part)))
         return len(part)
 

@@ -1,6 +1,7 @@
-"""The gateway: carries circuits between members that cannot reach each other. See `circuit`.
+"""Relays connections between members that cannot reach each other directly. See `circuit`.
 
-It uses only direct links, so a circuit has one gateway and cannot loop. It holds at most a stream's window for each direction.
+A gateway uses only direct links, so a circuit has exactly one relay and cannot loop. The gateway buffers at most one
+stream window in each direction.
 """
 
 from __future__ import annotations
@@ -19,16 +20,19 @@ from meshd.vocabulary import NodeId
 
 
 class Gateway:
-    """This node as a gateway. ``reach`` returns a direct link that takes circuits. Set ``is_leaving`` before the links close."""
+    """Relays connections for this node's peers.
+
+    `reach` returns a direct link that supports circuits. Set `is_leaving` before closing the links at shutdown.
+    """
 
     def __init__(self, reach: Callable[[NodeId], Awaitable[PeerLink]], settings: PoolSettings) -> None:
         self.is_leaving = False
         self._reach = reach
         self._settings = settings
-        self._carried: Counter[NodeId] = Counter()  # by the member that asked
+        self._carried: Counter[NodeId] = Counter()  # This counts the open circuits per requesting peer.
 
     async def serve(self, asker: NodeId, request: Connect, near: Stream) -> None:
-        """Carry a circuit until it ends. Raises Busy, LinkLost, WrongPeer."""
+        """Relay a circuit until it closes. Raises Busy, LinkLost or WrongPeer."""
         is_full = self._carried.total() >= self._settings.max_circuits
         if is_full or self._carried[asker] >= self._settings.max_circuits_of_one:
             raise Busy("it has reached its limit of relayed connections")
@@ -42,13 +46,15 @@ class Gateway:
             self._carried -= Counter([asker])
 
     async def _pass_on(self, source: Stream, sink: Stream) -> None:
-        """Pass one direction on, and then the way in which it has ended."""
+        """Forward messages from `source` to `sink`, and then propagate the source's error or cancellation."""
         try:
             while (message := await source.receive()) is not None:
                 try:
                     await sink.send(message)
                 except MeshdError:
-                    return  # the other direction passes that on, behind what the sink has sent
+                    # The task for the opposite direction reports this error after forwarding the sink's remaining
+                    # messages.
+                    return
             raise LinkLost("the other end has ended the circuit")
         except MeshdError as error:
             is_cut = self.is_leaving or isinstance(error, (LinkReplaced, StreamCancelled))

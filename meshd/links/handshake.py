@@ -1,11 +1,13 @@
-"""The link handshake: mutual TLS, the hello exchange, the block list and the ``on_hello`` check.
+"""The link handshake: mutual TLS, the hello exchange, the block list and the `on_hello` check.
 
 Invariants:
-* A peer needs a node id, proven (TLS) or claimed (plain). The id must be the expected one, not blocked and not our own.
-* A dialler sends its hello only after the peer has proved the dialled identity.
 
-Without a mesh key, connections are plain; the caller keeps them on loopback unless configured otherwise. The caller sets
-deadlines.
+* Every peer has a node id, which is verified under TLS and merely claimed without it. The id must be the expected one,
+  must not be blocked, and must differ from this node's id.
+* The dialler sends its hello only after it has verified the peer's identity.
+
+Without a mesh key, connections are unencrypted, and the caller restricts them to loopback unless configured otherwise.
+The caller also sets the deadlines.
 """
 
 from __future__ import annotations
@@ -33,15 +35,15 @@ from meshd.vocabulary import Endpoint, NodeId, is_node_id
 
 
 class SameNodeId(WrongPeer):
-    """Both ends have one id: a node has dialled itself, or a clone of its disk."""
+    """Both ends have the same node id: the node has dialled itself, or a device with a clone of its disk."""
 
 
 class ClosedWithoutKey(LinkLost):
-    """The peer has closed a plain connection, as one with a mesh key does. The message says how to take that key."""
+    """The peer closed an unencrypted connection, so it may require a mesh key. The message explains how to add one."""
 
 
 class NoPlainLink(WrongPeer):
-    """The peer has answered a plain hello with something else, maybe TLS. The message says how to take its key."""
+    """The reply to an unencrypted hello was invalid, and may be TLS. The message explains how to add a mesh key."""
 
 
 # --- TLS --------------------------------------------------------------------------------------------------------------
@@ -58,7 +60,7 @@ class LinkTls:
 
     def __init__(self, key: NodeKey, ring: KeyRing) -> None:
         """Build both contexts. Raises StateError if `secret_file` does."""
-        # X.509 takes over a megabyte, which a node without a mesh key need not spend.
+        # The X.509 modules use over a megabyte of memory, so they are imported only if the node has a mesh key.
         from meshd.links.identity.certificates import authority_pem, leaf_pem, secret_file  # noqa: PLC0415
 
         self.ring = ring
@@ -69,11 +71,11 @@ class LinkTls:
         self._server.num_tickets = 0
 
     def wrap(self, stream: trio.abc.Stream, *, dialler: bool) -> TlsTransport:
-        """Wrap the stream in TLS; no handshake yet."""
+        """Wrap the stream in TLS without starting the handshake."""
         return TlsTransport(stream, self._client if dialler else self._server, server_side=not dialler)
 
     def peer_key(self, stream: TlsTransport) -> MeshKey:
-        """Return the mesh key that the peer proved in `prove`. Raises WrongPeer if that key is not in this ring."""
+        """Return the mesh key that signed the peer's certificate. Raises WrongPeer if it is not in this key ring."""
         from meshd.links.identity.certificates import issuer_of  # noqa: PLC0415  # as above
 
         mesh_key = issuer_of(stream.certificate(), self.ring.keys)
@@ -86,8 +88,10 @@ def _context(protocol: int, shown: Path, authorities: str) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.options |= ssl.OP_NO_TICKET
-    context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # set by default before Python 3.11.4
-    context.check_hostname = False  # the name is the key's hash, compared after the handshake
+    # Python sets this option by default before version 3.11.4.
+    context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
+    # Peers are identified by the hash of their public key, which is checked after the handshake.
+    context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_STRICT
     context.load_cert_chain(shown)
@@ -96,7 +100,7 @@ def _context(protocol: int, shown: Path, authorities: str) -> ssl.SSLContext:
 
 
 async def prove(stream: TlsTransport) -> NodeId:
-    """Run the TLS handshake and return the peer's proven node id. Raises WrongPeer, LinkLost."""
+    """Run the TLS handshake and return the peer's verified node id. Raises WrongPeer or LinkLost."""
     from meshd.links.identity.certificates import node_id_untrusted  # noqa: PLC0415  # as in `LinkTls`
 
     try:
@@ -136,7 +140,7 @@ _NO_KEY = "it may use a mesh key, and this node has none: take the room's with `
 
 
 class Greeting:
-    """One end of the exchange of hellos. Use `ask` (dialler), or `listen` and then `answer` or `refuse` (acceptor)."""
+    """One end of the hello exchange. The dialler calls `ask`. The acceptor calls `listen`, then `answer` or `refuse`."""
 
     def __init__(self, stream: trio.abc.Stream, *, dialler: bool) -> None:
         self.mux = Multiplexer(dialler=dialler)
@@ -145,12 +149,13 @@ class Greeting:
         self._id = 0
 
     async def ask(self, mine: Mapping[str, Any], *, keyed: bool) -> Mapping[str, Any]:
-        """Send our hello, and return the acceptor's.
+        """Send this node's hello and return the acceptor's hello.
 
-        ``keyed``: the stream is TLS. Raises LinkLost, WrongPeer (refused, or no link at all).
+        `keyed` is true if the stream uses TLS. Raises LinkLost, or WrongPeer if the peer rejects this node or does not
+        speak the protocol.
 
-        In TLS 1.3 a dialler has finished its handshake before the acceptor looks at its certificate, so a refused
-        certificate shows only here, and only as a closed connection.
+        In TLS 1.3, the client finishes its handshake before the server checks the client certificate. A rejected
+        certificate therefore first shows up here, as a closed connection.
         """
         with _own_hello():
             self._id = self.mux.open(Message(KIND, mine))
@@ -234,7 +239,7 @@ def _own_hello() -> Iterator[None]:
 
 
 def claimed_id_untrusted(hello: Mapping[str, Any]) -> NodeId:
-    """The node id a hello claims. Raises BadFrame."""
+    """Return the unverified node id in a hello. Raises BadFrame if it is missing or malformed."""
     claimed = hello.get("node_id")
     if not isinstance(claimed, str) or not is_node_id(claimed):
         raise BadFrame("a hello without a node id")
@@ -246,17 +251,18 @@ def claimed_id_untrusted(hello: Mapping[str, Any]) -> NodeId:
 Hello = Mapping[str, Any]
 MAIN: Final = "main"
 BULK: Final = "bulk"
-_WIDE: Final = "wide"  # a hello says that its sender reads wide frames
-_CIRCUITS: Final = "circuits"  # and that it takes circuits
-_ANEW: Final = "anew"  # and that it dials because its main connections to the peer are lost or stuck
+_WIDE: Final = "wide"  # This hello field announces that the sender accepts DATA frames above the normal size limit.
+_CIRCUITS: Final = "circuits"  # This hello field announces support for relayed connections.
+# This hello field means that the sender is reconnecting because its main connections to the peer were lost or stalled.
+_ANEW: Final = "anew"
 _RUN_TOKEN: Final = "run_token"  # noqa: S105 - the name of a field
 
 
 @dataclass(frozen=True, slots=True)
 class Guest:
-    """A connection after the handshake: peer id, hello, role, and the state its link starts from.
+    """A connection that has completed the handshake, with the state needed to start its link.
 
-    ``mesh_key`` is the key that the peer proved, or None on a plain connection.
+    `mesh_key` is the key that the peer authenticated with, or None on an unencrypted connection.
     """
 
     node_id: NodeId
@@ -277,17 +283,17 @@ class Guest:
 
     @property
     def has_lost_links(self) -> bool:
-        """Whether the peer has given up its other connections. It could not say so on them."""
+        """Whether the peer has abandoned its earlier connections, which it could not report on those connections."""
         return self.hello.get(_ANEW) is True
 
     @property
     def takes_wide_frames(self) -> bool:
-        """Whether to send them. On a main connection, tokens would wait behind them."""
+        """Whether to send wide (oversized) frames. Main connections never use them, because they would delay tokens."""
         return self.role == BULK and self.hello.get(_WIDE) is True
 
 
 class LinkHandshake:
-    """Authenticates connections. ``security`` may be replaced at any time and applies to the next one."""
+    """Authenticates connections. `security` may be replaced at any time, and applies to subsequent connections."""
 
     def __init__(
         self,
@@ -316,7 +322,7 @@ class LinkHandshake:
         try:
             node_id = self._check(theirs, proven, None, source)
         except SameNodeId:
-            await greeting.answer(self._mine(MAIN))  # if it is a cloned disk, both devices have to know of the other
+            await greeting.answer(self._mine(MAIN))  # Reply anyway, so that both devices can detect a cloned disk.
             raise
         except MeshdError as error:
             await greeting.refuse(error)
@@ -337,7 +343,8 @@ class LinkHandshake:
                 {**self._mine(role), **self._run_token(proven), **anew}, keyed=proven is not None
             )
         except SameNodeId:
-            theirs = {"node_id": self.node_id}  # older versions refuse a clone without their hello
+            # Older versions reject a duplicate node id without sending their own hello.
+            theirs = {"node_id": self.node_id}
         node_id = self._check(theirs, proven, expect, way.dialled)
         return Guest(node_id, theirs, role, stream, greeting, _with_abilities(way, theirs), self._peer_key(stream))
 
@@ -374,7 +381,8 @@ class LinkHandshake:
         if proven is not None and claimed != proven:
             raise WrongPeer(f"{proven[:8]} says it is {claimed[:8]}")
         if claimed == self.node_id:
-            self._on_hello(claimed, theirs, source)  # this node or a cloned disk: the callback compares boot ids
+            # The callback compares boot ids to distinguish this node from a device with a cloned disk.
+            self._on_hello(claimed, theirs, source)
         self.admit(claimed, expect)
         self._on_hello(claimed, theirs, source)
         return claimed
@@ -385,5 +393,5 @@ def _with_abilities(way: Way, theirs: Hello) -> Way:
 
 
 def endpoint_of(name: Any) -> Endpoint:
-    """The endpoint of a socket name (two entries for IPv4, four for IPv6, none for other families)."""
+    """Convert a socket address to an endpoint. Address families other than IPv4 and IPv6 get a placeholder."""
     return Endpoint(str(name[0]), int(name[1])) if isinstance(name, tuple) else Endpoint("local", 0)

@@ -19,29 +19,34 @@ from meshd.errors import LinkLost
 from meshd.vocabulary import Endpoint, NodeId
 
 REPLACED: Final = "a newer connection answers"
-"""The reason for which a stuck or surplus link is closed when there is a newer one to its peer.
+"""The close reason for a stalled or surplus link that a newer link to the same peer replaces.
 
-So is a circuit that was cut at its gateway: the peer is not at fault, and a newer link is there for the dialling.
+It is also used for a circuit that was interrupted at its gateway, because the peer has not failed and can be dialled
+again.
 """
 
 
 class LinkReplaced(LinkLost):
-    """A stream's link was closed as `REPLACED`. The peer is there, but messages under way may be lost."""
+    """The stream's link was closed as `REPLACED`. The peer is still alive, but messages in flight may have been lost."""
 
 
 class Way(Struct, frozen=True):
-    """How a link runs: to the peer's ``host``, or through a ``gateway``. ``dialled`` is the address, if this end has dialled."""
+    """The network path of a link: either direct to the peer's `host`, or relayed by a `gateway`.
+
+    `dialled` is the address that this node dialled, if the connection is outbound.
+    """
 
     host: str = ""
     dialled: Endpoint | None = None
     gateway: NodeId | None = None
-    takes_circuits: bool = False  # the peer's version has them, and takes gossip's datagrams on the link
+    # This is true if the peer's version supports relayed connections and gossip datagrams over links.
+    takes_circuits: bool = False
 
 
 class Message(Struct, frozen=True):
     """One message on a stream.
 
-    ``kind`` selects the reader; ``head`` is msgpack plain data under 16 KiB; ``body`` is raw bytes.
+    `kind` is the message type, `head` is plain data that fits in 16 KiB of msgpack, and `body` is raw bytes.
     """
 
     kind: str
@@ -50,7 +55,7 @@ class Message(Struct, frozen=True):
 
 
 class Stream(Protocol):
-    """One ordered, two-way exchange of messages on a link. Leaving it without `end` cancels it at the peer."""
+    """An ordered, bidirectional message stream on a link. Abandoning it without calling `end` cancels it at the peer."""
 
     async def send(self, message: Message) -> None:
         """Queue a message, and write it as the credit allows.
@@ -60,11 +65,11 @@ class Stream(Protocol):
         ...
 
     def offer(self, message: Message) -> bool:
-        """Send without blocking. On False, call `send`, which waits or raises the reason."""
+        """Try to send without blocking. If this returns False, call `send`, which waits or raises the stream's error."""
         ...
 
     async def receive(self) -> Message | None:
-        """The next message; None after the peer's END. Raises LinkLost, or the error the peer ended with."""
+        """Return the next message, or None once the peer has half-closed the stream. Raises LinkLost or the peer's error."""
         ...
 
     async def listen(self, take: Callable[[Message], None]) -> None:
@@ -83,19 +88,19 @@ class Stream(Protocol):
         ...
 
     def fail(self, error: Exception) -> None:
-        """End the stream at the peer with an error (code and message). Never waits, never fails."""
+        """End the stream and send the error's code and message to the peer. Never blocks or raises."""
         ...
 
 
 class Link(Protocol):
-    """A live link to a proven peer."""
+    """An open link to a verified peer."""
 
     @property
     def peer(self) -> NodeId: ...
 
     @property
     def last_heard(self) -> float:
-        """trio's clock at the last byte from the peer that was not a ping."""
+        """The time on trio's clock when data other than a ping last arrived from the peer."""
         ...
 
     @property
@@ -106,7 +111,7 @@ class Link(Protocol):
         ...
 
     async def open(self, first: Message, *, bulk: bool = False) -> Stream:
-        """Start a stream with its first message. ``bulk`` uses the pair's second connection."""
+        """Open a stream with its first message. If `bulk` is set, use the separate connection for large transfers."""
         ...
 
     async def closed(self) -> str:
@@ -115,18 +120,18 @@ class Link(Protocol):
 
 
 class Links(Protocol):
-    """Every link of this node. Dials on demand, keeps links open, hands inbound streams to `serve`'s handler."""
+    """This node's connection pool, which dials on demand, keeps links open and delivers inbound streams."""
 
     async def get(self, node_id: NodeId, *, deadline_s: float = 3.0) -> Link:
-        """A live link, dialling the peer's known addresses if needed (3 s connect limit). Raises LinkLost, WrongPeer."""
+        """Return an open link, dialling the peer if needed (3 s connect timeout). Raises LinkLost or WrongPeer."""
         ...
 
     def live(self, node_id: NodeId) -> Link | None:
-        """The link, if there is one now."""
+        """Return the open link to a node, or None if there is none. Never dials."""
         ...
 
     async def dial(self, endpoint: Endpoint, *, deadline_s: float = 3.0) -> Link:
-        """Dial an address whose owner may not be known yet."""
+        """Dial an address without requiring a particular node id."""
         ...
 
     def inbound(self) -> AsyncIterator[tuple[NodeId, Message, Stream]]:

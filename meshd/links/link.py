@@ -1,17 +1,21 @@
-"""A link to one peer: the multiplexer on trio, with keepalive pings and backpressure.
+"""A link to one peer, which runs the multiplexer on trio with keepalive pings and backpressure.
 
-`PeerLink.run` supervises a reader, a writer and a pinger, and returns when the link closes for any reason. The task that queues
-data writes it in `flush`; the writer takes over when the transport is full. The transport gets only whole frames and buffers any
-remainder, so cancellation never tears a frame. `send` queues whole messages and waits only for space.
+`PeerLink.run` supervises the reader, writer and ping tasks, and returns when the link closes for any reason. The task
+that queues data also writes it, in `flush`. The writer task takes over when the transport is full. The transport
+receives only whole frames and buffers any remainder, so cancellation never truncates a frame. `send` queues whole
+messages and waits only for buffer space.
 
-Liveness:
-* The link closes when pings stay unanswered for the timeout in `LinkTiming`. Callers judge much sooner, by `last_heard`.
-* The peer's own pings do not count as heard: it may be able to send but not receive.
-* Silence is counted in pings sent, at most one interval each, so a suspended device keeps its links on waking.
-* A watch is on the peer, so it counts for all of its main connections: any of them may carry the watcher's streams.
-* Silence from before a watch began does not count towards its timeout.
-* A link is `stuck` long before it times out. If watched, it calls ``when_stuck``, so that a new connection can be tried while
-  callers still have time.
+Failure detection:
+
+* The link closes when pings stay unanswered for the timeout in `LinkTiming`. Callers use `last_heard` to detect
+  failures much sooner.
+* The peer's own pings do not update `last_heard`, because the peer may be able to send but not receive.
+* Each ping sent adds at most one ping interval to the measured silence, so links survive suspend and resume.
+* `watch` turns on fast failure detection for all main connections to the peer, because any of them may carry the
+  caller's streams.
+* Silence from before `watch` was called does not count towards the shorter timeout.
+* A link is reported as `stuck` long before it times out. A watched link then calls `when_stuck`, so that a new
+  connection can be dialled before the callers' deadlines expire.
 """
 
 from __future__ import annotations
@@ -49,10 +53,10 @@ PINGS_KEPT: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class LinkTiming:
-    """Keepalive intervals and timeouts, for watched and idle links.
+    """Keepalive intervals and timeouts, for idle links and for links that a caller monitors with `watch`.
 
-    The stuck limit allows two lost segments in a row (TCP's minimum timeouts: 0.2 and 0.4 s). ``idle_silence_s`` bounds total
-    silence.
+    The stall threshold tolerates two consecutive lost segments (TCP's minimum retransmission timeouts are 0.2 s and 0.4
+    s). `idle_silence_s` limits the total silence in either mode.
     """
 
     watched_ping_s: float = 0.25
@@ -63,12 +67,14 @@ class LinkTiming:
     idle_silence_s: float = 30.0
 
 
-_OWN_TRIPS: Final = 4  # the ping's own, and those by which TCP's two timeouts grow with the distance
-_LONGEST_TRIP_S: Final = 0.5  # a longer one is a stalled peer's
+# A ping is allowed this many extra round trips: one for the ping itself, and the rest because TCP's two retransmission
+# timeouts grow with the round-trip time.
+_OWN_TRIPS: Final = 4
+_LONGEST_TRIP_S: Final = 0.5  # A longer round-trip time indicates a stalled peer, not network latency.
 
 
 class PeerLink:
-    """One connection as a `meshd.links.interface.Link`."""
+    """The implementation of `meshd.links.interface.Link` for one connection."""
 
     def __init__(
         self,
@@ -83,42 +89,44 @@ class PeerLink:
         early: Iterable[Event] = (),
         timing: LinkTiming | None = None,
     ) -> None:
-        self.run_id = run_id  # names the peer's process, so that a restart is noticed
+        self.run_id = run_id  # This identifies the peer's process, so that a restart can be detected.
         self.run_token = run_token  # See `meshd.links.handshake.Guest.run_token`.
-        self.mesh_keys: set[MeshKey] = set()  # The peer's process proved these keys, on this or a later connection.
+        # The peer's process authenticated with these keys, on this or a later connection.
+        self.mesh_keys: set[MeshKey] = set()
         self.way = way or Way()
-        self.bypassed = False  # a connection to a better address was tried
-        # Dials the second connection, for large transfers.
+        self.bypassed = False  # This is set once the pool has tried to replace the link with one to a better address.
+        # This callback returns the separate connection for large transfers, dialling it if needed.
         self.bulk_link: Callable[[], Awaitable[PeerLink]] | None = None
         self.when_stuck: Callable[[], None] = _nothing
         self.when_delivered: Callable[[LargeWrite], None] | None = None
         self.connected_at = trio.current_time()
-        self.siblings: Sequence[PeerLink] = (self,)  # the peer's connections that share their watches
+        # Calling `watch` on any of these connections to the peer applies to all of them.
+        self.siblings: Sequence[PeerLink] = (self,)
         self._peer = peer
         self._transport = transport_of(transport)
-        self.mux = mux  # also for this link's streams, as `senders` is
-        self._accept = accept  # takes each stream that the peer opens
-        self._early = list(early)  # events that arrived with the handshake
+        self.mux = mux  # `mux` and `senders` are public because `PeerStream` uses them.
+        self._accept = accept  # This callback receives each stream that the peer opens.
+        self._early = list(early)  # These events arrived together with the handshake.
         self._timing = timing or LinkTiming()
         self._streams: dict[int, PeerStream] = {}
         self._last_heard = trio.current_time()
         self._rtt_ms: float | None = None
         self.least_rtt_s: float | None = None
-        self._watchers = 0  # while there are any, pings are frequent and silence ends the link sooner
+        self._watchers = 0  # While any `watch` context is active, the ping interval and the timeout are shorter.
         self._dispatching = False
         self._silence_s = self._watched_silence_s = 0.0
-        self._nonce = 0  # numbers the pings
-        self._sent_at: dict[int, float] = {}  # unanswered pings, by nonce
+        self._nonce = 0  # This is the sequence number of the last ping sent.
+        self._sent_at: dict[int, float] = {}  # This maps the nonce of each unanswered ping to its send time.
         self._unconfirmed: LargeWrite | None = None
-        self._goaway: str | None = None  # why no new streams may be opened
-        self._reason: str | None = None  # why it is closed; None while it is open
+        self._goaway: str | None = None  # Once a GOAWAY reason is set, no new streams may be opened.
+        self._reason: str | None = None  # The close reason is None while the link is open.
         self._closed = trio.Event()
         self._scope = trio.CancelScope()
-        self._output = trio.lowlevel.ParkingLot()  # the writer, while nothing is left over
-        self.senders = trio.lowlevel.ParkingLot()  # parked while their stream has enough queued
-        self._hurry = trio.lowlevel.ParkingLot()  # the pinger, until its next ping
+        self._output = trio.lowlevel.ParkingLot()  # The writer task waits here until there is unsent data.
+        self.senders = trio.lowlevel.ParkingLot()  # Senders wait here while their stream's queue is full.
+        self._hurry = trio.lowlevel.ParkingLot()  # The ping task waits here, and can be woken to ping early.
 
-    # --- what a holder of the link sees -------------------------------------------------------------------------------
+    # --- public interface ---
 
     @property
     def peer(self) -> NodeId:
@@ -138,10 +146,10 @@ class PeerLink:
         return self._reason is None and self._goaway is None
 
     def stuck(self, now: float) -> bool:
-        """True when a ping is long overdue and nothing else has arrived.
+        """Return whether the link has stalled: a ping is long overdue and no other data has arrived.
 
-        After an outage of seconds, TCP's next retransmission is seconds away. A new connection has no such backoff.
-        A link that takes no more streams can be stuck too, with those that it still has.
+        After an outage of several seconds, TCP's next retransmission is seconds away, whereas a new connection has no
+        backoff. A draining link can also stall, because it still carries streams.
         """
         limit_s = self._timing.watched_stuck_s if self._is_watched else self._timing.idle_stuck_s
         return self._reason is None and self._overdue_s(now) > limit_s
@@ -158,12 +166,12 @@ class PeerLink:
 
     @property
     def streams(self) -> int:
-        """How many streams are alive, both ways."""
+        """The number of open streams, both inbound and outbound."""
         return self.mux.streams
 
     @property
     def reason(self) -> str | None:
-        """Why the link is gone; None while it lives."""
+        """The reason why the link was closed, or None while it is open."""
         return self._reason
 
     @property
@@ -197,7 +205,9 @@ class PeerLink:
         if bulk and self.bulk_link is not None:
             return await (await self.bulk_link()).open(first)
         self.check()
-        if not self._nonce:  # behind the answer, the first ping would measure a queue and not the distance
+        # Send the first ping now. If it queued behind the response, it would measure queueing delay instead of network
+        # latency.
+        if not self._nonce:
             self._ping()
         stream = PeerStream(self, self.mux.open(first), None)
         self._streams[stream.id] = stream
@@ -209,13 +219,13 @@ class PeerLink:
         return self._reason or ""
 
     def close(self, reason: str) -> None:
-        """Drop the connection now; every stream ends with LinkLost. The first reason stays."""
+        """Close the connection immediately, failing every stream with LinkLost. Repeated calls keep the first reason."""
         if self._reason is None:
             self._reason = reason
             self._scope.cancel()
 
     def give_way(self) -> None:
-        """Close the link as `REPLACED`, and tell the peer so if that still gets through."""
+        """Close the link as `REPLACED`, with a best-effort notification to the peer."""
         self._goaway = REPLACED
         self.mux.goaway(REPLACED)
         self._push()
@@ -232,7 +242,7 @@ class PeerLink:
         self.close(reason)
 
     def check(self) -> None:
-        """Raises LinkLost when the link is gone or going."""
+        """Raise LinkLost if the link is closed or draining."""
         if self._reason is not None or self._goaway is not None:
             raise self._loss()
 
@@ -243,7 +253,7 @@ class PeerLink:
     # --- tasks --------------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Serve the link until it is closed from either end. Does not raise for what a peer or the network does."""
+        """Serve the link until either end closes it. Peer and network errors close the link instead of raising."""
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
@@ -276,7 +286,8 @@ class PeerLink:
                 if not events or not all(isinstance(event, Pinged) for event in events):
                     self._last_heard = trio.current_time()
                     self._silence_s = self._watched_silence_s = 0.0
-                if not events and self._unconfirmed is not None:  # Credit causes no event, and shows a slow delivery.
+                # A WINDOW frame produces no event, but shows that a slow transfer is making progress.
+                if not events and self._unconfirmed is not None:
                     self._unconfirmed.stalled_checks = 0
                 with CORK.around(events):
                     self._dispatch(events)
@@ -307,7 +318,8 @@ class PeerLink:
                 await self._hurry.park()
             now = trio.current_time()
             self._count_silence(min(interval_s, now - asked_at), watched=watched)
-            paused = now - asked_at >= 2 * interval_s  # this process stalled: input may be unread
+            # If this process was paused, the peer's reply may be waiting unread.
+            paused = now - asked_at >= 2 * interval_s
             if self._is_watched and not paused and self.stuck(now):
                 self.when_stuck()
 
@@ -323,7 +335,8 @@ class PeerLink:
         self._nonce += 1
         self._sent_at[self._nonce] = trio.current_time()
         if len(self._sent_at) > PINGS_KEPT:
-            del self._sent_at[self._nonce - 1]  # keep the oldest: `stuck` uses it
+            # The oldest pings are kept, because `stuck` measures from the oldest one.
+            del self._sent_at[self._nonce - 1]
         self.mux.ping(self._nonce)
         self.flush()
 
@@ -385,7 +398,7 @@ class PeerLink:
             case GoingAway(reason):
                 self._goaway = reason
             case _:
-                pass  # event for an unknown stream
+                pass  # Events for unknown streams are ignored.
 
     def _ponged(self, nonce: int) -> None:
         if (write := self._unconfirmed) is not None and nonce > write.last_ping:
@@ -408,4 +421,4 @@ class PeerLink:
 
 
 def _nothing() -> None:
-    """Do nothing: the default ``when_stuck``."""
+    """Do nothing. This is the default `when_stuck` callback."""

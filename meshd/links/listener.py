@@ -1,9 +1,13 @@
-"""The listener: accepts connections on the mesh port, where strangers may come too.
+"""Accepts connections on the mesh port, which unauthenticated peers can also reach.
 
-A stranger gets little time, memory and processor, and cannot keep members out by holding places:
-* A connection costs no TLS state until it sends something. On Linux the kernel keeps it until then, for some seconds.
-* Silent connections and running handshakes are bounded apart. A newcomer displaces the oldest of the host that has the most.
-* Hosts whose handshakes have lately failed or named an invite take turns, so that noise and replays cost little CPU time.
+An unauthenticated peer gets little time, memory and CPU, and cannot lock members out by occupying connection slots:
+
+* No TLS state is allocated until a connection sends data. On Linux, the kernel defers the accept until then, for up to
+  a few seconds.
+* Silent connections and handshakes in progress have separate limits. At the limit, a new connection evicts the oldest
+  connection of the host that has the most.
+* Hosts that recently failed a handshake or presented an invite share a rate limit, so junk traffic and replays use
+  little CPU time.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 class _Places:
-    """A bounded number of places for connections, shared fairly among hosts."""
+    """A bounded set of connection slots, shared fairly among hosts."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -37,7 +41,7 @@ class _Places:
 
     @contextlib.contextmanager
     def held(self, host: str, scope: trio.CancelScope) -> Iterator[None]:
-        """Hold a place. ``scope`` is cancelled if it goes to a newcomer."""
+        """Occupy a slot for the duration of the context. `scope` is cancelled if a new connection evicts this one."""
         if sum(map(len, self._held.values())) >= self._most:
             max(self._held.values(), key=len).pop(0).cancel()
         self._held.setdefault(host, []).append(scope)
@@ -51,14 +55,14 @@ class _Places:
 
 
 class Listener:
-    """Accepts connections. ``welcome`` gets each with its host, and either takes it over or raises MeshdError."""
+    """Accepts connections and passes each to `welcome`, which either takes ownership of it or raises MeshdError."""
 
     def __init__(self, welcome: Callable[[trio.SocketStream, str], Awaitable[None]], settings: PoolSettings) -> None:
         self._welcome = welcome
         self._settings = settings
         self._silent = _Places(settings.max_silent)
         self._greeting = _Places(settings.max_greeting)
-        self._throttled_at: dict[str, float] = {}  # by host, the latest last
+        self._throttled_at: dict[str, float] = {}  # This records when each host was last throttled, oldest first.
         self._turn = trio.Lock()
         self._next_turn = -math.inf
         self._scope = trio.CancelScope()
@@ -79,7 +83,7 @@ class Listener:
         self._scope.cancel()
 
     def throttle(self, host: str) -> None:
-        """Apply the shared rate limit to a host's next handshakes, because its last one proved no membership."""
+        """Rate-limit a host's next handshakes, because its last handshake did not authenticate it as a member."""
         self._throttled_at.pop(host, None)
         self._throttled_at[host] = trio.current_time()
         if len(self._throttled_at) > _MAX_DOUBTED:
@@ -89,7 +93,8 @@ class Listener:
         while True:
             try:
                 nursery.start_soon(self._serve, await listener.accept())
-            except OSError as error:  # out of descriptors, or the peer was gone already
+            except OSError as error:
+                # The process has run out of file descriptors, or the peer has already disconnected.
                 _log.warning("accepting a link failed: %s", error)
                 await trio.sleep(0.1)
 
@@ -112,7 +117,7 @@ class Listener:
                 await trio.aclose_forcefully(stream)
 
     async def _until_due(self, stream: trio.SocketStream, host: str) -> None:
-        """Wait for a connection's first bytes, and for its turn if its host is doubted."""
+        """Wait for a connection's first bytes, and then apply the rate limit if its host is throttled."""
         if isinstance(stream, trio.SocketStream):
             await trio.lowlevel.wait_readable(stream.socket)
         if trio.current_time() < self._throttled_at.get(host, -math.inf) + _DOUBTED_S:
@@ -129,8 +134,8 @@ class Listener:
 
 
 def _defer_silent(listener: trio.SocketListener, seconds: float) -> None:
-    """Let the kernel keep connections that send nothing for so long, where it can."""
+    """Ask the kernel to defer accepting a connection until it sends data, for up to `seconds`, where supported."""
     option = getattr(socket, "TCP_DEFER_ACCEPT", None)
     if option is not None and isinstance(listener, trio.SocketListener):
-        with contextlib.suppress(OSError):  # an emulated kernel lacks it
+        with contextlib.suppress(OSError):  # Emulated kernels may not support this option.
             listener.socket.setsockopt(socket.IPPROTO_TCP, option, int(seconds))

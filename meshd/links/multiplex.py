@@ -42,15 +42,16 @@ from meshd.links.frame import (
 )
 from meshd.links.interface import Message
 
-# --- reassembly -------------------------------------------------------------------------------------------------------
-# Enforces the order within a stream: a HEAD, exactly its DATA, then the next HEAD or END. Part of a message's credit returns at
-# once, the rest when it is read. A body grows as it arrives and is never allocated by its declared size.
+# --- reassembly ---
+# The assembler enforces the frame order within a stream: a HEAD, exactly the declared amount of DATA, and then the next
+# HEAD or END. Part of a message's credit is returned immediately, and the rest when the message is read. Memory for a
+# body is allocated as data arrives, never from its declared size.
 
 HELD_BYTES: Final = STREAM_WINDOW_BYTES // 4
-"""The most credit that an unread message withholds.
+"""The maximum flow-control credit that one unread message withholds from the sender.
 
-Less than half a window awaits a WINDOW frame, so the last quarter still fits the longest frame. A long body therefore never waits
-for its own reader.
+Less than half of the window can be waiting for a WINDOW frame, so at least a quarter remains, which fits the largest
+frame. A large message therefore cannot deadlock by exhausting the window before it can be read.
 """
 
 
@@ -121,14 +122,14 @@ class StreamOpened(Struct, frozen=True):
 
 
 class Arrived(Struct, frozen=True):
-    """Event: a message came on an open stream. Call `Multiplexer.consumed` when it has been read."""
+    """Event: a message arrived on an open stream. Call `Multiplexer.consumed` after reading it."""
 
     stream: int
     inbound: Inbound
 
 
 class Ended(Struct, frozen=True):
-    """Event: the peer sends no more on this stream."""
+    """Event: the peer half-closed this stream and will send no more messages."""
 
     stream: int
 
@@ -147,7 +148,7 @@ class Cancelled(Struct, frozen=True):
 
 
 class Pinged(Struct, frozen=True):
-    """The event of a peer's ping, to be answered with `Multiplexer.pong`."""
+    """Event: the peer sent a ping. Reply with `Multiplexer.pong`."""
 
     nonce: int
 
@@ -160,7 +161,7 @@ class Ponged(Struct, frozen=True):
 
 
 class GoingAway(Struct, frozen=True):
-    """Event: the peer takes no more streams on this link."""
+    """Event: the peer accepts no new streams on this link."""
 
     reason: str
 
@@ -171,13 +172,16 @@ Event = StreamOpened | Arrived | Ended | StreamFailed | Cancelled | Pinged | Pon
 
 @dataclass(slots=True)
 class _State:
-    """One live stream. ``announced``: the peer knows it; ``opened``: so does the owner of this end."""
+    """The state of one open stream.
+
+    `announced` is true once the peer knows about the stream, and `opened` is true once the local caller does.
+    """
 
     announced: bool
     opened: bool
-    receiving: bool = True  # the peer has not ended its side
-    sending: bool = True  # this end has not ended its side
-    end_sent: bool = False  # and that END has been written
+    receiving: bool = True  # This is true until the peer half-closes the stream.
+    sending: bool = True  # This is true until this node half-closes the stream.
+    end_sent: bool = False  # This is true once the END frame has been written.
     window: ReceiveWindow = field(default_factory=ReceiveWindow)
     assembler: Assembler = field(default_factory=Assembler)
 
@@ -188,7 +192,8 @@ class Multiplexer:
     def __init__(self, *, dialler: bool) -> None:
         self._decoder = FrameDecoder()
         self._outbox = Outbox()
-        self._data_bytes = MAX_DATA_BYTES  # of a frame and of a write, which no urgent frame can overtake
+        # This limits the size of each frame and write, because an urgent frame cannot preempt a write in progress.
+        self._data_bytes = MAX_DATA_BYTES
         self._streams: dict[int, _State] = {}
         self._next_own = 1 if dialler else 2
         self._last_theirs = 0 if dialler else -1
@@ -196,15 +201,15 @@ class Multiplexer:
         self._leaving = False
         self._peer_leaving: str | None = None
 
-    # --- what this end sends ------------------------------------------------------------------------------------------
+    # --- sending ---
 
     def widen(self) -> None:
-        """Send wide frames from now on, which take less of the processor."""
+        """Switch to larger DATA frames, which use less CPU time per byte."""
         self._data_bytes = MAX_WIDE_BYTES
 
     @property
     def streams(self) -> int:
-        """How many streams are alive."""
+        """The number of open streams."""
         return len(self._streams)
 
     def is_live(self, stream: int) -> bool:
@@ -232,7 +237,7 @@ class Multiplexer:
         return stream
 
     def send(self, stream: int, message: Message) -> None:
-        """Queue a message. On a stream that is gone it goes nowhere. Raises ValueError (message too big)."""
+        """Queue a message, or discard it if the stream is closed. Raises ValueError if the message is too large."""
         frames = message_frames(stream, message, self._data_bytes)
         if self._sends(stream):
             for frame in frames:
@@ -245,7 +250,7 @@ class Multiplexer:
             self._outbox.push(Fin(stream))
 
     def fail(self, stream: int, error: BaseException) -> None:
-        """End the stream with an error, after what is queued; take nothing more from it."""
+        """Send an error after the stream's queued frames, and ignore further incoming messages on the stream."""
         if self._sends(stream):
             state = self._streams[stream]
             state.sending = False
@@ -255,7 +260,7 @@ class Multiplexer:
             self.cancel(stream)
 
     def cancel(self, stream: int) -> None:
-        """Abort the stream: drop queued frames and notify the peer. Never tears a frame."""
+        """Abort the stream: drop its queued frames and notify the peer. A frame is never sent partially."""
         state = self._streams.get(stream)
         if state is not None:
             self._forget(stream)
@@ -272,7 +277,7 @@ class Multiplexer:
         self._outbox.control(pong)
 
     def goaway(self, reason: str) -> None:
-        """Take no more streams; those that run may finish."""
+        """Stop accepting new streams and notify the peer. Open streams may finish."""
         self._leaving = True
         self._outbox.control(Goaway(reason))
 
@@ -286,7 +291,10 @@ class Multiplexer:
         return bool(self._outbox)
 
     def next_bytes(self, limit_bytes: int | None = None) -> bytes:
-        """Whole frames to write, about ``limit_bytes`` or one longest frame, and at least one; empty when nothing may go now."""
+        """Return the next encoded frames to write, or empty bytes if none can be sent now.
+
+        Whole frames are added until they reach `limit_bytes`, which defaults to the maximum size of a DATA frame.
+        """
         buffers: list[bytes | bytearray | memoryview] = []
         size = 0
         while size < (limit_bytes or self._data_bytes):
@@ -318,7 +326,7 @@ class Multiplexer:
         state = self._streams.get(stream)
         return state is not None and state.sending
 
-    # --- what the peer sends ------------------------------------------------------------------------------------------
+    # --- receiving ---
 
     def receive_untrusted(self, data: bytes | bytearray | memoryview) -> list[Event]:
         """Decode ``data`` into events. Raises only BadFrame; the caller then closes the link."""
@@ -339,7 +347,7 @@ class Multiplexer:
             self._give_back(stream, state, inbound.held_bytes)
 
     def limit(self, stream: int, limit_bytes: int) -> None:
-        """Let the peer have at most ``limit_bytes`` of a stream in flight, once it has used the credit that it has."""
+        """Limit the peer to `limit_bytes` in flight on a stream. Credit that was already granted stays valid."""
         state = self._streams.get(stream)
         if state is not None and state.receiving:
             state.window.limit(limit_bytes)
@@ -440,7 +448,7 @@ class Multiplexer:
         state.assembler = Assembler()
 
     def _forget(self, stream: int) -> bool:
-        """Drop a stream; False when it was gone already."""
+        """Remove a stream, and return False if it had already been removed."""
         state = self._streams.pop(stream, None)
         if state is None:
             return False

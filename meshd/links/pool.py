@@ -1,17 +1,23 @@
-"""The connection pool: keeps this node's connections, and picks the one for each stream.
+"""The connection pool, which manages this node's connections and selects one for each stream.
 
-Implements `meshd.links.interface.Links`. It knows members only through callbacks, and nothing of stream contents.
+It implements `meshd.links.interface.Links`. It learns about members only through callbacks, and does not interpret the
+contents of their streams.
 
 Invariants:
+
 * Every connection has passed `LinkHandshake`. No handshake holds a slot longer than `PoolSettings.greet_s`.
-* Connections are bounded. A pair may have several (both dialled at once); the newest carries new streams.
-* A new connection closes those of another run (``boot`` differs) and those that are stuck. If a main one is stuck at either end,
-  the network has dropped out, so the pair's other silent connections go with it.
-* A circuit is a last resort. While it is the newest, the direct way is tried again and again. Then it ends with its last stream.
-* A lost link that this node had dialled is dialled again once the peer is heard, because the peer may be unable to.
-* A connection ends within `PoolSettings.reauthenticate_s` once the ring has none of the keys that its peer proved. A handshake
-  counts for all open connections of the same peer process, so a key rotation interrupts no stream between members. This needs
-  no message of its own, and therefore works with every release.
+* The number of connections is bounded. Two nodes may have several, for example if both dialled at once. New streams use
+  the newest.
+* A new connection closes stalled connections and those to an earlier run of the peer (`boot` differs). A main
+  connection that stalled at either end indicates a network outage, so the peer's other silent connections are closed
+  too.
+* A relayed connection is a last resort. While it is the newest, the pool keeps retrying the direct path. Once that
+  works, the relayed connection is drained.
+* A lost outbound link is dialled again as soon as the peer is known to be alive, because the peer may be unable to dial
+  this node.
+* A connection closes within `PoolSettings.reauthenticate_s` once the ring has none of the keys that its peer
+  authenticated with. A handshake counts for all open connections of the same peer process, so a key rotation interrupts
+  no stream between members. This needs no extra message type, and therefore works with every release.
 """
 
 from __future__ import annotations
@@ -49,7 +55,7 @@ _log = logging.getLogger(__name__)
 
 
 async def listen(endpoint: Endpoint) -> list[trio.SocketListener]:
-    """Open the TCP listeners for an endpoint. Raises LocalError naming address, port and flag."""
+    """Open the TCP listeners for an endpoint. Raises LocalError with the address and the flag that changes it."""
     try:
         return await trio.open_tcp_listeners(endpoint.port, host=endpoint.host)
     except OSError as error:
@@ -59,12 +65,15 @@ async def listen(endpoint: Endpoint) -> list[trio.SocketListener]:
 
 
 def bound(listeners: Sequence[trio.SocketListener]) -> list[Endpoint]:
-    """Return the bound endpoints, ports resolved."""
+    """Return the endpoints that the listeners are bound to, with their actual port numbers."""
     return [endpoint_of(listener.socket.getsockname()) for listener in listeners]
 
 
 class LinkPool:
-    """All links of this node. Works only while `run` is running. ``changed`` is emitted when `ways` may have changed."""
+    """This node's connection pool, which works only while `run` is running.
+
+    The `changed` signal is emitted when the network path to a peer (see `ways`) may have changed.
+    """
 
     def __init__(
         self,
@@ -80,16 +89,18 @@ class LinkPool:
         barred: Container[NodeId] = frozenset(),
         settings: PoolSettings | None = None,
     ) -> None:
-        """Create a pool without links.
+        """Create an empty pool.
 
-        ``on_hello`` gets the dialled address, for an inbound link the peer's host with port 0, and for a circuit None; what it
-        raises (a MeshdError) refuses the peer. ``on_lost`` is called when the last main link to a node goes, unless closed here
-        or replaced. ``on_refused`` is called when a node's device answers that nothing listens at its best address.
-        ``gateways`` returns the members through which to try a node, best first.
+        `on_hello` receives the dialled address for an outbound link, the peer's host with port 0 for an inbound link,
+        and None for a circuit. It can reject the peer by raising a MeshdError. `on_lost` is called when the last main
+        link to a node is lost, unless it was closed locally or replaced. `on_refused` is called when a connection to a
+        node's preferred address is refused. `gateways` returns the members that may be able to relay to a node, best
+        first.
         """
         self.changed: Signal[[]] = Signal()
         self._black_holes = BlackHoleDetector()
-        self.divert: Callable[[trio.SocketStream], Awaitable[bool]] | None = None  # may take an unread connection
+        # This hook can take over an inbound connection before the handshake, and returns True if it did.
+        self.divert: Callable[[trio.SocketStream], Awaitable[bool]] | None = None
         self._settings = settings or PoolSettings()
         self._door = LinkHandshake(
             node_id, security, say_hello=say_hello, on_hello=on_hello, is_lost=self._is_lost, barred=barred
@@ -102,7 +113,8 @@ class LinkPool:
         self._addresses = addresses
         self._on_lost = on_lost
         self._links: dict[NodeId, dict[str, list[PeerLink]]] = {}
-        self._last_ways: dict[NodeId, Way] = {}  # also of lost links; the latest last
+        # This records the latest path to each peer, even after its link is lost. The oldest entry comes first.
+        self._last_ways: dict[NodeId, Way] = {}
         self._nursery: trio.Nursery | None = None
         self._closing = False
         self._waiting, self._streams = trio.open_memory_channel[PeerStream](self._settings.max_waiting_streams)
@@ -122,7 +134,7 @@ class LinkPool:
     def inbound(self) -> _Inbound:
         return _Inbound(self._streams)
 
-    # --- more than Links ----------------------------------------------------------------------------------------------
+    # --- pool management ---
 
     @property
     def security(self) -> handshake.LinkTls | None:
@@ -145,12 +157,12 @@ class LinkPool:
 
     @property
     def ways(self) -> dict[NodeId, Way]:
-        """How each peer with a usable link is reached."""
+        """The network path to each peer that has a usable link."""
         return {node_id: link.way for node_id in self._links if (link := self.live(node_id)) is not None}
 
     @property
     def connections(self) -> int:
-        """The number of open connections, bulk ones too."""
+        """The number of open connections, including bulk connections."""
         return sum(len(links) for pair in self._links.values() for links in pair.values())
 
     def find_black_holes(self) -> tuple[NodeId, ...]:
@@ -164,7 +176,7 @@ class LinkPool:
         return self._black_holes.peers
 
     def heard(self, node_id: NodeId) -> None:
-        """Reset a live node's backoff, and replace its connection if that is stuck, or is lost and was dialled here."""
+        """Record that a node is alive: reset its backoff, and redial a stalled connection or a lost outbound one."""
         if self._nursery is None or self._closing:
             return
         self._dialler.heard(node_id)
@@ -174,7 +186,10 @@ class LinkPool:
             self._dialler.dial_soon(node_id)
 
     def leave_detours(self, node_id: NodeId, detours: Sequence[Endpoint]) -> None:
-        """Dial a node's best address, once for each connection that runs over one of its ``detours``. Open streams stay."""
+        """Dial a node's preferred address to replace connections that use a less direct address in `detours`.
+
+        This is tried once per connection, and does not affect open streams.
+        """
         if not detours or self._nursery is None or self._closing:
             return
         for best in self._addresses(node_id)[:1]:
@@ -186,29 +201,29 @@ class LinkPool:
                     self._nursery.start_soon(self._dialler.bypass, node_id, role, best)
 
     def keeps_to_another(self, node_id: NodeId, run_id: object) -> bool:
-        """Whether a process with this node id, but another run id than ``run_id``, still answers on a link.
+        """Return whether a process with this node id but a different run id still responds on a link.
 
-        A node that restarted has closed its links, so the two runs are on two devices: a cloned disk.
+        A restart would have closed the old links, so this means that two devices run from a cloned disk.
         """
         now = trio.current_time()
         return any(link.answers(now) for link in self._links_to(node_id) if link.run_id != run_id)
 
     def close(self, node_id: NodeId, reason: str = "closed here") -> None:
-        """Drop every connection to a node; its loss is not reported."""
+        """Close every connection to a node without calling `on_lost`."""
         for links in self._links.pop(node_id, {}).values():
             for link in links:
                 link.close(reason)
         self.changed.emit()
 
     def close_where(self, is_revoked: Callable[[PeerLink], bool], reason: str) -> list[PeerLink]:
-        """Close the open connections whose access was revoked, and return them. A peer that has no other is reported lost."""
+        """Close and return the connections whose access was revoked. A peer left without a connection is reported lost."""
         revoked = [link for link in self._all() if link.reason is None and is_revoked(link)]
         for link in revoked:
             link.close(reason)
         return revoked
 
     async def drain(self, reason: str, *, grace_s: float = 5.0) -> None:
-        """Take no more connections and streams, let the running streams finish, close everything."""
+        """Stop accepting connections and streams, wait for open streams to finish, and close all links."""
         self._closing = True
         self._gateway.is_leaving = True
         self._listener.stop()
@@ -222,7 +237,7 @@ class LinkPool:
         *,
         task_status: trio.TaskStatus[list[Endpoint]] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Accept and serve connections until cancelled. Reports where it listens."""
+        """Accept and serve connections until cancelled. The bound endpoints are reported through `task_status`."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -230,7 +245,7 @@ class LinkPool:
                 task_status.started(bound(listeners))
                 try:
                     await trio.sleep_forever()
-                finally:  # the nursery refuses tasks some time before it is left
+                finally:  # The nursery starts to reject new tasks before its `async with` block exits.
                     self._closing = True
         finally:
             self._nursery = None
@@ -239,7 +254,7 @@ class LinkPool:
     # --- for the dialler ----------------------------------------------------------------------------------------------
 
     def newest(self, node_id: NodeId, role: str) -> PeerLink | None:
-        """Return the usable connection of that role that was made last."""
+        """Return the newest usable connection with the given role, or None."""
         pair = self._links.get(node_id)
         if pair is None:
             return None
@@ -247,7 +262,7 @@ class LinkPool:
         return next((link for link in reversed(links) if link.usable), None)
 
     def last_way(self, node_id: NodeId) -> Way | None:
-        """Return the way of a node's latest main link, even if that is lost."""
+        """Return the network path of a node's latest main link, even if that link has been lost."""
         return self._last_ways.get(node_id)
 
     def running(self) -> trio.Nursery:
@@ -262,7 +277,8 @@ class LinkPool:
         link = self._link(guest)
         pair = self._links.setdefault(link.peer, {MAIN: [], BULK: []})
         for other in (*pair[MAIN], *pair[BULK]):
-            if other.run_id != link.run_id:  # its process is gone, even if the connection looks open
+            # The peer's old process has exited, even if its connection still looks open.
+            if other.run_id != link.run_id:
                 other.close("the peer restarted")
         self._close_stuck(pair, dropped_out=guest.has_lost_links)
         links = pair[guest.role]
@@ -309,7 +325,7 @@ class LinkPool:
             stream.fail(Busy("too many streams wait for this node"))
 
     async def _serve_own(self, stream: PeerStream) -> None:
-        """Serve a stream that is for the pool itself."""
+        """Handle an inbound stream that sets up a relayed connection or asks this node to dial back."""
         first = stream.first()
         if first is None:
             return
@@ -339,16 +355,16 @@ class LinkPool:
     # --- key changes --------------------------------------------------------------------------------------------------
 
     def _record_key(self, guest: Guest) -> None:
-        """Credit the key of a new connection to all connections of the same peer process."""
+        """Record a new connection's mesh key as verified for all connections to the same peer process."""
         for link in self._links_to(guest.node_id):
             if guest.mesh_key is not None and link.run_token == guest.run_token:
                 link.mesh_keys.add(guest.mesh_key)
 
     async def _reauthenticate(self, node_id: NodeId, ring: KeyRing) -> None:
-        """Have a peer prove its current key, and close its connections that are then left without a key of ``ring``.
+        """Verify a peer's current key, and close its connections that have no verified key in `ring`.
 
-        This dials a bulk connection, which also reaches a peer behind NAT or a gateway. It runs as soon as a new key is used,
-        so most members have proved that key before the old one is dropped.
+        This dials a bulk connection, which also reaches a peer behind NAT or a gateway. It runs as soon as a new key is
+        used, so most members have authenticated with that key before the old one is dropped.
         """
         links = self._links_to(node_id)
 
@@ -371,7 +387,7 @@ class LinkPool:
             return False
         return True
 
-    # --- the life of a connection -------------------------------------------------------------------------------------
+    # --- connection lifecycle ---
 
     def _link(self, guest: Guest) -> PeerLink:
         if guest.takes_wide_frames:
@@ -397,12 +413,12 @@ class LinkPool:
         self.changed.emit()
 
     def _is_lost(self, node_id: NodeId) -> bool:
-        """Whether a node has had a main link, and has none now that answers."""
+        """Return whether a previously connected node now has no responsive main link."""
         link = self.live(node_id)
         return node_id in self._last_ways and (link is None or link.stuck(trio.current_time()))
 
     def _close_stuck(self, pair: dict[str, list[PeerLink]], *, dropped_out: bool) -> None:
-        """Close the connections on which TCP may not try again for seconds. Their callers retry on the new one."""
+        """Close stalled connections, on which TCP may not retransmit for seconds. Callers retry on the new connection."""
         now = trio.current_time()
         dropped_out = dropped_out or any(link.stuck(now) for link in pair[MAIN])
         for link in (*pair[MAIN], *pair[BULK]):
@@ -419,7 +435,7 @@ class LinkPool:
             self._black_holes.stalled(link.peer, write, connected_at=link.connected_at)
         pair = self._links.get(link.peer)
         if pair is None or link not in pair[role]:
-            return  # closed here
+            return  # `close` has already removed the link.
         pair[role].remove(link)
         if not pair[MAIN] and not pair[BULK]:
             del self._links[link.peer]
@@ -429,7 +445,7 @@ class LinkPool:
                 self._on_lost(link.peer, link.reason or "")
 
     async def _leave_circuit(self, link: PeerLink) -> None:
-        """Try the direct way while a circuit is in use, and retire the circuit once both ends have had time to take that."""
+        """Keep trying to connect directly, and drain the relayed link once both ends have had time to switch."""
         while link.usable:
             was_direct = self._is_direct(link.peer)
             if link is self.live(link.peer):
@@ -444,7 +460,7 @@ class LinkPool:
         return link is not None and link.way.gateway is None
 
     async def _bulk(self, main: PeerLink) -> PeerLink:
-        """Return the pair's bulk connection, dialling if needed. Falls back to a main one."""
+        """Return the bulk connection to the peer, dialling if needed. Fall back to a main connection if that fails."""
         if self.newest(main.peer, BULK) is None:
             try:
                 await self._dialler.dial(main.peer, BULK, self._settings.bulk_wait_s)

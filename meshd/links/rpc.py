@@ -1,4 +1,4 @@
-"""A remote procedure call over a link: one request, and at most one answer."""
+"""A remote procedure call over a link, with one request and at most one response."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from meshd.vocabulary import NodeId
 async def ask_peer(
     links: Links, node: NodeId, request: Message, *, bulk: bool = False, half_close: bool = False
 ) -> Message | None:
-    """Send ``request`` on a stream of its own, and return the answer; None if the peer ends the stream without one.
+    """Send `request` on a new stream and return the response, or None if the peer sends none.
 
-    The caller sets the deadline, and cancelling withdraws the request. ``half_close`` ends our side of the stream at once.
-    Raises LinkLost, WrongPeer, or the peer's error.
+    The caller sets the deadline, and cancelling the call cancels the request. If `half_close` is set, the stream is
+    half-closed right after the request. Raises LinkLost, WrongPeer or the peer's error.
     """
     stream = await (await links.get(node)).open(request, bulk=bulk)
     try:

@@ -11,19 +11,19 @@ from meshd.links.codec import convert_untrusted
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import Endpoint, NodeId
 
-_KEY: Final = "@"  # no message has a field of this name, and readers ignore unknown keys
+_KEY: Final = "@"  # This key cannot collide with a message field, and decoders ignore unknown keys.
 
 
 def scope_untrusted(first: Message) -> str:
-    """The digest that a stream is for; "" if it names none. Raises BadFrame."""
+    """Return the model digest in a stream's first message, or "" if there is none. Raises BadFrame."""
     return convert_untrusted(first.head.get(_KEY, ""), str)
 
 
 @dataclass(frozen=True, slots=True)
 class ScopedLinks:
-    """`Links` whose streams name one model in their first message.
+    """A `Links` wrapper that tags the first message of each stream with a model digest.
 
-    ``scope`` returns the digest to name to a peer, or "" if the peer has no other model.
+    `scope` returns the digest to send to a peer, or "" if the peer has no other model.
     """
 
     links: Links

@@ -1,7 +1,7 @@
-"""One stream of a link, on trio: implements `interface.Stream`.
+"""The trio implementation of `interface.Stream`.
 
-A stream owns its unread messages and its end state. It sends only through the multiplexer, so leaving it in any way, including
-cancellation, tears no frame and notifies the peer.
+A stream owns its unread messages and its close state. It sends only through the multiplexer, so abandoning a stream,
+even by cancellation, notifies the peer and never truncates a frame.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from meshd.links.multiplex import Inbound, Multiplexer
 from meshd.vocabulary import NodeId
 
 SEND_AHEAD_BYTES: Final = 256 << 10
-"""Backpressure: a stream accepts another message while less than this is queued."""
+"""The backpressure threshold: a stream accepts another message only while fewer bytes than this are queued."""
 
 
 class Carrier(Protocol):
@@ -37,7 +37,7 @@ class Carrier(Protocol):
 
     @property
     def senders(self) -> trio.lowlevel.ParkingLot:
-        """Where senders wait under backpressure."""
+        """The wait queue for senders that are blocked by backpressure."""
         ...
 
     def flush(self) -> None:
@@ -50,7 +50,7 @@ class Carrier(Protocol):
 
 
 class PeerStream:
-    """One exchange on a link, a `meshd.links.interface.Stream`. As a context manager it cancels what it did not finish."""
+    """An implementation of `meshd.links.interface.Stream`. As a context manager, it cancels an unfinished stream on exit."""
 
     __slots__ = (
         "_accepted",
@@ -91,7 +91,7 @@ class PeerStream:
         return self._first.message.kind if self._first is not None else ""
 
     def first(self) -> Message | None:
-        """Return the message that opened an inbound stream, once; None if the stream broke first."""
+        """Return the message that opened an inbound stream, or None if it was already read or discarded."""
         first, self._first = self._first, None
         return self._read(first) if first is not None else None
 
@@ -111,7 +111,7 @@ class PeerStream:
         self._link.flush()
 
     def offer(self, message: Message) -> bool:
-        """Send a message if that needs no wait, and return whether it was sent. Raises ValueError (a message above a cap)."""
+        """Send a message without blocking, and return whether it was sent. Raises ValueError if it is too large."""
         link = self._link
         if self._error is not None or self._sent_end or link.mux.queued_bytes(self.id) >= SEND_AHEAD_BYTES:
             return False
@@ -186,7 +186,7 @@ class PeerStream:
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._sent_end and (self._ended or self._accepted):
-            self._leave()  # queued data is still sent; the accepting side need not read on
+            self._leave()  # Queued data is still sent. The accepting side does not have to read to the end.
         else:
             self.cancel()
 
@@ -206,7 +206,7 @@ class PeerStream:
             self._arrived.unpark_all()
 
     def finish(self) -> None:
-        """Record that the peer ended its side."""
+        """Record that the peer half-closed the stream."""
         self._ended = True
         self._arrived.unpark_all()
 
@@ -226,7 +226,7 @@ class PeerStream:
             self._link.mux.limit(self.id, self._pace.limit_bytes)
 
     def _read_no_more(self) -> None:
-        """Discard unread and future messages. Their credit is returned, or the peer could not even send END."""
+        """Discard unread and future messages, but return their credit so that the peer can still finish the stream."""
         self._deaf = True
         for inbound in (*self._inbox, *([self._first] if self._first else ())):
             self._link.mux.consumed(self.id, inbound)
@@ -237,7 +237,7 @@ class PeerStream:
         """Abandon the stream; queued data is still sent."""
         self._read_no_more()
         if self._error is not None:
-            self._error.__traceback__ = None  # its frames hold this stream, and with it what was being sent
+            self._error.__traceback__ = None  # The traceback would keep this stream and its outgoing data in memory.
         self.break_off(StreamCancelled("this side left the stream"))
         self._link.prune()
         self._link.flush()

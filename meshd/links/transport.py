@@ -18,9 +18,11 @@ import trio
 
 from meshd.system import socket_read, socket_write
 
-READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
-_BULK_READ_BYTES: Final = 8 * READ_BYTES  # after a full read: each wait costs as much as copying 200 KB
-RECORD_BYTES: Final = 16 << 10  # TLS gives no more at once
+READ_BYTES: Final = 64 << 10  # This is below the size at which malloc maps and unmaps memory for each allocation.
+# This larger size is used after a read fills its buffer, because each wait for the socket costs as much as copying 200
+# KB.
+_BULK_READ_BYTES: Final = 8 * READ_BYTES
+RECORD_BYTES: Final = 16 << 10  # This is the maximum size of a TLS record, and therefore of one TLS read.
 Buffer = bytes | bytearray | memoryview
 
 _MESH_PORT: Final = (
@@ -34,9 +36,9 @@ _HTTP_REFUSAL: Final = (
 
 
 def http_refusal(begin: bytes | bytearray) -> bytes:
-    """Return an HTTP error response if a connection's first bytes are an HTTP request, else b"".
+    """Return an HTTP error response if a connection starts with an HTTP request, and empty bytes otherwise.
 
-    ``GET /status`` gets none either: a node sends it to find out whether an address given to --join is an HTTP port.
+    `GET /status` gets no response, because nodes send it to test whether a `--join` address is an HTTP port.
     """
     refused = begin.startswith((b"GET ", b"POST ", b"HEAD ", b"PUT ")) and not begin.startswith(b"GET /status ")
     return _HTTP_REFUSAL if refused else b""
@@ -75,7 +77,7 @@ def transport_of(stream: trio.abc.Stream) -> Transport:
 
 
 class SocketTransport(Transport):
-    """A connected socket."""
+    """A transport over a connected socket."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self._stream = stream
@@ -130,7 +132,7 @@ class SocketTransport(Transport):
 
 
 class TlsTransport(Transport):
-    """TLS over another stream. `do_handshake` comes first."""
+    """A TLS transport over another stream. Call `do_handshake` before reading or writing."""
 
     def __init__(self, stream: trio.abc.Stream, context: ssl.SSLContext, *, server_side: bool) -> None:
         self._carrier = transport_of(stream)
@@ -154,14 +156,14 @@ class TlsTransport(Transport):
                 return
 
     def end_writing(self) -> None:
-        """Tell the peer that nothing follows (close_notify), without waiting. It can then tell the end from a cut."""
-        with suppress(ssl.SSLError):  # the peer's own notice is not awaited
+        """Send close_notify without blocking, so that the peer can distinguish a clean close from a dropped connection."""
+        with suppress(ssl.SSLError):  # The peer's close_notify is not awaited.
             self._tls.unwrap()
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             self._carrier.write(self._outgoing.read())
 
     def certificate(self) -> bytes:
-        """The peer's certificate in DER; empty when it showed none."""
+        """Return the peer's certificate in DER format, or empty bytes if it presented none."""
         return self._tls.getpeercert(binary_form=True) or b""
 
     @property
@@ -198,14 +200,14 @@ class TlsTransport(Transport):
             while left > 0 and (self._incoming.pending or self._tls.pending() or self._incoming.eof):
                 data = self._tls.read(min(left, RECORD_BYTES))
                 if not data:
-                    self._incoming.write_eof()  # so that the next call returns the end too, whatever the socket does
+                    self._incoming.write_eof()  # This makes later calls return EOF too, even if the socket stays open.
                     return b"".join(records)
                 records.append(data)
                 left -= len(data)
         except ssl.SSLWantReadError:
-            pass  # half a record
+            pass  # The rest of the TLS record has not arrived yet.
         except ssl.SSLError as error:
-            if not records:  # else the next call meets it again
+            if not records:  # Any decrypted data is returned first, and the next call raises the error.
                 raise trio.BrokenResourceError(str(error)) from error
         return b"".join(records) if records else None
 
@@ -223,7 +225,7 @@ class TlsTransport(Transport):
 
 
 class PatientTransport(Transport):
-    """The transport over a trio stream that is no socket: it buffers a write, and sends it in `drain`."""
+    """A transport over a trio stream other than a socket. It buffers writes and sends them in `drain`."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream

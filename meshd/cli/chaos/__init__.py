@@ -1,8 +1,8 @@
-"""Chaos testing: inject random faults (strikes) into a room under load and check every answer.
+"""Chaos testing: injects random faults into a room under load, and checks every response.
 
-`schedule` (pure) plans the strikes. `netlab` and `box` create hosts with their own addresses. `clients` generates the load.
-`verdict` (pure) classifies answers and stalls. `experiment` runs it all and `show` displays it.
+Start with `experiment`, which runs a test. `schedule` plans the faults, `netlab` and `box` create virtual hosts, and
+`clients` generates the load. `verdict` classifies responses and stalls, and `show` displays the run.
 
-An answer must equal the undisturbed one, or be an honest 503 while a range had no replica. Anything else is a failure. The demo,
-the tests and the benchmark share these parts.
+Every response must match the fault-free baseline, or be a 503 returned while a layer range had no replica. Anything
+else is a failure. The demo, the tests and the benchmark all use this package.
 """

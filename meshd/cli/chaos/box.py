@@ -1,10 +1,10 @@
-"""Fault injection targets: `Loopback` (local processes) and `Box` (separate hosts on one switch).
+"""Fault injection targets: `Loopback` (local processes) and `Box` (virtual hosts on one switch).
 
-Applies and reverts each kind of strike; must not depend on the schedule. A `Box` has a mesh key, so its links use TLS and its
-clients need the API key. Its clients run on an extra host, the last one.
+This module applies and reverts each kind of fault, and must not depend on the schedule. A `Box` has a mesh key, so its
+links use TLS and its clients need the API key. The clients run on an extra host, which has the highest index.
 
-A kill sends SIGKILL to the daemon and its workers. A blackhole drops packets *to* the device, a partition in both directions.
-Neither causes a socket error.
+A kill sends SIGKILL to the daemon and its workers. A blackhole drops packets sent *to* the device, and a partition
+drops them in both directions. Neither network fault causes a socket error.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Load generator: client threads that send requests back to back, each to a random entry.
+"""The load generator: client threads that send requests back to back, each to a random entry node.
 
-Every client has the addresses of all entries and fails over between them. A request fails as soon as each entry has refused it or
-failed.
+Every client knows all entry nodes and fails over between them. A request fails as soon as every entry node has rejected
+it or failed.
 """
 
 from __future__ import annotations
@@ -18,11 +18,14 @@ from meshd.client import Client, Piece, RequestFailed
 from meshd.errors import MeshdError
 from meshd.vocabulary import LayerRange
 
-REFUSED_S: Final = 0.5  # back-off after a failed request
+REFUSED_S: Final = 0.5  # A client waits this long after a failed request.
 
 
 class Clients:
-    """The client threads. They call ``heard`` once per request. ``clock``: seconds since the experiment began."""
+    """The client threads that generate the load.
+
+    `heard` is called with each finished request. `clock` returns the seconds since the experiment began.
+    """
 
     def __init__(
         self,
@@ -57,7 +60,7 @@ class Clients:
 
     @property
     def hanging(self) -> int:
-        """The number of clients whose request did not end."""
+        """The number of clients whose request has not finished."""
         return sum(thread.is_alive() for thread in self._threads)
 
     def _run(self, seed: str) -> None:

@@ -1,7 +1,8 @@
-"""The chaos experiment: run scheduled strikes against a room under constant load and report the results.
+"""The chaos experiment, which injects scheduled faults into a room under constant load.
 
-The phases are: undisturbed reference answers, a calm period, the strikes, recovery of all nodes, a second calm period. Events go
-to the ``heard`` callback as they happen. Raises LocalError if the room does not become ready.
+It records baseline responses, runs a fault-free period, injects the faults, waits for all nodes to recover, and runs a
+second fault-free period. Events are passed to the `heard` callback as they happen. LocalError is raised if the room
+does not become ready.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from meshd.cli.chaos.verdict import ObservedRequest, Outage, Stall, lost_layers
 from meshd.errors import LocalError, MeshdError
 from meshd.vocabulary import LayerRange
 
-PROVEN_S: Final = 2.0  # once one entry has admitted a returning node, the others follow within this time
+PROVEN_S: Final = 2.0  # Once one entry node has admitted a recovered node, the others do so within this time.
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """The prompts that an experiment's clients send, and how many clients ask at once. ``deadline_s`` limits a whole answer."""
+    """An experiment's prompts and number of concurrent clients. `deadline_s` is the time limit for each request."""
 
     prompts: Sequence[str]
     max_tokens: int = 48
@@ -36,7 +37,7 @@ class Workload:
     deadline_s: float = 60.0
     calm_s: float = 10.0
     after_s: float = 30.0
-    patience_s: float = 120.0  # timeout for the room to become ready
+    patience_s: float = 120.0  # The room must become ready within this timeout.
 
     def body(self) -> dict[str, Any]:
         return {"max_tokens": self.max_tokens, "deadline_ms": int(self.deadline_s * 1000)}
@@ -44,7 +45,11 @@ class Workload:
 
 @dataclass(slots=True)
 class Report:
-    """The results of a run. Times are seconds since ``began`` (monotonic; ``unix`` is the same moment in the logs)."""
+    """The results of a chaos run.
+
+    Times are in seconds since `began`, a monotonic timestamp. `unix` is the same moment in Unix time, which the logs
+    use.
+    """
 
     places: Mapping[str, LayerRange | None]
     load: Workload
@@ -64,7 +69,7 @@ class Report:
         return verdict.judge(asked, self.expected[asked.prompt], self.outages, self.load.deadline_s)
 
     def faults(self) -> list[tuple[str, ObservedRequest]]:
-        """Return each request, with its outcome, that got neither the right answer nor a 503 during a real outage."""
+        """Return (outcome, request) for requests that got neither the correct response nor a 503 during a real outage."""
         judged = [(self.judge(asked), asked) for asked in self.answers]
         return [(outcome, asked) for outcome, asked in judged if outcome not in (verdict.RIGHT, verdict.HONEST)]
 
@@ -125,7 +130,7 @@ class Experiment:
         self.report = Report(places, load, time.monotonic(), time.time())
 
     def run(self) -> Report:
-        """Run all phases, even if answers are wrong."""
+        """Run all phases, even if some responses are wrong."""
         report, load = self.report, self._load
         with self._struck.inside():
             self._whole()
@@ -150,7 +155,8 @@ class Experiment:
     def _phases(self) -> None:
         report, load = self.report, self._load
         self._heard("phase", "calm")
-        report.calm_from_s = self._now() + 1.0  # the first tokens are still on their way
+        # The first second is skipped, because the first tokens have not arrived yet.
+        report.calm_from_s = self._now() + 1.0
         self._sleep_until(report.calm_from_s + load.calm_s)
         report.calm_until_s = self._now()
         self._heard("phase", "chaos")
@@ -184,7 +190,7 @@ class Experiment:
         return asked.tokens
 
     def _strike_all(self) -> None:
-        """Apply and release each strike at its scheduled time."""
+        """Inject and revert each fault at its scheduled time."""
         zero, skipped = self._now(), set[Strike]()
         moments = [(one.at_s, False, one) for one in self._strikes] + [(one.end_s, True, one) for one in self._strikes]
         begun: dict[Strike, float] = {}
@@ -232,14 +238,14 @@ class Experiment:
         def watch() -> None:
             while not (self._over.wait(0.2) or self._seen(set()) >= set(_layers(outage.layers))):
                 pass
-            # Each entry admits the returning nodes separately, at different times.
+            # Each entry node admits the recovered nodes independently, so some do it later.
             self.report.outages[at] = replace(outage, until_s=self._now() + PROVEN_S)
 
         self._watching.append(threading.Thread(target=watch))
         self._watching[-1].start()
 
     def _seen(self, struck: Container[str]) -> set[int]:
-        """Return the layers routable without the struck nodes, according to the first node that responds."""
+        """Return the layers that are available without the nodes in `struck`, according to the first node that responds."""
         for name in self.report.places:
             if name not in struck:
                 with suppress(MeshdError), self._struck.room.client(name, timeout_s=1.0) as client:
@@ -247,7 +253,7 @@ class Experiment:
         return set()
 
     def _held(self, seen: Mapping[str, Any], struck: Container[str]) -> Iterator[int]:
-        """Yield the layers one node can route to, ignoring struck nodes."""
+        """Yield the layers that one node can route to, excluding those on nodes with an injected fault."""
         names = {node.url: name for name, node in self._struck.room.nodes.items()}
         for peer in (seen["self"], *seen["peers"]):
             serves = peer is seen["self"] or (peer["state"] == "alive" and peer["admitted"])
@@ -268,7 +274,7 @@ class Experiment:
 
 
 def trace(report: Report, asked: ObservedRequest, struck: Struck) -> str:
-    """Format a request's log events and the strikes around it."""
+    """Format a request's log events together with the faults injected around that time."""
     lines = [
         f"asked at {asked.began_s:.2f} s, ended {asked.ended_s:.2f} s, {len(asked.tokens)} tokens, {asked.message}"
     ]
@@ -292,7 +298,7 @@ _ROOM = frozenset({"failed", "suspect", "refute", "join", "left", "ready", "admi
 
 
 def report_nodes(struck: Struck) -> dict[str, list[dict[str, Any]]]:
-    """Every node's event log."""
+    """Return every node's event log, keyed by node name."""
     return {name: node.events() for name, node in struck.room.nodes.items()}
 
 

@@ -22,7 +22,7 @@ from typing import Any, Final
 from meshd import system
 from meshd.errors import LocalError
 
-_NEW_NET: Final = 0x40000000  # CLONE_NEWNET
+_NEW_NET: Final = 0x40000000  # This is the value of CLONE_NEWNET in Linux's sched.h.
 _SWITCH_RULES = """
 table bridge netlab {
     set cut { type ifname . ifname; }
@@ -140,7 +140,7 @@ class NetLab:
         return ["ip", "netns", "exec", self.namespace(host), *map(str, command)]
 
     def inside(self, host: int | None) -> contextlib.AbstractContextManager[None]:
-        """Move the calling thread into a host's namespace (None: the switch's). Sockets created there stay there."""
+        """Move the calling thread into a host's namespace, or the switch's if `host` is None. See `entered`."""
         return entered(self._switch if host is None else self.namespace(host))
 
     def run(self, host: int, command: Sequence[str | Path], **options: Any) -> subprocess.CompletedProcess[str]:
@@ -183,7 +183,7 @@ class NetLab:
         )
 
     def heal(self) -> None:
-        """Remove all cuts and packet loss."""
+        """Remove all network partitions and packet loss."""
         self._rules(
             "flush set bridge netlab cut", "flush set bridge netlab lossy", "flush chain bridge netlab lossrule"
         )
@@ -198,7 +198,7 @@ class NetLab:
 
 @contextlib.contextmanager
 def entered(namespace: str) -> Iterator[None]:
-    """Move the calling thread into a network namespace. Sockets created there stay there."""
+    """Move the calling thread into a network namespace. Sockets created in the context keep that namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     with open("/proc/thread-self/ns/net", "rb") as here, open(f"/run/netns/{namespace}", "rb") as there:  # noqa: PTH123  # kept open for their descriptors
         if libc.setns(there.fileno(), _NEW_NET):

@@ -1,10 +1,10 @@
-"""The fault schedule, a pure function of the room, the duration and the seed.
+"""The fault schedule, which is a pure function of the room, the duration and the seed.
 
-Each layer keeps one unstruck replica, except in planned outages, which kill every replica of one range together. A node counts as
-down until ``settle_s`` after its strike ends, because it must start, be discovered and be admitted first. Must not depend on
-processes, clocks or networks, so that a failing seed can be replayed.
+Each layer keeps one healthy replica, except in planned outages, which kill all replicas of a layer range at once. A
+node counts as down until `settle_s` after its fault ends, because it must first start, be discovered and be admitted.
+The schedule must not depend on processes, clocks or networks, so that a failing seed can be replayed.
 
-Times are seconds from the start of the schedule.
+Times are in seconds from the start of the schedule.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 
 from meshd.vocabulary import LayerRange
 
-# Minimum and maximum duration of each kind. After a restart or wipe the node starts again at once.
+# Each kind of fault has a minimum and a maximum duration. After a restart or wipe, the node starts again immediately.
 LASTS_S: Final[Mapping[str, tuple[float, float]]] = {
     "kill": (3.0, 8.0),
     "restart": (0.0, 0.0),
@@ -27,7 +27,8 @@ LASTS_S: Final[Mapping[str, tuple[float, float]]] = {
 }
 OUTAGE: Final = "outage"
 OUTAGE_S: Final = (4.0, 6.0)
-RESETS: Final = frozenset({"kill", "restart", "wipe", OUTAGE})  # the other kinds are silent
+# These faults reset connections. The other kinds cause no socket error.
+RESETS: Final = frozenset({"kill", "restart", "wipe", OUTAGE})
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +52,10 @@ class Strike:
 
 @dataclass(frozen=True, slots=True)
 class FaultPlan:
-    """Schedule parameters. With ``outage_every_s`` None each layer always keeps a replica. ``safe`` nodes are never struck."""
+    """The parameters of a fault schedule.
+
+    If `outage_every_s` is None, each layer always keeps a replica. No faults are injected into the nodes in `safe`.
+    """
 
     seconds: float
     every_s: float = 2.0
@@ -62,9 +66,9 @@ class FaultPlan:
 
 
 def strikes(places: Mapping[str, LayerRange | None], plan: FaultPlan, seed: int) -> tuple[Strike, ...]:
-    """Return the strikes in time order, skipping slots in which the room needs every node.
+    """Return the faults in time order, skipping time slots in which the room needs every node.
 
-    ``places`` maps node names to layers (None: an entry without layers).
+    `places` maps each node name to its layers, or to None for an entry node without layers.
     """
     rng = random.Random(seed)  # noqa: S311  # chaos needs no cryptography
     found = _outages(places, plan, rng)
@@ -95,7 +99,7 @@ def _outages(places: Mapping[str, LayerRange | None], plan: FaultPlan, rng: rand
 def _one(
     places: Mapping[str, LayerRange | None], plan: FaultPlan, at_s: float, before: Sequence[Strike], rng: random.Random
 ) -> Strike | None:
-    """Draw a random fault on a node whose layers have other replicas; None if there is no such node."""
+    """Return a random fault for a node whose layers have other replicas, or None if there is no such node."""
     kind = rng.choice(list(plan.kinds))
     for_s = rng.uniform(*LASTS_S[kind])
     until_s = at_s + for_s + plan.settle_s

@@ -1,4 +1,4 @@
-"""Terminal display of a chaos run: strikes, client results and the summary."""
+"""Displays a chaos run in the terminal: injected faults, client results and the summary."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _WINDOW_S = 5.0
 
 
 class Show:
-    """A live display; without a terminal, one line per strike."""
+    """A live display of a chaos run. If the output is not a terminal, it prints one line per fault."""
 
     def __init__(self, console: Console, places: Mapping[str, LayerRange | None]) -> None:
         self._console = console
@@ -47,7 +47,7 @@ class Show:
         self._live.stop()
 
     def heard(self, kind: str, what: Any) -> None:
-        """Show a strike, a finished request or a new phase. `Experiment` calls it from several threads."""
+        """Display a fault, a finished request or a new phase. `Experiment` calls this from several threads."""
         with self._lock:
             match what:
                 case Strike():

@@ -1,12 +1,12 @@
-"""Classification of a chaos run's answers and stalls. Pure: no processes, clocks or sockets.
+"""Classifies the responses and stalls of a chaos run. This module does no I/O.
 
-An answer is right (the same tokens as undisturbed), an honest 503 (a range it names had no replica), or a failure: wrong tokens,
-a 503 although every range was held, any other error, or a missed deadline.
+A response passes if its tokens match the fault-free baseline, or if it is a 503 that names a layer range which really
+had no replica. Wrong tokens, any other error and a missed deadline are failures.
 
-A stall is an unusually long gap between two pieces. It is attributed to an outage if it ended with or during one, since no
-earlier recovery was possible. Otherwise it is attributed to a strike on a node that the answer used.
+A stall is an unusually long gap between two streamed chunks. It is attributed to an outage if it ended with or during
+one, because no earlier recovery was possible. Otherwise it is attributed to a fault on a node that served the request.
 
-Times are seconds since the experiment began.
+Times are in seconds since the experiment began.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ FALSE_503 = "503 although held"
 LATE = "late"
 LOST = "lost"
 
-STALL_S = 0.15  # shorter gaps are not stalls
-LINGERS_S = 2.0  # a strike's effects outlast it by this long: the node is not yet trusted, or lags behind
+STALL_S = 0.15  # Shorter gaps between tokens do not count as stalls.
+LINGERS_S = 2.0  # A fault can cause stalls for this long after it ends, while the node is readmitted or catches up.
 
 
 @dataclass(frozen=True, slots=True)
 class ObservedRequest:
-    """One request as its client saw it.
+    """One request as observed by its client.
 
-    ``times``: arrival time and token count of each piece. ``nodes``: all known participants, including entries. ``code``: the
-    error code, or "" on success.
+    `times` holds the arrival time and token count of each chunk. `nodes` holds all nodes known to have served the
+    request, including entry nodes. `code` is the error code, or "" on success.
     """
 
     began_s: float
@@ -49,7 +49,7 @@ class ObservedRequest:
     code: str = ""
     message: str = ""
     missing: tuple[LayerRange, ...] = ()
-    waited_s: float = 0.0  # how long the entry that refused had been silent before
+    waited_s: float = 0.0  # The client waited this long without data before the entry node returned the error.
 
     @property
     def first_s(self) -> float | None:
@@ -68,7 +68,7 @@ class Outage:
 
 @dataclass(frozen=True, slots=True)
 class Stall:
-    """A gap in an answer; ``kind``: reset, silence, outage, or "" when no strike explains it."""
+    """A pause in a streamed response. `kind` is its cause: "reset", "silence", "outage", or "" if unknown."""
 
     at_s: float
     length_s: float
@@ -109,7 +109,7 @@ def _outage(asked: ObservedRequest, known: Sequence[Outage]) -> Outage | None:
 
 
 def stalls(asked: ObservedRequest, strikes: Sequence[Strike], known: Sequence[Outage] = ()) -> list[Stall]:
-    """Return the stalls in one answer."""
+    """Return the stalls in one response."""
     times = [at_s for at_s, _ in asked.times]
     gaps = list(itertools.pairwise(times))
     if not gaps:

@@ -1,1 +1,1 @@
-"""The commands that ask a model in the terminal: ``ask`` and ``chat``."""
+"""The commands that prompt a model from the terminal: `ask` and `chat`. Start with the module `ask`."""

@@ -1,4 +1,4 @@
-"""``meshd ask`` and ``meshd chat``: answers in the terminal, streamed."""
+"""`meshd ask` and `meshd chat`, which stream a model's responses to the terminal."""
 
 from __future__ import annotations
 
@@ -68,10 +68,11 @@ ShowRoute = Annotated[
     bool, typer.Option("--show-route", "--verbose", help="Print the speed, and the nodes that served the request.")
 ]
 
-_NO_PLAIN_WORD: Final = re.compile(r"\s|^-$|://|[a-z.]\S*:\d+$")  # quoted text, standard input, or an address
+# This matches an argument that was quoted, is "-" for standard input, or looks like an address.
+_NO_PLAIN_WORD: Final = re.compile(r"\s|^-$|://|[a-z.]\S*:\d+$")
 _AFRESH: Final = "/new starts a new conversation"
 _BLOCK: Final = '"""'
-# Only Ollama's commands count with arguments: "/tmp is full" is a question.
+# Only Ollama's slash commands may have arguments, so that input such as "/tmp is full" is treated as a prompt.
 _COMMAND: Final = re.compile(r"/([a-z]+|\?|(set|show|load|save|help|\?) .*)", re.DOTALL)
 _HELP: Final = f"{_AFRESH}, /quit exits, Ctrl-C stops a response; several lines go between {_BLOCK} and {_BLOCK}"
 
@@ -94,7 +95,7 @@ def ask(
     """Send one prompt and stream the response. If the node fails, the request continues at a peer or the next --url."""
     prompt = _question(words)
     text = stdin_text() if prompt == "-" else text_of(prompt, "PROMPT")
-    if not (text if raw else text.strip()):  # usually an empty variable or file in a script
+    if not (text if raw else text.strip()):  # This usually comes from an empty variable or file in a script.
         raise UsageError(f"{'standard input' if prompt == '-' else 'PROMPT'} is empty: give a prompt")
     if raw and system:
         raise UsageError("--system needs the chat template, which --raw disables: use only one of them")
@@ -114,7 +115,7 @@ def ask(
 
 
 def _question(words: Sequence[str]) -> str:
-    """Join a question that was typed without quotes. Refuses words that were probably meant as a model or a node."""
+    """Join the words of an unquoted prompt. Raises UsageError if one looks like a model name or a node address."""
     if len(words) > 1 and (listed(words[0]) or any(_NO_PLAIN_WORD.search(word) for word in words)):
         raise UsageError("put the whole question into quotes; give a model as --model NAME, a node as --url ADDRESS")
     return " ".join(words)
@@ -138,13 +139,13 @@ def chat(
 
 
 def chat_temperature(client: Client, model: str | None) -> float:
-    """Return the sampling temperature for a chat: the model's preset, else `CHAT_TEMPERATURE`.
+    """Return the sampling temperature for a chat: the model's default if it has one, otherwise `CHAT_TEMPERATURE`.
 
-    A single question leaves it to the node, which is greedy by default.
+    One-shot prompts leave the temperature to the node, which uses greedy decoding by default.
     """
     try:
         card = client.get(f"/v1/models/{model or first_hive(client).model}")
-    except MeshdError:  # the first answer will tell
+    except MeshdError:  # The first chat request will report the error.
         return CHAT_TEMPERATURE
     return float(card.get("default_parameters", {}).get("temperature", CHAT_TEMPERATURE))
 
@@ -162,9 +163,9 @@ def opening(system: str | None) -> list[Message]:
 
 
 def converse(client: Client, start: Sequence[Message], body: Mapping[str, Any], *, show_route: bool = False) -> None:
-    """Read questions and print answers until the user ends."""
+    """Read prompts and print responses until the user exits."""
     if sys.stdout.isatty():
-        with suppress(ImportError):  # Windows' console edits lines by itself
+        with suppress(ImportError):  # Windows has no readline, but its console provides line editing.
             importlib.import_module("readline")
     talk = Conversation(start, body, show_route=show_route)
     while (said := _next_message()) not in ("/quit", "/bye", "/exit"):
@@ -179,7 +180,7 @@ def converse(client: Client, start: Sequence[Message], body: Mapping[str, Any], 
         except KeyboardInterrupt:
             typer.echo(" [stopped]")
         except MeshdError as error:
-            if not sys.stdin.isatty():  # a script needs the exit status
+            if not sys.stdin.isatty():  # A script needs a non-zero exit status to detect the failure.
                 raise
             full = isinstance(error, RequestFailed) and error.error.get("code") == ContextLengthExceeded.code
             tell(f"{error.message}; {_AFRESH}" if full else error.message)
@@ -214,7 +215,7 @@ def reply(
     show_route: bool,
     inline: bool = False,
 ) -> None:
-    """Print one answer and add the turn to ``messages``. The remark on a cut answer goes to stderr unless ``inline``."""
+    """Print one response and add the turn to `messages`. A truncation notice goes to stderr unless `inline` is set."""
     answer = client.chat(messages, said, **body, wait=True)
     pieces = _without_reasoning(_explained(answer, client, body.get("model")))
     final = _print_stream(pieces, wraps=not body.get("response_format"))
@@ -255,7 +256,7 @@ def _print_stream(answer: Generator[Piece, None, None], *, wraps: bool) -> Mappi
     begun = False
     wrapper = WordWrapper(terminal_width(sys.stdout) if wraps else None)
     try:
-        with closing(answer) as pieces:  # an interrupt cancels the request
+        with closing(answer) as pieces:  # Closing the generator cancels the request after an interrupt.
             for piece in pieces:
                 if piece.text:
                     sys.stdout.write(wrapper.push(piece.text))
@@ -263,18 +264,18 @@ def _print_stream(answer: Generator[Piece, None, None], *, wraps: bool) -> Mappi
                     begun = True
                 final = piece.final or final
     except MeshdError:
-        sys.stdout.write(wrapper.flush() + "\n" if begun else "")  # start the error on a new line
+        sys.stdout.write(wrapper.flush() + "\n" if begun else "")  # The error message should start on a new line.
         raise
     finally:
         sys.stdout.write(wrapper.flush())
-    typer.echo()  # it flushes, so the line is whole before anything on stderr
+    typer.echo()  # This also flushes stdout, so the line is complete before anything is written to stderr.
     if final is not None and (note := _disk_note(final)):
         typer.echo(note, err=True)
     return final
 
 
 def _disk_note(answer: Mapping[str, Any]) -> str:
-    """Return a note that names the layers that ran from a disk during any part of an answer, or ""."""
+    """Return a note listing the layers that ran from disk during the request, or "" if none did."""
     places = [(*lost["layers"], lost["to"]) for lost in answer.get("recoveries", ()) if lost.get("from_disk")]
     at_the_end = [(*hop["layers"], hop["name"]) for hop in answer.get("route", ()) if hop.get("from_disk")]
     parts = [f"layers {start}..{end} ran from the disk of {name}" for start, end, name in at_the_end or places]
@@ -282,7 +283,7 @@ def _disk_note(answer: Mapping[str, Any]) -> str:
 
 
 def route_line(answer: Mapping[str, Any]) -> str:
-    """Format an answer's route: ``n1 0..15 8.1 ms -> n2 15..30 7.9 ms (cold), 31.2 tokens/s``, then any recoveries."""
+    """Format a response's route and any failovers, as in `n1 0..15 8.1 ms -> n2 15..30 7.9 ms (cold), 31.2 tokens/s`."""
     hops = " -> ".join(
         f"{hop['name']} {hop['layers'][0]}..{hop['layers'][1]} {hop.get('compute_ms', 0):.1f} ms"
         + (" from its disk" if hop.get("from_disk") else "")

@@ -1,4 +1,4 @@
-"""The messages and settings of a chat in the terminal, and the commands ``/set`` and ``/show``, spelt as in Ollama."""
+"""The state of a terminal chat, and its Ollama-compatible `/set` and `/show` commands."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Any, Final
 from meshd.client.answer import Message
 from meshd.errors import UsageError
 
-# The limits of every node, so exceeding one is a usage error (tests/cli/test_usage.py compares them).
+# Every node enforces these limits, so exceeding one is a usage error. tests/cli/test_usage.py checks that they match.
 MAX_TOKENS: Final = 1_000_000
 MAX_TEMPERATURE: Final = 10.0
 MAX_SEED: Final = 2**63 - 1
 
-_PARAMETERS: Final[dict[str, tuple[type[float], float, float]]] = {  # the type, the least and the greatest value
+_PARAMETERS: Final[dict[str, tuple[type[float], float, float]]] = {  # Each entry is (type, minimum, maximum).
     "temperature": (float, 0, MAX_TEMPERATURE),
     "max_tokens": (int, 1, MAX_TOKENS),
     "seed": (int, -MAX_SEED - 1, MAX_SEED),
@@ -28,7 +28,7 @@ COMMANDS: Final = f"""\
 
 
 def response_format(given: str) -> dict[str, Any]:
-    """The request's field for Ollama's ``format``: json, or a JSON schema. Raises UsageError."""
+    """Convert Ollama's `format` value ("json" or a JSON schema) to a `response_format` field. Raises UsageError."""
     if given.strip().lower() == "json":
         return {"type": "json_object"}
     try:
@@ -41,17 +41,17 @@ def response_format(given: str) -> dict[str, Any]:
 
 
 class Conversation:
-    """The state of a terminal chat: the messages and request settings that are sent with the next question."""
+    """The state of a terminal chat: the messages and settings that are sent with the next request."""
 
     def __init__(self, start: Sequence[Message], body: Mapping[str, Any], *, show_route: bool) -> None:
         self.messages, self.body, self.show_route = list(start), dict(body), show_route
 
     def clear(self) -> None:
-        """Forget all but the system message."""
+        """Remove all messages except the system message."""
         self.messages = self._system()
 
     def obey(self, command: str) -> str | None:
-        """Carry out a command and return what to tell the user; None if there is no such command. Raises UsageError."""
+        """Run a slash command and return its output, or None if the command is unknown. Raises UsageError."""
         match command.split(maxsplit=2):
             case ["/set", "system", *text]:
                 turns = self.messages[len(self._system()) :]

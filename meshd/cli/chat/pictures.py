@@ -1,4 +1,4 @@
-"""Finds the pictures that a typed question names, as in ``What is this? ./a.jpg``."""
+"""Finds the image files that a prompt refers to, as in `What is this? ./a.jpg`."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ def sees(client: Client, model: str | None) -> bool:
     """Return whether a model (default: the node's first) accepts images. Raises NoEntry."""
     try:
         return "vision" in client.post("/api/show", {"model": model or first_hive(client).model})["capabilities"]
-    except RequestFailed:  # the model is not there yet, and the answer to the question will tell
+    except RequestFailed:  # The model is not available yet. The request itself will fail if it does not accept images.
         return True
 
 
 def with_pictures(text: str, model_sees: Callable[[], bool], before: str = "") -> Content:
-    """Build a chat message's content: the image files named in ``text``, then ``before``, then the rest of the text.
+    """Build a chat message's content from the images named in `text`, then `before`, then the rest of `text`.
 
-    ``before`` is what was piped in. It may come from anywhere, so no file is read for it. For a model that does not see,
-    the names stay in the text. Raises UsageError.
+    `before` is piped input. It is untrusted, so file names in it are never opened. If the model does not accept images,
+    the file names stay in the text. Raises UsageError.
     """
     paths, rest, at = list[Path](), "", 0
     for ending in _ENDING.finditer(text):
@@ -65,7 +65,8 @@ def _file_before(text: str, first: int, end: int) -> tuple[int, Path | None]:
             try:
                 if (path := Path(spelling).expanduser()).is_file():
                     return beginning.start(), path
-            except (OSError, RuntimeError, ValueError):  # too long for a name, or an unknown ~user
+            except (OSError, RuntimeError, ValueError):
+                # The name is too long for a path, or starts with an unknown ~user.
                 continue
     return end, None
 

@@ -1,4 +1,4 @@
-"""Prints on stderr why a streamed answer is delayed."""
+"""Prints on stderr why a streamed response is delayed."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _POLL_S: Final = 0.5
 
 
 def explained(answer: Generator[Piece, None, None], what_lacks: Callable[[], str]) -> Generator[Piece, None, None]:
-    """Yield the pieces of a streamed answer, and print the reason on stderr whenever the stream stalls.
+    """Yield the chunks of a streamed response, and print the reason on stderr whenever the stream stalls.
 
-    ``what_lacks`` returns what the room lacks for it, or "".
+    `what_lacks` returns the reason for the delay, or "" if none is known.
     """
     notes = _Notes(what_lacks)
     threading.Thread(target=notes.run, daemon=True).start()
@@ -36,7 +36,7 @@ def explained(answer: Generator[Piece, None, None], what_lacks: Callable[[], str
 
 
 def lacking(client: Client, model: str | None) -> str:
-    """Return why a request for a model (default: the node's first) must wait; "" if it need not, or if that is unknown."""
+    """Return why a request for `model` must wait, or "" if no reason is known. The default is the node's first model."""
     with suppress(MeshdError):
         first = first_hive(client)
         listed = listed_in(client) or {}
@@ -54,13 +54,13 @@ def _reading(client: Client, model: str) -> str:
 
 
 class _Notes:
-    """Prints why an answer stalls: once when the wait begins, then every few seconds if the reason changes."""
+    """Prints why a response is stalled: once when the wait begins, then every few seconds if the reason changes."""
 
     def __init__(self, what_lacks: Callable[[], str]) -> None:
         self._what_lacks = what_lacks
         self._due = time.monotonic() + QUIET_S
         self._said = ""
-        self._in_line = False  # the answer has stopped in the middle of a line
+        self._in_line = False  # This is true while the printed response ends in the middle of a line.
         self._closed = threading.Event()
         self._printing = threading.Lock()
 
@@ -84,7 +84,7 @@ class _Notes:
         try:
             text = self._what_lacks()
         except RuntimeError:
-            if not self._closed.is_set():  # else the command has closed its client meanwhile
+            if not self._closed.is_set():  # The error is expected if the command has already closed its HTTP client.
                 raise
             return
         with self._printing:

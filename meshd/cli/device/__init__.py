@@ -1,1 +1,1 @@
-"""The commands that look after this device's node."""
+"""The commands that manage this device's node. Start with `lifecycle`, which has `logs`, `restart` and `leave`."""

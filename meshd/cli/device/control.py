@@ -1,4 +1,4 @@
-"""``meshd drain | resume | wait``: hand over running work, take work again, or block a script until the room is ready."""
+"""`meshd drain`, `resume` and `wait`: move requests off a node, accept them again, or wait until the room is ready."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def drain(
 
 
 def _running(status: StatusDocument) -> str:
-    """Describe the work that the node has not handed over yet."""
+    """Describe the requests and sessions that are still running on the node."""
     kinds = {"client requests": status.owned, "pipeline sessions": status.relayed}
     return " and ".join(f"{count} {what}" for what, count in kinds.items() if count)
 
@@ -70,7 +70,7 @@ def wait(
                 lacking = _lacking(client, ready=ready, nodes=nodes, replicas=replicas)
         except MeshdError as error:
             if isinstance(error, LocalError) or (isinstance(error, RequestFailed) and error.http_status in _REFUSED):
-                raise  # waiting cannot fix a local or authorisation error
+                raise  # Waiting cannot fix a local error or an authorisation error.
             lacking = error.message
         if not lacking:
             return

@@ -1,4 +1,4 @@
-"""``meshd identity``: the node key of this device."""
+"""`meshd identity`, which shows or replaces this device's node key."""
 
 from __future__ import annotations
 

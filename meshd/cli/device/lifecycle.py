@@ -26,12 +26,13 @@ from meshd.install import shell
 from meshd.install.services.choice import installed
 from meshd.system.state_folder import LOG_FILE, naming_the_folder
 
-UNNUMBERED: Final = "0.1.0"  # the releases before upgrades, which also cannot restart into another installation
+# Releases that predate `meshd upgrade` all report this version. They cannot restart into another installation.
+UNNUMBERED: Final = "0.1.0"
 _FOLLOW_S: Final = 0.5
 
 Node = Annotated[str | None, typer.Option("--node", metavar="NAME", help="Another node of the room.")]
 Tail = Callable[[int | None], tuple[list[str], int]]
-"""Returns the last lines or those after a cursor, and the next cursor."""
+"""A function that returns the log lines after a cursor (or the last lines, given None) and the next cursor."""
 
 
 def logs(
@@ -68,7 +69,7 @@ def logs(
 
 
 def _next_lines(tail: Tail, cursor: int) -> tuple[list[str], int]:
-    """Return the log's lines after ``cursor``, and the next cursor. A node that restarts is waited for."""
+    """Return the log lines after `cursor`, and the next cursor. Return no lines while the node is restarting."""
     try:
         with suppress(NoEntry):
             return tail(cursor)
@@ -156,7 +157,8 @@ def leave(state: StateDir = None) -> None:
     from meshd.node.leaving import forget_room, require_own_key
 
     folder = state_dir(state)
-    key = background.settings(folder, ["--insecure-lan"]).mesh_key_path  # it opens no port
+    # --insecure-lan is safe here, because this only reads the settings and opens no port.
+    key = background.settings(folder, ["--insecure-lan"]).mesh_key_path
     if not key.exists():
         typer.echo("this device is in no room: it has no mesh key")
         return

@@ -1,4 +1,4 @@
-"""``meshd remote on | off | status``: whether this device takes members from outside."""
+"""`meshd remote on | off | status`, which controls whether members can connect to this device over the internet."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def _while_stopped(folder: Path) -> RemoteStatus:
 
 
 def _ask(url: str, folder: Path, order: Mapping[str, object] | None = None) -> RemoteStatus | None:
-    """Return the node's status, after giving it the ``order``; None if it restarts first."""
+    """Send the command `order`, if any, and return the remote access status. Return None if the node restarts first."""
     with Client([url], key=api_key(folder), timeout_s=_ANSWER_S) as client:
         try:
             answer = client.get(_PATH) if order is None else client.post(_PATH, order)

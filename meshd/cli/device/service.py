@@ -1,7 +1,7 @@
-"""``meshd service``: start this device's node at boot, and keep it running.
+"""`meshd service`, which starts this device's node at boot and keeps it running.
 
-`meshd.install.services` has the service of each system. A service has no flags: settings belong in ``meshd.toml`` in the state
-folder.
+`meshd.install.services` implements the service for each operating system. A service takes no flags, and reads its
+settings from `meshd.toml` in the state folder.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def status(user: User = False, state: StateDir = None, as_json: Json = False) ->
 
 
 def describe(service: Service) -> dict[str, Any]:
-    """The document of ``status --json``."""
+    """Return the JSON document that `meshd service status --json` prints."""
     pid = service.pid()
     return {
         "kind": service.kind,
@@ -86,11 +86,12 @@ def describe(service: Service) -> dict[str, Any]:
 
 
 def put_in_place(service: Service) -> None:
-    """Install a service, which takes the place of a node in the background. Raises LocalError."""
+    """Install and start a service, replacing any node that runs in the background. Raises LocalError."""
     with reported():
         service.check_rights()
         replaces = background.is_plain(service.state)
-        if not (replaces or service.file.exists()) and (pid := holder_of(service.state)):  # it may have flags
+        # The running node may have been started with flags, which the service would lose.
+        if not (replaces or service.file.exists()) and (pid := holder_of(service.state)):
             raise LocalError(
                 f"meshd is already running (process {pid}): stop it with `meshd stop`, then run this again"
             )

@@ -1,1 +1,4 @@
-"""``meshd launch``: starts a coding agent on the room."""
+"""`meshd launch`, which starts a coding agent that uses the room as its model provider.
+
+Start with `command`. The settings for each agent are in `agents`.
+"""

@@ -1,4 +1,4 @@
-"""The coding agents that ``meshd launch`` knows, and the settings that point each at a room. Pure."""
+"""The coding agents that `meshd launch` supports, and the settings that point each one at a room."""
 
 from __future__ import annotations
 
@@ -10,19 +10,22 @@ from typing import Final
 
 _HEADER: Final = "X-Mesh-Agent"
 _KEY: Final = "MESHD_API_KEY"
-_TIMEOUT_S: Final = 24 * 3600  # a node itself ends a request that makes no progress
+# The agent's timeout can be this long because the node aborts requests that make no progress.
+_TIMEOUT_S: Final = 24 * 3600
 _TIMEOUT_MS: Final = 1000 * _TIMEOUT_S
 _MAX_ANSWER_TOKENS: Final = 32_000
-_CLAUDE_COMPACTS_WELL: Final = 50_000  # in a shorter context its reserve has it compact after every few calls
+# With a shorter context than this, Claude Code's token reserve makes it compact the conversation every few calls.
+_CLAUDE_COMPACTS_WELL: Final = 50_000
 _CLAUDE_CLOUDS: Final = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "GATEWAY*", "ANTHROPIC_*")
 _OPENCODE_AGENTS: Final = ("build", "plan", "general", "explore", "compaction")
 
 
 @dataclass(frozen=True, slots=True)
 class AgentTarget:
-    """The node and the model that an agent is to use. ``folder`` is where its files of settings go.
+    """The node and model that an agent should use.
 
-    ``past_proxies`` are the variables that exempt the node from a proxy, and ``trust`` those for its certificate.
+    Generated settings files are written to `folder`. `past_proxies` holds the environment variables that bypass proxies
+    for the node, and `trust` holds those that make the agent trust the node's certificate.
     """
 
     url: str
@@ -35,13 +38,16 @@ class AgentTarget:
 
     @property
     def answer_tokens(self) -> int:
-        """The longest answer. Agents keep that much of the context free."""
+        """The maximum response length in tokens. Agents reserve this much of the context."""
         return min(self.context // 4, _MAX_ANSWER_TOKENS)
 
 
 @dataclass(frozen=True, slots=True)
 class AgentSetup:
-    """What an agent is started with, except for the key. No argument has double quotes, for cmd.exe's sake."""
+    """The environment variables, arguments and files that configure an agent, excluding the API key.
+
+    Arguments contain no double quotes, for compatibility with cmd.exe.
+    """
 
     variables: Mapping[str, str] = field(default_factory=dict)
     arguments: Sequence[str] = ()
@@ -50,24 +56,29 @@ class AgentSetup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Agent:
-    """One coding agent."""
+    """Describes how to install, configure and start one coding agent."""
 
     program: str
     install: str
     setup: Callable[[AgentTarget], AgentSetup]
     key_variable: str
-    prompt_tokens: int  # of its first prompt, roughly
-    batch_words: tuple[str, ...]  # with one of these arguments it does one task, and draws no screen
-    trust_variable: str  # it names a file of certificates
-    takes_address_limits: bool = True  # of an authority; Bun's TLS refuses them as an unsupported name constraint
+    prompt_tokens: int  # This is the approximate length of the agent's first prompt.
+    batch_words: tuple[str, ...]  # Any of these arguments makes the agent run one task without its terminal UI.
+    trust_variable: str  # This environment variable names the agent's CA bundle.
+    # This is false if the agent rejects a CA with IP address name constraints, as Bun's TLS does.
+    takes_address_limits: bool = True
     calls_tools: bool = True
-    unset: tuple[str, ...] = ()  # patterns of the user's variables that would choose another provider or login
-    elsewhere: tuple[str, ...] = ()  # flags, settings and subcommands that hand the work to another provider or server
-    subcommands: tuple[str, ...] = ()  # those that use the room, and may be followed by a task's text
-    value_flags: tuple[str, ...] = ()  # the word behind one of these is surely no subcommand
-    setting_flags: tuple[str, ...] = ()  # behind a subcommand, one of these may cancel all that stand before it
-    settings_variable: str = ""  # it holds JSON, in which the user may have settings too
-    settings_file_flag: str = ""  # it takes JSON or a file of it, and only the last one counts
+    # Environment variables matching these patterns are removed, because they would select another provider or login.
+    unset: tuple[str, ...] = ()
+    # These flags, settings and subcommands are rejected, because they send requests to another provider or server.
+    elsewhere: tuple[str, ...] = ()
+    subcommands: tuple[str, ...] = ()  # These subcommands use the room, and may be followed by a prompt.
+    value_flags: tuple[str, ...] = ()  # These flags take a value, so the next argument is never a subcommand.
+    # If one of these flags follows a subcommand, the agent may ignore all uses of it before the subcommand.
+    setting_flags: tuple[str, ...] = ()
+    settings_variable: str = ""  # This environment variable holds JSON settings, and the user may also have set it.
+    # This flag takes JSON or the path of a JSON file. The agent uses only its last occurrence.
+    settings_file_flag: str = ""
 
 
 def _claude(target: AgentTarget) -> AgentSetup:
@@ -77,29 +88,32 @@ def _claude(target: AgentTarget) -> AgentSetup:
         "ANTHROPIC_CUSTOM_HEADERS": f"{_HEADER}: claude",
         **{f"ANTHROPIC_{role}": target.model for role in roles},
         "CLAUDE_CODE_SUBAGENT_MODEL": target.model,
-        "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1",  # else a provider in the user's settings wins
+        # Without this, a provider in the user's settings takes precedence.
+        "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1",
         "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(target.context),
         "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(target.answer_tokens),
         "API_TIMEOUT_MS": str(_TIMEOUT_MS),
         "CLAUDE_STREAM_IDLE_TIMEOUT_MS": str(_TIMEOUT_MS),
         "CLAUDE_ASYNC_AGENT_STALL_TIMEOUT_MS": str(_TIMEOUT_MS),
-        "CLAUDE_CODE_DISABLE_AGENT_VIEW": "1",  # its sessions run in a server that outlives a launch
-        "CLAUDE_CODE_TOTAL_TOKENS_REMINDER": "off",  # a system message after each result of a tool
-        # These two would change the prompt's beginning.
+        "CLAUDE_CODE_DISABLE_AGENT_VIEW": "1",  # Agent view runs sessions in a server that would outlive this launch.
+        "CLAUDE_CODE_TOTAL_TOKENS_REMINDER": "off",  # The reminder would add a system message after each tool result.
+        # These two features would change the prompt prefix, causing cache misses.
         "CLAUDE_CODE_ATTRIBUTION_HEADER": "0",
         "CLAUDE_CODE_DISABLE_AUTO_MEMORY": "1",
-        # Side requests would take the room's time.
+        # These features send extra requests, which would slow the room down.
         "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
         "CLAUDE_CODE_DISABLE_TERMINAL_TITLE": "1",
         "CLAUDE_CODE_ENABLE_PROMPT_SUGGESTION": "false",
         "CLAUDE_CODE_ENABLE_AWAY_SUMMARY": "0",
     }
     if target.context < _CLAUDE_COMPACTS_WELL:
-        variables["CLAUDE_CODE_DISABLE_UNKNOWN_MODEL_WINDOW_ENFORCEMENT"] = "1"  # it compacts once the node refuses
+        # With this setting, Claude Code compacts only when the node rejects a prompt as too long.
+        variables["CLAUDE_CODE_DISABLE_UNKNOWN_MODEL_WINDOW_ENFORCEMENT"] = "1"
     settings = {
-        "disableAutoMode": "disable",  # in which the room's model would judge whether commands are safe
-        "permissions": {"deny": ["WebSearch"]},  # the provider would have to search
-        "env": {**variables, **target.past_proxies},  # else those in the user's settings win
+        "disableAutoMode": "disable",  # In auto mode, the room's model would decide whether commands are safe.
+        "permissions": {"deny": ["WebSearch"]},  # Web search runs at the provider, and meshd does not offer it.
+        # The variables are repeated here to override any in the user's settings.
+        "env": {**variables, **target.past_proxies},
     }
     file = target.folder / "meshd-claude-settings.json"
     return AgentSetup(variables, ["--settings", str(file)], {file: json.dumps(settings)})
@@ -140,7 +154,7 @@ def _opencode(target: AgentTarget) -> AgentSetup:
         "model": name,
         "small_model": name,
         "agent": {**{agent: {"model": name} for agent in _OPENCODE_AGENTS}, "title": {"disable": True}},
-        "share": "disabled",  # else a setting uploads every session
+        "share": "disabled",  # Otherwise, a user setting could upload every session.
     }
     return AgentSetup({"OPENCODE_CONFIG_CONTENT": json.dumps(settings), "OPENCODE_DISABLE_TERMINAL_TITLE": "1"})
 
@@ -159,7 +173,8 @@ def _aider(target: AgentTarget) -> AgentSetup:
         "--model-metadata-file": metadata_file,
         "--model-settings-file": settings_file,
         "--timeout": _TIMEOUT_S,
-        "--map-refresh": "files",  # else each question changes the repository's map, early in the prompt
+        # Otherwise, each request would change the repository map near the start of the prompt, causing cache misses.
+        "--map-refresh": "files",
     }
     over_dotenv = {"OPENAI_BASE_URL": f"{target.url}/v1", **target.past_proxies}
     pairs = [*flags.items(), *(("--set-env", f"{variable}={value}") for variable, value in over_dotenv.items())]

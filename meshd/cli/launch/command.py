@@ -1,4 +1,4 @@
-"""The command ``meshd launch``. Standard output is the agent's, so all that meshd says goes to stderr."""
+"""The `meshd launch` command. The agent owns stdout, so meshd prints all its messages to stderr."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def launch(
     target = partial(AgentTarget, address, facts.name, facts.context, facts.sees, trust=trust)
     if only_print:
         own = agent.settings_file_flag if own_file else agent.settings_variable
-        if own_file or os.environ.get(own):  # they may hold secrets, so they are not printed
+        if own_file or os.environ.get(own):  # The user's settings may contain secrets, so they are not printed.
             warn(f"these lines replace your {own}; without --print, your settings in it stay")
         typer.echo(_script(invocation(agent, target(Path()), given, os.environ), key))
         return
@@ -117,7 +117,7 @@ def _installed(agent: Agent) -> str:
 
 
 def _address(given: Sequence[str] | None, state: Path | None, key: str | None, *, may_start: bool) -> str:
-    """Return the one address that the agent gets: the first given one that answers, or that of this device's node."""
+    """Return the agent's base URL: the first given address that responds, or by default this device's node."""
     if not given:
         started = own_node.url_for_asking(state_dir(state)) if may_start else None
         return started or default_url(state)
@@ -130,14 +130,14 @@ def _address(given: Sequence[str] | None, state: Path | None, key: str | None, *
 
 
 def _advice(agent: Agent, address: str, state: Path | None, name: str) -> str:
-    """Return what to run for the agent in the room at ``address``, in place of the model ``name``."""
+    """Recommend a model other than `name` that suits the agent and fits the room at `address`."""
     with ExitStack() as stack:
         resources = Launch(stack, state_dir(state), foreign_urls([address], state), []).resources()
         return best_instead(resources, agent, name)
 
 
 def _json_of(value: str) -> str:
-    """Return the text of an argument that is JSON, or names a file of it. Raises UsageError."""
+    """Return the JSON text of an argument that is either inline JSON or a file path. Raises UsageError."""
     if value.lstrip().startswith("{"):
         return value
     try:
@@ -152,13 +152,13 @@ def _script(start: AgentInvocation, key: str | None) -> str:
 
 
 def _draws_screen(agent: Agent, given: Sequence[str]) -> bool:
-    """Whether the agent will draw on the terminal that our lines would go to."""
+    """Return whether the agent will show an interactive UI on the terminal that stderr is connected to."""
     is_batch = any(word.partition("=")[0] in agent.batch_words for word in given)
     return sys.stderr.isatty() and not is_batch
 
 
 def _tell_of_disk(status: StatusDocument, folder: Path) -> None:
-    """Say that instructions are kept on the disk, unless they are not, or an earlier launch has said it."""
+    """Print a one-time notice that system prompts are cached on disk, if the disk cache is enabled."""
     told = folder / _TOLD_FILE
     if not status.cache_disk_mb or told.exists():
         return
@@ -171,7 +171,7 @@ def _tell_of_disk(status: StatusDocument, folder: Path) -> None:
         f"an agent's system prompts are cached on the devices' disks, {rest}. `meshd cache --clear` erases them, and a"
         " node that is started with --cache-disk-mb 0 keeps none"
     )
-    with suppress(OSError):  # then it is said again
+    with suppress(OSError):  # If the marker file cannot be written, the next launch repeats the notice.
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         told.touch()
 

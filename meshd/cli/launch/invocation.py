@@ -1,4 +1,4 @@
-"""An agent's command, variables and files, joined with the user's own. Pure."""
+"""Builds an agent's command line, environment and settings files, merged with the user's own settings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from meshd.errors import UsageError
 
 @dataclass(frozen=True, slots=True)
 class AgentInvocation:
-    """One start of an agent. It holds no key, so it may be shown."""
+    """The arguments, variables and files for one launch of an agent. It contains no API key, so it is safe to print."""
 
     agent: Agent
     arguments: Sequence[str]
@@ -27,7 +27,7 @@ class AgentInvocation:
     files: Mapping[PurePath, str]
 
     def environment(self, inherited: Mapping[str, str], key: str | None) -> dict[str, str]:
-        """Return all of the agent's variables. Without some key, agents would ask for a login."""
+        """Return the agent's full environment. A missing API key gets a placeholder, so that the agent asks for no login."""
         kept = {name: value for name, value in inherited.items() if name not in self.unset}
         variables = {**kept, **self.variables, self.agent.key_variable: key or "none"}
         name = self.agent.settings_variable
@@ -36,7 +36,7 @@ class AgentInvocation:
         return variables
 
     def over(self, own: str) -> AgentInvocation:
-        """Return the invocation whose file also has the user's ``own`` settings. Raises UsageError."""
+        """Return a copy whose settings files also include the user's JSON settings, `own`. Raises UsageError."""
         below = _settings(f"the value of {self.agent.settings_file_flag}", own)
         files = {
             path: json.dumps(_overlaid(below, json.loads(text), joins_lists=True)) for path, text in self.files.items()
@@ -45,11 +45,11 @@ class AgentInvocation:
 
     @property
     def command(self) -> str:
-        """The program and its arguments, for a POSIX shell."""
+        """The command line, quoted for a POSIX shell."""
         return shlex.join([self.agent.program, *self.arguments])
 
     def preparation(self) -> str:
-        """Return the lines of a POSIX shell that come before `command`, with the key from MESHD_API_KEY."""
+        """Return the POSIX shell commands to run before `command`. They read the API key from MESHD_API_KEY."""
         lines = [
             *(f"unset {name}" for name in self.unset),
             *(f"export {name}={shlex.quote(value)}" for name, value in self.variables.items()),
@@ -62,7 +62,7 @@ class AgentInvocation:
 def invocation(
     agent: Agent, target: AgentTarget, given: Sequence[str], inherited: Mapping[str, str]
 ) -> AgentInvocation:
-    """Return how to start an agent, for a user with the arguments ``given`` and the variables ``inherited``."""
+    """Build an agent's invocation from the user's arguments (`given`) and environment (`inherited`)."""
     past_proxies = _past_proxies(target.url, inherited)
     setup = agent.setup(replace(target, past_proxies=past_proxies))
     variables = {**setup.variables, **past_proxies, **target.trust}
@@ -72,7 +72,7 @@ def invocation(
 
 
 def refuse_detours(agent: Agent, given: Sequence[str]) -> None:
-    """Raise UsageError for an argument with which the agent would not use the room."""
+    """Raise UsageError if an argument would make the agent use a provider other than the room."""
     words = list(takewhile(lambda word: word != "--", given))
     flags = [word for word in words if word.startswith("-")]
     settings = [value for flag, value in pairwise(words) if flag in agent.setting_flags]
@@ -86,9 +86,9 @@ def refuse_detours(agent: Agent, given: Sequence[str]) -> None:
 
 
 def subcommand(agent: Agent, given: Sequence[str]) -> str:
-    """Return the first argument that is neither a flag nor a flag's value, or "".
+    """Return the first argument that is neither a flag nor a flag's value, or "" if there is none.
 
-    Behind an unknown flag, a word counts as its value unless it names a subcommand.
+    An argument after an unknown flag is treated as that flag's value, unless it is a known subcommand.
     """
     for before, word in pairwise(["", *takewhile(lambda word: word != "--", given)]):
         if word.startswith("-") or before in agent.value_flags:
@@ -100,7 +100,10 @@ def subcommand(agent: Agent, given: Sequence[str]) -> str:
 
 
 def without_settings_file(agent: Agent, given: Sequence[str]) -> tuple[list[str], str | None]:
-    """Return the arguments without the flag that would displace the room's file, and its last value. Raises UsageError."""
+    """Remove the user's settings file flag, which would override meshd's settings file.
+
+    Return the remaining arguments and the flag's last value. Raises UsageError.
+    """
     flag = agent.settings_file_flag
     others: list[str] = []
     value = None
@@ -118,7 +121,7 @@ def without_settings_file(agent: Agent, given: Sequence[str]) -> tuple[list[str]
 
 
 def _settings(source: str, text: str) -> dict[str, object]:
-    """Return the JSON object in a text. Raises UsageError."""
+    """Parse `text` as a JSON object. Raises UsageError."""
     with suppress(ValueError, RecursionError):
         if isinstance(settings := json.loads(text), dict):
             return settings
@@ -137,7 +140,7 @@ def _overlaid(below: object, above: object, *, joins_lists: bool = False) -> obj
 
 
 def _settings_first(given: Sequence[str], flags: tuple[str, ...]) -> list[str]:
-    """Return the arguments with ``flags`` and their values in front, where they add to the room's settings."""
+    """Move `flags` and their values to the front, where they extend meshd's settings instead of replacing them."""
     with_value = tuple(f"{flag}=" if flag.startswith("--") else flag for flag in flags)
     settings: list[str] = []
     others: list[str] = []
@@ -156,7 +159,7 @@ def _settings_first(given: Sequence[str], flags: tuple[str, ...]) -> list[str]:
 
 
 def _past_proxies(url: str, inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that exempt the node from a proxy, which may also be set in the system's settings."""
+    """Return `NO_PROXY` variables that include the node. They are always set, as a proxy may be configured system-wide."""
     names = ("no_proxy", "NO_PROXY")
     hosts = [host for name in names for host in inherited.get(name, "").replace(",", " ").split()]
     exempt = ["*"] if "*" in hosts else dict.fromkeys([*hosts, urlsplit(url).hostname or ""])

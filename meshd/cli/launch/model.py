@@ -1,4 +1,4 @@
-"""Chooses the room's model for an agent, and says what it lacks. Raises LocalError and what the client raises."""
+"""Selects a model for a coding agent, and reports its limitations. Raises LocalError or the client's errors."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from meshd.models.names import find_model
 _ANY_TOOL: Final = {"type": "function", "function": {"name": "any"}}
 
 Advice = Callable[[str], str]
-"""Returns what to run in place of the model with this name, or of none. It may take a second."""
+"""A function that recommends an alternative to the named model ("" if there is no model). It may take a second."""
 
 
 @dataclass(frozen=True, slots=True)
 class AgentModel:
-    """What matters of a model to an agent. ``context_with_q8`` is 0 unless a KV cache in q8 would hold more."""
+    """The model properties that matter to an agent. `context_with_q8` is 0 unless a q8 KV cache allows a longer context."""
 
     name: str
     context: int
@@ -35,7 +35,10 @@ class AgentModel:
 
 
 def choose(client: Client, agent: Agent, given: str | None, advice: Advice) -> str:
-    """Return the room's name for ``given``; without one, the first running model that suits the agent, or the first."""
+    """Resolve `given` to the name of one of the room's models.
+
+    The default is the first running model that suits the agent, or otherwise the first chat model.
+    """
     cards: dict[str, Any] = {card.get("full_name", card["id"]): card for card in client.get("/v1/models")["data"]}
     own = [model.model for model in status_of(client).models]
     running = [*own, *peers_of(client).models, *(listed_in(client) or ())]
@@ -56,30 +59,31 @@ def choose(client: Client, agent: Agent, given: str | None, advice: Advice) -> s
 
 
 def prepare(client: Client, name: str) -> AgentModel:
-    """Wait until the room answers with a model, and `describe` it."""
+    """Wait until the room can serve a model, and return the model's properties."""
     if not _is_a_neighbours(client, name):
         name = bring_up(client, name, "", here=False, named=False)
-    # Only a node that has used the template knows it, and this request reaches one.
+    # Tool support is known only to a node that has applied the chat template, and this request is routed to such a
+    # node.
     tokenized = client.post("/tokenize", {"model": name, "prompt": "Hi", "tools": [_ANY_TOOL]})
     model = describe(client, name)
     return replace(model, has_tools=False) if tokenized.get("generic_tools") else model
 
 
 def _is_a_neighbours(client: Client, name: str) -> bool:
-    """Whether only other nodes serve the model, by settings of their own. This one then passes requests on."""
+    """Return whether the model is configured only on peers, in which case this node forwards requests to them."""
     is_own = model_among(status_of(client).models, name) is not None
     is_listed = find_model(name, listed_in(client) or ()) is not None
     return not is_own and not is_listed and find_model(name, peers_of(client).models) is not None
 
 
 def _suits(client: Client, agent: Agent, name: str) -> bool:
-    with suppress(RequestFailed, LocalError):  # it is still being fetched
+    with suppress(RequestFailed, LocalError):  # The request fails while the model is still downloading.
         return not shortcomings(agent, describe(client, name))
     return False
 
 
 def describe(client: Client, name: str) -> AgentModel:
-    """Fetch a model's abilities, and the context that the room holds for it."""
+    """Fetch a model's capabilities and the context length that the room supports for it."""
     shown = client.post("/api/show", {"model": name})
     context = shown["model_info"].get("mesh.context_length")
     if not context:
@@ -95,7 +99,7 @@ def describe(client: Client, name: str) -> AgentModel:
 
 
 def best_instead(resources: Resources, agent: Agent, name: str) -> str:
-    """Return the advice to run the best model that suits the agent and fits the room, other than ``name``."""
+    """Return a message recommending the best model, other than `name`, that suits the agent and fits the room."""
 
     def suits(row: CatalogEntry) -> bool:
         has_tools = "tools" in row.capabilities or not agent.calls_tools
@@ -112,7 +116,7 @@ def _needed_tokens(agent: Agent) -> int:
 
 
 def shortcomings(agent: Agent, model: AgentModel, advice: Advice = lambda _: "run another model") -> list[str]:
-    """Return why the agent will not work well with the model, each reason with its cure."""
+    """Return the reasons why the agent will not work well with the model, each with a suggested fix."""
     found = []
     if agent.calls_tools and not model.has_tools:
         found.append(

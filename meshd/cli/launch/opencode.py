@@ -1,7 +1,7 @@
-"""Keeps OpenCode 2 to the room, which its settings alone cannot do.
+"""Prevents OpenCode 2 from using providers other than the room, which settings alone cannot ensure.
 
-It hands prompts to a background server, which has the settings of whoever started it. And a list of providers in the
-user's files outranks the room's, so that it falls back to one of those.
+OpenCode 2 sends prompts to a background server, which keeps the settings of the process that started it. In addition, a
+provider list in the user's files overrides meshd's list, so OpenCode would fall back to one of those providers.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from meshd.cli.shared.common import warn
 from meshd.errors import LocalError, UsageError
 
 _STANDALONE: Final = "--standalone"
-_SERVERS: Final = ("acp", "serve")  # these subcommands are a private server, and refuse the flag
-# Previews of any version call themselves 0.0.0.
+_SERVERS: Final = ("acp", "serve")  # These subcommands already run a private server, and reject --standalone.
+# Preview builds of every version report 0.0.0, so that number is treated as unknown.
 _VERSION: Final = re.compile(r"^(?:opencode )?v?(?!0\.0\.0)([0-9]{1,9})\.[0-9]+\.[0-9]", re.MULTILINE)
-_OLD_VERSIONS: Final = "1.* | 0.[1-9]*"  # as patterns of a shell
+_OLD_VERSIONS: Final = "1.* | 0.[1-9]*"  # These shell `case` patterns match the versions before 2.
 _LIST_START: Final = re.compile(r"^\[", re.MULTILINE)
 _ANSWER_S: Final = 60.0
 
@@ -40,11 +40,11 @@ class _Policy(Struct, frozen=True):
 
 
 class _Settings(Struct, frozen=True):
-    policies: tuple[_Policy, ...] = ()  # OpenCode turns its lists of providers into these
+    policies: tuple[_Policy, ...] = ()  # OpenCode converts its provider lists to policies.
 
 
 class _Source(Struct, frozen=True):
-    """A file or variable from which OpenCode has settings."""
+    """A file or environment variable from which OpenCode loads settings."""
 
     path: str = "OPENCODE_CONFIG_CONTENT"
     info: _Settings = _Settings()
@@ -66,7 +66,7 @@ def confined(program: str, start: AgentInvocation, key: str | None) -> AgentInvo
 
 
 def command_for_any_version(start: AgentInvocation, key: str | None) -> str:
-    """Return shell code that starts whichever OpenCode it finds. Warns if the one here could use another provider."""
+    """Return shell code that starts any version of OpenCode. Warn if the installed version could use another provider."""
     if program := shutil.which(start.agent.program):
         try:
             confined(program, start, key)
@@ -81,7 +81,7 @@ def command_for_any_version(start: AgentInvocation, key: str | None) -> str:
 
 
 def _standalone(start: AgentInvocation) -> AgentInvocation:
-    """Return the invocation with the flag behind all subcommands, as 2.1 wants, and where it is no flag's value."""
+    """Add `--standalone` after all subcommands, as OpenCode 2.1 requires, without separating a flag from its value."""
     if subcommand(start.agent, start.arguments) in _SERVERS:
         return start
     words = takewhile(lambda word: word != "--", start.arguments)
@@ -97,13 +97,13 @@ def _major_version(program: str, environment: Mapping[str, str]) -> int | None:
 
 
 def _project(start: AgentInvocation) -> str | None:
-    """Return the folder in which the arguments have OpenCode start, and whose settings it reads."""
+    """Return the project folder given in the arguments, if any. OpenCode also loads settings from it."""
     takes_folder = subcommand(start.agent, start.arguments) != "run"
     return next(filter(os.path.isdir, reversed(start.arguments)), None) if takes_folder else None
 
 
 def _refuse_other_providers(program: str, environment: Mapping[str, str], project: str | None) -> None:
-    # Not `opencode models`, which gives up after five seconds on a slow device.
+    # `opencode models` is not used, because it times out after five seconds on a slow device.
     printed = _output(program, environment, "api", "config.get", _STANDALONE, folder=project)
     if allowed := _allowed_others(_sources(printed)):
         raise LocalError(
@@ -113,7 +113,7 @@ def _refuse_other_providers(program: str, environment: Mapping[str, str], projec
 
 
 def _sources(printed: str) -> list[_Source]:
-    """Return the list of sources, among whatever a plugin or a wrapper has printed. Raises LocalError."""
+    """Parse the list of settings sources, ignoring output from plugins and wrappers. Raises LocalError."""
     lists = []
     for found in _LIST_START.finditer(printed):
         with suppress(ValueError, RecursionError, msgspec.ValidationError):
@@ -128,7 +128,10 @@ def _sources(printed: str) -> list[_Source]:
 
 
 def _allowed_others(sources: Sequence[_Source]) -> list[str]:
-    """Return each other provider that a policy allows, with its file. The first source wins, and its last policy."""
+    """Return the providers other than meshd that a policy allows, each with the file that allows it.
+
+    Earlier sources take precedence. Within a source, later policies do.
+    """
     allowed = []
     decided = {"meshd"}
     for source in sources:

@@ -1,4 +1,4 @@
-"""Shows how the node reads prompts while an agent runs: in lines, or in the title if the agent draws the screen."""
+"""Shows prefill progress while an agent runs: on stderr, or in the window title if the agent has a terminal UI."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ _RESTORE_TITLE: Final = "\x1b[23;0t"
 
 
 def note(text: str) -> None:
-    """Print a line on stderr, marked so that it does not pass for the agent's."""
+    """Print a line on stderr, with a prefix that distinguishes it from the agent's output."""
     typer.echo(f"meshd: {text}", err=True)
 
 
 class ProgressLines:
-    """Prints progress now and then, and each prompt's result at once."""
+    """Prints prefill progress periodically, and each prompt's result as soon as it finishes."""
 
     def __init__(self) -> None:
         self._shown = ""
@@ -77,7 +77,7 @@ class ProgressTitle:
         (self._last if self._first else self._first).append(f"prompt {self._results}: {text}")
 
     def close(self) -> None:
-        notes.set_window_title("")  # for terminals that cannot restore it
+        notes.set_window_title("")  # Clear the title first, because some terminals cannot restore the saved one.
         _control(_RESTORE_TITLE)
         for line in (*self._first, *self._last):
             note(line)
@@ -89,7 +89,7 @@ def _control(sequence: str) -> None:
 
 
 class _Watcher:
-    """Passes the prompts of one model from a node's status to a display, and notices an agent's requests."""
+    """Polls a node's status to display one model's prefill progress, and to detect whether the agent sends requests."""
 
     def __init__(
         self, client: Client, agent: str, model: str, before: StatusDocument, display: ProgressLines | ProgressTitle
@@ -121,7 +121,8 @@ class _Watcher:
             self._display.progress(error.message)
             return
         requests = self._requests_in(status)
-        self._has_asked |= bool(requests) and requests != self._requests  # a restart counts from 0
+        # The count can decrease, because a node restart resets it to 0.
+        self._has_asked |= bool(requests) and requests != self._requests
         self._requests = requests
         self._is_current = True
         for row in status.last_read:
@@ -139,9 +140,9 @@ class _Watcher:
 def showing_progress(
     client: Client, agent: str, model: str, before: StatusDocument, *, in_title: bool
 ) -> Iterator[None]:
-    """Show the model's prompts since the status ``before``, and warn at the end if the agent has asked nothing.
+    """Show prefill progress for prompts newer than `before`, and warn on exit if the agent sent no request.
 
-    The client's timeout bounds the wait at the end.
+    The client's timeout limits how long exiting the context can take.
     """
     display: ProgressLines | ProgressTitle = ProgressTitle() if in_title else ProgressLines()
     ended = threading.Event()
@@ -153,7 +154,7 @@ def showing_progress(
             yield
         finally:
             ended.set()
-            with suppress(KeyboardInterrupt):  # one Ctrl-C more than the agent needed
+            with suppress(KeyboardInterrupt):  # The user may press Ctrl-C again after the agent has exited.
                 thread.join()
     if watcher.nothing_arrived:
         warn(

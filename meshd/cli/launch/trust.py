@@ -1,4 +1,4 @@
-"""Lets an agent trust the room's authority, beside the certificates that it trusts anyway."""
+"""Makes an agent trust the room's certificate authority (CA), in addition to the CAs that it already trusts."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from meshd.errors import LocalError
 from meshd.system.state_folder import naming_the_folder, write_whole
 
 _FOLDER: Final = "trusted"
-_ADDS: Final = "NODE_EXTRA_CA_CERTS"  # the other variables may replace the system's certificates
+# This variable adds to the system's CAs, whereas other agents' variables may replace them.
+_ADDS: Final = "NODE_EXTRA_CA_CERTS"
 
 
 def trusting(agent: Agent, authority: str, state: Path, inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return the variable that names a file with the authority and with what the agent would trust without it.
+    """Write a bundle of the room's CA and the agent's usual CAs, and return the variable that points to it.
 
-    The file is in the state folder, so that the lines of ``--print`` can name it. Raises LocalError.
+    The bundle is kept in the state folder, so that the script from `--print` can refer to it. Raises LocalError.
     """
     name = agent.trust_variable
     usual = None if name == _ADDS else ssl.get_default_verify_paths().cafile
@@ -50,7 +51,7 @@ def _as_taken_by(agent: Agent, authority: bytes) -> bytes:
 
 
 def _system_certificates() -> bytes:
-    """Return the public authorities where the system has no file of them, as on Windows."""
+    """Return the public root CAs in PEM format, for systems such as Windows that have no CA bundle file."""
     import httpx
 
     found = httpx.create_ssl_context(trust_env=False).get_ca_certs(binary_form=True)

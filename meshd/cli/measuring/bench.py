@@ -30,7 +30,8 @@ from meshd.client import Client
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.status.documents import HiveDocument, PeersDocument
 
-# A text to continue: without a chat template a question may get an empty answer (half of the time with SmolLM2).
+# The prompt is a text to continue, because without a chat template a question may get an empty response (half of the
+# time with SmolLM2).
 PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse keeper who"
 
 
@@ -64,7 +65,7 @@ class Measured:
 
     @property
     def right_guesses(self) -> float | None:
-        """The share of the draft tokens that were accepted; None if there were none."""
+        """The acceptance rate of the draft tokens, or None if none were proposed."""
         proposed = sum(sample.proposed for sample in self.samples)
         return round(sum(sample.accepted for sample in self.samples) / proposed, 3) if proposed else None
 
@@ -84,7 +85,8 @@ def bench(
     client_of = partial(connect, url, state)
     with client_of() as client:
         label = label_of(peers_of(client), first_hive(client))
-        first = random.SystemRandom().randrange(1 << 20)  # avoid prompts cached by an earlier run
+        # A random number avoids prompts that an earlier run has cached.
+        first = random.SystemRandom().randrange(1 << 20)
         cold = _ask(client, first, max_tokens)
     alone = _together(client_of, first, 1, requests, max_tokens)
     rows = [
@@ -134,16 +136,16 @@ def _ask(client: Client, number: int, max_tokens: int) -> Sample:
             first_s = time.perf_counter() - began
         final = piece.final or final
     route = "->".join(f"{hop['name']}[{hop['layers'][0]}:{hop['layers'][1]}]" for hop in final.get("route", ()))
-    drafts = final.get("drafts", {})  # older nodes have none
+    drafts = final.get("drafts", {})  # Older nodes do not report this field.
     guesses = drafts.get("proposed", 0), drafts.get("accepted", 0)
     return Sample(first_s, time.perf_counter() - began, len(final.get("tokens", ())), route, *guesses)
 
 
 def _together(client_of: Callable[[], Client], first: int, clients: int, requests: int, max_tokens: int) -> Measured:
-    """Run concurrent clients, each with its own already cached prompt.
+    """Run concurrent clients, each with its own prompt that is already cached.
 
-    Timing runs from when all clients are ready to the last answer. Creating a client takes as long as a short answer, which would
-    make a single client look too slow.
+    Timing starts when all clients are ready, and ends with the last response. It excludes creating the clients, which
+    takes as long as a short request and would make a single client look too slow.
     """
     began: list[float] = []
     samples: list[Sample] = []
@@ -152,7 +154,7 @@ def _together(client_of: Callable[[], Client], first: int, clients: int, request
 
     def run_client(client: Client, number: int) -> None:
         try:
-            with suppress(MeshdError):  # warm-up; the timed requests report any error
+            with suppress(MeshdError):  # This is only a warm-up. The timed requests report any error.
                 _ask(client, number, 1)
         finally:
             ready.wait()

@@ -36,8 +36,10 @@ from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, ModelSpec
 
 MAX_CHAOS_S: Final = 30 * 86400.0
-PATIENCE_S: Final = 300.0  # without any progress: a busy machine takes minutes to import torch four times
-_FLAGS: Final = ("--threads", "1", "--device", "cpu")  # on a GPU, a takeover may change tokens
+# Startup may go this long without progress, because a busy machine takes minutes to import torch four times.
+PATIENCE_S: Final = 300.0
+# The demo uses the CPU, because failover on a GPU may change the tokens.
+_FLAGS: Final = ("--threads", "1", "--device", "cpu")
 DEFAULT_PROMPT = "Write a short story about a lighthouse keeper who finds a message in a bottle."
 
 
@@ -92,7 +94,7 @@ def demo(
 
 
 def _default_model() -> str:
-    """Return the smallest model, in the form for the best engine here. Its bare name would mean whichever form is stored."""
+    """Return the smallest model in the best installed engine's format. Its bare name would match any stored format."""
     return f"{BUILT_IN}:{DEFAULT_QUANTISATION}" if ENGINES["llama"].installed else f"{BUILT_IN}@bf16"
 
 
@@ -180,10 +182,10 @@ def _show_hive(room: LocalRoom) -> None:
 def _answer(
     room: LocalRoom, prompt: str, max_tokens: int, *, alone: bool, calm: Mapping[str, Any] | None = None
 ) -> Mapping[str, Any]:
-    """Stream one answer through the first node.
+    """Stream one response through the first node.
 
-    Given ``calm``, the undisturbed answer, kill a replica on the route after a third of its tokens. ``alone``: the entry holds
-    all layers, so pin the route to the second node.
+    If the baseline response `calm` is given, kill a replica on the route after a third of its tokens. If `alone` is
+    set, the entry node holds all layers, so the route is pinned to the second node.
     """
     route = ["n2"] if alone else None
     final: Mapping[str, Any] = {}
@@ -203,7 +205,7 @@ def _answer(
 
 
 def _kill_one(room: LocalRoom, route: tuple[str, ...]) -> str:
-    """SIGKILL the last stage of the running route that is not the entry itself."""
+    """Send SIGKILL to the last node on the route other than the entry node, and return its name."""
     victim = next((name for name in reversed(route) if name != "n1"), "")
     if not victim:
         raise LocalError("the route has no stage to kill besides the entry node; use more --nodes")
@@ -232,7 +234,7 @@ def _restart(room: LocalRoom, replicas: int) -> None:
 
 
 def _without_replicas(model: str, spec: ModelSpec, store: Path | None, prompt: str, max_tokens: int) -> None:
-    """Repeat the demo's kill in a room of two nodes, in which a spare takes over."""
+    """Repeat the failover demo with two nodes and no replicas, so that the survivor uses spare layers on its disk."""
     if why_not_from_disk(spec):
         needed = "a GGUF model" if ENGINES["llama"].installed else "llama.cpp (`meshd install gguf`)"
         _say(f"with {needed}, the demo goes on to survive a kill without any replica")
@@ -270,7 +272,7 @@ def _await_spares(room: LocalRoom) -> None:
 def _chaos(
     struck: Struck, places: Mapping[str, LayerRange | None], prompt: str, max_tokens: int, seconds: float
 ) -> None:
-    """Inject random faults under steady load on every entry, keeping one replica of each range."""
+    """Inject random faults while all entry nodes are under load, always keeping one replica of each layer range."""
     _say(f"{seconds:g} s of chaos: {', '.join(struck.kinds)}")
     real = not struck.room.model.startswith("hash:")
     load = Workload(

@@ -44,8 +44,8 @@ from meshd.planning.verdict import Fits, Shortage, TooLarge, judge
 from meshd.status.documents import ModelEntry, PeerEntry
 from meshd.vocabulary import F16, MAX_MODELS, Q8, ModelSpec, NodeId
 
-EXTRA = 3  # exit status: every range already has its target replicas
-# The width of the plan's table without the node names and the bar of layers.
+EXTRA = 3  # `meshd elect` exits with this status if every layer already has its target number of replicas.
+# This is the width of the plan's table, excluding the node names and the layer chart.
 _TEXT_COLUMNS = 52
 _ME = NodeId("f" * 32)
 
@@ -144,7 +144,7 @@ def plan(
     seen = seen_room(url, state) if nodes is None else None
     capacities = _numbers("--nodes", nodes or "", 0.0, MAX_CAPACITY_MB, user_text.parse_mb)
     relative = _numbers("--speeds", speeds, 1e-9, 1e9)
-    if seen is None:  # before any download
+    if seen is None:  # Validate the arguments before downloading anything.
         _check_nodes(len(capacities), relative, without)
     model = model or _default_models(url, state, as_json=as_json)
     _check_models(model, draft)
@@ -208,7 +208,7 @@ def plan(
 
 
 def _default_models(url: Sequence[str] | None, state: Path | None, *, as_json: bool) -> list[str]:
-    """Return the room's models that can be planned without a download. If there are none, say what to type and exit."""
+    """Return the room's models that can be planned without a download. If there are none, print a hint and exit."""
     folder = state_dir(state)
     store = background.store(folder)
     in_room = [row.model for row in loaded_models(url, state)] or returning(folder)
@@ -224,7 +224,7 @@ def _default_models(url: Sequence[str] | None, state: Path | None, *, as_json: b
 
 
 def _guesser(local: LocalModel, small: Footprint | None, found: RoomPlan, setting: str) -> Guesser | None:
-    """Return what would guess for the model with this ``--draft`` setting, beside lookups in the text."""
+    """Return the draft model or draft head that this `--draft` setting would use in addition to prompt lookup, if any."""
     if small is not None and any(seat.draft_mb for seat in found.seats):
         return Guesser.of(local.spec, small.spec, splits=speed.is_splittable(local))
     has_head = setting == "auto" and local.draft_head is not None
@@ -232,7 +232,7 @@ def _guesser(local: LocalModel, small: Footprint | None, found: RoomPlan, settin
 
 
 def _typed(local: LocalModel, kv_type: str | None, seen: SeenRoom | None) -> LocalModel:
-    """Return the model with the KV type of ``--kv-type``, else with the room's. Raises UsageError."""
+    """Return the model with the KV cache type from `--kv-type`, or by default the room's type. Raises UsageError."""
     local.check_kv_type(kv_type)
     return local.with_kv_type(kv_type or (seen.kv_type(local) if seen else F16))
 
@@ -240,7 +240,7 @@ def _typed(local: LocalModel, kv_type: str | None, seen: SeenRoom | None) -> Loc
 def _context_with_q8(
     local: LocalModel, found: RoomPlan, room: Room, seen: SeenRoom | None, planned: Callable[..., RoomPlan]
 ) -> int | None:
-    """Return the context that the room would hold with the KV cache in q8, if that is longer than the plan's."""
+    """Return the context length that a q8 KV cache would allow, or None if it is no longer than the plan's."""
     if local.no_q8 or not found.covered or found.context >= local.spec.context:
         return None
     left_out = seen.left_out(local.spec.digest, Q8) if seen else {}
@@ -273,7 +273,7 @@ def _print_gains(now: RoomPlan, then: RoomPlan | None, speedup: Speedup | None) 
         return
     if gain := _gain(now, then):
         typer.echo(f"one more device of {then.seats[-1].capacity_mb:g} MB would give {gain}")
-    if now.covered and not now.uses_gpus:  # there it depends on the new device's GPU
+    if now.covered and not now.uses_gpus:  # With GPUs, the speed-up would depend on the new device's GPU.
         typer.echo("\n  ".join(["speed with one more device:", *speed.words(speedup)]))
 
 
@@ -347,7 +347,7 @@ def spec_of(document: Mapping[str, Any]) -> ModelSpec:
 
 
 def devices_of(peers: Sequence[PeerEntry], digest: str) -> list[RoomDevice]:
-    """The devices of ``/mesh/peers`` that hold or may hold layers of this model."""
+    """Return the devices in `/mesh/peers` that hold or could hold layers of this model."""
     found = []
     for peer in peers:
         offer: ModelEntry | PeerEntry = next((each for each in peer.models if each.digest == digest), peer)
@@ -387,7 +387,7 @@ def _numbers(flag: str, text: str, low: float, high: float, with_unit: Callable[
     except ValueError:
         raise UsageError(f"{flag}: {text[:200]!r} is not a list of numbers such as 2400,8000") from None
     for number in numbers:
-        if not low <= number <= high:  # false for nan too
+        if not low <= number <= high:  # This also rejects NaN.
             raise UsageError(f"{flag}: {number:g} is not between {low:g} and {high:g}")
     return numbers
 
@@ -420,9 +420,9 @@ def _document(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> dict[st
 
 
 def _short(found: RoomPlan, verdict: Fits | TooLarge) -> str:
-    """Return a line that names the layers that a plan cannot place, and the shortage that causes it.
+    """Return a line that lists the layers that a plan cannot place, and the resource that is lacking.
 
-    For memory, the figure is the capacity that further devices need.
+    A memory shortage is reported as the capacity that additional devices must provide.
     """
     short = f"{found.short_mb} MB short"
     if isinstance(verdict, TooLarge) and verdict.cause is not Shortage.MEMORY:

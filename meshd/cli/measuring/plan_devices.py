@@ -1,4 +1,4 @@
-"""The devices that ``meshd plan`` divides a model among: those of the room, or this one, with their memories and speeds."""
+"""Finds the devices across which `meshd plan` shards a model, with their memory and speed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from meshd.vocabulary import MB, Capability, ModelSpec
 
 
 class ThisDevice:
-    """This device's settings, memory and speed as a node would find them for ``model``, each on first use."""
+    """This device's settings, memory and speed, measured lazily in the same way as a node would for `model`."""
 
     def __init__(self, state: Path | None, model: LocalModel) -> None:
         self._state = state
@@ -40,7 +40,8 @@ class ThisDevice:
 
     @cached_property
     def capability(self) -> Capability:
-        logging.getLogger("meshd").addHandler(logging.NullHandler())  # else the warning would come twice
+        # Without a handler, the logging module would print the warning a second time.
+        logging.getLogger("meshd").addHandler(logging.NullHandler())
         found = trio.run(placement.place, self.settings, self._model, placement.on_processor(self.settings))
         if found.warning:
             typer.echo(found.warning, err=True)
@@ -48,7 +49,7 @@ class ThisDevice:
 
     @cached_property
     def ram_mb_per_s(self) -> int:
-        """How fast this processor reads weights; 0 if the model's engine cannot be timed without loading it."""
+        """The rate at which this CPU reads weights, or 0 if the engine cannot be timed without loading the model."""
         return trio.run(placement.processor_speed, self.settings, self._model)
 
 
@@ -85,7 +86,7 @@ def rooms_for(models: Sequence[LocalModel], seen: SeenRoom, here: ThisDevice) ->
 
 
 def as_served(device: RoomDevice, peer: PeerEntry | None, spec: ModelSpec) -> RoomDevice:
-    """Return the device with its memory bandwidth, if unmeasured, derived from its node's time per layer of this model."""
+    """Return the device, estimating any unmeasured memory bandwidth from its node's time per layer for this model."""
     if device.ram_mb_per_s or peer is None or peer.digest != spec.digest or not peer.layer_ms > 0:
         return device
     layer_mb = (read_bytes(spec, spec.whole) - spec.head_bytes) / spec.num_layers / MB

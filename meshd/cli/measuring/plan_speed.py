@@ -18,16 +18,19 @@ from meshd.planning.token_time import HOP_US, speeds_matter
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
 _WORTH_SAYING: Final = 1.1
-_MODEL_CHANCES: Final = {"prose": 0.55, "code": 0.85}  # SmolLM2-135M for SmolLM2-1.7B, in `BENCH=one_answer`
-_HEAD_CHANCES: Final = {"prose": 0.7, "code": 0.85}  # assumed
-_DRAFT_SLOWNESS: Final = 1.5  # a small model takes so much longer for a byte, since its layers are thin
+# These acceptance rates were measured by `BENCH=one_answer`, with SmolLM2-135M drafting for SmolLM2-1.7B.
+_MODEL_CHANCES: Final = {"prose": 0.55, "code": 0.85}
+_HEAD_CHANCES: Final = {"prose": 0.7, "code": 0.85}  # These acceptance rates are assumed, not measured.
+# A draft model takes this many times longer per byte of weights, because its layers are small.
+_DRAFT_SLOWNESS: Final = 1.5
 
 
 @dataclass(frozen=True, slots=True)
 class Guesser:
-    """What guesses for a model: a draft model that reads ``size_bytes`` for a token, or ``is_head``, the model's own head.
+    """The source of draft tokens for speculative decoding: a draft model, or the model's own draft head.
 
-    ``splits``: whole replicas can share an answer.
+    `size_bytes` is the size of the weights read per draft token. `splits` is true if a request can be pipelined across
+    full replicas.
     """
 
     size_bytes: float
@@ -36,7 +39,7 @@ class Guesser:
 
     @classmethod
     def of(cls, spec: ModelSpec, draft: ModelSpec | None, *, splits: bool) -> Guesser:
-        """Return the ``draft`` model, or without one the head, which is one more layer and the output head."""
+        """Describe the `draft` model or, if it is None, the draft head, which costs one layer plus the output head."""
         if draft is not None:
             return cls(_DRAFT_SLOWNESS * read_bytes(draft, draft.whole), is_head=False, splits=splits)
         return cls(read_bytes(spec, LayerRange(spec.num_layers - 1, spec.num_layers)), is_head=True, splits=splits)
@@ -44,10 +47,10 @@ class Guesser:
 
 @dataclass(frozen=True, slots=True)
 class PlanSpeed:
-    """The speed to expect of a plan.
+    """The estimated decode speed of a plan.
 
-    ``devices`` hold layers, and have their names as ids. Those that are ``assumed`` were not timed themselves.
-    ``guessed_us`` is a token's time with guesses, for each kind of text.
+    `devices` are the devices that hold layers, with their names as ids. `assumed` names those whose speed was not
+    measured. `guessed_us` is the time per token with speculative decoding, for each kind of text.
     """
 
     devices: list[RoomDevice]
@@ -101,7 +104,7 @@ def plan_speed(
     own_mb_per_s: Callable[[], int],
     guesser: Guesser | None,
 ) -> PlanSpeed:
-    """Estimate the speed of a plan. A device without a speed gets this one's, times its ``relative`` speed."""
+    """Estimate a plan's speed. Unmeasured devices are assumed to run at this device's speed, scaled by `relative`."""
     devices = []
     assumed = []
     for seat in found.seats:
@@ -115,7 +118,8 @@ def plan_speed(
                 assumed.append(name)
         devices.append(replace(device, node_id=NodeId(name), layers=seat.layers))
     expected = expected_speed(spec, devices)
-    if expected is None or guesser is None or found.uses_gpus:  # what a GPU's further rows cost is not known
+    # The cost of verifying extra draft tokens on a GPU is unknown.
+    if expected is None or guesser is None or found.uses_gpus:
         return PlanSpeed(devices, assumed, expected, {})
     chances = _HEAD_CHANCES if guesser.is_head else _MODEL_CHANCES
     routes = _routes(spec, expected, devices, splits=guesser.splits)
@@ -126,7 +130,7 @@ def plan_speed(
 
 
 def _routes(spec: ModelSpec, expected: ExpectedSpeed, devices: list[RoomDevice], *, splits: bool) -> list[list[float]]:
-    """Return the stages' seconds for the fastest route without guesses, and for each even split of whole replicas."""
+    """Return per-stage times in seconds, for the fastest non-speculative route and each even split across full replicas."""
     speeds = sorted(
         (each.ram_mb_per_s for each in devices if splits and each.layers == spec.whole and each.ram_mb_per_s),
         reverse=True,
@@ -146,7 +150,7 @@ def _guessed_us(spec: ModelSpec, stages_s: list[float], guesser: Guesser, chance
 def faster_settings(
     now: PlanSpeed, settings: ElectionSettings, speed_with: Callable[[ElectionSettings], PlanSpeed]
 ) -> list[str]:
-    """A line for each setting that trades safety for speed in this room. The planner leaves that choice to the owner."""
+    """Return a hint for each setting that would trade fault tolerance for speed. The planner never applies these itself."""
     if now.expected is None or now.assumed or not speeds_matter(now.devices):
         return []
     choices = (

@@ -1,4 +1,4 @@
-"""``meshd selftest``: try this device, and print a report that can be pasted in public. `meshd.node.selftest` does the work."""
+"""`meshd selftest`, which runs `meshd.node.selftest` and prints a report that is safe to share publicly."""
 
 from __future__ import annotations
 
@@ -50,9 +50,11 @@ def selftest(
 
     The report holds no names, addresses or keys, and is sent nowhere. Exit with 1 if something fails."""
     deadline = time.monotonic() + LIMIT_S
-    logging.getLogger("meshd").addHandler(logging.NullHandler())  # the report has its warnings
+    # Logged warnings are hidden, because the report includes them.
+    logging.getLogger("meshd").addHandler(logging.NullHandler())
     folder = state_dir(state)
-    settings = background.settings(folder, ["--insecure-lan"])  # it opens no port
+    # --insecure-lan is safe here, because this only reads the settings and opens no port.
+    settings = background.settings(folder, ["--insecure-lan"])
     store = background.store(folder, models_dir)
     stored = _named(store, model) if model else _smallest(store)
     report = _about_this_device()
@@ -85,7 +87,7 @@ def _named(store: ModelStore, given: str) -> StoredModel:
 
 
 def _smallest(store: ModelStore) -> StoredModel | None:
-    """Return the smallest stored model that can be tried here, or None. A GGUF comes first, as most models are."""
+    """Return the smallest stored model that this device can test, or None. GGUF is preferred as the most common format."""
     from meshd.node.selftest import layers_to_try
 
     usable = []
@@ -114,7 +116,7 @@ def _or_random(stored: StoredModel | None) -> Iterator[StoredModel]:
 
 
 def _public_name(model: StoredModel) -> str:
-    """Return what a public report may call the model. Only the catalog's names are known to be public."""
+    """Return the model's name for a public report. Names that are not in the catalog may be private, and are hidden."""
     row = row_of(model.name)
     if row is not None:
         return row.name
@@ -184,7 +186,7 @@ def _llama_origin() -> str:
 def _remove_names(report: Report, settings: Config, model: StoredModel | None) -> None:
     """Remove paths, and the names of the model, the device and its user, from the report's messages."""
     names = {settings.name: "this device", platform.node(): "this device"}
-    with contextlib.suppress(OSError, KeyError):  # a container's user may have no name
+    with contextlib.suppress(OSError, KeyError):  # In a container, the user may have no name.
         names[getpass.getuser()] = "the user"
     if model is not None:
         names = {model.name: _public_name(model), **names}

@@ -1,4 +1,4 @@
-"""``meshd cache``: show or erase the conversations that this device keeps on its disk."""
+"""`meshd cache`, which shows or erases this device's on-disk prompt cache."""
 
 from __future__ import annotations
 

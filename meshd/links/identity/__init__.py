@@ -1,4 +1,4 @@
-"""Node identity and mesh credentials: the node key, the mesh key ring and what is derived from them.
+"""Node identity and mesh credentials: the node key, the mesh key ring and the keys derived from them.
 
-Also the locked state folder that stores the identity.
+Start with `mesh_key`, the shared secret that grants membership, and `node_key`, which identifies one device.
 """

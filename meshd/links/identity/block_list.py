@@ -41,7 +41,7 @@ class BlockList:
             return self._barred | self._unwritten
 
     def read(self) -> frozenset[NodeId]:
-        """The barred ids. Raises StateError naming the file, and the line that is not a node id."""
+        """Return the blocked ids in the file. Raises StateError with the file name and any invalid line."""
         try:
             stat = self._path.stat()
             stamp = (stat.st_mtime_ns, stat.st_size)

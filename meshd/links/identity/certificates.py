@@ -27,11 +27,12 @@ from meshd.links.identity.node_key import NodeKey, node_id_of
 from meshd.vocabulary import NodeId
 
 EVER_SINCE: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-FOR_EVER: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)  # RFC 5280: no end
+# RFC 5280 reserves this date for certificates that never expire.
+FOR_EVER: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 
 
 def authority_pem(mesh_key: MeshKey) -> bytes:
-    """The certificate of the mesh's authority."""
+    """Return the mesh's CA certificate in PEM format."""
     private = _authority_key(mesh_key)
     name = _authority_name(mesh_key)
     identifier = x509.SubjectKeyIdentifier.from_public_key(private.public_key())
@@ -76,7 +77,7 @@ def issuer_of(certificate_der: bytes, mesh_keys: Iterable[MeshKey]) -> MeshKey |
 
 
 def node_id_untrusted(certificate_der: bytes | None) -> NodeId:
-    """The node id that a verified peer certificate proves. Raises only WrongPeer."""
+    """Return the node id of a verified peer certificate. Raises only WrongPeer."""
     if not certificate_der:
         raise WrongPeer("the peer showed no certificate")
     try:
@@ -124,7 +125,7 @@ def _file_in_memory() -> Iterator[Path]:
 def _file_in_folder(parent: Path | None) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(
         prefix="meshd-", dir=parent and parent.expanduser()
-    ) as folder:  # Its mode is 0700.
+    ) as folder:  # The folder has mode 0700.
         file = Path(folder) / "leaf.pem"
         file.touch(mode=0o600)
         yield file
@@ -145,7 +146,7 @@ def _certificate(
 
 
 def key_usage(*, certificates: bool) -> x509.KeyUsage:
-    """Return the usage of a key that signs either certificates or handshakes."""
+    """Return the X.509 KeyUsage extension for a key that signs either certificates or handshakes."""
     return x509.KeyUsage(
         digital_signature=not certificates,
         content_commitment=False,

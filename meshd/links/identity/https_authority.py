@@ -1,13 +1,14 @@
-"""The room's authority for HTTPS, and the certificates that it signs.
+"""The room's certificate authority (CA) for HTTPS, and the certificates that it signs.
 
-Its key is derived from the mesh key. So every member has it, no API key reveals it, and a new mesh key brings a new authority,
-which a stolen device lacks. It is not the authority of the links, because browsers do not take Ed25519.
+The CA key is derived from the mesh key. Every member therefore has it, no API key reveals it, and rotating the mesh key
+creates a new CA whose key a stolen device lacks. It is separate from the CA for peer links, because browsers do not
+support Ed25519.
 
-Name constraints limit it to the *private* hosts, which no public authority vouches for, and to those of the room's own hosts that
-are not private. Such a host changes the authority's certificate, but neither its key nor its name. So a phone that trusts an
-earlier certificate goes on accepting every host that this one permitted.
+Name constraints limit the CA to *private* hosts, which no public CA certifies, and to the room's own public hosts.
+Adding a public host changes the CA certificate, but not its key or name. A phone that trusts an earlier CA certificate
+therefore still accepts every host that the earlier certificate permitted.
 
-A *host* is an IP address or a DNS name, as `spelled` returns it.
+A *host* is an IP address or a DNS name in the form that `spelled` returns.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from meshd.links.identity.certificates import EVER_SINCE, FOR_EVER, key_usage
 from meshd.links.identity.mesh_key import MeshKey
 
-LEAF_DAYS: Final = 397  # what even public certificates may have on Apple's devices
+LEAF_DAYS: Final = 397  # Apple devices accept this validity period even for publicly trusted certificates.
 _PRIVATE_NAMES: Final = ("local", "localhost")
 _PRIVATE_NETWORKS: Final = tuple(
     ipaddress.ip_network(network)
     for network in (
         *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"),
         *("127.0.0.0/8", "::1/128", "169.254.0.0/16", "fe80::/10"),
-        "100.64.0.0/10",  # Tailscale
+        "100.64.0.0/10",  # Tailscale uses this range.
     )
 )
 _DNS_NAME: Final = re.compile(r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
@@ -45,7 +46,7 @@ _SERVERS_ONLY: Final = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
 
 
 def spelled(hosts: Iterable[str]) -> tuple[str, ...]:
-    """Return names and addresses as certificates spell them, sorted. What no certificate can hold is left out."""
+    """Return the hosts in canonical form, sorted. Hosts that are not valid in a certificate are omitted."""
     found = set()
     for host in hosts:
         plain = host.lower().partition("%")[0].removesuffix(".")
@@ -58,18 +59,18 @@ def spelled(hosts: Iterable[str]) -> tuple[str, ...]:
 
 
 def is_private(host: str) -> bool:
-    """Whether every certificate of the authority permits this host."""
+    """Return whether the host is a private name or address, which the CA's name constraints always permit."""
     if (address := _address(host)) is None:
         return host.rpartition(".")[2] in _PRIVATE_NAMES
     return any(address in network for network in _PRIVATE_NETWORKS)
 
 
 def authority_pem(mesh_key: MeshKey, hosts: Iterable[str] = ()) -> bytes:
-    """Return the certificate of the room's authority, which also permits these hosts. All members get the same bytes."""
+    """Return the room's CA certificate, which permits `hosts` and all private hosts. It is identical on all members."""
     key = _authority_key(mesh_key)
     name = _authority_name(mesh_key)
     public = [host for host in spelled(hosts) if not is_private(host)]
-    # Firefox refuses two certificates of one issuer with one serial number.
+    # Firefox rejects different certificates that have the same issuer and serial number.
     serial = int.from_bytes(hashlib.sha256(" ".join(public).encode()).digest()[:16])
     builder = (
         x509.CertificateBuilder(name, name, key.public_key(), serial, EVER_SINCE, FOR_EVER)
@@ -83,16 +84,17 @@ def authority_pem(mesh_key: MeshKey, hosts: Iterable[str] = ()) -> bytes:
 
 
 def public_hosts(authority: bytes) -> list[str]:
-    """Return the hosts that an `authority_pem` permits beyond the private ones."""
+    """Return the public hosts that the CA certificate's name constraints permit."""
     constraints = x509.load_pem_x509_certificate(authority).extensions.get_extension_for_class(x509.NameConstraints)
     permitted = (str(subtree.value).partition("/")[0] for subtree in constraints.value.permitted_subtrees or ())
     return [host for host in permitted if not is_private(host)]
 
 
 def limited_by_names_only(authority: bytes) -> bytes:
-    """Return an `authority_pem` without its limits on addresses, for a program that refuses an authority which has any.
+    """Return the CA certificate without its IP address constraints, for programs that reject such constraints.
 
-    It needs no mesh key: a program that is told to trust a certificate does not check its signature. Raises ValueError.
+    No mesh key is needed, because programs do not check the signature of an explicitly trusted certificate. Raises
+    ValueError.
     """
     real = x509.load_pem_x509_certificate(authority)
     builder = x509.CertificateBuilder(real.issuer, real.subject, real.public_key(), 1, EVER_SINCE, FOR_EVER)
@@ -106,12 +108,12 @@ def limited_by_names_only(authority: bytes) -> bytes:
 
 
 def fingerprint(authority: bytes) -> str:
-    """Return a certificate's SHA-256, as phones show it."""
+    """Return a certificate's SHA-256 fingerprint in the format that phones display."""
     return x509.load_pem_x509_certificate(authority).fingerprint(SHA256()).hex(" ").upper()
 
 
 def leaf_with_key(mesh_key: MeshKey, hosts: Iterable[str], begin: datetime.datetime) -> bytes:
-    """Return a server's certificate for these hosts, and then its new private key, in PEM."""
+    """Return a server certificate for these hosts, followed by its new private key, in PEM format."""
     issuer = _authority_key(mesh_key)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "meshd node")])
@@ -135,15 +137,17 @@ def leaf_with_key(mesh_key: MeshKey, hosts: Iterable[str], begin: datetime.datet
 def _sign_repeatably(builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey) -> bytes:
     try:
         return builder.sign(key, SHA256(), ecdsa_deterministic=True).public_bytes(Encoding.PEM)
-    except UnsupportedAlgorithm:  # before OpenSSL 3.2: it is as valid, but has another fingerprint each time
+    except UnsupportedAlgorithm:
+        # Deterministic signing needs OpenSSL 3.2. Without it, the certificate is still valid, but its fingerprint
+        # changes each time.
         return builder.sign(key, SHA256()).public_bytes(Encoding.PEM)
 
 
 def _constraints(public: list[str]) -> x509.NameConstraints:
-    """Return the constraints that permit the private hosts and these.
+    """Return name constraints that permit all private hosts and the hosts in `public`.
 
-    A permitted name includes all names below it, and one such as ``dev`` is a public suffix. So these are excluded again, unless
-    one of them is among the hosts.
+    Permitting a name also permits its subdomains, and a host name such as `dev` is a public suffix. A name's subdomains
+    are therefore excluded, unless one of them is itself in `public`.
     """
     names = [host for host in public if _address(host) is None]
     networks = [ipaddress.ip_network(host) for host in public if host not in names]

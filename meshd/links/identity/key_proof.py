@@ -1,11 +1,12 @@
-"""How a node proves by a client's API key that a certificate is its own, so that the client needs no authority. Pure.
+"""Authenticates a node's TLS certificate with a client's API key, so that the client needs no CA.
 
-Before a client sends anything over a connection whose certificate it cannot verify, it sends a *challenge*: a random number,
-and a tag that only a node with its key recognises. The node answers with its certificate and a *proof* of it for that number.
-The client then accepts this certificate alone. Somebody in between can pass the proof on, but lacks the private key.
+Before using a connection whose certificate it cannot verify, the client sends a *challenge*: a nonce, and a tag that
+only a node that knows the API key can recognise. The node returns its certificate and a *proof* that binds the
+certificate to the nonce. The client then pins that certificate. A man in the middle can relay the proof, but lacks the
+private key.
 
-Both are HMACs under the key's SHA-256, which is all that a node keeps of a key. So the holder of one key, such as a guest, cannot
-pose as a node to the holder of another.
+The tag and the proof are HMACs keyed with the SHA-256 of the API key, which is all that a node stores. The holder of
+one key, such as a guest, therefore cannot impersonate a node to the holder of another key.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Iterable
 from typing import Final
 
 PATH: Final = "/mesh/certificate"
-CERTIFICATE_HEADER: Final = "X-Mesh-Certificate"  # DER in base64
+CERTIFICATE_HEADER: Final = "X-Mesh-Certificate"  # The value is a base64-encoded DER certificate.
 PROOF_HEADER: Final = "X-Mesh-Proof"
 ADDRESS_PATH: Final = "/healthz"
 UNKNOWN_KEY: Final = "unknown-key"  # A node sends this in place of an address proof.
@@ -24,7 +25,7 @@ NONCE_BYTES: Final = 16
 
 
 def digest_of(key: str) -> bytes:
-    """Return the hash by which a node knows an API key."""
+    """Return the SHA-256 hash under which a node stores an API key."""
     return hashlib.sha256(key.encode("utf-8", "surrogateescape")).digest()
 
 
@@ -34,7 +35,7 @@ def challenge(digest: bytes, nonce: bytes) -> str:
 
 
 def proof(digest: bytes, asked: str, certificate: bytes) -> str:
-    """Return the proof of a certificate in DER for a challenge, in hexadecimal."""
+    """Return the HMAC that binds a DER certificate to the challenge `asked`, in hexadecimal."""
     return hmac.digest(digest, b"meshd certificate" + asked.encode() + certificate, "sha256").hex()
 
 
@@ -44,7 +45,7 @@ def address_proof(digest: bytes, asked: str) -> str:
 
 
 def challenger_untrusted(asked: str, digests: Iterable[bytes]) -> bytes | None:
-    """Return the one of ``digests`` with which a challenge was made; None if there is none."""
+    """Return the API key digest that produced the challenge `asked`, or None if no digest matches."""
     try:
         nonce = bytes.fromhex(asked[: 2 * NONCE_BYTES])
     except ValueError:

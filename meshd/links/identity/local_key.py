@@ -1,6 +1,7 @@
-"""The local key: how commands prove that they are the node's own user, where the system cannot tell and no mesh key exists yet.
+"""The local key, which authenticates CLI commands as the user who runs the node.
 
-Only that user can read the state folder. The key is no longer accepted once the node has a mesh key.
+It is used when the operating system cannot identify the caller and no mesh key exists yet. Only that user can read the
+state folder that stores it. The key is no longer accepted once the node has a mesh key.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _KEY: Final = re.compile(rb"mesh-local-[0-9a-f]{40}")
 
 
 def load(state: Path) -> str | None:
-    """Return the key of a state folder; None if there is none that this user can read."""
+    """Return the local key from the state folder, or None if it is missing or unreadable."""
     try:
         found = _KEY.search((state / FILE).read_bytes())
     except OSError:
@@ -26,7 +27,7 @@ def load(state: Path) -> str | None:
 
 
 def load_or_make(state: Path) -> str:
-    """Return the key of a state folder, and make it on first use. Raises StateError."""
+    """Return the local key from the state folder, creating it on first use. Raises StateError."""
     if (key := load(state)) is None:
         key = f"mesh-local-{secrets.token_hex(20)}"
         with naming_the_folder(state):

@@ -1,13 +1,13 @@
-"""The mesh key: the one secret that makes a device a member, kept as a ring of up to three keys so that it can be changed.
+"""The mesh key: the shared secret that makes a device a member of a room.
 
-The first key of the ring is used for everything this node sends; all keys are accepted. A rotation has three steps, each
-finished on every device before the next: add the new key (accepted), use it (first), drop the old one. Two devices one step
-apart always hold each other's first key.
+To allow rotation, a node keeps a ring of up to three keys. It sends with the first key and accepts all of them. A
+rotation has three steps, each completed on every device before the next: add the new key, make it the first key, and
+drop the old key. Two devices that are one step apart always accept each other's first key.
 
-From each secret HKDF derives what is used, and nothing else ever sees the secret: the gossip key, the seeds of the certificate
-authorities, the API key, and the public ids. The file holds one ``mesh-key-v1:...`` line per key, in ring order, mode 0600.
+The secret is never used directly. HKDF derives the gossip key, the CA seeds, the API key and the public ids from it.
+The key file has mode 0600 and holds one `mesh-key-v1:...` line per key, in ring order.
 
-Errors: UsageError for a malformed key line (with the reason), StateError for a file that cannot be used.
+A malformed key line raises UsageError with the reason, and an unusable file raises StateError.
 """
 
 from __future__ import annotations
@@ -33,16 +33,18 @@ SECRET_BYTES: Final = 32
 CHECK_BYTES: Final = 4
 MAX_KEYS: Final = 3
 PREFIX: Final = "mesh-key-v1:"
-_LINE_CHARS: Final = 58  # 36 bytes in base32, without padding
+_LINE_CHARS: Final = 58  # This is the length of 36 bytes in unpadded base32.
 _PREFIX: Final = re.compile(re.escape(PREFIX), re.IGNORECASE)
 _COMMAND: Final = re.compile(r"\bmeshd\s+key\s+add\b", re.IGNORECASE)
-_AROUND: Final = "=\"'`<>.,;\u201c\u201d\u2018\u2019"  # base32's padding, and what a message puts around a key
-_LOOKALIKES: Final = str.maketrans("018", "OIB")  # base32 has no 0, 1 or 8: read them as mistyped letters
+# Base32 padding and surrounding punctuation are stripped from a pasted key.
+_AROUND: Final = "=\"'`<>.,;\u201c\u201d\u2018\u2019"
+# Base32 has no 0, 1 or 8, so these digits are treated as mistyped letters.
+_LOOKALIKES: Final = str.maketrans("018", "OIB")
 
 
 @dataclass(frozen=True, slots=True)
 class MeshKey:
-    """One key of the ring. Its secret shows in no repr."""
+    """One key in the key ring. The secret is excluded from its repr."""
 
     secret: bytes = field(repr=False)
 
@@ -52,7 +54,7 @@ class MeshKey:
 
     @classmethod
     def parse(cls, text: str) -> MeshKey:
-        """Read ``mesh-key-v1:...`` or the whole command that carries it. Raises UsageError."""
+        """Parse a `mesh-key-v1:...` line, or a pasted command that contains one. Raises UsageError."""
         _, *bodies = _PREFIX.split(text)
         if not bodies:
             raise UsageError(f"a mesh key starts with {PREFIX}; `meshd key show` on a device of the room prints it")
@@ -71,7 +73,8 @@ class MeshKey:
         except binascii.Error as error:
             raise UsageError("the mesh key has a typo: it is not base32") from error
         key = cls(raw[:SECRET_BYTES])
-        if key.line() != PREFIX + body:  # covers the checksum and the two bits that base32 would ignore
+        # Re-encoding verifies the checksum and the two trailing bits that base32 decoding ignores.
+        if key.line() != PREFIX + body:
             raise UsageError("the mesh key has a typo: its checksum does not match; copy the whole line again")
         return key
 
@@ -88,27 +91,27 @@ class MeshKey:
         return self._derive("gossip", 32)
 
     def ca_seed(self) -> bytes:
-        """32 bytes: the Ed25519 seed of this mesh's certificate authority."""
+        """Derive the 32-byte Ed25519 seed of the CA for peer links."""
         return self._derive("certificate authority", 32)
 
     def https_seed(self) -> bytes:
-        """32 bytes: the seed of the room's authority for HTTPS."""
+        """Derive the 32-byte seed of the room's CA for HTTPS."""
         return self._derive("https authority", 32)
 
     def api_key(self) -> str:
-        """The bearer key of the HTTP interface that every member can derive: secret."""
+        """Derive the secret bearer token for the HTTP API, which is the same on every member."""
         return "mesh-" + self._derive("api", 20).hex()
 
     def invite_tag_key(self) -> bytes:
-        """32 bytes that bind invites to this key."""
+        """Derive the 32-byte key that binds invites to this mesh key."""
         return self._derive("invites", 32)
 
     def mesh_id(self) -> str:
-        """12 hex characters that name this key in public: logs, `/status`, `meshd key show`."""
+        """Derive the key's public id (12 hex digits), which appears in logs, `/status` and `meshd key show`."""
         return self._derive("mesh id", 6).hex()
 
     def key_id(self) -> bytes:
-        """4 bytes that identify the key in a sealed datagram."""
+        """Derive the 4-byte id that identifies this key in an encrypted datagram."""
         return self._derive("key id", 4)
 
     def _derive(self, purpose: str, length: int) -> bytes:
@@ -213,7 +216,7 @@ def load(path: Path) -> KeyRing:
 
 
 def save(path: Path, ring: KeyRing) -> None:
-    """Write the ring, 0600, whole or not at all. Raises StateError."""
+    """Write the key ring atomically with mode 0600. Raises StateError."""
     text = "# The mesh key: whoever has this file is a member of the room. The first key sends, all are accepted.\n"
     text += "".join(f"{key.line()}\n" for key in ring.keys)
     try:

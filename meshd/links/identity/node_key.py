@@ -39,7 +39,7 @@ MAX_EPOCH: Final = (1 << 40) - 1
 
 
 def node_id_of(public_key: bytes) -> NodeId:
-    """The id that a raw 32-byte public key stands for."""
+    """Return the node id for a raw 32-byte public key."""
     return NodeId(hashlib.sha256(public_key).hexdigest()[:32])
 
 
@@ -90,7 +90,7 @@ def begin_run(folder: StateFolder) -> Identity:
 
 
 def raise_epoch(folder: StateFolder, *, above: int = 0) -> int:
-    """Persist and return an epoch greater than the stored one and than ``above`` (what the room remembers of this node)."""
+    """Persist and return an epoch greater than both the stored epoch and `above`, the epoch that peers last saw."""
     epoch = max(_stored_epoch(folder), above) + 1
     folder.write(EPOCH_FILE, f"{epoch}\n".encode())
     return epoch
@@ -151,7 +151,7 @@ SIGNATURE_BYTES: Final = PUBLIC_BYTES + 64
 
 
 class Signer:
-    """Signs with the node's key. A callable, so that it can be handed to a core that knows no keys."""
+    """A callable that signs data with the node's key, so that protocol logic can sign without handling keys."""
 
     def __init__(self, key: NodeKey, context: bytes = b"statement") -> None:
         self._key = key
@@ -162,7 +162,7 @@ class Signer:
 
 
 def verify_untrusted(node_id: NodeId, data: bytes, signature: bytes, context: bytes = b"statement") -> bool:
-    """True when the owner of ``node_id`` signed ``data`` for this purpose. Never raises."""
+    """Return whether the node `node_id` signed `data` in the given context. Never raises."""
     if len(signature) != SIGNATURE_BYTES or node_id_of(signature[:PUBLIC_BYTES]) != node_id:
         return False
     try:

@@ -1,6 +1,6 @@
-"""The read key: an API key for monitoring that only sees the room. It is independent of the mesh key, so it outlives a rotation.
+"""The read key: a read-only API key for monitoring, which is unaffected by mesh key rotation.
 
-Its file in the state folder holds the key alone, as Prometheus's ``credentials_file`` expects it.
+Its file in the state folder contains only the key, which is the format of Prometheus's `credentials_file`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def parse(text: str) -> str:
 
 
 def load(state: Path) -> str | None:
-    """Return the key of a state folder; None if it has none. Raises StateError."""
+    """Return the read key from the state folder, or None if there is none. Raises StateError."""
     path = state / FILE
     with naming_the_folder(state):
         try:
@@ -45,7 +45,7 @@ def load(state: Path) -> str | None:
 
 
 def save(state: Path, key: str) -> None:
-    """Replace the key of a state folder. Raises StateError."""
+    """Write the read key to the state folder, replacing any existing one. Raises StateError."""
     with naming_the_folder(state):
         state.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_whole(state / FILE, f"{key}\n".encode())

@@ -1,18 +1,19 @@
-"""Sealed datagrams: authenticated encryption (AEAD) with replay protection.
+"""Sealed datagrams: authenticated encryption (AEAD) with replay protection. This module does no I/O.
 
-Layout (big-endian): magic 2, version 1, key id 4, sender 16, boot 8, counter 8, then ciphertext and tag 16. The 39 bytes before
-the ciphertext are associated data. Each run of each sender has its own ChaCha20-Poly1305 key, HMAC(gossip key, sender + boot),
-so a counter from zero never repeats a nonce, although all nodes share the mesh key.
+The layout is big-endian, with these sizes in bytes: magic 2, version 1, key id 4, sender 16, boot id 8, counter 8, then
+the ciphertext and a 16-byte tag. The 39-byte header is the associated data. Each run of each sender has its own
+ChaCha20-Poly1305 key, HMAC(gossip key, sender + boot). A counter that starts at zero therefore never repeats a nonce,
+although all nodes share the mesh key.
 
-Pure: no clock, no socket. Order of checks: length, magic, key id, replay window looked at, decrypt, window moved. Moving it
-before the tag is verified would let one forged counter mute a sender for good. Nothing is remembered of a sender until a
-datagram of it verified, and of verified ones the most recent `MAX_RUNS` runs.
+The receiver checks the length, magic, key id and replay window, decrypts, and only then advances the window. Advancing
+it earlier would let one forged counter block a sender permanently. State is kept only for senders of verified
+datagrams, and only for the most recent `MAX_RUNS` runs.
 
-Without a ring (loopback, or an open LAN on request) the same head travels without ciphertext and tag. A node with a ring takes
-no plain datagram, and the other way round.
+Without a key ring (on loopback, or on a LAN if configured), the same header precedes an unencrypted payload with no
+tag. A node with a ring rejects unencrypted datagrams, and a node without one rejects encrypted datagrams.
 
-What this does not stop: a capture replayed after the *receiver* restarted. The facts inside are ordered by epoch and
-incarnation, so an old one changes nothing.
+A captured datagram can still be replayed after the *receiver* restarts. This has no effect, because gossip updates are
+ordered by epoch and incarnation.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ from meshd.vocabulary import NodeId
 MAX_DATAGRAM_BYTES: Final = 1200
 WINDOW: Final = 1024
 MAX_RUNS: Final = 4096
-MAX_CIPHERS: Final = 256  # 2 kB each, and made anew in the time of one datagram
+# A cached cipher uses 2 kB, and recreating one takes about as long as processing one datagram.
+MAX_CIPHERS: Final = 256
 BOOT_BYTES: Final = 8
 
 _HEAD: Final = struct.Struct(">2sB4s16s8sQ")
@@ -44,13 +46,13 @@ OVERHEAD_BYTES: Final = _HEAD.size + _TAG_BYTES
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
-_Name = tuple[bytes, bytes]  # of a run: sender and boot
+_Name = tuple[bytes, bytes]  # The sender's node id and boot id identify one run of its process.
 
 
 class RejectedDatagram(BadDatagram):
-    """The error for a datagram that cannot be opened.
+    """A datagram failed validation or decryption.
 
-    ``reason`` is the counter it belongs to: long, short, magic, version, plain, sealed, key, replayed, forged.
+    `reason` names the counter to increment: long, short, magic, version, plain, sealed, key, replayed or forged.
     """
 
     def __init__(self, reason: str) -> None:
@@ -80,12 +82,12 @@ class Sealer:
         self.rekey(ring)
 
     def rekey(self, ring: KeyRing | None) -> None:
-        """Use another ring from now on. The counter goes on, so a return to an old key repeats no nonce."""
+        """Switch to another key ring. The counter is not reset, so returning to an old key never reuses a nonce."""
         self._key_id = ring.first.key_id() if ring else _NO_KEY
         self._cipher = _run_cipher(ring.first.gossip_key(), self._sender, self._boot) if ring else None
 
     def seal(self, payload: bytes) -> bytes:
-        """Return the sealed datagram for a payload. Raises ValueError for one that leaves no space for the head."""
+        """Return the sealed datagram for a payload. Raises ValueError if the payload is too large."""
         if len(payload) > MAX_DATAGRAM_BYTES - OVERHEAD_BYTES:
             raise ValueError(f"a payload of {len(payload)} bytes is above {MAX_DATAGRAM_BYTES - OVERHEAD_BYTES}")
         self._counter += 1
@@ -97,7 +99,7 @@ class Sealer:
 
 
 class ReplayWindow:
-    """The anti-replay window for one run of a sender: its highest counter, and which of the `WINDOW` below were seen."""
+    """A sliding anti-replay window for one sender process, which tracks the `WINDOW` most recent counter values."""
 
     __slots__ = ("_highest", "_seen")
 
@@ -127,7 +129,8 @@ class Opener:
 
     def __init__(self, ring: KeyRing | None) -> None:
         self._windows: OrderedDict[_Name, ReplayWindow] = OrderedDict()
-        self._ciphers: OrderedDict[tuple[bytes, _Name], ChaCha20Poly1305] = OrderedDict()  # by key id, too
+        # Ciphers are cached by key id, sender and boot id.
+        self._ciphers: OrderedDict[tuple[bytes, _Name], ChaCha20Poly1305] = OrderedDict()
         self._gossip_keys: dict[bytes, bytes] = {}
         self.rekey(ring)
 
@@ -181,7 +184,7 @@ class Opener:
 
 
 def _keep(kept: OrderedDict[Key, Value], key: Key, value: Value, most: int) -> None:
-    """Insert into an LRU cache of ``most`` entries."""
+    """Insert a value into an LRU cache whose capacity is `most` entries."""
     kept[key] = value
     kept.move_to_end(key)
     if len(kept) > most:
