@@ -212,7 +212,7 @@ def _is_quantised_alike(name: str, wanted: str) -> bool:
 
 
 def _is_on_hub(name: str, wanted: str) -> bool:
-    """True if ``wanted`` (lower case) is the model's name on the hub, where either may lack the organisation."""
+    """Return whether the lower-case name ``wanted`` is the model's Hub name. Either may omit the organisation."""
     base, at, dtype = name.partition("@")
     organisation, _, rest = f"{HUB_NAMES.get(base, base)}{at}{dtype}".lower().rpartition("/")
     asked, _, asked_rest = wanted.rpartition("/")

@@ -64,7 +64,7 @@ def in_catalog(words: Sequence[str], *, gguf: bool) -> Iterator[SearchHit]:
 
 def on_hub(words: Sequence[str]) -> Iterator[SearchHit]:
     """Yield the matching GGUF repositories on the Hub. Raises LocalError."""
-    from meshd.models.download.huggingface.hub_search import search_hub  # noqa: PLC0415 - not for the daemon
+    from meshd.models.download.huggingface.hub_search import search_hub  # noqa: PLC0415 - too large for the daemon
 
     for model in search_hub(words):
         tag, size_bytes = model.weights()

@@ -54,7 +54,7 @@ def note_typed(store: Path, name: str, given: str, state: Path | None = None) ->
 
 
 def is_remembered(given: str) -> bool:
-    """Whether a typed name is worth keeping: a short one, or one with the hub's host."""
+    """Return whether a typed name should be saved, which applies to short names and names with the Hub's host."""
     return is_short_name(without_host(given)) or bool(with_host(given))
 
 

@@ -27,6 +27,7 @@ from meshd.models.sources.source import FilesBeside
 
 # A vision encoder suffers more from quantisation than a language model does.
 _PREFERRED_QUANTISATIONS: Final = ("F16", "BF16", "Q8_0", "F32")
+# These projector types report CLIP's embedding size, not the model's.
 _TYPES_WITHOUT_OUTPUT_SIZE: Final = (
     None,
     "mlp",
@@ -34,7 +35,7 @@ _TYPES_WITHOUT_OUTPUT_SIZE: Final = (
     "ldpv2",
     "resampler",
     "adapter",
-)  # These projector types report CLIP's embedding size, not the model's.
+)
 
 _Config = Mapping[str, Any]
 

@@ -72,7 +72,7 @@ def deleted_text(name: str, ground: str) -> str:
 
 
 def _has_own_parts(former: StoredModel, successor: StoredModel | None) -> bool:
-    """Whether the user gave a model a template or a projector that its successor lacks."""
+    """Return whether a model has a user-supplied template or projector that its successor lacks."""
     own = given_parts(former)
     if successor is None:
         return bool(own)

@@ -150,9 +150,11 @@ def _read_unindexed(folder: Path) -> Checkpoint:
 
 
 def unindexed_files(names: Iterable[str], where: str) -> list[str]:
-    """The checkpoint files of a folder or repository without ``model.safetensors`` or an index: one file of any name
-    (``model.fp16.safetensors``), or all its parts. Raises ModelRefused naming ``where`` if there is no checkpoint, a part is
-    missing, or there are several."""
+    """Return the checkpoint files of a folder or repository without ``model.safetensors`` or an index.
+
+    The result is one file of any name, such as ``model.fp16.safetensors``, or all parts of a split checkpoint. Raises
+    ModelRefused naming ``where`` if there is no checkpoint, a part is missing, or there are several checkpoints.
+    """
     sets: dict[tuple[str, int], list[str]] = {}
     for name in sorted(names):
         if name.endswith(".safetensors") and is_plain_file_name(name) and name not in _NON_CHECKPOINT_FILES:
@@ -403,7 +405,7 @@ _EXPONENTS: Final[Mapping[str, tuple[str, int]]] = {
 
 def refuse_not_finite(folder: Path, tensors: Iterable[TensorInfo], read_bytes: Callable[[int], None]) -> None:
     """Raise ModelRefused on NaN or infinity. Reads each tensor once, then passes its size to ``read_bytes``."""
-    import numpy as np  # noqa: PLC0415  not for the daemon
+    import numpy as np  # noqa: PLC0415 - too large for the daemon
 
     for tensor in tensors:
         form = _EXPONENTS.get(tensor.dtype)

@@ -364,9 +364,8 @@ def _needs_remote_code(part: Mapping[str, Any]) -> bool:
     own = all(_CLASS_ENDING.sub("", name).lower() == re.sub("[_-]", "", kind).lower() for name in classes)
     library = importlib.util.find_spec("transformers")  # This locates the package without importing it.
     folders = [Path(folder) for folder in (library.submodule_search_locations or () if library is not None else ())]
-    known = not folders or any(
-        (folder / "models" / kind).is_dir() for folder in folders
-    )  # The check is skipped without transformers, since no layers run here then.
+    # The check is skipped without transformers, since no layers run here then.
+    known = not folders or any((folder / "models" / kind).is_dir() for folder in folders)
     return not (own and known)
 
 

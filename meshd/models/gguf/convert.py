@@ -300,7 +300,7 @@ def write_small_files(
 def _refuse_unknown_types(model: Gguf) -> None:
     """Reject tensor types that the ``gguf`` package names but cannot dequantise, by trying one block of each."""
     import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
-    import numpy as np  # noqa: PLC0415  see above
+    import numpy as np  # noqa: PLC0415 - too large for the daemon
 
     for kind, tensor in {tensor.kind: tensor for tensor in model.tensors}.items():
         try:
@@ -328,7 +328,7 @@ def _plans(model: Gguf, layout: GgufLayout) -> Iterator[TensorPlan]:
 
 def _bf16_bytes(tensor: GgufTensor, heads: int | None) -> tuple[bytes]:
     """Dequantise a tensor to bf16, rounding to nearest even and restoring transformers' RoPE row order."""
-    import numpy as np  # noqa: PLC0415  see _refuse_unknown_types
+    import numpy as np  # noqa: PLC0415 - too large for the daemon
 
     try:
         values = tensor.values()

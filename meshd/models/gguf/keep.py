@@ -158,7 +158,7 @@ def _as_json(value: Any) -> Any:
 
 
 def declared_quantisation(metadata: Mapping[str, Any]) -> str | None:
-    """The file's declared quantisation, such as Q4_K_M; None if absent or unknown."""
+    """Return the file's declared quantisation, such as Q4_K_M, or None if it is absent or unknown."""
     import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
 
     said = metadata.get("general.file_type")
@@ -177,7 +177,7 @@ def _shared(model: Gguf) -> Iterator[tuple[str, list[str]]]:
 
 
 def is_shared(tensor: GgufTensor) -> bool:
-    """True for a small tensor outside the layers, which is stored in the config."""
+    """Return whether a tensor is a small one outside the layers, which is stored in the config for all stages."""
     other = _LAYER.match(tensor.name) is None and tensor.name not in (*_INPUT_OUTPUT_TENSORS, "output.bias")
     return other and len(tensor.shape) == 1 and tensor.size_bytes <= _SHARED_CAP_BYTES
 

@@ -71,7 +71,7 @@ class GgufTensor:
     def values(self) -> Any:
         """Dequantise the tensor to a float32 array. Raises NotImplementedError if the ``gguf`` package cannot."""
         import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
-        import numpy as np  # noqa: PLC0415  see above
+        import numpy as np  # noqa: PLC0415 - too large for the daemon
 
         data = np.frombuffer(b"".join(self.pieces()), np.uint8)
         return gguf.quants.dequantize(data, gguf.GGMLQuantizationType[self.kind]).reshape(self.shape)

@@ -233,7 +233,7 @@ def generation_config_extras(metadata: Mapping[str, Any]) -> Json:
 
 
 def is_of_gguf(config: Mapping[str, Any]) -> bool:
-    """True for a ``tokenizer_config.json`` that this module has written. transformers writes more keys."""
+    """Return whether this module wrote a ``tokenizer_config.json``. Files from transformers have more keys."""
     written = {"add_bos_token", "clean_up_tokenization_spaces"} <= config.keys() <= _CONFIG_KEYS
     return written or LIBRARY_KEY in config
 
@@ -255,7 +255,7 @@ def end_tokens(metadata: Mapping[str, Any]) -> list[int]:
 
 
 def adds_begin_token(metadata: Mapping[str, Any]) -> bool:
-    """True if raw text starts with the BOS token: the file's setting, else llama.cpp's default for the tokenizer."""
+    """Return whether BOS is prepended to raw text, according to the file or else llama.cpp's default."""
     said = metadata.get("tokenizer.ggml.add_bos_token")
     if said is not None:
         return bool(said)

@@ -353,7 +353,7 @@ FAMILIES: Final[Mapping[str, Callable[[_Plan], None]]] = {
 
 
 def is_embedder_checkpoint(origin: Path | HubRepository) -> bool:
-    """True for an encoder, a classifier, or any checkpoint that sentence-transformers has saved."""
+    """Return whether a checkpoint is an encoder, a classifier or a sentence-transformers model."""
     files = CheckpointFiles(origin)
     config = files.json("config.json")
     if not config or SECTION in config:  # A config with a GGUF section belongs to a model in meshd's own store.

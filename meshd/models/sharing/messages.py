@@ -27,9 +27,8 @@ _PART_BODY_CAP: Final = 256 << 10
 _RANGES_CAP: Final = 32
 _SIDECARS_CAP: Final = 16
 
-_Companion = Annotated[
-    str, Meta(pattern=rf"\A({'|'.join(map(re.escape, (*COMPANIONS, QSPEC_FILE)))})\Z")
-]  # Only these fixed names are allowed, never a path.
+# Only these fixed names are allowed, never a path.
+_Companion = Annotated[str, Meta(pattern=rf"\A({'|'.join(map(re.escape, (*COMPANIONS, QSPEC_FILE)))})\Z")]
 _LayerFile = Annotated[str, Meta(pattern=rf"\A{LAYER_FILE.pattern}\Z")]
 _Part = tuple[Annotated[str, Meta(max_length=NAME_CAP)], Size]
 

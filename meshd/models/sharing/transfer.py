@@ -1,17 +1,16 @@
-"""Parallel, resumable transfer of tensors from several neighbours, with work stealing.
+"""Transfers tensors from several peers in parallel, with resumption and work stealing.
 
-Each neighbour gets one batch at a time from the table of missing tensors.
+Each peer is assigned one batch of missing tensors at a time.
 
-1. If a neighbour fails, its batch returns to the table. Another resumes after the bytes received.
-   One that may only have a hiccup is tried again for `RECONNECT_TIMEOUT_S`.
-2. An idle neighbour takes over from one running at less than half its rate.
-3. A damaged tensor from a single neighbour marks that neighbour as a liar.
-4. A damaged tensor from several neighbours blames none, and is fetched again from the start.
+1. If a peer fails, its batch is released, and another peer resumes after the bytes received. A peer that may only have
+   a brief network outage is retried for `RECONNECT_TIMEOUT_S`.
+2. An idle peer takes over from one running at less than half its rate.
+3. If a corrupt tensor came from a single peer, that peer is reported and no longer used.
+4. If a corrupt tensor came from several peers, none is blamed, and the tensor is fetched again from the start.
 
-Tensors are asked for in the order given. Writes run in threads, one piece at a time. Large pieces take less of the processor,
-but a neighbour that is slow or has failed is asked for small ones, which come within `STALLED_S`.
-
-Errors: StoreFull and StateError end the transfer; LinkLost if no remaining neighbour can supply the rest.
+Tensors are requested in the order given. Writes run in threads, one chunk at a time. Large chunks use less CPU, but a
+slow or failing peer is asked for small ones, which arrive within `STALLED_S`. StoreFull and StateError abort the
+transfer. LinkLost is raised if no remaining peer can supply the rest.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ def with_experts(spec: ModelSpec, experts: Experts | None) -> ModelSpec:
 
 
 def has_experts(spec: ModelSpec) -> bool:
-    """Whether the spec is that of a mixture of experts."""
+    """Return whether the spec describes a mixture-of-experts model."""
     return isinstance(spec, PlannedSpec) and spec.experts is not None
 
 

@@ -26,7 +26,7 @@ GPU_PASS_ROWS: Final = 1024
 WORKING_MB: Final = 512
 """The approximate GPU memory needed for the intermediate results of a forward pass."""
 OOM_BACKOFF_FACTOR: Final = 0.75
-"""The factor by which a GPU's memory limit is scaled after an out-of-memory error."""
+"""After an out-of-memory error, a GPU is limited to this fraction of the memory that it was using."""
 _MAX_RESERVED_KV_TOKENS: Final = 32_768
 _RESERVED_KV_FRACTION: Final = 0.2
 _NOTHING: Final = "nothing"

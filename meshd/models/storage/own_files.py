@@ -43,9 +43,8 @@ SLICE_FILE: Final = re.compile(r"slice-[0-9a-f-]+\.gguf")
 """Matches a GGUF copy of some layers made for llama.cpp. Earlier versions kept these, but now only a fallback creates them."""
 # This matches the marker files of `spare_files.py`.
 SPARE_MARK: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors\.spare")
-NOTICE: Final = re.compile(
-    r"((?:embedding|layer-\d{5}|tail)\.safetensors)\.[0-9a-f]{16}\.notice"
-)  # This matches the marker files of `eviction/notices.py`.
+# This matches the marker files of `eviction/notices.py`.
+NOTICE: Final = re.compile(r"((?:embedding|layer-\d{5}|tail)\.safetensors)\.[0-9a-f]{16}\.notice")
 
 _STANDARD_MODEL_FILES: Final = frozenset(
     {"config.json", "generation_config.json", *TOKENIZER_FILES, SINGLE_FILE, INDEX_FILE, QSPEC_FILE}

@@ -68,7 +68,7 @@ def library_vocabulary(folder: Path) -> dict[str, Any] | None:
 
 def tokenizer_fault(folder: Path) -> str | None:
     """Return why the folder's tokenizer cannot be loaded, or None if it can."""
-    from meshd.models.tokenizer.bpe import load_tokenizer  # noqa: PLC0415  not for the daemon
+    from meshd.models.tokenizer.bpe import load_tokenizer  # noqa: PLC0415 - too large for the daemon
 
     try:
         load_tokenizer(tokenizer_json(folder).encode())

@@ -67,9 +67,8 @@ LONGEST_PAUSE_S: Final = 30.0
 TIMEOUT_S = 20.0  # A request times out after this long without receiving a byte.
 MAX_RATE_LIMIT_WAITS: Final = 20  # A download gives up after this many consecutive rate-limit responses.
 LONGEST_WAIT_S: Final = 900.0  # The Hub's rate limit counts requests in five-minute windows.
-RANGE_BYTES = (
-    2 << 30
-)  # Requests are limited to this size, because the Hub's storage may refuse to send a very large file in one response.
+# Requests are limited to this size, because the Hub's storage may refuse to send a very large file in one response.
+RANGE_BYTES = 2 << 30
 _BLOCKED_HOST_HINT: Final = "allow that host in your firewall, proxy or DNS filter, or name a mirror in HF_ENDPOINT"
 _READ_BYTES: Final = 4 << 20
 
@@ -177,7 +176,7 @@ class HubRepository:
             raise ModelRefused(f"{self.repository} has {whole} only in raw parts: download them; {advice}") from None
 
     def has_checkpoint(self) -> bool:
-        """True unless the repository has the model only as GGUF."""
+        """Return True unless the repository has the model only as GGUF files."""
         if self.describe("config.json") is not None:
             named = any(map(self.describe, (SINGLE_FILE, INDEX_FILE)))
             if named or any(name.endswith(".safetensors") for name in self.names()):
@@ -257,7 +256,7 @@ class HubRepository:
 
     def names(self) -> list[str]:
         """Return the names of all files in the repository, or an empty list if a mirror does not list them."""
-        import huggingface_hub  # noqa: PLC0415  heavy, and not for the daemon
+        import huggingface_hub  # noqa: PLC0415 - too large for the daemon
 
         def request(headers: dict[str, str]) -> Any:
             api = huggingface_hub.HfApi(self.endpoint, token=False, headers=headers)
@@ -297,12 +296,12 @@ class HubRepository:
         )
 
     def _url(self, name: str) -> str:
-        import huggingface_hub  # noqa: PLC0415  heavy, and not for the daemon
+        import huggingface_hub  # noqa: PLC0415 - too large for the daemon
 
         return str(huggingface_hub.hf_hub_url(self.repository, name, revision=self.commit, endpoint=self.endpoint))
 
     def _describe(self, name: str) -> RemoteFile | None:
-        from huggingface_hub import get_hf_file_metadata  # noqa: PLC0415  heavy, and not for the daemon
+        from huggingface_hub import get_hf_file_metadata  # noqa: PLC0415 - too large for the daemon
 
         url = self._url(name)
         about = self._ask(
@@ -323,7 +322,7 @@ class HubRepository:
 
         ``about`` is the metadata from ``huggingface_hub``. It omits Last-Modified, which takes a separate request.
         """
-        from huggingface_hub import utils  # noqa: PLC0415  see _describe
+        from huggingface_hub import utils  # noqa: PLC0415 - too large for the daemon
 
         def last_modified(headers: dict[str, str]) -> str:
             response = utils.get_session().head(self._url(name), headers=headers, timeout=TIMEOUT_S)
@@ -339,7 +338,7 @@ class HubRepository:
 
     def _ask(self, what: str, request: Callable[[dict[str, str]], T]) -> T | None:
         """Send a request, and convert ``huggingface_hub`` errors to meshd errors. Returns None if ``what`` does not exist."""
-        from huggingface_hub import errors  # noqa: PLC0415  see _describe
+        from huggingface_hub import errors  # noqa: PLC0415 - too large for the daemon
 
         configure_proxies(self.endpoint)
         try:
@@ -576,7 +575,7 @@ class HubRepository:
                 yield piece
         except DamagedDownload:
             raise
-        except Exception as error:  # noqa: BLE001  # as in _ask
+        except Exception as error:  # noqa: BLE001  # The error types depend on the HTTP client.
             if status_of(error) == HTTPStatus.TOO_MANY_REQUESTS:
                 self._pause(1, error)
             elif not self._told_of_one_connection:
@@ -631,7 +630,7 @@ class HubRepository:
         The request always goes to the Hub's URL, because the signed redirect to the storage host expires. The HTTP
         client does not forward the access token to that host.
         """
-        from huggingface_hub import utils  # noqa: PLC0415  see _describe
+        from huggingface_hub import utils  # noqa: PLC0415 - too large for the daemon
 
         def request(common: dict[str, str]) -> Any:
             sent = {**common, "Accept-Encoding": "identity", **headers}

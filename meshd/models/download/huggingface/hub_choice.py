@@ -21,9 +21,8 @@ HEAD_BYTES: Final = 16 << 10
 """The number of leading bytes of a GGUF that are read to find its type and architecture."""
 
 _AUXILIARY_FILE_PATTERN: Final = re.compile(r"mmproj|^(mtp|eagle3|dflash|dspark)[-_.]", re.IGNORECASE)
-_AUXILIARY_ARCHITECTURES: Final = re.compile(
-    r"clip|eagle\d*|dflash|dspark|.*[-_](assistant|mtp)"
-)  # These architectures only work alongside another model.
+# These architectures only work alongside another model.
+_AUXILIARY_ARCHITECTURES: Final = re.compile(r"clip|eagle\d*|dflash|dspark|.*[-_](assistant|mtp)")
 _FALLBACK_QUANTISATIONS: Final = (
     *("Q4_K_XL", "Q4_K_L", "Q4_K_S", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "MXFP4", "MXFP4_MOE"),
     *("Q5_K_M", "Q5_K_S", "Q6_K", "Q8_0", "Q3_K_M"),
@@ -34,7 +33,7 @@ _BIT_WIDTH_ORDER: Final = "456832"  # All other quantisations are ranked by bit 
 
 
 def is_gguf_model(name: str) -> bool:
-    """True for the name of a GGUF file that holds a model, or a part of one."""
+    """Return whether a file name is that of a GGUF model, or of one part of a split model."""
     file = PurePosixPath(name).name.lower()
     # If the name includes a quantisation, the file is a model quantised with an importance matrix.
     is_matrix = "imatrix" in file and quantisation_in(file) is None

@@ -44,7 +44,7 @@ class HubClient:
         return request(self._headers())
 
     def _headers(self) -> dict[str, str]:
-        from huggingface_hub import constants, utils  # noqa: PLC0415  heavy, and not for the daemon
+        from huggingface_hub import constants, utils  # noqa: PLC0415 - too large for the daemon
 
         # Otherwise the library downloads a list of coding agents to detect. The environment variable would come too late
         # if the library is imported already, and the programs that `meshd launch` starts would inherit it.

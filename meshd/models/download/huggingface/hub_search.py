@@ -108,7 +108,7 @@ def about(repository: str, revision: str = "", endpoint: str | None = None) -> H
 
 
 def _ask(path: str, query: dict[str, Any], kind: type[T], endpoint: str | None = None, missing: str = "") -> T:
-    from huggingface_hub import utils  # noqa: PLC0415  heavy, and not for the daemon
+    from huggingface_hub import utils  # noqa: PLC0415 - too large for the daemon
 
     hub, answer = endpoint or default_endpoint(), Future[bytes]()
     configure_proxies(hub)

@@ -47,7 +47,7 @@ def configure_proxies(endpoint: str) -> None:
 
 @cache
 def _use_named_certificates() -> None:
-    import huggingface_hub  # noqa: PLC0415  heavy, and not for the daemon
+    import huggingface_hub  # noqa: PLC0415 - too large for the daemon
 
     usual = huggingface_hub.get_session()
     settings = {"event_hooks": usual.event_hooks, "follow_redirects": True, "timeout": usual.timeout}
