@@ -1,4 +1,4 @@
-"""Gives the package its kernels before it is built. Everything else is in pyproject.toml."""
+"""Compiles meshd's kernels before the package is built. All other build settings are in pyproject.toml."""
 
 import contextlib
 import os
@@ -18,9 +18,9 @@ from meshd.install.terminal import say  # noqa: E402 - as well
 
 
 def compile_own() -> bool:
-    """Compile this device's best kernels, unless that was done before. Return whether they are there.
+    """Compile the best kernels for this device unless they are cached, and return whether they are available.
 
-    That takes a process of its own, because a download imports a part of pip, which breaks setuptools.
+    This runs in a subprocess, because downloading the compiler imports part of pip, which breaks setuptools.
     """
     command = [sys.executable, "-m", "meshd.install.kernels", "best"]
     variables = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))}
@@ -31,7 +31,10 @@ def compile_own() -> bool:
 
 
 def requirements() -> list[str]:
-    """Return the compiler if meshd cannot fetch it by itself, as from an index that only the installer was told of."""
+    """Return the compiler as a build requirement if meshd cannot download it itself.
+
+    That happens, for example, with a package index that only the installing tool knows about.
+    """
     installer_asks = "egg_info" in sys.argv
     if not installer_asks or compiler.own_wheel() is None or compile_own():
         return []
@@ -47,9 +50,9 @@ def has_a_cache() -> bool:
 
 
 class BuildWithKernels(build_py):
-    """The package gets this device's best kernels, and all others that were compiled before, as by `make wheel`.
+    """A build step that adds this device's best kernels, and any others already compiled (as by `make wheel`).
 
-    Without a compiler, meshd is built all the same. Its nodes then say that they lack the kernels.
+    Without a compiler the build still succeeds, and nodes report that the kernels are missing.
     """
 
     def run(self) -> None:

@@ -1,1 +1,1 @@
-"""The name under which services that were installed by earlier versions start `meshd.install.services.keepalive`."""
+"""A compatibility package for boot services installed by earlier versions. See `meshd.install.services.keepalive`."""

@@ -1,4 +1,4 @@
-"""Services that were installed by earlier versions run the keepalive under this name."""
+"""An alias of `meshd.install.services.keepalive`, which boot services installed by earlier versions still run."""
 
 import runpy
 

@@ -14,9 +14,9 @@ from typing import Any, Final
 from meshd.fleet.device.main import MARK
 from meshd.install import bundle
 
-MAX_LINE: Final = 32 << 20  # of a response
+MAX_LINE: Final = 32 << 20
 
-# In dependency order.
+# The modules are listed in dependency order.
 _SHARED: Final = (
     "user_text errors system.full_disk"
     " system.state_folder inference.llama_engine.location install.bootstrap install.shell"
@@ -43,7 +43,7 @@ def remote_command(python: str | None = None) -> str:
         f'if "$python" -c {shlex.quote(_NEW_ENOUGH)} 2>/dev/null; then exec "$python" -P -c {shlex.quote(_READ)}; fi; done; '
         f"echo {shlex.quote(none)}"
     )
-    return f"exec sh -c {shlex.quote(script)}"  # works under any login shell
+    return f"exec sh -c {shlex.quote(script)}"  # Wrapping the script in sh makes it work under any login shell.
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""The flags of `mass-equip`, and how they combine with what the ledger remembers. Raises UsageError."""
+"""Parses the flags of `mass-equip` and merges them with the options saved in the ledger. Raises UsageError."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _TWO_ENGINES: Final = (
     "--model: these names need torch and llama.cpp, but a device gets one engine;"
     " name models of one kind, or choose the engine with --gguf or --no-gguf"
 )
-# What other tools call these commands.
+# This maps other tools' command names to ours, for "did you mean" hints.
 _SYNONYMS: Final = {
     "add": "equip",
     "install": "equip",
@@ -78,7 +78,7 @@ def _seconds(text: str) -> float:
 
 
 def _path(text: str) -> str:
-    """Return an absolute path, which a later run in another folder can use. "" stays."""
+    """Make a path absolute, so that a later run from another folder can use it. An empty string stays empty."""
     return text and str(Path(text).expanduser().absolute())
 
 
@@ -165,12 +165,15 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def _plain_flags(words: Sequence[str]) -> list[str]:
-    """Restore the hyphens of pasted flags. The value of --flags must not become one of this command's."""
+    """Replace typographic dashes in pasted flags with hyphens.
+
+    The value of --flags is skipped, so that it is not mistaken for a flag of mass-equip.
+    """
     return [word if before == "--flags" else user_text.plain_flag(word) for before, word in pairwise(["", *words])]
 
 
 def refuse_commands(words: Sequence[str], ledger: Ledger) -> None:
-    """Refuse a host that is a command, or that looks like one and is not in the fleet."""
+    """Reject a host name that is a subcommand, or that resembles one and is not in the fleet."""
     known = {name for entry in ledger.entries for name in (entry.device.host, entry.name)}
     for word in words:
         if word in COMMANDS:
@@ -198,14 +201,14 @@ def devices_meant(named: Sequence[Device], options: argparse.Namespace, ledger: 
 
 
 def remember(options: argparse.Namespace, ledger: Ledger) -> None:
-    """Put the given fleet-wide options into the ledger. They are saved with the first device that takes them."""
+    """Copy the fleet-wide options into the ledger. They are saved once a device has accepted them."""
     for name in ("wheels", "system_site_packages", *(("model", "flags") if options.command == "equip" else ())):
         if getattr(options, name) is not None:
             setattr(ledger, name, getattr(options, name))
     ledger.options = DeviceOptions(options.identity, options.jump, options.python).over(ledger.options)
     try:
         settings_of(user_text.split_words(ledger.flags), "--flags")
-    except ValueError as error:  # a quote that is not closed
+    except ValueError as error:  # The flags contain an unclosed quote.
         raise UsageError(f"--flags: {error}") from None
 
 

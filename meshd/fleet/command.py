@@ -1,4 +1,7 @@
-"""The `mass-equip` command. Exit status: 0 done, 1 a device failed or the room cannot answer, 2 wrong usage."""
+"""The entry point of `mass-equip`.
+
+The exit status is 0 on success, 1 if a device failed or the room cannot serve requests, and 2 for a usage error.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ _GIVE_KEYS: Final = ("equip", "upgrade", "rotate-key")
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status. Errors are one line on stderr."""
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # the terminal may be unable to encode a host name
+        sys.stdout.reconfigure(errors="replace")  # The terminal may be unable to encode a host name.
     filter_terminals()
     changes = False
     try:
@@ -50,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except MeshdError as error:
         _print([f"mass-equip: {error.message}"], sys.stderr)
         return 2 if isinstance(error, UsageError) else 1
-    except OSError as error:  # such as a full disk
+    except OSError as error:  # The disk may be full, for example.
         _print([f"mass-equip: {error}"], sys.stderr)
         return 1
     except KeyboardInterrupt:
@@ -96,7 +99,8 @@ def _devices(options: argparse.Namespace, ledger: Ledger) -> list[Device]:
         _show_list(str(options.file), named)
     if ignored:
         _print([f"  ignored columns: {', '.join(ignored)} (known: {', '.join(KEYS)})"], sys.stderr)
-    if options.command == "rotate-key":  # a device without the new key would be locked out
+    # Include the whole fleet, because a device without the new key would be locked out.
+    if options.command == "rotate-key":
         named = [*ledger.devices, *named]
     devices = arguments.devices_meant(named, options, ledger)
     if options.barred and (lost := rotate.barred_id(ledger, options.barred)[1]):
@@ -108,7 +112,7 @@ def _devices(options: argparse.Namespace, ledger: Ledger) -> list[Device]:
 
 
 def _not_barred(devices: Sequence[Device], ledger: Ledger) -> list[Device]:
-    """Leave out the barred devices, which an old list still names."""
+    """Filter out barred devices, which an outdated device list may still include."""
     notes = {device: f"{device} {barred_note(device)}" for device in devices if ledger.bars(device)}
     if len(notes) == len(devices):
         raise LocalError(notes[devices[0]])
@@ -122,7 +126,7 @@ def _show_list(source: str, devices: Sequence[Device]) -> None:
 
 
 def _confirm_removal(devices: Sequence[Device], *, purge: bool) -> None:
-    if sys.stdin is None or not sys.stdin.isatty():  # such as a script whose $HOST is empty
+    if sys.stdin is None or not sys.stdin.isatty():  # A script with an empty $HOST must not remove the whole fleet.
         raise UsageError("remove: no device is named; name the devices to remove, or pass --all for the whole fleet")
     _show_list("the whole fleet", devices)
     sys.stderr.write(f"Remove meshd{', its identities and its models' if purge else ''} from all of them? [y/N] ")
@@ -216,7 +220,7 @@ def _report(fleet: Fleet, options: argparse.Namespace, lines: list[str], stopped
         return
     if command == "logs" or (command == "run" and not options.dry_run):
         _print(lines)
-        if sys.stderr.isatty():  # a pipe has had these as progress
+        if sys.stderr.isatty():  # Without a terminal, the progress output has already shown these errors.
             _print([f"{each.device}: FAILED: {each.error}" for each in outcomes if each.error], sys.stderr)
     else:
         _print([*_results(fleet, options, bool(stopped)), *lines, *([report.room_line(room)] if room else [])])
@@ -228,7 +232,7 @@ def _results(fleet: Fleet, options: argparse.Namespace, stopped: bool) -> list[s
     outcomes = fleet.outcomes
     text = report.table(outcomes, dry_run=options.dry_run, stopped=stopped)
     if sys.stdout.isatty() and text.count("\n") + 4 > shutil.get_terminal_size().lines:
-        # The rows of nodes that answer are what `status` is asked for.
+        # The table is too tall, so group similar results. `status` still shows a row for each healthy node.
         rows = [each for each in outcomes if options.command == "status" and not each.error]
         rest = report.grouped([each for each in outcomes if each not in rows], dry_run=options.dry_run, stopped=stopped)
         text = f"{report.table(rows)}\n{rest}".strip("\n")

@@ -20,7 +20,10 @@ _HOST_RANGE: Final = re.compile(r"(\d+\.){3}\d+[/-][\d.]+|.*[{}*].*")
 
 @dataclass(frozen=True, slots=True)
 class DeviceOptions:
-    """The options that are remembered for each device: -i, --jump, --python and --engine. None: not given; "": none."""
+    """The options that are saved for each device: -i, --jump, --python and --engine.
+
+    None means that an option was not given, and "" that it was cleared.
+    """
 
     identity: str | None = None
     jump: str | None = None

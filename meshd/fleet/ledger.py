@@ -67,10 +67,10 @@ class _StoredRotation:
 
 @dataclass(slots=True)
 class Ledger:
-    """The ledger's contents; call `save` after a change.
+    """The fleet's saved inventory and options. Call `save` after a change.
 
-    The fleet-wide options are kept until replaced. ``model`` and ``options`` apply to devices that have none of their own yet.
-    ``barred``: the devices that `rotate-key --except` shut out.
+    The fleet-wide options are kept until replaced. ``model`` and ``options`` apply to devices that have none of their
+    own yet. ``barred`` lists the devices that `rotate-key --except` excluded.
     """
 
     folder: Path
@@ -153,7 +153,7 @@ class Ledger:
         self.entries = [entry for entry in self.entries if entry.node_id != node_id]
 
     def bars(self, device: Device, identity: str = "") -> list[LedgerEntry]:
-        """The barred entries with this identity, or at this host and port: a stolen device may lie about who it is."""
+        """Return the barred entries that match this identity or address. A stolen device may fake its identity."""
         host, _, port = device.where
         return [
             entry
@@ -206,7 +206,7 @@ class Ledger:
             (self.folder / "rotation.json").unlink(missing_ok=True)
 
     def _read(self, name: str) -> str:
-        """A file's text, "" when there is none."""
+        """Return the text of a ledger file, or "" if it does not exist."""
         path = self.folder / name
         try:
             return user_text.read(path) if path.exists() else ""
@@ -222,12 +222,12 @@ class Ledger:
 
 def _item(entry: LedgerEntry) -> dict[str, Any]:
     item = dataclasses.asdict(entry)
-    item["options"] = item["device"].pop("options")  # earlier versions refuse an unknown key in "device"
+    item["options"] = item["device"].pop("options")  # Earlier versions reject unknown keys inside "device".
     return item
 
 
 def _entry(item: dict[str, Any]) -> LedgerEntry:
     known = dict(item["device"])
     device = Device(**{**known, "flags": tuple(known["flags"]), "options": DeviceOptions(**item.get("options", {}))})
-    macs = tuple(map(str, item.get("macs", ())))  # a ledger of an earlier version has none
+    macs = tuple(map(str, item.get("macs", ())))  # Ledgers from earlier versions have no MAC addresses.
     return LedgerEntry(device, str(item["node_id"]), str(item["name"]), str(item["identity"]), macs)

@@ -13,7 +13,7 @@ from meshd.status.model import ModelState
 
 @dataclass(slots=True)
 class Outcome:
-    """One device's result. ``changes``: what was done, or with --dry-run would be. ``error``: why it failed."""
+    """One device's result. ``changes`` lists what was done, or what a dry run would do."""
 
     device: Device
     changes: list[str] = field(default_factory=list)
@@ -21,13 +21,13 @@ class Outcome:
     error: str = ""
     doing: str = ""
 
-    # What the command has found out. The JSON leaves out what is None.
+    # The command fills in these fields as it runs. The JSON output omits those that are None.
     node_id: str | None = None
     status: SeenStatus | None = None
     service: str | None = None
     privilege: str | None = None
     stamp: str | None = None
-    hive: str | None = None  # the room's coverage in words, as its node sees it
+    hive: str | None = None  # This summarises the room's layer coverage as this node sees it.
     script: ScriptResult | None = None
     log: LogExcerpt | None = None
 
@@ -36,7 +36,7 @@ class Outcome:
         return self.status is not None and self.status.judged.state == ModelState.READY
 
     def note_service(self, facts: DeviceFacts) -> None:
-        """Record how the device starts meshd at boot, and as whom."""
+        """Record the device's kind of boot service and the login's privilege level."""
         self.service = facts.service
         self.privilege = facts.privilege
 

@@ -10,7 +10,8 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any, Final
 
-KEEP: Final = "/var/lib/meshd-undo"  # saved state for undo scripts; owned by root, which makes the changes
+# Undo scripts read their saved state from here. The folder belongs to root, which makes the changes.
+KEEP: Final = "/var/lib/meshd-undo"
 
 
 @dataclass(frozen=True, slots=True)

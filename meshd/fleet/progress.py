@@ -106,7 +106,7 @@ class ProgressTable:
 
     def _write(self, text: str) -> None:
         if not self._ended.is_set():
-            with contextlib.suppress(OSError):  # a reader that left must not stop the work
+            with contextlib.suppress(OSError):  # A closed pipe must not abort the run.
                 self._stream.write(text)
                 self._stream.flush()
 

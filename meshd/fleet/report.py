@@ -42,7 +42,7 @@ def document(command: str, outcomes: list[Outcome], **more: Any) -> str:
 def table(outcomes: list[Outcome], *, dry_run: bool = False, stopped: bool = False) -> str:
     """Format a line per device, followed by its changes and warnings.
 
-    ``stopped``: the run ended early, so an empty change list does not mean "nothing to do".
+    If ``stopped`` is true, the run ended early, so an empty change list does not mean "nothing to do".
     """
     lines = []
     for outcome in outcomes:

@@ -13,8 +13,9 @@ from meshd.fleet.hosts import Device, settings_of
 HEAD: Final = (
     "# Written by mass-equip; overwritten by its next run. A device's own settings belong into its [[device]] table.\n"
 )
-MAX_SEEDS: Final = 3  # gossip discovers the other nodes
-HTTP_PORT: Final = 8090  # as in `vocabulary`, which needs a package that the administrator may lack
+MAX_SEEDS: Final = 3  # A few seeds are enough, because gossip discovers the other nodes.
+# These defaults are copied from `vocabulary`, which imports a package that the administrator may lack.
+HTTP_PORT: Final = 8090
 MESH_PORT: Final = 8091
 
 
@@ -38,7 +39,8 @@ def settings(
     if joins:
         found["join"] = joins
     found |= settings_of(flags, "flags") | settings_of(device.flags, f"{device}: flags")
-    if str(found.get("cache_disk_mb")).lower() == "auto":  # the default, which a release would refuse after a rollback
+    # Omit "auto": it is the default, and an older release would reject it after a rollback.
+    if str(found.get("cache_disk_mb")).lower() == "auto":
         del found["cache_disk_mb"]
     return found
 
@@ -51,7 +53,7 @@ def text_of(settings: Mapping[str, Any]) -> str:
 
 
 def ports_of(settings: Mapping[str, Any]) -> tuple[int, int]:
-    """HTTP and mesh port, for the firewall."""
+    """Return the HTTP port and the mesh port, which the firewall must allow."""
     return _port(settings.get("http"), HTTP_PORT), _port(settings.get("mesh"), MESH_PORT)
 
 

@@ -22,7 +22,8 @@ from meshd.fleet import agent
 from meshd.fleet.hosts import Device, parse
 
 CONNECT_S: Final = 10
-_JUMP_PAUSE_S: Final = 0.1  # sshd drops connections once ten are logging in at the same time
+# Logins through a jump host are staggered, because sshd drops connections beyond ten concurrent logins.
+_JUMP_PAUSE_S: Final = 0.1
 _OPTIONS: Final = {
     "ConnectTimeout": CONNECT_S,
     "ServerAliveInterval": 15,
@@ -55,7 +56,7 @@ def command_line(device: Device) -> list[str]:
     """Return the ssh command that runs the agent on a device."""
     options = device.options
     jumps = [] if options.jump in (None, "", "none") else [parse(hop) for hop in str(options.jump).split(",")]
-    flags = ["-oBatchMode=yes"]  # only a jump host may ask for a password
+    flags = ["-oBatchMode=yes"]  # Only a jump host may prompt for a password.
     flags += ["-oIdentitiesOnly=yes"] if options.identity else []
     flags += ["-oProxyJump=none"] if options.jump == "none" else []
     return [*_login([*jumps, device], options.identity, flags), agent.remote_command(options.python)]
@@ -80,13 +81,14 @@ def _login(route: list[Device], identity: str | None, flags: list[str]) -> list[
 
 
 class SshSession:
-    """The connections of one run. Closing it ends every request under way, in any thread."""
+    """The SSH connections of one run. Closing the session aborts all requests in flight, in any thread."""
 
     def __init__(self) -> None:
         if shutil.which("ssh") is None:
             raise LocalError("there is no ssh here; install OpenSSH's client")
         self._askers: dict[Device, SshAsker] = {}
-        if sys.platform != "win32":  # a connection takes three descriptors, and macOS allows 256
+        # Raise the open-file limit: each connection takes three descriptors, and macOS allows 256 by default.
+        if sys.platform != "win32":
             import resource  # noqa: PLC0415 - Windows has none
 
             soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -97,7 +99,7 @@ class SshSession:
         return self._askers.setdefault(device, SshAsker(command_line(device)))
 
     def connect(self, devices: Iterable[Device]) -> None:
-        """Begin to log in everywhere, so that all timeouts run at the same time."""
+        """Start logging in to all devices, so that their connection timeouts run concurrently."""
         for device in devices:
             self.asker(device).connect()
             if device.options.jump:
@@ -109,7 +111,7 @@ class SshSession:
 
 
 class SshAsker:
-    """The transport to one device. Requests take turns, and the one after a lost connection reconnects."""
+    """The SSH transport to one device. It sends one request at a time, and reconnects after a lost connection."""
 
     def __init__(self, words: list[str]) -> None:
         self._words = words
@@ -127,7 +129,7 @@ class SshAsker:
         self._closed = True
         if (connection := self._connection) is not None:
             connection.kill()
-            if self._turn.acquire(blocking=False):  # otherwise the request under way cleans up
+            if self._turn.acquire(blocking=False):  # If the lock is taken, the request in flight cleans up.
                 self._disconnect()
                 self._turn.release()
 
@@ -164,12 +166,12 @@ class _Connection:
         self._unsent = agent.program()
 
     def exchange(self, request: dict[str, Any], payload: Path | None, timeout_s: float) -> dict[str, Any] | None:
-        """Return the response; None if ssh ended first or was ended by the timeout."""
+        """Send a request and return the response, or None if ssh exits or times out first."""
         timer = threading.Timer(timeout_s, self.kill)
         timer.daemon = True
         timer.start()
         try:
-            with contextlib.suppress(BrokenPipeError):  # ssh exited early; its output has the reason
+            with contextlib.suppress(BrokenPipeError):  # If ssh exited early, its output has the reason.
                 self._stdin.write(self._unsent + agent.message(request, payload.stat().st_size if payload else 0))
                 self._unsent = b""
                 if payload is not None:
@@ -187,7 +189,7 @@ class _Connection:
         self._process.kill()
 
     def close(self) -> str:
-        """Release everything, and return why ssh ended."""
+        """Stop ssh, close its pipes and return the reason why it exited."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(2)
         self.kill()
@@ -197,7 +199,7 @@ class _Connection:
         with self._stderr:
             self._stderr.seek(0)
             lines = self._stderr.read().decode("utf-8", "replace").strip().splitlines()
-        for line in lines if status == 255 else ():  # behind a jump host the cause is not the last line
+        for line in lines if status == 255 else ():  # With a jump host, the cause is not on the last line.
             if hint := next((hint for sign, hint in _HINTS.items() if sign in line), None):
                 return f"{line.strip()} ({hint})"
         return lines[-1].strip() if lines else f"ssh ended with status {status} and no answer"

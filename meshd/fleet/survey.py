@@ -1,4 +1,4 @@
-"""Collects the facts of all devices at once, with one device under two names counted once."""
+"""Collects the facts of all devices in parallel, and merges entries that are the same device."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from meshd.fleet.preparations import Preparation
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, attempt, spawn
 
-STRAGGLER_S: Final = 1.0  # after the latest answer, before work begins without the silent devices
+STRAGGLER_S: Final = 1.0  # If no further device responds for this long, work starts without the slow ones.
 
 
 def survey(fleet: Fleet) -> list[Worker]:
@@ -97,7 +97,10 @@ def _recognise(fleet: Fleet, worker: Worker) -> None:
 
 
 def _answers_as(fleet: Fleet, worker: Worker) -> Device | None:
-    """Ask the known owner of this device's identity whether it is the same machine. Virtual ones have no factory MAC."""
+    """Return the ledger's device with the same identity, if logging in to it shows that it is the same machine.
+
+    This recognises virtual machines, which have no factory MAC address.
+    """
     asked = {each.device.where for each in fleet.workers}
     for entry in fleet.ledger.entries:
         if entry.identity and entry.identity == worker.facts.identity and entry.device.where not in asked:

@@ -20,14 +20,14 @@ from meshd.fleet.progress import ProgressTable
 from meshd.fleet.ssh import Asker, DeviceFailed
 
 POLL_EVERY_S: Final = 0.2
-SILENT_S: Final = 90.0  # a daemon that has not answered by then does not start
-CRASH_LOOP: Final = 3  # a daemon that has ended so often will not serve
+SILENT_S: Final = 90.0  # A daemon that has not responded after this long has failed to start.
+CRASH_LOOP: Final = 3  # A daemon that has exited this many times is in a crash loop.
 
 T = TypeVar("T")
 
 
 class NotUp(DeviceFailed):
-    """A daemon was started and does not serve."""
+    """A daemon was started but did not become ready."""
 
 
 @dataclass(slots=True, eq=False)
@@ -37,7 +37,7 @@ class Worker:
     asker: Asker
     outcome: Outcome
     progress: ProgressTable
-    found: DeviceFacts | None = None  # None until the device has answered the survey
+    found: DeviceFacts | None = None  # This is None until the device has reported its facts.
     preparations: Sequence[CheckedPreparation] = ()
 
     @property
@@ -55,7 +55,7 @@ class Worker:
         return self.found
 
     def ask(self, do: str, kind: type[T], /, **request: Any) -> T:
-        """Send a request to the device's agent, and return its answer as a ``kind``. Raises DeviceFailed."""
+        """Send a request to the device's agent and decode the response as ``kind``. Raises DeviceFailed."""
         answer = self.asker.ask(do, **request)
         try:
             return decode(kind, answer)
@@ -63,7 +63,7 @@ class Worker:
             raise DeviceFailed(f"its answer to {do} cannot be read: {error}") from None
 
     def order(self, do: str, /, **request: Any) -> None:
-        """Have the device's agent do something whose answer is not needed. Raises DeviceFailed."""
+        """Send a request to the device's agent and discard the response. Raises DeviceFailed."""
         self.asker.ask(do, **request)
 
     def read_facts(self) -> DeviceFacts:
@@ -71,7 +71,7 @@ class Worker:
         return self.ask("facts", Surveyed, preparations=[]).facts
 
     def read_node(self, *, patient: bool = False) -> NodeReading:
-        """Ask the device about its node. ``patient``: give one that runs some time to answer. Raises DeviceFailed."""
+        """Query the device's node. With ``patient``, retry briefly if its daemon is running. Raises DeviceFailed."""
         answer = self.asker.ask("read_node", patient=patient)
         try:
             return NodeReading.read(answer)
@@ -89,9 +89,10 @@ class Worker:
 
 
 class Fleet:
-    """The devices of this command. ``wait_s``: how long a device may take until it serves.
+    """The devices that one command operates on.
 
-    ``view``: the node that was last asked about the room, for the report.
+    ``wait_s`` is how long a device may take to start serving. ``view`` is the latest view of the room from any node,
+    which the final report uses.
     """
 
     def __init__(
@@ -121,7 +122,7 @@ class Fleet:
             future.result()
 
     def refuse_barred(self, worker: Worker) -> None:
-        """Fail a barred device that answers at another address. Call this before it gets a key."""
+        """Reject a barred device, even if it has changed address. Call this before sending it a key."""
         if found := self.ledger.bars(worker.device, worker.facts.identity):
             raise DeviceFailed(f"this is {found[0].device}, which {barred_note(worker.device)}")
 
@@ -159,12 +160,8 @@ def attempt(work: Callable[[Worker], None], worker: Worker) -> None:
         work(worker)
     except DeviceFailed as failed:
         worker.progress.failed(worker.outcome, str(failed))
-    except (
-        KeyError,
-        TypeError,
-        ValueError,
-        OSError,
-    ) as error:  # an answer of another version, or a file that is in the way
+    except (KeyError, TypeError, ValueError, OSError) as error:
+        # Possible causes are a response from another meshd version, or a conflicting file.
         worker.progress.failed(worker.outcome, f"unexpected: {type(error).__name__}: {error}")
     worker.outcome.doing = ""
 
@@ -225,7 +222,7 @@ def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:
         while seen := first_view(sorted(witnesses, key=lambda worker: bool(worker.outcome.error))):
             fleet.view = seen
             hive = seen.worst_hive
-            # The number of replicas is final once this node has a verdict on all the others.
+            # The replica count is final once this node has admitted or rejected all the others.
             judged = {peer.node_id for peer in seen.peers if peer.layers and peer.admitted is not None}
             if hive.is_loading and not hive.can_answer:
                 quiet_since = time.monotonic()
@@ -240,7 +237,7 @@ def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:
 
 
 def first_view(workers: Iterable[Worker]) -> SeenNode | None:
-    """Return the first node that answers."""
+    """Return the view of the room from the first node that responds, or None."""
     for worker in workers:
         with contextlib.suppress(DeviceFailed):
             if seen := worker.read_node().node:

@@ -1,5 +1,6 @@
-"""Putting meshd on a device, and upgrading it: its environment and commands, its engines, and its boot service.
+"""Installs and upgrades meshd on a device: its virtual environment, commands, engines and boot service.
 
-The installer, invites, `meshd install`, `meshd service` and `mass-equip` all call this package. What `mass-equip` uses of it
-needs only the standard library, because it runs where nothing is installed yet.
+Start with `bootstrap`, the installer, and then `engines`. Invites, `meshd install`, `meshd service` and `mass-equip`
+also call this package. The modules that `mass-equip` uses import only the standard library, because they run before
+anything is installed.
 """

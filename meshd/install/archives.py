@@ -1,7 +1,7 @@
-"""llama.cpp's official archives: their pinned hashes, which of them suit a machine, and how one is unpacked.
+"""Lists llama.cpp's official release archives, selects those that suit a machine, and unpacks them.
 
-An archive is known by its SHA-256 alone, so it may come from anywhere. The hashes are those of `location.RELEASE`. For the
-one that is empty, see `release_hashes`.
+An archive is verified by its pinned SHA-256, so it can be downloaded from any source. The hashes belong to
+`location.RELEASE`. Where a hash is empty, `release_hashes` looks it up.
 """
 
 from __future__ import annotations
@@ -25,17 +25,20 @@ from meshd.install.shell import Done
 
 OFFICIAL: Final = f"https://github.com/ggml-org/llama.cpp/releases/download/{RELEASE}"
 OPENMP: Final = "libgomp.so.1"
-ORIGIN: Final = "origin.json"  # in an unpacked folder: its `Archive`
-TRIAL: Final = ("-P", "-m", "meshd.install.trial")  # Python's arguments for the trial load of a folder
-TRIAL_LOAD_S: Final = 900.0  # each GPU has a shorter deadline of its own
+ORIGIN: Final = "origin.json"  # This file records which `Archive` a folder was unpacked from.
+TRIAL: Final = ("-P", "-m", "meshd.install.trial")  # These Python arguments test-load the library in a folder.
+TRIAL_LOAD_S: Final = 900.0  # This limits the whole test load. The test of each GPU has a shorter timeout.
 
-# The libraries and their licences, without the tools and what only they need.
+# Only the libraries and their licences are unpacked, not the command-line tools and their helper libraries.
 _WANTED: Final = re.compile(r"(?!.*(-impl|-common))(\w[\w.+-]*\.(so(\.\d+)*|dylib|dll|metal|metallib)|LICENSE[\w.-]*)")
 
 
 @dataclass(frozen=True, slots=True)
 class Download:
-    """A file that is accepted only with its hash. Without a ``url``, it is ``name`` in the release's folder or a mirror's."""
+    """A file to download, with its expected hash.
+
+    If ``url`` is empty, the file is fetched by ``name`` from the official release or from a mirror.
+    """
 
     name: str
     sha256: str
@@ -48,10 +51,10 @@ class Download:
 
 @dataclass(frozen=True, slots=True)
 class Archive:
-    """A build of llama.cpp. Its ``files`` are unpacked into one folder. ``gpu`` is the driver that it needs, if any.
+    """A prebuilt llama.cpp, whose ``files`` are unpacked into one folder.
 
-    ``glibc`` is the oldest C library that it runs with, where that is newer than on some systems in use. ``cuda13``: it is
-    built with CUDA 13, and not with 12. ``macos`` is the oldest macOS that it runs on.
+    ``gpu`` names the driver that the build needs, if any. ``glibc`` and ``macos`` are minimum versions, set where some
+    systems in use are older. ``cuda13`` is true for a build with CUDA 13 rather than CUDA 12.
     """
 
     files: tuple[Download, ...]
@@ -74,7 +77,7 @@ class Archive:
         return {"files": [{"name": file.name, "sha256": file.sha256} for file in self.files], "gpu": self.gpu}
 
     def obstacle(self, machine: Platform) -> str:
-        """Return why the archive would not run on a machine of its platform, or "". That is known without a download."""
+        """Return why the archive is incompatible with ``machine``, or "". The check needs no download."""
         if machine.glibc and _numbers(machine.glibc) < _numbers(self.glibc):
             return f"it needs glibc {self.glibc}, and this system has {machine.glibc}"
         if machine.macos and _numbers(machine.macos) < _numbers(self.macos):
@@ -90,11 +93,10 @@ def _numbers(version: str) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class Platform:
-    """A machine's system, architecture and GPU drivers, which decide the llama.cpp builds that it can run.
+    """A machine's OS, architecture and GPU drivers, which decide the llama.cpp builds that it can run.
 
-    ``system`` is "Linux" only with glibc, whose version is ``glibc``. ``macos`` is that system's version, if it is known.
-
-    The obstacles say why the drivers cannot run the archive for CUDA 12, for CUDA 13 and for ROCm.
+    ``system`` is "Linux" only on systems with glibc. ``glibc`` and ``macos`` hold version numbers, if known. The
+    ``*_obstacle`` fields explain why the drivers cannot run the CUDA 12, CUDA 13 or ROCm archive.
     """
 
     system: str
@@ -108,7 +110,7 @@ class Platform:
 
 
 class TrialFailed(InstallFailed):
-    """A library does not work on this machine."""
+    """A llama.cpp library failed its test load on this machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +121,7 @@ class Trial:
     faults: tuple[str, ...] = ()
 
     def require_gpu(self) -> None:
-        """Raises TrialFailed if no GPU computes."""
+        """Raise TrialFailed if no GPU passed the test."""
         if not self.gpus:
             raise TrialFailed("; ".join(self.faults) or "it finds no GPU")
 
@@ -153,13 +155,14 @@ _CUDA_RUNTIME_SHA256: Final = {
 
 
 _OLDEST_MACOS: Final = "13.3"
-_HIDDEN_MACOS: Final = "10.16"  # what any later macOS tells a Python that was built for 10
+_HIDDEN_MACOS: Final = "10.16"  # macOS 11 and later report this version to a Python that was built for macOS 10.
 
 
 def _archive(kind: str, gpu: str = "", *, glibc: str = "") -> Archive:
     """Return the official llama.cpp release archive for the platform and backend that ``kind`` names.
 
-    One for CUDA comes with a second file, of NVIDIA's libraries. On Windows, that one's name lacks the release.
+    A CUDA archive has a second file with NVIDIA's runtime libraries. On Windows, that file's name omits the release
+    tag.
     """
     windows = kind.startswith("win")
     name = f"llama-{RELEASE}-bin-{kind}.{'zip' if windows else 'tar.gz'}"
@@ -172,12 +175,12 @@ def _archive(kind: str, gpu: str = "", *, glibc: str = "") -> Archive:
     )
 
 
-# What a build on these systems needs of glibc.
+# Binaries built on these Ubuntu releases need at least these glibc versions.
 _UBUNTU_22: Final = "2.34"
 _UBUNTU_24: Final = "2.38"
 
 
-# The best first. Every one also has the processor's kernels, and the one for Apple silicon has Metal.
+# Archives are listed in order of preference. All include the CPU backend, and the Apple silicon one includes Metal.
 ARCHIVES: Final = {
     ("Linux", "x86_64"): (
         _archive("ubuntu-cuda-12.8-x64", "cuda", glibc=_UBUNTU_24),
@@ -208,7 +211,10 @@ ARCHIVES: Final = {
 
 
 def suitable(machine: Platform, own: str | None = None) -> list[Archive]:
-    """Return the archives to try, the best first. The owner's ``own``, as ``PLACE#sha256=HASH``, replaces them all."""
+    """Return the archives to try, in order of preference.
+
+    If the user has configured an archive (``own``, as ``PLACE#sha256=HASH``), only that archive is returned.
+    """
     if own:
         place, _, sha256 = own.rpartition("#sha256=")
         return [Archive((Download(re.split(r"[/\\]", place)[-1], sha256.lower(), place),))]
@@ -247,7 +253,7 @@ def _drivers(system: str, dev: Path) -> tuple[str, ...]:
 
 
 def read_trial(done: Done, folder: Path) -> Trial:
-    """Return the result of the trial load of ``folder``. Raises TrialFailed."""
+    """Parse the output of a test load of the library in ``folder``. Raises TrialFailed."""
     if done.code == 0 and (found := re.search(r"^gpus=(\d+)", done.text, re.MULTILINE)):
         return Trial(int(found[1]), tuple(re.findall(r"^fault=(.*)", done.text, re.MULTILINE)))
     cause = f"it crashes with signal {-done.code}" if done.code < 0 else done.last_line
@@ -259,7 +265,7 @@ def read_trial(done: Done, folder: Path) -> Trial:
 
 
 def unpack(archive: Path, folder: Path) -> None:
-    """Put an archive's libraries into ``folder``, whatever folders they have in it. Raises InstallFailed, OSError."""
+    """Extract an archive's libraries into ``folder``, flattening their paths. Raises InstallFailed, OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     try:
         for path, content in _members(archive):

@@ -1,7 +1,8 @@
-"""The installer: from a bare Python to a ``meshd`` command with an environment of its own. Running it again repairs or upgrades.
+"""The installer, which creates a virtual environment for meshd and puts the ``meshd`` command on the PATH.
 
-An invite's line runs this file straight out of the wheel, so it imports only the standard library. It needs neither pip nor
-ensurepip, which Debian packages apart. It runs under Python 3.8 too, to find or fetch a newer one.
+Running it again repairs or upgrades the installation. An invite's install command runs this file directly from the
+wheel, so it imports only the standard library. It needs neither pip nor ensurepip, which Debian packages separately. It
+also runs under Python 3.8, so that it can find or download a newer Python.
 """
 
 from __future__ import annotations
@@ -44,30 +45,33 @@ if TYPE_CHECKING:
 ENGINE_CHOICES: Final = ("auto", "gguf", "torch", "torch-pypi")
 PIP_WHEEL: Final = "pip-25.2-py3-none-any.whl"
 PIP_SHA256: Final = "6d67a2b4e7f14d8b31b8b52648866fa717f45a1eb70e83002f4331d07e953717"
-TORCH_INDEX: Final = "https://download.pytorch.org/whl/cpu"  # PyPI's torch for Linux brings 3 GB of CUDA
+# This index has CPU-only builds. PyPI's torch for Linux pulls in 3 GB of CUDA libraries.
+TORCH_INDEX: Final = "https://download.pytorch.org/whl/cpu"
 PROGRESS_S: Final = 10.0
-PIP_S: Final = 4 * 3600.0  # a small board may have to compile
-HELD: Final = "none"  # a file among the engines: nodes add none by themselves
-# What the installer tells `meshd install`. They are variables, because an older meshd would refuse a flag.
+PIP_S: Final = 4 * 3600.0  # A single-board computer may have to compile packages.
+# A marker file of this name in the engines folder stops nodes from installing an engine automatically.
+HELD: Final = "none"
+# The installer passes these options to `meshd install` as environment variables, because an older meshd would reject an
+# unknown flag.
 OFFER_VARIABLE: Final = "MESHD_INVITE_OFFER"
 RESTART_VARIABLE: Final = "MESHD_INSTALL_RESTARTS"
-OFFER_PATH: Final = "/llama"  # where an inviting node serves what it offers
+OFFER_PATH: Final = "/llama"  # An inviting node serves its llama.cpp build at this URL path.
 
-_BYTECODE_FILE: Final = "meshd-bytecode.pth"  # in every environment that `make_environment` has made
+_BYTECODE_FILE: Final = "meshd-bytecode.pth"  # `make_environment` writes this file into every environment.
 _MAX_DOWNLOAD: Final = 1 << 25
 _WINDOWS: Final = os.name == "nt"
-_BLOCKED_BY_POLICY: Final = 4551  # an error of Windows
+_BLOCKED_BY_POLICY: Final = 4551  # Windows returns this error code when a policy blocks a program.
 _INSTALLATION: Final = "meshd-env"
 _LN: Final = shutil.which("ln") or "/bin/ln"
 _NO_INDEX: Final = "check the network, or name a mirror of PyPI in PIP_INDEX_URL"
 
 
 class InstallFailed(Exception):
-    """The error of a failed installation. The message is one line with the cause and the cure."""
+    """An installation failed. The message is one line with the cause and the remedy."""
 
 
 class PackageMissing(InstallFailed):
-    """pip cannot get a package: the index lacks it, or does not answer."""
+    """pip cannot get a package, because the index lacks it or is unreachable."""
 
 
 def note(text: str) -> None:
@@ -77,7 +81,7 @@ def note(text: str) -> None:
 
 
 def output_of(*command: str | Path) -> str | None:
-    """Return what a short command prints; None if it fails."""
+    """Run a short command and return its output, or None if it fails."""
     try:
         return subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=60).decode(errors="replace").strip()
     except (OSError, subprocess.SubprocessError):
@@ -90,7 +94,10 @@ def is_termux() -> bool:
 
 
 def architecture() -> str:
-    """Return this Python's architecture as Linux names it. uname tells the kernel's, which on 32-bit Pi OS has 64 bits."""
+    """Return the architecture of this Python, using Linux's names.
+
+    uname is not enough: it reports the kernel's architecture, and 32-bit Raspberry Pi OS runs a 64-bit kernel.
+    """
     kernel = platform.machine().lower()
     kernel = {"amd64": "x86_64", "arm64": "aarch64"}.get(kernel, kernel)
     narrow = {"aarch64": "armv7l", "armv8l": "armv7l", "x86_64": "i686"}
@@ -98,7 +105,8 @@ def architecture() -> str:
 
 
 # --- pip --------------------------------------------------------------------------------------------------------------
-# pip, not uv: it follows the device's pip.conf (mirrors, piwheels) and runs on every platform.
+# The installer uses pip rather than uv, because pip honours the device's pip.conf (mirrors, piwheels) and runs on every
+# platform.
 
 
 def pip(
@@ -109,11 +117,12 @@ def pip(
     progress: bool = True,
     env: Mapping[str, str] | None = None,
 ) -> str:
-    """Run the pip of ``python``, or a command that stands for it, and return its output.
+    """Run pip with the arguments ``words`` and return its output.
 
-    Raises InstallFailed with ``failure`` and the cause.
+    ``python`` is an interpreter, or a complete command that runs pip. Raises InstallFailed with ``failure`` and the
+    cause.
     """
-    # Into a pipe Windows' Python writes its code page, and pip crashes at a path with other characters.
+    # Without -Xutf8, Python on Windows writes to pipes in the local code page, and pip crashes on paths outside it.
     runner = [python, "-I", "-Xutf8", "-m", "pip"] if isinstance(python, Path) else python
     command = [*_as_32_bit(), *map(str, (*runner, "--no-input", "--disable-pip-version-check", *words))]
     variables = {**(_termux_variables() if is_termux() else {}), **os.environ, **(env or {})}
@@ -121,7 +130,7 @@ def pip(
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
     ) as process:
-        # On Windows `communicate` gives nothing before the end.
+        # A thread reads the output, because on Windows `communicate` returns nothing until the process exits.
         pieces: list[bytes] = []
         reader = threading.Thread(target=_collect, args=(process.stdout, pieces), daemon=True)
         reader.start()
@@ -142,14 +151,16 @@ def pip(
 
 
 def _collect(pipe: IO[bytes], pieces: list[bytes]) -> None:
-    with contextlib.suppress(OSError, ValueError):  # it was closed, because the command was interrupted
+    with contextlib.suppress(OSError, ValueError):  # The pipe is closed if the command is interrupted.
         while piece := os.read(pipe.fileno(), 1 << 16):
             pieces.append(piece)
 
 
 def _as_32_bit() -> list[str]:
-    """Return the prefix ``linux32`` for a 32-bit Python on a 64-bit kernel, else none. pip chooses dependencies by the
-    kernel's name, so on a 32-bit system it would demand packages that have no such wheel.
+    """Return the command prefix ``linux32`` for a 32-bit Python on a 64-bit kernel, or an empty list.
+
+    pip selects dependencies by the kernel's architecture, so it would otherwise require packages that have no 32-bit
+    wheel.
     """
     linux32 = shutil.which("linux32") if sys.maxsize < 1 << 32 and "64" in platform.machine() else None
     return [linux32] if linux32 else []
@@ -168,10 +179,11 @@ def _termux_variables() -> dict[str, str]:
 def pip_install(python: Path, what: str, arguments: Sequence[str], **variables: str) -> bool:
     """Run ``pip install``. Return whether it changed anything. Raises InstallFailed."""
     note(f"installing {what}")
-    # Python compiles the modules that are used, which is a small share of torch's and transformers'.
+    # Precompiling is skipped, because only a small fraction of the modules of torch and transformers is ever imported.
     words = ["install", "--no-compile", "--prefer-binary", *arguments]
     output = pip(python, f"{what} cannot be installed", words, env=variables)
-    return not output or "Successfully installed" in output  # with PIP_QUIET, assume so
+    # With PIP_QUIET there is no output, so assume that something changed.
+    return not output or "Successfully installed" in output
 
 
 def pip_step(output: str) -> str:
@@ -193,7 +205,7 @@ def _missing_package(output: str) -> str:
 
 
 def pip_problem(output: str) -> str:
-    """Return the cause and the cure of a failed ``pip install``."""
+    """Return the cause of a failed ``pip install`` and a remedy, given its output."""
     if "No space left" in output:
         return "the disk is full; free 2 GB, also in the temporary folder (TMPDIR)"
     missing = _missing_package(output)
@@ -206,7 +218,7 @@ def pip_problem(output: str) -> str:
         return "its paths are too long for Windows; switch on long paths (LongPathsEnabled in the registry)"
     if "Killed signal terminated" in output:
         return "the compiler ran out of memory; set CMAKE_BUILD_PARALLEL_LEVEL=1, or add swap"
-    # Of a crash pip says "ERROR: Exception:". The cause is the last exception of the traceback below that.
+    # When pip crashes, it prints "ERROR: Exception:" and a traceback, whose last exception is the cause.
     crashes = re.findall(r"^ .*\n([\w.]+(?::.*)?)\r?$", output.partition("ERROR: Exception:")[2], re.MULTILINE)
     errors = re.findall(r"^\s*error: (?!.*for help visit)(.+)", output, re.IGNORECASE | re.MULTILINE)
     causes = crashes or errors or ["pip failed"]
@@ -214,7 +226,7 @@ def pip_problem(output: str) -> str:
 
 
 def ensure_pip(python: Path) -> None:
-    """Give a virtual environment pip, unless it has it. Raises InstallFailed."""
+    """Install pip into a virtual environment that lacks it. Raises InstallFailed."""
     if output_of(python, "-Ic", "import pip") is not None:
         return
     site, library = (
@@ -229,9 +241,10 @@ def ensure_pip(python: Path) -> None:
 
 
 def pip_settings(python: Path | None = None) -> dict[str, str]:
-    """Return the settings of ``pip install`` from its files and variables, by their long names. It needs no pip.
+    """Read the options of ``pip install`` from config files and environment variables, without running pip.
 
-    ``python`` is that of an environment, which may have a file too. Raises InstallFailed.
+    The keys are the long option names. If ``python`` is given, the config file of its virtual environment is read too.
+    Raises InstallFailed.
     """
     sections: dict[str, dict[str, str]] = {"global": {}, "install": {}}
     for file in _pip_files(python):
@@ -250,7 +263,7 @@ def pip_settings(python: Path | None = None) -> dict[str, str]:
 
 
 def _pip_files(python: Path | None) -> list[Path]:
-    """Return the places of pip's settings, as its manual gives them. A later file overrides an earlier one."""
+    """Return the paths of pip's config files, as pip documents them. A later file overrides an earlier one."""
     home = Path.home()
     shared = [
         *(Path(each, "pip") for each in (os.environ.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(":")),
@@ -276,13 +289,14 @@ def _pip_files(python: Path | None) -> list[Path]:
 
 
 def trusted_certificates(settings: Mapping[str, str]) -> ssl.SSLContext:
-    """Return a context that trusts the system's certificates, and those that pip with these ``settings`` does. Raises OSError."""
+    """Return a TLS context that trusts the system's CAs and those in pip's ``settings``. Raises OSError."""
     import ssl  # noqa: PLC0415 - Some Pythons are built without it.
 
     context = ssl.create_default_context()
-    if sys.platform == "darwin" and (truststore := _library_of_pip("truststore")):  # Python cannot read the keychain
+    # Python's ssl module cannot read the macOS keychain.
+    if sys.platform == "darwin" and (truststore := _library_of_pip("truststore")):
         context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    if certifi := _library_of_pip("certifi"):  # some Pythons and systems have no certificates at all
+    if certifi := _library_of_pip("certifi"):  # Some Python builds and systems have no CA certificates.
         context.load_verify_locations(certifi.where())
     bundle = settings.get("cert") or os.environ.get("REQUESTS_CA_BUNDLE") or os.environ.get("CURL_CA_BUNDLE")
     if bundle and Path(bundle).expanduser().is_dir():
@@ -293,7 +307,7 @@ def trusted_certificates(settings: Mapping[str, str]) -> ssl.SSLContext:
 
 
 def _library_of_pip(name: str) -> ModuleType | None:
-    """Return a library that pip uses: the installed one, else pip's own copy."""
+    """Import a library, falling back to pip's vendored copy. Return None if neither exists."""
     for module in (name, f"pip._vendor.{name}"):
         with contextlib.suppress(ImportError):
             return importlib.import_module(module)
@@ -301,7 +315,7 @@ def _library_of_pip(name: str) -> ModuleType | None:
 
 
 def address_of(project: str, file: str, python: Path | None = None) -> str:
-    """Return the URL of a project's file, from the places where the pip of ``python`` looks. Raises InstallFailed."""
+    """Find the URL of a project's file in the indexes that pip is configured to use. Raises InstallFailed."""
     settings = pip_settings(python)
     places = settings.get("find-links", "").split()
     if settings.get("no-index", "no").lower() in ("no", "n", "false", "f", "off", "0"):
@@ -345,7 +359,7 @@ def _pinned_wheel(project: str, file: str, sha256: str) -> bytes:
 
 
 def _download(url: str) -> bytes:
-    """Fetch as pip would: through its proxy, with its certificates, and with the login that the URL holds."""
+    """Download a URL using pip's proxy and certificates, and any credentials in the URL."""
     import ssl  # noqa: PLC0415 - Some Pythons are built without it.
 
     settings = pip_settings()
@@ -357,9 +371,8 @@ def _download(url: str) -> bytes:
             pair = unquote(login if ":" in login else f"{login}:")
             request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(pair.encode()).decode()}")
         context = trusted_certificates(settings)
-        if {host, parts.hostname} & set(
-            settings.get("trusted-host", "").split()
-        ):  # the file's hash is checked all the same
+        if {host, parts.hostname} & set(settings.get("trusted-host", "").split()):
+            # Skipping TLS verification is safe here, because the file's hash is still checked.
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
         proxies = dict.fromkeys(("http", "https"), settings["proxy"]) if "proxy" in settings else None
@@ -377,21 +390,23 @@ def _download(url: str) -> bytes:
 
 
 # --- Python -----------------------------------------------------------------------------------------------------------
-# Many systems bring a Python that is too old for meshd. Another may be there already, and uv fetches one without root.
+# Many systems ship a Python that is too old for meshd. The installer looks for a newer one, or downloads one with uv,
+# which needs no root.
 
 UV_VERSION: Final = "0.13.15"
 FETCHED_PYTHON: Final = "3.13"
 _FETCH_S: Final = 3600.0
 _MINORS: Final = range(15, 10, -1)
-_MAC_FOLDERS: Final = ("/opt/homebrew/bin", "/usr/local/bin", "/opt/local/bin")  # Homebrew, python.org, MacPorts
+# Homebrew, python.org and MacPorts install Python in these folders.
+_MAC_FOLDERS: Final = ("/opt/homebrew/bin", "/usr/local/bin", "/opt/local/bin")
 UV_SCRIPT: Final = f"https://astral.sh/uv/{UV_VERSION}/install.sh"
 _PYTHON_BY_UV: Final = (
     f"sh -c 'curl -fsSL {UV_SCRIPT} || wget -O- {UV_SCRIPT}' | sh && ~/.local/bin/uv python install {FETCHED_PYTHON}"
 )
 _OS_RELEASE: Final = "/etc/os-release"
-# The releases of Debian and Ubuntu whose python3 is too old, and the package that they have beside it.
+# These Debian and Ubuntu releases have a python3 that is too old. The value is their package of a newer Python, if any.
 _APT_PYTHONS: Final = {"jammy": "python3.11", "bullseye": None, "focal": None}
-# This needs only Debian's server, which has python.org's source unchanged.
+# Compiling Python needs access only to Debian's server, which hosts the unmodified python.org source.
 _TO_COMPILE_PYTHON: Final = (
     "g++ make xz-utils ca-certificates"
     " libssl-dev libffi-dev zlib1g-dev libbz2-dev liblzma-dev libsqlite3-dev libreadline-dev"
@@ -403,7 +418,7 @@ _PYTHON_BY_COMPILER: Final = (
     ' && ./configure -q --prefix="$HOME/.local" --disable-test-modules && make -sj2 && make -s altinstall)'
 )
 PYTHON_BY_WINGET: Final = f"winget install -e --id Python.Python.{FETCHED_PYTHON}"
-# The tag and the hash of uv's wheels. Those for Linux need no C library.
+# Each entry is the platform tag and SHA-256 of a uv wheel. The Linux wheels do not depend on a C library.
 _UV_WHEELS: Final = {
     ("Linux", "x86_64"): ("musllinux_1_1_x86_64", "cbcd4a8fac06e9877de0351aca0dc0a5960cbf4fb56a4033cdc294ffa5e63a18"),
     ("Linux", "aarch64"): (
@@ -422,13 +437,13 @@ _UV_WHEELS: Final = {
 
 
 def is_under_rosetta() -> bool:
-    """Return whether this is a Python for Intel on Apple silicon, where it cannot load the llama.cpp that has Metal."""
+    """Return whether this is an Intel Python on Apple silicon, which cannot load llama.cpp's Metal build."""
     is_for_intel_mac = (platform.system(), architecture()) == ("Darwin", "x86_64")
     return is_for_intel_mac and output_of("/usr/sbin/sysctl", "-n", "sysctl.proc_translated") == "1"
 
 
 def suitable_python() -> str:
-    """Return a Python for meshd: this one, another of this device, or one that uv fetches. Raises InstallFailed."""
+    """Return a Python that can run meshd, downloading one with uv if none is installed. Raises InstallFailed."""
     apple_silicon = (platform.system(), architecture()) == ("Darwin", "aarch64") or is_under_rosetta()
     machine = "arm64" if apple_silicon else None
     if found := _find_python(machine):
@@ -449,7 +464,7 @@ def suitable_python() -> str:
 
 
 def _find_python(machine: str | None) -> str | None:
-    """Return the first Python that is new enough and whole, and runs as ``machine`` if that is given."""
+    """Return the first Python 3.11+ that has the venv module and, if given, the architecture ``machine``."""
     probe = "import os, sys, venv; assert sys.version_info >= (3, 11); print(os.path.realpath(sys.executable))"
     for candidate in _pythons():
         found = output_of(candidate, "-I", "-Xutf8", "-c", probe)
@@ -463,7 +478,10 @@ def _machine_of(python: str | Path) -> str | None:
 
 
 def _pythons() -> Iterator[str | Path]:
-    """Yield this Python, and then the places where others may be, the newest first. Many are not on the PATH."""
+    """Yield candidate interpreters: the running one, then common install locations, newest version first.
+
+    Many of these locations are not on the PATH.
+    """
     yield os.path.realpath(sys.executable)
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
     for minor in _MINORS:
@@ -478,7 +496,7 @@ def _pythons() -> Iterator[str | Path]:
                 yield from sorted(folder.glob(f"Python3{minor}*/python.exe"))
             yield from local.glob(f"Python/pythoncore-3.{minor}-*/python.exe")
         for folder in (*_uv_pythons().glob(f"cpython-3.{minor}.*"), *pyenv.glob(f"versions/3.{minor}.*[0-9]")):
-            if "+" not in folder.name:  # a variant, for which packages have no wheels
+            if "+" not in folder.name:  # A "+" marks a build variant, for which packages have no wheels.
                 yield folder / ("python.exe" if _WINDOWS else f"bin/{name}")
 
 
@@ -489,7 +507,7 @@ def _uv_pythons() -> Path:
 
 
 def _fetch_python(request: str) -> None:
-    """Have uv install a Python in its own folder, and change nothing else. It gets pip's proxy and certificates."""
+    """Install a Python with uv, using pip's proxy and certificates. Nothing outside uv's folder is changed."""
     settings = pip_settings()
     of_pip = {"HTTPS_PROXY": settings.get("proxy"), "SSL_CERT_FILE": settings.get("cert")}
     variables = {
@@ -499,7 +517,7 @@ def _fetch_python(request: str) -> None:
         "UV_PYTHON_INSTALL_BIN": "0",
         "UV_PYTHON_INSTALL_REGISTRY": "0",
     }
-    beside = environment().parent  # the system's temporary folder may forbid programs
+    beside = environment().parent  # The system's temporary folder may be mounted noexec.
     beside.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="meshd-uv-", dir=beside) as scratch:
         uv = shutil.which("uv") or _download_uv(scratch)
@@ -508,7 +526,10 @@ def _fetch_python(request: str) -> None:
 
 
 def _download_uv(folder: str) -> str:
-    """Put uv from the package index into a folder, and return the program. pip may not run under an old Python."""
+    """Download uv from the package index into ``folder`` and return the path of its executable.
+
+    This avoids pip, which may not run under an old Python.
+    """
     pinned = _UV_WHEELS.get((platform.system(), architecture()))
     if pinned is None:
         raise InstallFailed(f"meshd knows no uv for {platform.system()} on {architecture()}")
@@ -520,7 +541,7 @@ def _download_uv(folder: str) -> str:
 
 
 def _python_command() -> str:
-    """Return the command that gives this system a suitable Python. Some systems have no package of one."""
+    """Return a shell command that installs a suitable Python, from a system package if there is one."""
     if platform.system() == "Windows":
         return PYTHON_BY_WINGET
     if platform.system() == "Darwin":
@@ -539,7 +560,10 @@ def _python_command() -> str:
 
 
 def _python_of_apt() -> str | None:
-    """Return apt's package of a suitable Python. A fresh system has no list of packages yet, so its release tells too."""
+    """Return the name of an apt package with a suitable Python, or None.
+
+    A fresh system has no package lists yet, so the fallback is to choose by the release's codename.
+    """
     packages = (output_of("apt-cache", "pkgnames", "python3.") or "").split()
     listed = (f"python3.{minor}" for minor in _MINORS if f"python3.{minor}" in packages)
     release = output_of("sh", "-c", '. "$0" && echo "${UBUNTU_CODENAME:-$VERSION_CODENAME}"', _OS_RELEASE)
@@ -547,7 +571,7 @@ def _python_of_apt() -> str | None:
 
 
 def _python_command_of_a_mac() -> str:
-    if is_under_rosetta():  # python.org's is for both processors, and would inherit Rosetta
+    if is_under_rosetta():  # python.org's build is a universal binary, and would also start under Rosetta.
         return _PYTHON_BY_UV
     native_brew = "/opt/homebrew/bin/brew" if architecture() == "aarch64" else "/usr/local/bin/brew"
     if shutil.which("brew") == native_brew:
@@ -557,17 +581,18 @@ def _python_command_of_a_mac() -> str:
 
 
 # --- environments -----------------------------------------------------------------------------------------------------
-# An installation is a link, such as ``meshd-env``, into the folder of the same name with an s. A new environment is built there
-# beside the one in use, and one rename switches to it. So a failed upgrade changes nothing, and a running node keeps its files.
+# An installation is a symlink, such as ``meshd-env``, to one of the virtual environments in ``meshd-envs``. An upgrade
+# builds a new environment there and switches the symlink with one rename. A failed upgrade therefore changes nothing,
+# and a running node keeps its files.
 
 
 def environment() -> Path:
     """Return the path of the symlink to meshd's active virtual environment.
 
-    It lies beside the state folder, so either can be deleted alone.
+    The symlink is next to the state folder, not inside it, so either can be deleted without the other.
     """
     data = os.environ.get("LOCALAPPDATA" if _WINDOWS else "XDG_DATA_HOME")
-    equipped = Path.home() / ".meshd" / "env"  # by earlier versions of mass-equip
+    equipped = Path.home() / ".meshd" / "env"  # Earlier versions of mass-equip installed here.
     return (
         equipped if not data and equipped.is_symlink() else Path(data or Path.home() / ".local/share") / _INSTALLATION
     )
@@ -602,7 +627,8 @@ def new_place(link: Path) -> Path:
 def switch(link: Path, place: Path) -> None:
     """Point the symlink at the environment ``place``, and delete the others except the previous one. Raises OSError."""
     before, fresh = set_aside(link), link.with_name(f".{link.name}.new")
-    if sys.platform == "win32":  # a symbolic link needs a privilege there, and a junction cannot be replaced
+    # On Windows, symlinks need a privilege, so a junction is used. A junction cannot be replaced atomically.
+    if sys.platform == "win32":
         import _winapi  # noqa: PLC0415
 
         if os.path.lexists(link):
@@ -620,7 +646,7 @@ def set_aside(link: Path) -> Path:
 
     If a real folder is in the symlink's place, as older installers leave it, move it to the other environments first.
     """
-    is_link = link.resolve() != link.parent.resolve() / link.name  # also a junction
+    is_link = link.resolve() != link.parent.resolve() / link.name  # This test also detects a Windows junction.
     if is_link or not link.exists():
         return link.resolve()
     if link.name != _INSTALLATION or not link.is_dir():
@@ -632,22 +658,20 @@ def set_aside(link: Path) -> Path:
 
 
 def own_environments(link: Path) -> list[Path]:
-    """Return the folders among an installation's environments that meshd has made or that are empty."""
+    """Return the installation's environment folders that meshd created or that are empty."""
 
     def is_own(folder: Path) -> bool:
-        marks = [
-            folder / "complete.json",
-            *(site / _BYTECODE_FILE for site in sites(folder)),
-        ]  # the first is mass-equip's
+        # mass-equip writes complete.json.
+        marks = [folder / "complete.json", *(site / _BYTECODE_FILE for site in sites(folder))]
         return any(map(os.path.exists, marks)) or (os.access(folder, os.R_OK) and not any(folder.iterdir()))
 
     return [each for each in environments(link).glob("*") if each.is_dir() and not each.is_symlink() and is_own(each)]
 
 
 def delete_others(link: Path, *kept: str) -> None:
-    """Delete the installation's virtual environments, except the ones named in ``kept``.
+    """Delete the installation's virtual environments, except those named in ``kept``.
 
-    One that a process runs from stays, because a node starts its workers from there.
+    An environment that a running process uses is kept too, because a node starts its workers from there.
     """
     running = _command_lines()
     if running is None:
@@ -659,7 +683,7 @@ def delete_others(link: Path, *kept: str) -> None:
 
 
 def _command_lines(proc: Path = Path("/proc")) -> str | None:
-    """Return the command lines of all processes as one text; None if the system does not tell."""
+    """Return the command lines of all processes as one string, or None if they cannot be listed."""
     if _WINDOWS:
         script = "[Console]::OutputEncoding = [Text.Encoding]::UTF8; (Get-CimInstance Win32_Process).CommandLine"
         listed = output_of("powershell", "-NoProfile", "-Command", script)
@@ -674,9 +698,10 @@ def _command_lines(proc: Path = Path("/proc")) -> str | None:
 
 
 def _command_lines_of_a_mac() -> str | None:
-    """Return the command lines with their variables; None if those of a meshd are hidden, as another user's are.
+    """Return the command lines and environment variables of all processes on macOS.
 
-    Homebrew's and python.org's Python replace their own path with that of a Python.app, and keep it only in a variable.
+    Homebrew's and python.org's Python replace their own path with that of a Python.app, and keep the original only in a
+    variable. The result is None if a meshd process's variables are hidden, for example because another user runs it.
     """
     listed = output_of("ps", "-AEww", "-o", "args=")
     ours = re.findall(r"/Python\.app/.* -m meshd\b.*", listed or "")
@@ -689,11 +714,12 @@ def share_packages(source: Path, place: Path) -> None:
     def link(old: str, new: str) -> None:
         try:
             os.link(old, new)
-        except (OSError, AttributeError):  # Android has no hard links
+        except (OSError, AttributeError):  # Android has no hard links.
             shutil.copy2(old, new)
 
     for site in sites(source):
-        if (own := place / site.relative_to(source)).exists():  # not for another version of Python
+        # The folder is missing if the two Python versions differ.
+        if (own := place / site.relative_to(source)).exists():
             ours = shutil.ignore_patterns("meshd", "meshd-*")
             shutil.copytree(site, own, symlinks=True, ignore=ours, copy_function=link, dirs_exist_ok=True)
 
@@ -708,9 +734,9 @@ def keep_bytecode(folder: Path) -> None:
 
 
 def make_environment(folder: Path, *, shared: bool, python: str | None = None) -> None:
-    """Make an empty virtual environment of ``python``, or of this one. With ``shared`` it sees the system's packages.
+    """Create an empty virtual environment with ``python``, by default the running interpreter.
 
-    Raises InstallFailed, OSError.
+    If ``shared`` is true, the environment can import the system's packages. Raises InstallFailed, OSError.
     """
     folder.mkdir(parents=True, exist_ok=True)
     flags = ["--clear", "--without-pip", *(["--system-site-packages"] if shared else [])]
@@ -720,9 +746,10 @@ def make_environment(folder: Path, *, shared: bool, python: str | None = None) -
 
 
 def is_whole(folder: Path) -> bool:
-    """Return whether a folder is a virtual environment that runs and has every file of its packages.
+    """Return whether a folder is a working virtual environment in which no package file is missing.
 
-    Without its ``pyvenv.cfg``, its Python is the system's. And pip does not notice that a package has lost files.
+    Both faults would otherwise go unnoticed: without ``pyvenv.cfg`` the interpreter acts as the system's Python, and
+    pip does not detect missing files.
     """
     if output_of(program_in(folder, "python"), "-Ic", "import sys; assert sys.prefix != sys.base_prefix") is None:
         return False
@@ -739,12 +766,12 @@ def is_whole(folder: Path) -> bool:
 
 
 def sites(folder: Path) -> list[Path]:
-    """Return an environment's folder of packages, if it has one."""
+    """Return an environment's site-packages folder in a list, which is empty if there is none."""
     return [*folder.glob("lib/*/site-packages"), *folder.glob("Lib/site-packages")]
 
 
 def hold_engines(folder: Path, *, held: bool) -> None:
-    """Forbid or allow that the nodes of an environment add an engine by themselves (`engines.why_not_by_itself`)."""
+    """Disable or enable automatic engine installation in an environment (see `engines.why_not_by_itself`)."""
     for site in sites(folder):
         marker = site / "meshd_engines" / HELD
         if held:
@@ -755,13 +782,13 @@ def hold_engines(folder: Path, *, held: bool) -> None:
 
 
 def _compile_kernels(python: Path, source: str) -> None:
-    """Compile a checkout's kernels for this device before pip does, which would hide the progress and why it may fail."""
+    """Compile a checkout's kernels for this device before running pip, which would hide progress and errors."""
     if os.path.isfile(os.path.join(source, "meshd/install/kernels.py")):  # noqa: PTH113, PTH118 - it may be a long URL
         subprocess.call([python, "-Em", "meshd.install.kernels", "best"], cwd=source)
 
 
 def install(source: str) -> Path:
-    """Install meshd without an engine from a folder, a wheel or a wheel's URL. Return its program."""
+    """Install meshd without an engine from a folder, a wheel or a wheel's URL. Return the executable's path."""
     if sys.maxsize < 1 << 32:
         note(
             f"this is a 32-bit system ({architecture()}): it has no torch, no prebuilt llama.cpp and no JSON "
@@ -769,17 +796,19 @@ def install(source: str) -> Path:
             "one"
         )
     remote = "://" in source
-    source = source if remote else str(Path(source).absolute())  # pip would look up a bare name on PyPI
+    source = source if remote else str(Path(source).absolute())  # pip would look up a bare name on PyPI.
     direct = {}
-    if remote:  # a proxy for the internet does not reach the node that invites
+    if remote:  # Bypass any internet proxy, which could not reach the inviting node.
         exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
         direct["no_proxy"] = f"{exempt},{urlsplit(source).hostname}".lstrip(",")
     link, place = environment(), new_place(environment())
     python = suitable_python()
     try:
-        make_environment(place, shared=is_termux(), python=python)  # there cryptography and numpy come from pkg
+        # On Termux, cryptography and numpy are system packages.
+        make_environment(place, shared=is_termux(), python=python)
         if is_whole(link):
-            if _machine_of(_program("python")) == _machine_of(python):  # a Mac may have left Rosetta
+            # The architectures differ if a Mac has moved from Rosetta to a native Python.
+            if _machine_of(_program("python")) == _machine_of(python):
                 share_packages(link, place)
         elif link.exists():
             note(f"{link} is incomplete; recreating it")
@@ -799,10 +828,10 @@ def install(source: str) -> Path:
 def command_folders(*, for_all: bool = False) -> list[Path]:
     """Return the ``bin`` folders in which meshd's commands may be linked.
 
-    The first is the best: one that the running shell searches, if it can be written.
+    The preferred folder comes first. Where possible, it is writable and already on the PATH.
     """
     own = Path.home() / ".local" / "bin"
-    system = Path(os.environ.get("PREFIX", "/usr/local")) / "bin"  # Termux sets PREFIX
+    system = Path(os.environ.get("PREFIX", "/usr/local")) / "bin"  # Termux sets PREFIX.
     on_path = [Path(folder) for folder in os.get_exec_path()]
     shared = for_all or is_termux() or (own not in on_path and system in on_path and os.access(system, os.W_OK))
     chosen = [Path(named)] if (named := os.environ.get("XDG_BIN_HOME")) else []
@@ -817,18 +846,17 @@ def links_to(link: Path) -> list[Path]:
 
 
 def expose(program: Path, *, for_all: bool = False, sudo: Sequence[str] = ()) -> str:
-    """Put ``program`` on the PATH of this user, or of all users, without replacing another installation's command.
+    """Put ``program`` on the PATH of this user or all users, without replacing another installation's command.
 
-    ``sudo`` is the command prefix for a folder that is not writable.
-
-    Return what the user must know to call it, or "".
+    ``sudo`` is the command prefix for a folder that is not writable. Return advice for the user if the command cannot
+    be run by name yet, or "".
     """
     command = command_folders(for_all=for_all)[0] / program.name
-    with contextlib.suppress(OSError):  # reported below
+    with contextlib.suppress(OSError):  # A failure is reported below.
         command.parent.mkdir(parents=True, exist_ok=True)
     if command.exists() and not _leads_to(command, program):
         return f"{command} is another installation and stays; this one is {program}"
-    if _WINDOWS:  # symbolic links need a privilege there
+    if _WINDOWS:  # Creating a symlink needs a privilege on Windows.
         shutil.copy(program, command)
     elif output_of(*(() if os.access(command.parent, os.W_OK) else sudo), _LN, "-sf", program, command) is None:
         return f"{command} cannot be written; this installation is {program}"
@@ -859,7 +887,7 @@ def _path_command(folder: Path) -> str:
         return f"fish_add_path {shlex.quote(str(folder))}"
     escaped = re.sub(r'([$`"\\])', r"\\\1", str(folder))
     export = f'export PATH="{escaped}:$PATH"'
-    # The file may lack its last line break.
+    # The leading newline is needed if the startup file does not end with one.
     return f"{export}; printf '\\n%s\\n' {shlex.quote(export)} >> {shlex.quote(str(_startup_file(shell)))}"
 
 
@@ -876,22 +904,23 @@ def _startup_file(shell: str) -> Path:
     return next(filter(os.path.exists, files), files[0])
 
 
-# --- an invite on the mesh port ----------------------------------------------------------------------------------------
-# The inviting node is known by its *pin*, the hash of the invite's certificate. The loader in `invites/link.py` does the same.
+# --- an invite on the mesh port ---------------------------------------------------------------------------------------
+# The inviting node is authenticated by a *pin*, the hash of the invite's certificate. The loader in `invites/link.py`
+# performs the same check.
 
 
 def pin_of(certificate: bytes) -> str:
-    """Return the pin of a certificate in DER."""
+    """Return the pin (a truncated SHA-256) of a DER-encoded certificate."""
     return hashlib.sha256(certificate).hexdigest()[:32]
 
 
 def invite_host(pin: str) -> str:
-    """Return the name by which a TLS handshake asks for an invite."""
+    """Return the TLS server name (SNI) that selects the invite with this pin."""
     return f"{pin[:16]}.invite"
 
 
 def pinned_context(pin: str) -> ssl.SSLContext:
-    """Return a context that asks for an invite whatever host is called, and accepts only its certificate."""
+    """Return a TLS context that always sends the invite's server name and accepts only the pinned certificate."""
     import ssl  # noqa: PLC0415 - Some Pythons are built without it.
 
     class Pinned(ssl.SSLContext):
@@ -909,7 +938,10 @@ def pinned_context(pin: str) -> ssl.SSLContext:
 
 
 def _install_pinned(url: str, pin: str) -> Path:
-    """Install the wheel at ``url``, which ends with its hash. It is fetched first, because pip knows no pins."""
+    """Download and install the wheel at ``url``, which ends with the wheel's SHA-256.
+
+    pip cannot do the download, because it does not support certificate pinning.
+    """
     parts = urlsplit(url)
     connection = http.client.HTTPSConnection(parts.netloc, timeout=30, context=pinned_context(pin))
     try:
@@ -930,25 +962,25 @@ def _install_pinned(url: str, pin: str) -> Path:
 
 
 def _able_to(command: str) -> Path | None:
-    """Return an installed meshd that has this command."""
+    """Return the path of an installed meshd that supports the subcommand ``command``, or None."""
     found = (Path(shutil.which("meshd") or _program("meshd")), _program("meshd"))
     return next((program for program in found if output_of(program, command, "--help")), None)
 
 
 def _join_and_equip(program: Path, engine: str | None, join: Sequence[str], offer: str) -> tuple[int, bool]:
-    """Join a room and install an engine, as far as these are asked for.
+    """Join a room and install an engine, each only if requested.
 
-    Return the exit status, and whether the ``engine`` has failed. ``join``: the words of ``meshd join``, if any.
-
-    Without an ``engine``, the node adds the one that its room needs.
+    ``join`` holds the arguments of ``meshd join``, if any. If ``engine`` is None, the node later installs the engine
+    that its room needs. Return the exit status, and whether installing the engine failed.
     """
     try:
-        # Join first: an engine may take longer to download than the invite lasts. Meanwhile the node must not add one too.
+        # Join first, because the invite may expire while an engine downloads. Until then, stop the node from installing
+        # an engine itself.
         hold_engines(environment(), held=engine is not None)
         status = subprocess.call([program, "join", *join]) if join else 0
         if status or engine in (None, "none"):
             return status, False
-        # A node that has just been started takes up its first engine as it runs.
+        # A node that has just joined picks up its first engine without a restart.
         variables = {**os.environ, OFFER_VARIABLE: offer, RESTART_VARIABLE: str(not join)}
         status = subprocess.call([program, "install", str(engine)], env=variables)
     finally:
@@ -959,13 +991,15 @@ def _join_and_equip(program: Path, engine: str | None, join: Sequence[str], offe
 def _run(
     source: str, engine: str | None, link: str | None, library: str | None, answers: Sequence[str], *, pin: str | None
 ) -> int:
-    if "://" in source and not link:  # only an invite's line names a URL
+    if "://" in source and not link:  # Only an invite's install command passes a URL.
         raise InstallFailed("this line is cut off before --join; copy the whole line again")
     again = environment().exists()
-    present = _able_to("remote" if pin else "join") if link else None  # an older meshd knows no pins
+    # A meshd without the `remote` command is too old to support certificate pins.
+    present = _able_to("remote" if pin else "join") if link else None
     program = present or (_install_pinned(source, pin) if pin else install(source))
     ours = program.resolve() == _program("meshd").resolve()
-    commands = [_program("meshd")] if _WINDOWS else [_program("meshd"), _program("mass-equip")]  # not for Windows
+    # mass-equip does not run on Windows.
+    commands = [_program("meshd")] if _WINDOWS else [_program("meshd"), _program("mass-equip")]
     advice = "\n".join(dict.fromkeys(filter(None, map(expose, commands if ours else ()))))
     pinning = f"pin={pin}&" if pin else ""
     offer = urljoin(source, f"{OFFER_PATH}?{pinning}sha256={library}") if library else ""
@@ -986,10 +1020,10 @@ def _run(
             )
         elif status == 0 and lacks_engine:
             note("this device is in the room and takes requests; it holds layers once it has an engine")
-        elif status == 0 and (doing := output_of(program, "doing")):  # an older meshd does not say
+        elif status == 0 and (doing := output_of(program, "doing")):  # An older meshd lacks this command.
             sys.stdout.write(f"{doing}\n")
             sys.stdout.flush()
-    finally:  # last, and after Ctrl-C too: without it no command is found
+    finally:  # Print the PATH advice last, even after Ctrl-C, because the user cannot run meshd without it.
         if advice:
             note(advice)
     return status
@@ -1010,7 +1044,8 @@ def main(argv: Sequence[str]) -> int:
         choices=(*ENGINE_CHOICES, "none"),
         help="default: auto, which is llama.cpp where it can be had ready, else torch",
     )
-    parser.add_argument("--llama", metavar="SHA256", help=argparse.SUPPRESS)  # of the inviting node's offer
+    # This is the hash of the inviting node's llama.cpp offer.
+    parser.add_argument("--llama", metavar="SHA256", help=argparse.SUPPRESS)
     parser.add_argument("--pin", help=argparse.SUPPRESS)
     parser.add_argument("--join", metavar="LINK", help="join a room with the link of `meshd invite`")
     for switch_name, text in (

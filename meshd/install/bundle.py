@@ -1,4 +1,4 @@
-"""Packs modules of meshd into one program, which runs where meshd is missing or of another version."""
+"""Bundles meshd modules into one script, which runs even if meshd is missing or has another version."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Fetches the compiler of meshd's kernels from the package index, and keeps what they need of it in the user's cache.
+"""Downloads the Zig compiler for meshd's kernels and unpacks the required parts into the user's cache.
 
-pip would unpack all of it, twice as much, into the temporary folder, which may be RAM. Raises InstallFailed.
+pip would unpack the whole wheel, which is twice the size, into the temporary folder, which may be in RAM. Failures
+raise InstallFailed.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from meshd.install.downloads import Downloads
 from meshd.staging import staging_folder
 
 REQUIREMENT: Final = f"ziglang=={build.COMPILER_VERSION}"
-# The tag and the hash of its wheels. Those for Linux need no C library.
+# Each entry is the platform tag and SHA-256 of a ziglang wheel. The Linux wheels do not depend on a C library.
 WHEELS: Final = {
     ("Linux", "x86_64"): (
         "manylinux_2_12_x86_64.manylinux2010_x86_64.musllinux_1_1_x86_64",
@@ -47,7 +48,7 @@ def own_wheel() -> tuple[str, str] | None:
 
 
 def fetch() -> None:
-    """Put the compiler into the cache, unless this device has it."""
+    """Download the compiler into the cache, unless it is already available."""
     if build.compiler() is not None:
         return
     if (pinned := own_wheel()) is None:
@@ -61,7 +62,7 @@ def fetch() -> None:
         _unpack(wheel, folder)
         wheel.unlink(missing_ok=True)
     except OSError as error:
-        if build.compiler() is None:  # else another process was faster
+        if build.compiler() is None:  # The error is harmless if another process has just unpacked the compiler.
             raise InstallFailed(f"the compiler cannot be unpacked into {folder} ({error.strerror})") from None
 
 
@@ -71,5 +72,5 @@ def _unpack(wheel: Path, folder: Path) -> None:
         unpacked = scratch / "ziglang"
         (unpacked / build.COMPILER_PROGRAM).chmod(0o755)
         if build.compiler() is None:
-            shutil.rmtree(folder, ignore_errors=True)  # what a cleaner of caches has left
+            shutil.rmtree(folder, ignore_errors=True)  # A cache cleaner may have left an incomplete folder.
             unpacked.rename(folder)

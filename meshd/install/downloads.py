@@ -1,6 +1,6 @@
 """A cache of downloads that are verified by their SHA-256 and named after it.
 
-A broken transfer is continued. Raises InstallFailed.
+Interrupted downloads are resumed. Failures raise InstallFailed.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from urllib.parse import urlsplit
 from meshd.install.bootstrap import PROGRESS_S, InstallFailed, note, pinned_context, pip_settings, trusted_certificates
 from meshd.staging import staging_folder
 
-CONNECT_S: Final = 15.0  # for each server on the way, as pip allows
+CONNECT_S: Final = 15.0  # The timeout matches pip's, and restarts after each redirect.
 STALL_S: Final = 30.0
-ATTEMPTS: Final = 15  # consecutive, without progress: they outlast five minutes without a network
-FEW_ATTEMPTS: Final = 3  # while no byte has come
-PAUSE_S: Final = 1.0  # it doubles with each attempt
+ATTEMPTS: Final = 15  # This many consecutive attempts without progress cover a network outage of five minutes.
+FEW_ATTEMPTS: Final = 3  # This lower limit applies until the first byte arrives.
+PAUSE_S: Final = 1.0  # The delay doubles with each attempt.
 LONGEST_PAUSE_S: Final = 30.0
 MAX_BYTES: Final = 1 << 30
 PIECE: Final = 1 << 18
@@ -36,11 +36,11 @@ _FOR_NOW: Final = (408, 425, 429, 500, 502, 503, 504)
 
 
 class Unreachable(InstallFailed):
-    """A server does not answer, so its other files need not be tried."""
+    """A server is unreachable, so other downloads from it can be skipped."""
 
 
 class _Interrupted(InstallFailed):
-    """A transient download failure. ``silent``: the server has not answered at all."""
+    """A transient download failure. ``silent`` is true if the server did not respond at all."""
 
     def __init__(self, message: str, *, silent: bool = False) -> None:
         super().__init__(message)
@@ -48,7 +48,7 @@ class _Interrupted(InstallFailed):
 
 
 class _Damaged(InstallFailed):
-    """The failure of a download whose bytes are not worth keeping."""
+    """A download is corrupt or too large, so the partial file must be discarded."""
 
 
 class Incoming:
@@ -76,7 +76,7 @@ class Incoming:
 
 
 class Downloads:
-    """The files in ``folder``, each named by its hash. A server that did not answer is not asked again."""
+    """A download cache in ``folder``, keyed by SHA-256. A server that was unreachable is not tried again."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -94,13 +94,12 @@ class Downloads:
     def receiving(self, sha256: str, *, resume: bool = False) -> Iterator[Incoming]:
         """Yield a file to download into, and move it into the cache afterwards if it has the hash ``sha256``.
 
-        Raises InstallFailed, OSError.
-
-        ``resume``: begin with what an earlier call has left, and leave to a later one what has come if this one fails.
+        With ``resume``, the download continues from an earlier partial file, and a failure keeps the partial file for
+        the next call. Raises InstallFailed, OSError.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
         with staging_folder(self.folder) as scratch:
-            part = scratch / "part"  # there, no other process writes to it
+            part = scratch / "part"  # No other process writes to the staging folder.
             if resume:
                 with suppress(FileNotFoundError):
                     self._left_over(sha256).replace(part)
@@ -141,7 +140,8 @@ class Downloads:
         except _Damaged:
             if not resumes:
                 raise
-            return self.fetch(place, sha256, proxy=proxy, pin=pin)  # the old beginning may have been the wrong part
+            # The resumed part may have been corrupt, so download the whole file again.
+            return self.fetch(place, sha256, proxy=proxy, pin=pin)
         except (OSError, ValueError) as error:
             where = getattr(error, "filename", None) or self.folder
             raise InstallFailed(f"{where if isinstance(error, OSError) else place}: {_reason(error)}") from None
@@ -152,7 +152,7 @@ class Downloads:
 
 
 def read(url: str, most_bytes: int) -> bytes:
-    """Return the beginning of a small document. No hash vouches for it, only the server's certificate."""
+    """Download up to ``most_bytes`` of a small document, authenticated only by the server's TLS certificate."""
     try:
         with _respond(urllib.request.Request(url), proxy=True) as response:  # noqa: S310 - the caller's constant
             return response.read(most_bytes)
@@ -240,9 +240,9 @@ class _Transfer:
 
 
 class _Https(urllib.request.HTTPSHandler):
-    """An HTTPS handler that trusts the same certificates as pip, or only the invite certificate with the hash ``pin``.
+    """An HTTPS handler that trusts the same certificates as pip, or only the one with the hash ``pin``.
 
-    It reads them only for an HTTPS request, because that takes a small board a second.
+    The certificates are loaded only for HTTPS requests, because that takes a second on a single-board computer.
     """
 
     def __init__(self, settings: Mapping[str, str], pin: str | None) -> None:
@@ -259,12 +259,12 @@ class _Https(urllib.request.HTTPSHandler):
 
 
 def _respond(request: urllib.request.Request, *, proxy: bool, pin: str | None = None) -> http.client.HTTPResponse:
-    """Send a request. A thread does the waiting, because no timeout of a socket covers the look-up of a name."""
+    """Send a request and return the response. It runs in a thread, because socket timeouts do not cover DNS."""
     events: queue.SimpleQueue[http.client.HTTPResponse | Exception | None] = queue.SimpleQueue()
 
     class Redirects(urllib.request.HTTPRedirectHandler):
         def redirect_request(self, *arguments: Any, **named: Any) -> urllib.request.Request | None:
-            events.put(None)  # progress: the next server has its own time
+            events.put(None)  # A redirect restarts the connection timeout.
             return super().redirect_request(*arguments, **named)
 
     settings = pip_settings(Path(sys.executable))

@@ -1,7 +1,7 @@
-"""Adds an engine to the environment that meshd runs in, whichever tool made it. Raises InstallFailed.
+"""Installs an inference engine into meshd's Python environment, whichever tool created that environment.
 
-Several ways are tried in turn, the quickest first, and each that fails is reported with its reason. On Linux, PyPI's torch brings
-3 GB of CUDA, so it is installed only on request (``torch-pypi``).
+Installation methods are tried in turn, the quickest first, and each failure is reported with its reason. On Linux,
+PyPI's torch pulls in 3 GB of CUDA, so it is installed only on request (``torch-pypi``). Failures raise InstallFailed.
 """
 
 from __future__ import annotations
@@ -43,14 +43,16 @@ from meshd.install.release_hashes import with_hashes
 from meshd.system.state_folder import holder_of
 
 _PYTHON: Final = Path(sys.executable)
-_KEPT_OFFER: Final = ".invite-offer"  # among the engines, until `llama.tidy` deletes it
+# This file in the engines folder stores the URL of an invite's llama.cpp offer, until `llama.tidy` deletes it.
+_KEPT_OFFER: Final = ".invite-offer"
 
 
 @dataclass(frozen=True, slots=True)
 class LlamaSources:
-    """Where llama.cpp may come from: the owner's ``mirror`` and ``archive`` (see `Config`), and the URL of an invite's offer.
+    """The sources from which llama.cpp may be installed.
 
-    Without ``gpu``, no archive for one is fetched. ``neighbours``: the URLs of nodes to ask for an archive first.
+    ``mirror`` and ``archive`` are user settings (see `Config`). ``offer`` is the URL of an inviting node's build. If
+    ``gpu`` is false, GPU archives are skipped. ``neighbours`` lists the URLs of peers to try first.
     """
 
     mirror: str | None = None
@@ -69,7 +71,7 @@ class LlamaSources:
 
 
 def known_obstacle(archive: Archive) -> str:
-    """Return why fetching an archive for this device would be in vain, or "". Blocks."""
+    """Return why an archive is already known not to work on this device, or "". Blocks."""
     return archive.obstacle(archives.this_platform()) or failed_trials.recall(archive)
 
 
@@ -85,7 +87,7 @@ class Added:
 
 
 def why_not_by_itself() -> str:
-    """Return why a node may not add an engine to this installation unasked, or ""."""
+    """Return why a node may not install an engine automatically, or "" if it may."""
     if sys.prefix == sys.base_prefix:
         return "meshd is not in an environment of its own"
     if any(os.path.exists(folder / HELD) for folder in location.engines_folders()):  # noqa: PTH110 - never raises
@@ -95,7 +97,7 @@ def why_not_by_itself() -> str:
 
 
 def is_being_added() -> bool:
-    """Return whether a process is installing an engine, which may then look whole before it is."""
+    """Return whether a process is installing an engine. A partly installed engine can look complete."""
     return any(map(holder_of, location.engines_folders()))
 
 
@@ -110,7 +112,7 @@ def _alone() -> Iterator[None]:
 
 
 def install_engine(choice: str | None, sources: LlamaSources) -> Added:
-    """Install one of `bootstrap.ENGINE_CHOICES`. None is llama.cpp, or torch where that cannot be had in any way."""
+    """Install one of `bootstrap.ENGINE_CHOICES`. None means llama.cpp, with torch as the last resort."""
     if is_under_rosetta():
         note(
             "this Python runs under Rosetta, so its engine is slow and has no GPU; meshd's installer takes one for Apple silicon"
@@ -123,7 +125,7 @@ def install_engine(choice: str | None, sources: LlamaSources) -> Added:
             if added.engine == "gguf":
                 llama.tidy()
                 if choice == "auto" and any(metadata.distributions(name="transformers")):
-                    _torch(pypi=False)  # the installer upgrades all that is here
+                    _torch(pypi=False)  # The installer also upgrades an existing torch engine.
             return added
     except OSError as error:
         raise InstallFailed(f"no engine can be installed: {error}") from None
@@ -142,7 +144,10 @@ def _with_kept_offer(sources: LlamaSources) -> LlamaSources:
 
 @dataclass(frozen=True, slots=True)
 class _Way:
-    """One way to install an engine. ``engine`` is a key of `ENGINES`. ``lack`` is what is said if the ``attempt`` fails."""
+    """One method of installing an engine.
+
+    ``engine`` is a key of `ENGINES`. ``lack`` starts the error message if ``attempt`` fails.
+    """
 
     engine: str
     lack: str
@@ -155,7 +160,7 @@ def _ways(choice: str | None, sources: LlamaSources) -> list[_Way]:
     torch = _Way("torch", "no torch", partial(_torch, pypi=choice == "torch-pypi"))
     if choice in ("torch", "torch-pypi"):
         return [torch]
-    if os.environ.get("CMAKE_ARGS") and choice != "auto":  # options that only a build can have
+    if os.environ.get("CMAKE_ARGS") and choice != "auto":  # CMake options require a build from source.
         return [source]
     return {"gguf": [ready, source], "auto": [ready, torch, source], None: [ready, source, torch]}[choice]
 
@@ -179,15 +184,15 @@ def _first_that_works(ways: list[_Way]) -> Added:
 
 
 def _marking_unfinished(way: _Way) -> Added:
-    """Try one way to install an engine, which is marked as unfinished until that ends.
+    """Try one installation method, with a marker file that flags the engine as unfinished meanwhile.
 
-    If the power fails or the process is killed meanwhile, half an engine does not count as installed.
+    After a power cut or a kill, the marker stops a partial engine from counting as installed.
     """
     kind = ENGINES[way.engine]
     mark = location.unfinished_mark(kind.packages[0])
     if cut_short := mark.exists():
         for package in mark.parents[1].glob("*.dist-info"):
-            # pip writes RECORD last, yet takes a package for installed without it.
+            # pip writes RECORD last, but treats a package as installed even without it.
             if not (package / "RECORD").exists() and package.stat().st_mtime >= mark.stat().st_mtime:
                 shutil.rmtree(package)
     forget_installed()
@@ -196,7 +201,7 @@ def _marking_unfinished(way: _Way) -> Added:
     try:
         added = way.attempt()
     except InstallFailed:
-        if not cut_short:  # pip has undone what it began
+        if not cut_short:  # pip has rolled back its changes.
             mark.unlink(missing_ok=True)
         raise
     mark.unlink(missing_ok=True)
@@ -257,7 +262,7 @@ def _passing_over(reasons: list[str], added: Added) -> Added:
 
 
 def _working_gpus() -> int | None:
-    """Return on how many GPUs the installed llama.cpp computes; None if there is none that works."""
+    """Return how many GPUs work with the installed llama.cpp, or None if no working library is installed."""
     folder = location.library_folder()
     if folder is None or not llama.has_bindings():
         return None
@@ -293,7 +298,7 @@ class _Supply:
         return f"from {archive.name}"
 
     def _ask_neighbours(self, sha256: str) -> None:
-        """Put a file among the downloads, if a neighbour has it. Only bytes with this hash are kept."""
+        """Try to download the file with this hash from a peer into the cache."""
         for url in self._sources.neighbours:
             with contextlib.suppress(InstallFailed):
                 self._downloads.fetch(f"{url}{OFFER_PATH}?sha256={sha256}", sha256, proxy=False)
@@ -336,7 +341,8 @@ def _torch(*, pypi: bool) -> Added:
     if not pypi and platform.system() == "Linux" and not present:
         bounds = next(name for name in requirements("engine") if name.startswith("torch"))
         build, *source = _cpu_torch()
-        # One requirement: given two, pip first downloads the best match of the wider one, which is the CUDA build.
+        # Merge both constraints into one requirement. Given two, pip first downloads the best match for the wider one,
+        # which is the CUDA build.
         wanted = f"{build},{bounds.removeprefix('torch')}"
         pip_install(_PYTHON, "torch for CPUs (about 200 MB)", ["--no-deps", wanted, *source])
     replaced = [f"torch!={version}" for version in present if pypi and version.endswith("+cpu")]
@@ -352,7 +358,7 @@ def _cpu_torch() -> list[str]:
         if newest := re.search(r"(?<![\d.])2\.[\d.]+\+cpu(?![\w.])", output_of(_PYTHON, *listing, *source) or ""):
             return [f"torch=={newest[0]}", *source]
     if architecture() == "aarch64":
-        return ["torch<2.10"]  # PyPI's builds of these releases for ARM have no CUDA
+        return ["torch<2.10"]  # PyPI's ARM builds of these releases do not include CUDA.
     raise InstallFailed(
         f"{index} does not answer, or has no torch for this device; run `meshd install torch-pypi` (3 GB with CUDA)"
         " or `meshd install gguf`, or name a mirror in MESHD_TORCH_INDEX"

@@ -1,6 +1,6 @@
 """Records the GPU builds of llama.cpp that failed their test load here, so that they are not downloaded again.
 
-A failure counts until the GPUs, their drivers or the system's libraries change. Each is a small file among the engines.
+Each record is a small file in the engines folder. It is valid until the GPUs, drivers or system libraries change.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from meshd.inference.llama_engine import location
 from meshd.install import archives, prerequisites, shell
 from meshd.install.archives import Archive
 
-# Files whose content names a GPU or a driver, and files that are replaced with a driver. Both are below the root.
+# These patterns, relative to the root folder, match files that identify a GPU or driver, or that a driver update
+# replaces.
 _DESCRIPTIONS: Final = ("proc/driver/nvidia/version", "sys/class/drm/renderD*/device/uevent")
 _LIBRARIES: Final = ("usr/lib*/libvulkan*", "usr/lib/*/libvulkan*", "usr/share/vulkan/icd.d/*", "etc/vulkan/icd.d/*")
 _ROCM_LIBRARIES: Final = ("opt/rocm*/lib/libamdhip64*", "usr/lib*/libamdhip64*", "usr/lib/*/libamdhip64*")
@@ -29,14 +30,15 @@ _WINDOWS_LIBRARIES: Final = (
 
 
 def remember(archive: Archive, reason: str) -> None:
-    """Keep the reason why an archive has failed.
+    """Record why a GPU archive failed its test load.
 
-    One for the processor is small, and is always tried again. So is one that Windows has blocked, as no driver mends that.
+    CPU archives are small, so they are always retried. So are archives that Windows blocked, because that is unrelated
+    to the drivers.
     """
     if archive.gpu and not location.blocked_by_windows(reason):
-        with contextlib.suppress(OSError):  # it is then fetched once more
+        with contextlib.suppress(OSError):  # Without the record, the archive is only downloaded again.
             _path(archive).parent.mkdir(exist_ok=True)
-            _path(archive).unlink(missing_ok=True)  # an earlier environment may share the file
+            _path(archive).unlink(missing_ok=True)  # The file may be hard-linked into an earlier environment.
             _path(archive).write_text(f"{_drivers()}\n{reason}", encoding="utf-8")
 
 

@@ -1,7 +1,8 @@
-"""Compiles the kernels that are needed and missing, and says so meanwhile: ``python -m meshd.install.kernels``.
+"""Compiles missing kernels and reports progress: ``python -m meshd.install.kernels``.
 
-An installation from source compiles only this device's best ones. All others are compiled when a device needs them: one that
-is invited, equipped or upgraded from here, or this one with another processor. This needs only the standard library.
+An installation from source compiles only the best kernels for this device. Others are compiled on demand: for a device
+that is invited, equipped or upgraded from here, or after this device's CPU changes. This module needs only the standard
+library.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from meshd.install.bootstrap import PROGRESS_S, InstallFailed, note
 
 
 def supply(targets: Iterable[build.Target], *, offline: bool = False, say: Callable[[str], None] = note) -> None:
-    """Compile into the user's cache those of the ``targets`` that this device does not have. Raises InstallFailed."""
+    """Compile any missing ``targets`` into the user's cache. Raises InstallFailed."""
     lacking = [target for target in dict.fromkeys(targets) if build.find(target) is None]
     if not lacking:
         return

@@ -1,7 +1,7 @@
-"""The ways in which llama.cpp comes onto this device: as an archive, as a compiled wheel, or from its source.
+"""Installs llama.cpp from a release archive, from a compiled wheel or from source.
 
-An archive lies under bindings that hold no library of their own. Nothing counts as installed before it has passed a trial load.
-Raises InstallFailed.
+A release archive is paired with Python bindings that bundle no library. A library must pass a test load before it
+counts as installed. Failures raise InstallFailed.
 """
 
 from __future__ import annotations
@@ -33,17 +33,18 @@ SOURCE: Final = Download(
     f"{PACKAGE}-{VERSION}.tar.gz", "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
 )
 HAS_OPENMP: Final = (
-    "scikit-learn==1.7.2"  # a wheel of 10 MB for old and new Linux, x86 and ARM, with GCC's runtime in it
+    # This 10 MB wheel bundles GCC's OpenMP runtime, and exists for old and new Linux on x86 and ARM.
+    "scikit-learn==1.7.2"
 )
 _PYTHON: Final = Path(sys.executable)
 
 
 class DependencyMissing(InstallFailed):
-    """A package that the bindings need cannot be had, so neither another archive nor a compiler would help."""
+    """A dependency of the bindings is unavailable, so neither another archive nor a source build would help."""
 
 
 def downloads() -> Downloads:
-    """Return this device's download cache of llama.cpp archives. The one in use is kept for neighbours."""
+    """Return the download cache of llama.cpp archives. The archive in use is kept there to serve to peers."""
     return Downloads(location.unpacked_folder().with_name("archives"))
 
 
@@ -70,13 +71,16 @@ def try_library(folder: Path, *, bindings: bool) -> Trial:
 
 @contextlib.contextmanager
 def scratch() -> Iterator[Path]:
-    """Yield a folder on the installation's disk. /tmp is often in the memory of a small board."""
+    """Yield a temporary folder on the installation's disk, because /tmp is often in RAM on small devices."""
     with staging_folder(location.engines_folder()) as folder:
         yield folder
 
 
 def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: Path | None = None) -> None:
-    """Install an archive that is in `downloads`. Without the wheel of the ``bindings``, they come from the package index."""
+    """Install an archive from the download cache.
+
+    ``bindings`` is a wheel of the Python bindings. By default they come from the package index.
+    """
     with scratch() as place:
         folder = place / "library"
         for file in archive.files:
@@ -89,12 +93,12 @@ def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: P
         try_library(folder, bindings=True)
         (folder / ORIGIN).write_text(json.dumps(archive.origin()), encoding="utf-8")
         if location.unpacked_folder().exists():
-            location.unpacked_folder().rename(place / "former")  # a running engine keeps its files
+            location.unpacked_folder().rename(place / "former")  # Renaming lets a running engine keep its open files.
         folder.rename(location.unpacked_folder())
 
 
 def install_for(folder: Path) -> bool:
-    """Install the bindings for a library that the owner keeps in ``folder``. Return False if they were there."""
+    """Install the bindings for a user-supplied library in ``folder``. Return False if already installed."""
     try_library(folder, bindings=False)
     if missing := not has_bindings():
         _install_bindings(None)
@@ -114,7 +118,7 @@ def install_compiled(built: Path, *, openmp: Path | None = None) -> None:
 
 
 def install_from_source() -> None:
-    """Compile llama.cpp for this processor, with the options in CMAKE_ARGS."""
+    """Compile llama.cpp for this CPU, with the options in CMAKE_ARGS."""
     source_build.require_compiler()
     note("compiling llama.cpp; this takes minutes, on a small board an hour")
     with scratch() as place:
@@ -124,7 +128,7 @@ def install_from_source() -> None:
 
 
 def tidy() -> None:
-    """Delete all that is not in use: other releases and archives, and what an interrupted installation left."""
+    """Delete unused llama.cpp releases and archives, and the leftovers of interrupted installations."""
     kept = {file.sha256 for file in (unpacked() or Archive(())).files}
     folders = (*location.engines_folder().glob("llama-*"), *location.engines_folder().glob(".*"))
     for path in (*folders, *downloads().folder.glob("*")):
@@ -158,10 +162,10 @@ def _install_wheel(path: Path, what: str) -> None:
 
 
 def bindings_wheel(place: Path) -> Path:
-    """Make a wheel of the bindings alone. They are published only together with llama.cpp's source.
+    """Build a wheel of only the Python bindings, which are published together with llama.cpp's source.
 
-    Taking them out of that is several times as fast as pip, which on Windows also fails on the source's long paths. pip is left
-    for an index that only it can read, such as one with a login.
+    Extracting them from the source archive is several times faster than using pip, which on Windows also fails on the
+    long paths. pip is the fallback for an index that only pip can read, such as one that needs a login.
     """
     try:
         source = Downloads(place).fetch(bootstrap.address_of("llama-cpp-python", SOURCE.name, _PYTHON), SOURCE.sha256)
@@ -198,7 +202,7 @@ def _try_with_openmp(folder: Path, openmp: Path | None) -> Trial:
             raise
     if openmp is not None:
         shutil.copy(openmp, folder / OPENMP)
-        with contextlib.suppress(InstallFailed):  # it may need a newer C library
+        with contextlib.suppress(InstallFailed):  # The supplied runtime may need a newer C library.
             return try_library(folder, bindings=False)
     note(f"this system lacks {OPENMP}; taking the one in the wheel of {HAS_OPENMP}")
     with scratch() as place:

@@ -1,7 +1,8 @@
-"""The offer with which an inviting node passes its own llama.cpp build on to a joining device.
+"""The manifest (*offer*) with which an inviting node shares its llama.cpp build with a joining device.
 
-The invite's line carries the hash of the offer, and the offer the hash of each file. The newcomer already runs the inviting
-node's meshd, so it may take this code as well. Of any other node it takes only archives whose hashes are pinned.
+The invite's install command contains the offer's hash, and the offer contains the hash of each file. The joining device
+already runs the inviting node's meshd, so it can trust this code too. From other nodes it accepts only archives with
+pinned hashes.
 """
 
 from __future__ import annotations
@@ -23,17 +24,20 @@ from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import installed_wheel
 
 _MAKERS: Final = {"cuda": "NVIDIA's GPUs", "rocm": "AMD's GPUs with ROCm"}
-_MAX_COMPILED: Final = 100 << 20  # its wheel is kept in memory; only builds for CUDA and ROCm are larger
-# What a compiler may use of an x86 processor. Its other flags describe faults and virtualisation.
+# A compiled library's wheel is held in memory. Only CUDA and ROCm builds exceed this limit.
+_MAX_COMPILED: Final = 100 << 20
+# These x86 CPU flags name instruction sets that a compiler may use. The other flags describe CPU bugs and
+# virtualisation.
 _INSTRUCTIONS: Final = re.compile(r"s?sse|pni|avx|amx|apx|fma|f16c|bmi|abm|popcnt|movbe|adx|gfni|vaes|vpclmul|xop|tbm")
 
 Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 
 class LlamaOffer(msgspec.Struct, frozen=True):
-    """The llama.cpp that an inviting node can pass on.
+    """A description of the llama.cpp build that an inviting node can share.
 
-    ``wheel`` holds the bindings. The library is in it, compiled for a processor with ``features``, or in ``archive``.
+    ``wheel`` contains the bindings. The library is either in that wheel, compiled for a CPU with ``features``, or in
+    the files of ``archive``.
     """
 
     system: str
@@ -47,10 +51,11 @@ class LlamaOffer(msgspec.Struct, frozen=True):
     openmp: Sha256 | None = None
 
     def misfit(self, machine: Platform, features: Set[str]) -> str:
-        """Return why the library is not for a machine, or ""."""
+        """Return why the offered library does not suit a machine, or ""."""
         if (machine.system, machine.arch) != (self.system, self.arch):
             return f"it is for {self.system} on {self.arch}"
-        if self.gpu in _MAKERS and self.gpu not in machine.drivers:  # it would run, but is many times as large
+        # The build would run without that GPU, but is many times larger than necessary.
+        if self.gpu in _MAKERS and self.gpu not in machine.drivers:
             return f"it is for {_MAKERS[self.gpu]}"
         pinned = (each for each in suitable(machine) if each.name == self.archive_name)
         if obstacle := next((each.obstacle(machine) for each in pinned), ""):
@@ -68,7 +73,7 @@ def read_untrusted(data: bytes) -> LlamaOffer:
 
 
 def processor_features(cpuinfo: Path = Path("/proc/cpuinfo")) -> set[str]:
-    """Return the processor's instruction sets; none where the system does not list them."""
+    """Return the CPU's instruction sets, or an empty set if the OS does not list them."""
     text = cpuinfo.read_text(encoding="utf-8", errors="replace") if cpuinfo.exists() else ""
     arm, x86 = (" ".join(re.findall(rf"(?m)^{key}\s*:(.*)", text)).split() for key in ("Features", "flags"))
     return {*arm, *filter(_INSTRUCTIONS.match, x86)} - {"evtstrm", "cpuid"}

@@ -1,7 +1,7 @@
-"""A node's overlay: an environment in its state folder that lies over the installation, and sees its packages.
+"""Manages a node's *overlay*: a virtual environment in its state folder that extends the base installation.
 
-What a node adds goes there where it may not, or must not, change the installation: an engine inside a service's sandbox, or a
-build that its room sent. An overlay belongs to one installation. Once the owner has installed meshd anew, it counts no more.
+A node installs into the overlay when it cannot or must not modify the base: an engine inside a service's sandbox, or a
+meshd build that a peer sent. An overlay is tied to one base installation, and is ignored after meshd is reinstalled.
 Failures raise InstallFailed or OSError.
 """
 
@@ -44,7 +44,7 @@ def python_of(place: Path) -> Path:
 
 
 def installed_python() -> Path:
-    """Return the interpreter of the installation, as it is now."""
+    """Return the current interpreter of the base installation."""
     python = Path(_installation()["python"])
     return python.parent.resolve() / python.name
 
@@ -55,7 +55,7 @@ def has_build(place: Path) -> bool:
 
 
 def make(state: Path) -> Path:
-    """Make an overlay that is not in use yet. It has the packages of the one in use, except meshd."""
+    """Create an inactive overlay with all packages of the active overlay except meshd."""
     place = bootstrap.new_place(link_of(state))
     state.mkdir(mode=0o700, parents=True, exist_ok=True)
     bootstrap.make_environment(place, shared=False)
@@ -69,7 +69,7 @@ def make(state: Path) -> Path:
 
 
 def drop_build(state: Path) -> None:
-    """Let the node and its commands run the installation's meshd again, if the overlay in use has one of its own."""
+    """Remove the active overlay if it contains a meshd build, so that the base installation runs again."""
     link = link_of(state)
     if has_build(link) and _about(link):
         link.unlink()
@@ -77,11 +77,14 @@ def drop_build(state: Path) -> None:
 
 
 def for_node(state: Path, *, adds_engines: bool) -> Path | None:
-    """Return the overlay for a starting node. One that ``adds_engines`` gets one if the installation is read-only."""
+    """Return the overlay that a starting node should run from, or None.
+
+    An overlay is created if ``adds_engines`` is true and the base installation is read-only.
+    """
     if is_entered():
         return None
     if bootstrap.environments(link_of(state)).exists() and not link_of(state).exists() and holder_of(state) is None:
-        bootstrap.delete_others(link_of(state))  # `drop_build` cannot delete the one that it runs from
+        bootstrap.delete_others(link_of(state))  # `drop_build` cannot delete the overlay that it runs from.
     read_only = sys.prefix != sys.base_prefix and not os.access(site.getsitepackages()[0], os.W_OK)
     if adds_engines and read_only and current(state) is None:
         bootstrap.switch(link_of(state), make(state))
@@ -89,9 +92,10 @@ def for_node(state: Path, *, adds_engines: bool) -> Path | None:
 
 
 def for_commands(state: Path) -> Path | None:
-    """Return the overlay whose meshd the command line is to run, so that it has its node's version.
+    """Return the overlay that the CLI should run from to match the node's version, or None.
 
-    What a sandboxed service has written never runs outside its sandbox, and what one user has written never as another.
+    Code written by a sandboxed service must never run outside the sandbox, and code written by one user must never run
+    as another.
     """
     if is_entered() or (place := current(state)) is None or not has_build(place) or SYSTEM_UNIT.exists():
         return None

@@ -1,4 +1,4 @@
-"""What llama.cpp's archives need of the system and do not bring: NVIDIA's driver, ROCm, and on Windows the Visual C++ runtime."""
+"""Checks the system dependencies of prebuilt llama.cpp: NVIDIA's driver, ROCm and the Visual C++ runtime."""
 
 from __future__ import annotations
 
@@ -16,15 +16,18 @@ from typing import Final
 from meshd.install.bootstrap import architecture, output_of
 
 # --- NVIDIA's driver --------------------------------------------------------------------------------------------------
-# An archive has machine code for a few cards, which somewhat older drivers run too. For other cards the
-# driver must compile its kernels, which one for an older CUDA cannot: it lists the card, and fails at the first computation.
+# An archive has machine code for a few GPU generations, which somewhat older drivers can also run. For other GPUs the
+# driver must JIT-compile the kernels. A driver for an older CUDA cannot do that: it lists the GPU, but fails at the
+# first computation.
 
 
 @dataclass(frozen=True, slots=True)
 class Toolkit:
-    """The CUDA that an archive is built with. Its ``version`` is as the driver numbers it, and cards are compute capabilities.
+    """The CUDA toolkit that an archive was built with, and the drivers that it requires.
 
-    ``first_driver``, which is for CUDA ``first_version``, runs the machine code, and ``own_driver`` compiles for any card.
+    Versions use the driver API's numbering, and GPUs are given as compute capabilities. ``first_driver`` (CUDA
+    ``first_version``) is the oldest driver that runs the precompiled ``machine_code``. ``own_driver`` can JIT-compile
+    for any supported GPU.
     """
 
     version: int
@@ -37,11 +40,12 @@ class Toolkit:
 
 NVIDIA_ON_WINDOWS: Final = "nvcuda.dll"
 _NVIDIA_ON_LINUX: Final = "libcuda.so.1"
-CUDA_12_4: Final = Toolkit(12040, 12000, "528", "551", (86, 89), 50)  # Windows has other numbers for its drivers
-CUDA_12_8: Final = Toolkit(12080, 12040, "550", "570", (86, 89), 50)  # older ones cannot unpack its kernels
+CUDA_12_4: Final = Toolkit(12040, 12000, "528", "551", (86, 89), 50)  # Driver version numbers differ on Windows.
+# Drivers before 550 cannot decompress this build's kernels.
+CUDA_12_8: Final = Toolkit(12080, 12040, "550", "570", (86, 89), 50)
 CUDA_13_5: Final = Toolkit(13050, 13000, "580", "for CUDA 13.5", (86, 89, 103, 120, 121), 75)
 
-# Prints the driver's version of CUDA, and each card's compute capability (its attributes 75 and 76).
+# This script prints the driver's CUDA version and each GPU's compute capability (device attributes 75 and 76).
 _ASK_THE_DRIVER: Final = """
 import ctypes, sys
 cuda = ctypes.CDLL(sys.argv[1])
@@ -58,13 +62,18 @@ for index in range(number("cuDeviceGetCount")):
 
 
 def has_nvidia(dev: Path) -> bool:
-    """Return whether Linux has NVIDIA's driver. WSL 2 has one device for the GPUs of all makers, so there the library tells."""
+    """Return whether NVIDIA's Linux driver is installed.
+
+    WSL 2 has one device file for all GPU vendors, so there the check loads the CUDA library.
+    """
     return any(dev.glob("nvidia[0-9]*")) or ((dev / "dxg").exists() and loads(_NVIDIA_ON_LINUX))
 
 
 def cuda_obstacles(*toolkits: Toolkit) -> list[str]:
-    """Return why the archive of each toolkit would compute on no card here, or "". Another process asks the driver, which may
-    crash."""
+    """Return, for each toolkit, why its archive cannot use any GPU here, or "" if it can.
+
+    The driver is queried in a subprocess, because it may crash.
+    """
     windows = platform.system() == "Windows"
     library = str(system_folder() / NVIDIA_ON_WINDOWS) if windows else _NVIDIA_ON_LINUX
     answer = output_of(sys.executable, "-ISc", _ASK_THE_DRIVER, library) or ""
@@ -122,10 +131,11 @@ def loads(library: str) -> bool:
 
 # --- the Visual C++ runtime -------------------------------------------------------------------------------------------
 
-_VISUAL_CPP: Final = "msvcp140.dll"  # Python brings the runtime's other files
-_OLDEST_VISUAL_CPP: Final = (14, 40)  # with an older one, newer programs crash at their first lock
+_VISUAL_CPP: Final = "msvcp140.dll"  # Python ships the runtime's other files.
+_OLDEST_VISUAL_CPP: Final = (14, 40)  # With an older runtime, newer programs crash when they first lock a mutex.
 _VISUAL_CPP_URL: Final = "https://aka.ms/vs/17/release/vc_redist.{}.exe"
-_FILE_VERSION: Final = re.compile(rb"\xbd\x04\xef\xfe\x00\x00\x01\x00(....)", re.DOTALL)  # in VS_FIXEDFILEINFO
+# This matches the version in a DLL's VS_FIXEDFILEINFO structure.
+_FILE_VERSION: Final = re.compile(rb"\xbd\x04\xef\xfe\x00\x00\x01\x00(....)", re.DOTALL)
 
 
 def system_folder() -> Path:
@@ -134,7 +144,7 @@ def system_folder() -> Path:
 
 
 def lacking_visual_cpp(folder: Path) -> str:
-    """Return the cause and the cure if the libraries in ``folder`` need a Visual C++ runtime that Windows lacks, else ""."""
+    """Return an error message if the libraries in ``folder`` need a missing or newer Visual C++ runtime, or ""."""
     if platform.system() != "Windows":
         return ""
     if not any(_VISUAL_CPP.encode() in path.read_bytes().lower() for path in folder.glob("*ggml-base.dll")):

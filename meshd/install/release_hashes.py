@@ -1,7 +1,7 @@
-"""The hashes that GitHub publishes for the files of llama.cpp's release. They stand in for those that are not pinned.
+"""Looks up GitHub's published hashes for llama.cpp release files that have no pinned hash.
 
-They come from GitHub itself over HTTPS, never from a mirror or a neighbour, so the file may still come from anywhere. Unlike a
-pinned hash, they do not notice a file that was replaced on GitHub. Raises InstallFailed.
+The hashes come directly from GitHub over HTTPS, never from a mirror or a peer, so the file itself can still come from
+any source. Unlike a pinned hash, they cannot detect a file that was replaced on GitHub. Failures raise InstallFailed.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from meshd.install.bootstrap import (
 
 
 def require_own() -> None:
-    """Raise unless this process runs from the installation, and the system lets that be deleted now."""
+    """Raise InstallFailed unless meshd's installer created this environment and the OS allows deleting it now."""
     place, link = Path(sys.prefix).resolve(), environment()
     if place != link.resolve() and place.parent != environments(link).resolve():
         raise InstallFailed(

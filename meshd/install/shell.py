@@ -27,7 +27,7 @@ MAX_OUTPUT = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """A finished command. ``text``: stdout and stderr combined."""
+    """The result of a command: its exit status, and its combined stdout and stderr."""
 
     code: int
     text: str
@@ -51,7 +51,7 @@ def run(
     if privileged and privilege() == "sudo":
         words = ["sudo", "-n", *words]
     environment = {**os.environ, "LC_ALL": "C", **(env or {})}
-    if sys.platform == "linux":  # `systemctl --user` over SSH finds its bus there, and not every sshd sets it
+    if sys.platform == "linux":  # `systemctl --user` needs XDG_RUNTIME_DIR to find its bus, and not every sshd sets it.
         environment.setdefault("XDG_RUNTIME_DIR", f"/run/user/{os.getuid()}")
     try:
         ended = subprocess.run(  # noqa: S603 - our own arguments, no shell
@@ -68,7 +68,7 @@ def run(
     except FileNotFoundError:
         return Done(127, f"{words[0]}: not found")
     except (subprocess.TimeoutExpired, PermissionError) as error:
-        # A sudo that is late, as when it cannot look up the device's name, is root's and cannot be killed.
+        # sudo can time out, for example on a host name lookup. It runs as root, so killing it raises PermissionError.
         if isinstance(error, PermissionError) and not isinstance(error.__context__, subprocess.TimeoutExpired):
             raise
         return Done(124, f"{words[0]}: timed out after {timeout_s:g} s")
@@ -84,7 +84,7 @@ def must(argv: Sequence[str | Path], what: str = "", *, cure: str = "", **option
 
 
 def run_script(script: str, path: str, timeout_s: float) -> Done:
-    """Run the administrator's shell script, keeping the end of its output. What it leaves in the background is not waited for."""
+    """Run the administrator's shell script and keep the tail of its output. Background jobs are not awaited."""
     give_up, output = time.monotonic() + timeout_s, b""
     reading, writing = os.pipe()
     streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": writing, "stderr": writing}
@@ -106,7 +106,7 @@ def run_script(script: str, path: str, timeout_s: float) -> Done:
 
 
 def read(path: Path) -> str:
-    """A file's text, "" when there is none."""
+    """Return a file's text, or "" if it cannot be read."""
     with contextlib.suppress(OSError):
         return path.read_text(encoding="utf-8", errors="replace")
     return ""
@@ -116,7 +116,8 @@ def tail(log: Path, count: int, after: int | None) -> tuple[list[str], int]:
     """Return the last ``count`` whole lines of a log, or all ``after`` a cursor, and the cursor for the next call."""
     with contextlib.suppress(OSError), log.open("rb") as file:
         size, known = file.seek(0, os.SEEK_END), after or 0
-        start = file.seek(max(known if known <= size else 0, size - MAX_OUTPUT))  # a shorter file was rotated
+        # If the file is shorter than the cursor, the log was rotated.
+        start = file.seek(max(known if known <= size else 0, size - MAX_OUTPUT))
         data = file.read(MAX_OUTPUT)
         whole = data[: data.rfind(b"\n") + 1]
         lines = whole.decode("utf-8", "replace").splitlines()
@@ -125,7 +126,7 @@ def tail(log: Path, count: int, after: int | None) -> tuple[list[str], int]:
 
 
 def kill_tree(pid: int) -> None:
-    """Kill a process and, where /proc lists them, its descendants. Those of other users stay."""
+    """Kill a process and, where /proc lists them, its descendants. Other users' processes are skipped."""
     for each in [pid, *(system.descendants(pid) if sys.platform in ("linux", "android") else ())]:
         with contextlib.suppress(PermissionError):
             system.kill(each)

@@ -1,4 +1,4 @@
-"""How pip compiles llama.cpp with its bindings, for the processor and the memory of this machine."""
+"""Prepares the pip command that compiles llama.cpp and its bindings to suit this machine's CPU and memory."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from typing import Final
 
 from meshd.install.bootstrap import InstallFailed
 
-# A cached or ready-made wheel was built without our options, and one of ours must not serve a later `pip install`.
+# These flags bypass cached and prebuilt wheels, which lack meshd's build options. They also keep this build out of
+# pip's cache.
 FRESH: Final = ("--no-deps", "--no-cache-dir", "--no-binary", "llama-cpp-python")
 
-_JOB_MB: Final = 1024  # what one compiler may take
+_JOB_MB: Final = 1024  # Each compiler process may use this much memory.
 
 
 def recipe() -> str:

@@ -11,7 +11,7 @@ from typing import Final
 
 from meshd.install.bootstrap import note, output_of
 
-_ANCESTORS: Final = 4  # pipx runs pip, which runs the build
+_ANCESTORS: Final = 4  # The terminal may be several processes up: pipx runs pip, which runs the build.
 _FLAGS: Final = os.O_WRONLY | getattr(os, "O_NOCTTY", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
@@ -23,7 +23,7 @@ def say(line: str) -> None:
     for path in _terminals():
         with contextlib.suppress(OSError), os.fdopen(os.open(path, _FLAGS), "w", errors="replace") as terminal:
             if terminal.isatty():
-                terminal.write(f"\r{' ' * 79}\r{line}\n")  # over the installer's spinner
+                terminal.write(f"\r{' ' * 79}\r{line}\n")  # This overwrites the installer's spinner.
                 return
 
 

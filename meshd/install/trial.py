@@ -1,8 +1,8 @@
-"""The trial load of a llama.cpp library: ``python -m meshd.install.trial FOLDER [--bindings]``.
+"""Test-loads a llama.cpp library: ``python -m meshd.install.trial FOLDER [--bindings]``.
 
-It runs in a process of its own, because a library for another processor ends that with an illegal instruction. It computes on
-the processor and on each GPU, and prints the number of GPUs that work, and why the others do not. Without ``--bindings`` it needs
-only the standard library.
+This runs in a separate process, because a library built for another CPU crashes with an illegal instruction. It runs a
+computation on the CPU and each GPU, and prints how many GPUs work and why the others fail. Without ``--bindings`` it
+needs only the standard library.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from meshd.inference.llama_engine.gpu import device_trial
 from meshd.install import shell
 from meshd.system.python import module_command
 
-VERSION: Final = "1.0.0"  # of `location.RELEASE`
+VERSION: Final = "1.0.0"  # The llama.cpp of `location.RELEASE` reports this version.
 
 
 def check_processor() -> None:
-    """Load the library and compute with it. Exits with the reason if it cannot."""
+    """Load the library and run a test computation on the CPU. Exit with the reason on failure."""
     *_, llama = [devices.shared_library(name) for name in ("ggml-base", "ggml", "llama")]
     if not hasattr(llama, "llama_version"):
         sys.exit(f"it lacks llama_version, so it is not llama.cpp {VERSION}")
@@ -54,13 +54,14 @@ def gpu_faults() -> Iterator[str]:
 
 
 def _cause(done: shell.Done) -> str:
-    return cause_in(done.text.replace(f"{sys.executable}: ", ""), done.code)  # a timeout names the program
+    # Remove the interpreter's path, with which a timeout message starts.
+    return cause_in(done.text.replace(f"{sys.executable}: ", ""), done.code)
 
 
 if __name__ == "__main__":
     os.environ["LLAMA_CPP_LIB_PATH"] = str(Path(sys.argv[1]).absolute())
     check_processor()
-    if "--bindings" in sys.argv:  # they look up every function at their import
+    if "--bindings" in sys.argv:  # Importing the bindings checks that the library exports every function.
         importlib.import_module("meshd.inference.llama_engine.bindings")
     faults = list(gpu_faults())
     sys.stdout.write(f"\ngpus={faults.count('')}\n")

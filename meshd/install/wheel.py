@@ -1,6 +1,6 @@
-"""Wheels of installed packages, above all of the running meshd. Making one needs no checkout, build tool or network.
+"""Packs installed packages, mainly meshd itself, into wheels without a checkout, build tool or network.
 
-The build is reproducible: the same files give the same bytes, so a hash that was handed out still holds after a restart.
+The result is reproducible: the same files give the same bytes, so a published hash stays valid after a restart.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WHEEL_NAME: Final = file_name("meshd", __version__)
 _PACKAGE: Final = Path(__file__).resolve().parent.parent
 _INFO: Final = f"meshd-{__version__}.dist-info"
 _TAGS: Final = "Wheel-Version: 1.0\nGenerator: meshd\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-# Nodes serve the wheel without a key, so a log or a backup that lies in a checkout must stay out of it.
+# Nodes serve the wheel without authentication, so this allowlist keeps out stray logs and backups in a checkout.
 _SUFFIXES: Final = frozenset(
     {".py", ".typed", ".c", ".h", ".cmake", ".txt", ".html", ".css", ".js", ".svg", ".sh", ".toml"}
 )
@@ -40,7 +40,7 @@ _SUFFIXES: Final = frozenset(
 def own_wheel() -> bytes:
     """Pack the running meshd into a wheel, and return its bytes. Raises LocalError.
 
-    It has the kernels that have come with this meshd. Those that were compiled later would change its hash.
+    Only the kernels that shipped with this meshd are included. Kernels compiled later would change the wheel's hash.
     """
     try:
         return pack(
@@ -53,7 +53,7 @@ def own_wheel() -> bytes:
 
 
 def with_kernels(wheel: bytes, targets: Iterable[build.Target]) -> bytes:
-    """Return a wheel of this meshd to which the ``targets`` are added, as far as this device has them. Raises OSError."""
+    """Return ``wheel`` with the locally available kernel libraries of ``targets`` added. Raises OSError."""
     with zipfile.ZipFile(io.BytesIO(wheel)) as archive:
         files = {name: archive.read(name) for name in archive.namelist() if name != f"{_INFO}/RECORD"}
     present = {name.rpartition("/")[2] for name in files}
@@ -69,13 +69,13 @@ def _kernel_files(libraries: Iterable[Path | None]) -> dict[str, bytes]:
 def own_build() -> str:
     """Return the hash of this meshd's files, as they were at the first call. Raises OSError.
 
-    It leaves out the compiled kernels, of which each device may have others.
+    Compiled kernels are excluded, because they differ between devices.
     """
     return build_hash(_package_files())
 
 
 def build_hash(files: Iterable[tuple[str, bytes]]) -> str:
-    """Return the hash of a wheel's files, which are sorted by name. The wheel's own bytes differ with the device's zlib."""
+    """Hash a wheel's files, given in name order. The wheel's own bytes would vary with the zlib version."""
     total = hashlib.sha256()
     for name, data in files:
         total.update(f"{name}\0{_digest(data)}\n".encode())
@@ -93,7 +93,7 @@ def _metadata_files() -> dict[str, bytes]:
     if installed is None:
         raise metadata.PackageNotFoundError
     texts = {name: installed.read_text(name) for name in ("METADATA", "entry_points.txt", "licenses/LICENSE")}
-    # A checkout keeps the metadata of the day on which it was installed.
+    # An editable install's metadata may have an outdated version.
     texts["METADATA"] = re.sub(r"(?m)^Version: .*", f"Version: {__version__}", texts["METADATA"] or "", count=1)
     return {f"{_INFO}/{name}": text.encode() for name, text in texts.items() if text}
 
@@ -114,8 +114,9 @@ def pack(info: str, files: Mapping[str, bytes]) -> bytes:
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
         for name, data in {**files, f"{info}/RECORD": f"{record}{info}/RECORD,,\n".encode()}.items():
-            entry = zipfile.ZipInfo(name)  # dated 1980
-            entry.create_system, entry.external_attr = 3, 0o100644 << 16  # a plain Unix file, on every platform
+            entry = zipfile.ZipInfo(name)  # The default date of 1980 keeps the wheel reproducible.
+            # Mark the entry as a regular Unix file on every platform.
+            entry.create_system, entry.external_attr = 3, 0o100644 << 16
             archive.writestr(entry, data, zipfile.ZIP_DEFLATED)
     return packed.getvalue()
 

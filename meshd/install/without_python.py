@@ -1,6 +1,7 @@
-"""The install command of an invite, for a Linux or macOS device that has no Python. Pure.
+"""Builds an invite's install command for a Linux or macOS device that has no Python. Pure.
 
-It gets a Python as ``install.sh`` does, and then goes on as the usual line, which checks all that comes from the inviting node.
+The command downloads Python as ``install.sh`` does. It then runs the normal install command, which verifies everything
+from the inviting node.
 """
 
 from __future__ import annotations
@@ -9,8 +10,8 @@ from typing import Final
 
 from meshd.install.bootstrap import FETCHED_PYTHON, UV_SCRIPT
 
-# Without a single quote or a backslash, which fish would read otherwise than sh. Where uv fails, it tries python3: the owner may
-# have installed it since, and a Mac then offers to.
+# The script avoids single quotes and backslashes, which fish parses differently from sh. If uv fails, it tries python3:
+# the user may have installed that meanwhile, and macOS offers to install it.
 _SCRIPT: Final = ";".join(
     (
         f"echo fetching Python {FETCHED_PYTHON} with uv",

@@ -1,7 +1,8 @@
-"""What the operating system provides: locks, processes, sockets, sensors and the state folder.
+"""A portable interface to the operating system: locks, processes, sockets, sensors and the state folder.
 
-`posix` (Linux, Android, macOS) documents each name, and `windows` implements the same names. ``mypy --platform win32`` finds
-code that goes around this package. Sensors are in `meshd.system.device`, boot services in `meshd.install.services`.
+Start with `posix` (Linux, Android, macOS), which documents each function. `windows` implements the same names. ``mypy
+--platform win32`` finds code that bypasses this package. Sensors are in `meshd.system.device`, and boot services in
+`meshd.install.services`.
 """
 
 import sys

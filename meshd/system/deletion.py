@@ -1,7 +1,7 @@
-"""Deletes files in folders where people may keep files too. Blocking. Errors: OSError.
+"""Safely deletes meshd's files from folders that may also contain user files. Calls block and raise OSError.
 
-The caller names each file that meshd made. Nothing else goes: no link, nothing behind a link, and no folder that has anything
-left in it. ``tests/test_deletions.py`` lists every place that deletes in another way, with the reason why that is safe.
+The caller lists each file that meshd created. Symlinks, files reached through symlinks and non-empty folders are never
+deleted. ``tests/test_deletions.py`` lists all code that deletes files in another way, with the reason why that is safe.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-_JUNCTION: Final = 0xA0000003  # IO_REPARSE_TAG_MOUNT_POINT: Windows' link to a folder
+_JUNCTION: Final = 0xA0000003  # IO_REPARSE_TAG_MOUNT_POINT identifies a Windows junction, which is a link to a folder.
 
 
 def is_real_folder(path: Path) -> bool:
@@ -30,7 +30,7 @@ def is_real_file(path: Path) -> bool:
 
 
 def entries(folder: Path) -> list[Path]:
-    """Return the paths in a folder; none for a link, or for a folder that is gone."""
+    """List a folder. The result is empty for a symlink or a missing folder."""
     with contextlib.suppress(FileNotFoundError):
         if is_real_folder(folder):
             return sorted(folder.iterdir())
@@ -38,20 +38,21 @@ def entries(folder: Path) -> list[Path]:
 
 
 def size_of(paths: Iterable[Path]) -> int:
-    """The bytes of the files among ``paths``. Hard links to one file count once."""
+    """Return the total size in bytes of the files in ``paths``. Hard links to one file count once."""
     sizes = {}
     for path in paths:
         with contextlib.suppress(FileNotFoundError):
             status = path.lstat()
             if stat.S_ISREG(status.st_mode):
-                sizes[status.st_ino or path] = status.st_size  # some file systems number no files
+                sizes[status.st_ino or path] = status.st_size  # Some file systems have no inode numbers.
     return sum(sizes.values())
 
 
 def delete_own(folder: Path, paths: Iterable[Path]) -> None:
-    """Delete the files among ``paths``, in order, and the folders among them that are empty by then.
+    """Delete the files in ``paths``, in order, and any listed folders that are empty by then.
 
-    All lie below ``folder``, which is the only one that may be a link: the owner chose it as a place for meshd's files.
+    All paths must be under ``folder``. Only ``folder`` itself may be a symlink, because the user chose it for meshd's
+    files.
     """
     for path in paths:
         between = path.relative_to(folder).parents[:-1]

@@ -1,9 +1,10 @@
-"""Device resources and sensors: memory, cores, load, battery, temperature.
+"""Reads the device's resources and sensors: memory, cores, load, battery and temperature.
 
-A process may get less than its machine has: cgroups limit it (systemd's MemoryMax and CPUQuota, containers), and so does a CPU
-affinity. `memory` and `cores` are the only readers of the two; the election, ``/status``, jam detection and the engine use them.
+cgroups (containers, systemd's MemoryMax and CPUQuota) and CPU affinity can limit a process to less than the machine
+has. `memory` and `cores` apply these limits for the election, ``/status``, overload detection and the engine.
 
-Linux and Android are read from /proc and /sys, below ``root``. Other systems are read by psutil, which Android cannot install.
+On Linux and Android the values come from /proc and /sys under ``root``. Other systems use psutil, which cannot be
+installed on Android.
 """
 
 from __future__ import annotations
@@ -23,9 +24,13 @@ from typing import Final
 _ROOT: Final = Path("/")
 _HAS_PROC: Final = sys.platform in ("linux", "android")
 _EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_ALL_CORES: Final = sys.platform == "win32"  # for work that was not timed both ways; llama.cpp chooses the same
-_FAST: Final = 0.55  # of the fastest core's capacity; little cores have at most half of it, middle ones 0.6 and more
-_CORE_RECORD: Final = struct.Struct("<4xIxB")  # Size and EfficiencyClass of SYSTEM_LOGICAL_PROCESSOR_INFORMATION_EX
+# Like llama.cpp, use efficiency cores only on Windows, unless the work was benchmarked with and without them.
+_ALL_CORES: Final = sys.platform == "win32"
+# A core counts as fast from this fraction of the fastest core's capacity. Little cores reach at most 0.5, and middle
+# cores at least 0.6.
+_FAST: Final = 0.55
+# This reads the Size and EfficiencyClass fields of SYSTEM_LOGICAL_PROCESSOR_INFORMATION_EX.
+_CORE_RECORD: Final = struct.Struct("<4xIxB")
 _CPU_SENSORS: Final = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "soc_thermal", "acpitz")
 
 if not _HAS_PROC:
@@ -34,10 +39,7 @@ if not _HAS_PROC:
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """An amount of memory and its free part, in bytes.
-
-    ``free`` counts cached files, which the kernel gives back when memory is short.
-    """
+    """Total and free memory in bytes. ``free`` includes the page cache, which the kernel can reclaim."""
 
     free: int
     total: int
@@ -45,10 +47,10 @@ class Memory:
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """A GPU as an engine's library sees it. An ``integrated`` one takes its memory from the machine's."""
+    """A GPU as the inference engine reports it. An ``integrated`` GPU shares the system's RAM."""
 
-    name: str  # CUDA0
-    backend: str  # cuda, mps, rocm, vulkan
+    name: str  # An example is "CUDA0".
+    backend: str  # Examples are "cuda", "mps", "rocm" and "vulkan".
     model: str
     free_bytes: int
     integrated: bool
@@ -58,13 +60,13 @@ class Gpu:
 
 
 def processor_features(root: Path = _ROOT) -> frozenset[str]:
-    """The processor's extensions as Linux names them (``avx2``, ``asimddp``); none on other systems."""
+    """Return the CPU's feature flags on Linux (``avx2``, ``asimddp``), or an empty set on other systems."""
     lines = (line.partition(":") for line in _read(root / "proc/cpuinfo").splitlines())
     return frozenset(next((value.split() for key, _, value in lines if key.strip() in ("flags", "Features")), ()))
 
 
 def processor_name(root: Path = _ROOT) -> str:
-    """The processor's model, or the board's where Linux knows only that."""
+    """Return the CPU's model name, or the board's name if Linux reports only that."""
     lines = (line.partition(":") for line in _read(root / "proc/cpuinfo").splitlines())
     names = [value.strip() for key, _, value in lines if key.strip() in ("model name", "Model", "Hardware")]
     if names:
@@ -75,7 +77,7 @@ def processor_name(root: Path = _ROOT) -> str:
 
 
 def memory(root: Path = _ROOT) -> Memory:
-    """The memory of this process: the machine's, or what the tightest cgroup leaves. Raises OSError when it cannot be read."""
+    """Return the memory available to this process, within any cgroup limits. Raises OSError."""
     if not _HAS_PROC:
         found = psutil.virtual_memory()
         return Memory(found.available, found.total)
@@ -91,7 +93,7 @@ def memory(root: Path = _ROOT) -> Memory:
 
 
 def private_bytes(pid: int, root: Path = _ROOT) -> int:
-    """The memory that a process has taken from what is free; 0 if it has ended."""
+    """Return a process's resident memory (on Linux, only anonymous pages), or 0 if it has exited."""
     if not _HAS_PROC:
         try:
             return psutil.Process(pid).memory_info().rss
@@ -101,9 +103,10 @@ def private_bytes(pid: int, root: Path = _ROOT) -> int:
 
 
 def cores(root: Path = _ROOT, cpus: Collection[int] | None = None, *, efficient: bool = _ALL_CORES) -> int:
-    """Physical cores that this process can keep busy: its affinity (``cpus``, default: read), capped by a CPU quota.
+    """Return the number of physical cores that this process can use, given its affinity and CPU quota.
 
-    Without ``efficient`` only the fast ones count, because the threads of an engine wait for the slowest of them.
+    ``cpus`` overrides the affinity. Unless ``efficient`` is true, only performance cores count, because an engine's
+    threads wait for the slowest one.
     """
     if not _HAS_PROC:
         fast = 0 if efficient else _performance_cores_of_a_mac() or _performance_cores_of_windows()
@@ -118,12 +121,12 @@ def cores(root: Path = _ROOT, cpus: Collection[int] | None = None, *, efficient:
 
 
 def quota_cores(root: Path = _ROOT) -> float:
-    """The cores that a CPU quota leaves this process, as in a container; infinite without one."""
+    """Return this process's cgroup CPU quota in cores, or infinity if there is none."""
     return min((share for group in _groups(root, "cpu") for share in _cpu_quota(group)), default=math.inf)
 
 
 def _fast_cpus(root: Path, cpus: Collection[int]) -> Collection[int]:
-    """Those of ``cpus`` that are neither Intel's E-cores nor ARM's little cores; all, if there are no others."""
+    """Return ``cpus`` without Intel's E-cores and ARM's little cores, unless that would leave none."""
     ranges = (part.split("-") for part in _read(root / "sys/devices/cpu_atom/cpus").split(",") if part)
     efficient = {cpu for ends in ranges for cpu in range(int(ends[0]), int(ends[-1]) + 1)}
     capacity = {
@@ -141,11 +144,11 @@ def _performance_cores_of_a_mac() -> int:
 
 
 def _performance_cores_of_windows() -> int:
-    """The cores of the highest efficiency class, which are the fastest; 0 on other systems."""
+    """Return the number of cores in Windows' highest (fastest) efficiency class, or 0 on other systems."""
     records = ctypes.create_string_buffer(1 << 16)
     size = ctypes.c_uint32(len(records))
     is_told = False
-    if sys.platform == "win32":  # 0: RelationProcessorCore
+    if sys.platform == "win32":  # The argument 0 below is RelationProcessorCore.
         is_told = ctypes.windll.kernel32.GetLogicalProcessorInformationEx(0, records, ctypes.byref(size))
     classes: list[int] = []
     at = 0
@@ -164,7 +167,7 @@ def _sysctl_of_a_mac(name: bytes, value: ctypes.c_int | ctypes.Array[ctypes.c_ch
 
 
 def core_wait_s(root: Path = _ROOT) -> float:
-    """How long the threads of this process have waited for a core, in all. Only Linux tells; elsewhere it is 0."""
+    """Return the total seconds that this process's threads have waited for a CPU core, or 0 outside Linux."""
     counters = (_read(thread / "schedstat").split() for thread in _folders(root / "proc/self/task"))
     return sum(int(found[1]) for found in counters if len(found) > 1) / 1e9
 
@@ -174,18 +177,18 @@ def load1(root: Path = _ROOT) -> float:
     if not _HAS_PROC:
         try:
             return psutil.getloadavg()[0]
-        except RuntimeError:  # Windows with its performance counters turned off
+        except RuntimeError:  # This happens on Windows if performance counters are disabled.
             return 0.0
     first, *_ = [*_read(root / "proc/loadavg").split(), "0"]
     return float(first)
 
 
 def battery(root: Path = _ROOT) -> tuple[int | None, bool | None]:
-    """Charge in percent, and whether the device is on mains; None: no battery, or not known."""
+    """Return the battery's charge in percent and whether mains power is connected. Unknown values are None."""
     if not _HAS_PROC:
         try:
             found = psutil.sensors_battery()
-        except RuntimeError:  # macOS with a power source that reports no capacity
+        except RuntimeError:  # This happens on macOS if a power source reports no capacity.
             found = None
         return (None, None) if found is None else (round(found.percent), found.power_plugged)
     charges: list[int] = []
@@ -194,7 +197,7 @@ def battery(root: Path = _ROOT) -> tuple[int | None, bool | None]:
     for supply in _folders(root / "sys/class/power_supply"):
         if _read(supply / "type") != "Battery":
             plugs.add(_read(supply / "online"))
-        elif _read(supply / "scope") != "Device":  # a mouse has one, too
+        elif _read(supply / "scope") != "Device":  # Skip the batteries of peripherals, such as a mouse.
             charges += _numbers(_read(supply / "capacity"))
             states.add(_read(supply / "status"))
     if not charges:
@@ -210,7 +213,7 @@ def is_personal(root: Path = _ROOT, environ: Mapping[str, str] = os.environ) -> 
     """Whether somebody is likely to work at this device: it has a battery or a desktop."""
     if not _HAS_PROC or battery(root)[0] is not None:
         return True
-    # A service has no session's variables, and SSH forwards a display from elsewhere.
+    # Display variables alone are unreliable: a service has none, and SSH can forward a remote display.
     if "SSH_CONNECTION" not in environ and any(map(environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "TERMUX_VERSION"))):
         return True
     units = root / "etc/systemd/system"
@@ -251,24 +254,24 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
 
 
 def _memory_limits(group: Path) -> Iterator[tuple[int, int]]:
-    """``(limit, used)`` of one group, in bytes. Cached files count as free."""
+    """Yield ``(limit, used)`` in bytes for each memory limit of a cgroup. The page cache counts as free."""
     used = _numbers(_read(group / "memory.current")) or _numbers(_read(group / "memory.usage_in_bytes"))
     if not used:
         return
     stat = _pairs(_read(group / "memory.stat"))
     cached = [stat.get(f"total_{name}", stat.get(name, 0)) for name in ("inactive_file", "active_file")]
     for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-        for limit in _numbers(_read(group / name)):  # empty for "max"
+        for limit in _numbers(_read(group / name)):  # The value "max" (no limit) gives an empty list.
             yield limit, used[0] - sum(cached)
 
 
 def _cpu_quota(group: Path) -> Iterator[float]:
-    """Cores that one group may use at once."""
+    """Yield a cgroup's CPU quota in cores, if it has one."""
     v2 = _read(group / "cpu.max").split()
     v1 = [_read(group / name) for name in ("cpu.cfs_quota_us", "cpu.cfs_period_us")]
     for words in (v2, v1):
         match [number for word in words for number in _numbers(word)]:
-            case [quota, period] if quota > 0 and period > 0:  # -1: no limit in v1, "max" in v2
+            case [quota, period] if quota > 0 and period > 0:  # An unlimited quota is -1 in cgroup v1 and "max" in v2.
                 yield quota / period
 
 

@@ -1,5 +1,7 @@
-"""Reads large files, mostly past the system's cache, so that they take no memory from other files and programs, and the disk's
-own speed shows. Blocking. Errors: OSError."""
+"""Reads large files, mostly with direct I/O, and measures disk speed. Calls block and raise OSError.
+
+Bypassing the page cache takes no memory from other files and programs, and reveals the disk's real speed.
+"""
 
 from __future__ import annotations
 
@@ -19,25 +21,27 @@ from typing import Final
 
 from meshd import system
 
-READERS: Final = 4  # reads that are under way at once; one alone leaves an SSD idle half of the time
-READ_BYTES: Final = 2 << 20  # of one read; larger ones are no faster
-_SECTOR: Final = 4096  # place, length and buffer of such a read must be multiples of this
+READERS: Final = 4  # This many reads run concurrently. A single reader leaves an SSD idle half of the time.
+READ_BYTES: Final = 2 << 20  # Reads larger than this are no faster.
+_SECTOR: Final = 4096  # Direct I/O requires the offset, length and buffer address to be multiples of this size.
 _SAMPLE_READS: Final = 64
 _SAMPLE_S: Final = 0.5
 _WRITTEN_READS: Final = 16
 _MS_INVALIDATE: Final = 2
 
 ReadPieces = Callable[[Path, int, int, int], Iterator[bytes]]
-"""Yields so many bytes of a file from a start on, in pieces of a size: ``read(path, start, size, piece_bytes)``.
+"""A function ``read(path, start, size, piece_bytes)`` that yields a byte range of a file in chunks.
 
-Only the last piece may be shorter. If the file ends too soon, so do the pieces, without the one that it has cut.
+Only the last chunk may be shorter than ``piece_bytes``. If the file is truncated, iteration stops before the incomplete
+chunk.
 """
 
 
 class UncachedReader:
-    """Reads files past the system's cache, up to ``most_bytes`` at a time, for one thread.
+    """Reads up to ``most_bytes`` at a time, bypassing the page cache. It is not thread-safe.
 
-    Unless it ``evicts``, it leaves in that cache what was there, and what a file system without direct reads puts there.
+    If ``evicts`` is true, the pages read are also dropped from the cache, which matters on file systems without direct
+    I/O.
     """
 
     def __init__(self, most_bytes: int = READ_BYTES, *, evicts: bool = True) -> None:
@@ -45,16 +49,17 @@ class UncachedReader:
         self._evicts = evicts
 
     def read(self, path: Path, start: int, size: int) -> memoryview:
-        """Return ``size`` bytes from ``start`` on, or fewer where the file ends. They are valid until the next read."""
+        """Read up to ``size`` bytes at offset ``start``. The returned view is valid until the next read."""
         try:
             return self._read(path, start, size, system.open_uncached)
         except OSError as error:
-            if error.errno not in (errno.EINVAL, errno.EFAULT):  # a file system may refuse direct reads only now
+            # A file system may accept direct I/O on open and only reject the read.
+            if error.errno not in (errno.EINVAL, errno.EFAULT):
                 raise
         return self._read(path, start, size, system.open_movable)
 
     def read_sparing(self, path: Path, start: int, size: int, *, from_cache: bool) -> memoryview:
-        """As `read`, but bytes that the system's cache has stay there. With ``from_cache`` they also come from there."""
+        """Read like `read`, but without evicting cached data. With ``from_cache``, use that data instead of the disk."""
         is_cached = _is_cached(path, start, size)
         self._evicts = not is_cached
         if is_cached and from_cache:
@@ -70,13 +75,13 @@ class UncachedReader:
             file.seek(start - before)
             while have < wanted and have % _SECTOR == 0 and (got := file.readinto(span[have:])):
                 have += got
-            if sys.platform == "linux" and self._evicts:  # for a file system that has no direct reads
+            if sys.platform == "linux" and self._evicts:  # A file system without direct I/O has cached these pages.
                 os.posix_fadvise(file.fileno(), start - before, len(span), os.POSIX_FADV_DONTNEED)
         return span[before : min(have, wanted)]
 
 
 def read_cached(path: Path, start: int, size: int, piece_bytes: int) -> Iterator[bytes]:
-    """A `ReadPieces` through the system's cache."""
+    """Yield a byte range of a file in chunks, reading through the page cache (see `ReadPieces`)."""
     with path.open("rb") as file:
         file.seek(start)
         for at in range(0, size, piece_bytes):
@@ -89,9 +94,9 @@ def read_cached(path: Path, start: int, size: int, piece_bytes: int) -> Iterator
 def read_uncached(
     path: Path, start: int, size: int, piece_bytes: int, *, ahead_bytes: int = READ_BYTES
 ) -> Iterator[bytes]:
-    """A `ReadPieces` from the disk itself, which leaves the system's cache as it is.
+    """Yield a byte range of a file in chunks, bypassing the page cache (see `ReadPieces`).
 
-    The disk reads about ``ahead_bytes`` ahead of the caller, and at least a piece. That takes twice as much memory.
+    A thread reads ahead by about ``ahead_bytes``, and by at least one chunk. The buffers take twice that much memory.
     """
     block_bytes = max(1, ahead_bytes // piece_bytes) * piece_bytes
     evicts = not _is_cached(path, start, size)
@@ -114,7 +119,7 @@ def read_uncached(
 
 
 def read_once(path: Path, start: int, size: int, piece_bytes: int) -> Iterator[bytes]:
-    """A `ReadPieces` for bytes that nobody needs again. It takes them out of the system's cache, or else from the disk."""
+    """Yield a byte range that will not be needed again, and leave it out of the page cache (see `ReadPieces`)."""
     if sys.platform == "linux" and _is_cached(path, start, size):
         yield from read_cached(path, start, size, piece_bytes)
         with path.open("rb") as file:
@@ -124,7 +129,7 @@ def read_once(path: Path, start: int, size: int, piece_bytes: int) -> Iterator[b
 
 
 def _is_cached(path: Path, start: int, size: int) -> bool:
-    """Whether Linux has most of these bytes of a file in its cache. False on other systems."""
+    """Return whether most of a file's byte range is in the Linux page cache. Always False on other systems."""
     if sys.platform != "linux" or not size:
         return False
     before = start % mmap.PAGESIZE
@@ -139,9 +144,9 @@ def _is_cached(path: Path, start: int, size: int) -> bool:
 
 @contextlib.contextmanager
 def _mapped(path: Path, start: int, size: int) -> Iterator[ctypes.c_void_p | None]:
-    """Map bytes of a file and yield their address, which Python does not tell of a mapping that is only read.
+    """Memory-map a byte range of a file and yield its address, or None if mapping fails.
 
-    None if the file cannot be mapped.
+    This calls libc, because Python does not expose the address of a read-only mapping.
     """
     address = -1
     if sys.platform != "win32":
@@ -160,7 +165,7 @@ def _mapped(path: Path, start: int, size: int) -> Iterator[ctypes.c_void_p | Non
 
 
 def read_speed(files: Sequence[Path]) -> float:
-    """The bytes a second that ``files`` can be read at. Takes about half a second at most."""
+    """Measure the read speed of ``files`` in bytes per second. This takes at most about half a second."""
     sizes = {path: path.stat().st_size for path in files}
     places = (
         [(path, start) for start in range(0, min(size, _SAMPLE_READS * READ_BYTES), READ_BYTES)]
@@ -187,9 +192,9 @@ def read_speed(files: Sequence[Path]) -> float:
 
 
 def _drop_cached(path: Path, start: int, size: int) -> None:
-    """Make macOS forget these bytes of a file. F_NOCACHE keeps new pages out of its cache, but reads those that are there."""
+    """Evict a byte range from the macOS page cache. Reads with F_NOCACHE would still use already cached pages."""
     with _mapped(path, start, size) as address:
-        if address is not None:  # a file that cannot be mapped is timed as it is
+        if address is not None:  # A file that cannot be mapped is measured without eviction.
             ctypes.CDLL(None).msync(address, ctypes.c_size_t(size), _MS_INVALIDATE)
 
 
@@ -199,6 +204,6 @@ def folder_speed(folder: Path) -> float:
         sample = Path(scratch) / "sample"
         with sample.open("wb") as file:
             for _ in range(_WRITTEN_READS):
-                file.write(os.urandom(READ_BYTES))  # a file system may compress zeros
+                file.write(os.urandom(READ_BYTES))  # The data is random, because a file system may compress zeros.
             os.fsync(file.fileno())
         return read_speed([sample])

@@ -11,15 +11,16 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Final
 
-_FROM_KEYBOARD: Final = ("SIGINT", "SIGQUIT", "SIGBREAK")  # the terminal sends these to the program too
+# The terminal also sends these signals directly to the child.
+_FROM_KEYBOARD: Final = ("SIGINT", "SIGQUIT", "SIGBREAK")
 _PASSED_ON: Final = ("SIGTERM", "SIGHUP", "SIGCONT")
 _POLL_S: Final = 0.1
 
 
 def run_in_foreground(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Run a program to its end, and return its exit status: 128 + N if signal N ended it. Raises OSError.
+    """Run a program and return its exit status, which is 128 + N if signal N killed it. Raises OSError.
 
-    The program alone decides what Ctrl-C means. Call this in the main thread.
+    Ctrl-C is left to the program to handle. Call this in the main thread.
     """
     child: subprocess.Popen[bytes] | None = None
     early: list[int] = []
@@ -29,11 +30,12 @@ def run_in_foreground(command: Sequence[str], environment: Mapping[str, str]) ->
             early.append(number)
         elif signal.Signals(number).name in _PASSED_ON:
             with suppress(ProcessLookupError):
-                os.kill(child.pid, number)  # send_signal might take the exit status from `_wait`
+                os.kill(child.pid, number)  # Popen.send_signal could reap the child before `_wait` does.
 
     with ExitStack() as handlers:
         for each in signal.Signals:
-            is_ignored = signal.getsignal(each) == signal.SIG_IGN  # as under nohup, which the program inherits
+            # Ignored signals, as under nohup, must stay ignored so that the child inherits that.
+            is_ignored = signal.getsignal(each) == signal.SIG_IGN
             if each.name in (*_FROM_KEYBOARD, *_PASSED_ON) and not is_ignored:
                 handlers.callback(signal.signal, each, signal.signal(each, on_signal))
         child = subprocess.Popen(command, env=environment)  # noqa: S603  # the program that the user named
@@ -44,9 +46,10 @@ def run_in_foreground(command: Sequence[str], environment: Mapping[str, str]) ->
 
 
 def _wait(child: subprocess.Popen[bytes]) -> int:
-    """Wait for a child's return code. If it suspends itself, so does this process, or the shell would not come back.
+    """Wait for a child's return code. If the child is suspended, suspend too, so that the shell regains control.
 
-    A blocking wait could report a Ctrl-Z that has stopped both, and this process would stop a second time.
+    This polls, because a blocking wait could report a Ctrl-Z that already stopped both processes, and this one would
+    stop twice.
     """
     if sys.platform != "win32":
         while child.returncode is None:

@@ -1,4 +1,7 @@
-"""Writing on a full disk, for the few small files that it takes to free it: the store's registry, and a node's start."""
+"""Detects a full disk, and updates small files on one.
+
+Starting a node and updating the model store's registry must still work then, so that the user can free space.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ def is_full(error: OSError) -> bool:
 
 
 def has_no_space(folder: Path) -> bool:
-    """Whether the disk of a folder is full, or as good as. False if that cannot be told."""
+    """Return whether a folder's disk is full or nearly full. The result is False if that is unknown."""
     try:
         return shutil.disk_usage(folder).free < _NO_SPACE_BYTES
     except OSError:
@@ -26,9 +29,10 @@ def has_no_space(folder: Path) -> bool:
 
 
 def overwrite(path: Path, data: bytes) -> None:
-    """Write over a file where it lies, which needs no free block if it does not grow. Raises OSError.
+    """Overwrite a file in place, which needs no free block unless the file grows. Raises OSError.
 
-    A failure puts the old content back, but a power cut does not. So it must fit one sector, or its reader must notice damage.
+    The old content is restored after an error, but not after a power cut. The file must therefore fit in one sector, or
+    its reader must detect corruption.
     """
     before = path.read_bytes()
     try:

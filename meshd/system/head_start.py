@@ -1,8 +1,8 @@
-"""Launches child processes, and gives those of a node's last run a head start.
+"""Launches child processes, and pre-launches the workers of the node's previous run to speed up startup.
 
-A worker takes as long to import its libraries as the daemon does, and a large tokenizer longer. So a node notes how it
-has launched its workers. Its next start launches them first of all, and they wait until the daemon asks for the very
-same. A note that is lost or out of date costs only time.
+A worker takes as long to import its libraries as the daemon does, and a large tokenizer takes longer. The node
+therefore records its workers' commands. At the next start it launches them first, and they wait until the daemon
+requests an identical command. A lost or stale record only costs time.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from meshd.system.python import module_command
 from meshd.system.state_folder import holder_of, write_whole
 
 FILE: Final = "workers.json"
-WAIT_S: Final = 15.0  # then the node evidently needs other workers, or none
+WAIT_S: Final = 15.0  # A pre-launched worker that is not requested within this time is terminated.
 _DISK_S: Final = 1.0
-_SOCKET_BYTES: Final = 256 << 10  # about as on Linux
+_SOCKET_BYTES: Final = 256 << 10  # This is roughly the default socket buffer size on Linux.
 
 _Stamps = dict[Path, tuple[int, int, int]]
 
 
 class ChildCommand(msgspec.Struct, frozen=True):
-    """``python -m module FD arguments...``, with ``environment`` added to this process's."""
+    """The command ``python -m module FD arguments...``, with extra variables in ``environment``."""
 
     module: str
     arguments: tuple[str, ...]
@@ -41,7 +41,7 @@ class ChildCommand(msgspec.Struct, frozen=True):
 
 
 class LaunchedChild(NamedTuple):
-    """A child's process, and this end of its socket."""
+    """A child process and the parent's end of its socket."""
 
     process: trio.Process
     sock: socket.socket
@@ -56,21 +56,23 @@ class LaunchedChild(NamedTuple):
 
 
 class HeadStart:
-    """The children that were launched before anybody asked. Until `begin`, it has none and notes nothing."""
+    """A pool of pre-launched child processes. It is empty and records nothing until `begin` is called."""
 
     def __init__(self) -> None:
         self._file = Path()
-        self._unasked: set[str] = set()  # modules; only the first child of each is noted
+        # These modules have not been requested yet. Only the first child of each module is recorded.
+        self._unasked: set[str] = set()
         self._noted: dict[str, ChildCommand] = {}
         self._waiting: dict[str, tuple[LaunchedChild, _Stamps]] = {}
         self._saving = trio.Lock()
 
     async def begin(self, state: Path, modules: Collection[str]) -> None:
-        """Launch those of ``modules`` that the node in ``state`` has noted. Their arguments are folders to read."""
+        """Pre-launch the commands recorded in ``state`` for ``modules``. Their arguments must be folders."""
         self._file = state / FILE
         self._unasked = set(modules)
         with suppress(OSError, ValueError):
-            if holder_of(state):  # this start will be refused, and the running node may have no memory to spare
+            # Another node holds the state folder, so this start will fail. Do not take memory from that node.
+            if holder_of(state):
                 return
             commands = msgspec.json.decode(self._file.read_bytes(), type=list[ChildCommand])
             self._noted = {command.module: command for command in commands if command.module in modules}
@@ -79,7 +81,7 @@ class HeadStart:
                     self._waiting[command.module] = await _launch(command), stamps
 
     async def launch(self, command: ChildCommand) -> LaunchedChild:
-        """Return the child that waits with this command, or else a new one. Raises OSError."""
+        """Return the pre-launched child for this command, or launch a new one. Raises OSError."""
         module = command.module
         if module not in self._unasked:
             return await _launch(command)
@@ -92,24 +94,25 @@ class HeadStart:
             await self._save()
         if module in self._waiting:
             child, stamps_before = self._waiting.pop(module)
-            if stamps == stamps_before and child.process.returncode is None:  # a file may have been repaired since
+            # Reuse the child only if its files are unchanged, because one may have been repaired since the launch.
+            if stamps == stamps_before and child.process.returncode is None:
                 return child
             await child.end()
         return await _launch(command)
 
     @property
     def held_bytes(self) -> int:
-        """The memory that the waiting children have taken."""
+        """The memory used by pre-launched children that have not been requested yet."""
         return sum(device.private_bytes(child.process.pid) for child, _ in self._waiting.values())
 
     async def dismiss(self) -> None:
-        """End the waiting children."""
+        """Terminate the pre-launched children that have not been requested."""
         while self._waiting:
             _, (child, _) = self._waiting.popitem()
             await child.end()
 
     async def expire(self) -> None:
-        """End and forget the children that nobody asks for within `WAIT_S`. Cancelling it ends them too."""
+        """Terminate and forget children that are not requested within `WAIT_S`. Cancellation also terminates them."""
         try:
             await trio.sleep(WAIT_S)
         finally:
@@ -125,11 +128,11 @@ class HeadStart:
 
 
 HEAD_START: Final = HeadStart()
-"""That of this process."""
+"""The process-wide pool of pre-launched children."""
 
 
 async def _stamps(command: ChildCommand) -> _Stamps | None:
-    """Return what shows a change of each file that a child may read; None if the disk is away or asleep."""
+    """Return the inode, size and ctime of each file that a child may read, or None if the disk is unavailable."""
 
     def read() -> _Stamps:
         found = {file: file.stat() for folder in command.arguments for file in Path(folder).iterdir()}
@@ -153,7 +156,8 @@ async def _launch(command: ChildCommand) -> LaunchedChild:
                     stderr=subprocess.PIPE,
                     **system.worker_options(theirs, variables),
                 )
-                to_child.write(system.worker_input(theirs, process.pid))  # less than a pipe holds
+                # The data fits in the pipe's buffer, so this cannot block.
+                to_child.write(system.worker_input(theirs, process.pid))
         except BaseException:
             ours.close()
             raise
@@ -169,7 +173,7 @@ def _socket_pair() -> tuple[socket.socket, socket.socket]:
     pair = socket.socketpair()
     if sys.platform == "darwin":
         for end in pair:
-            with suppress(OSError):  # kern.ipc.maxsockbuf was lowered
+            with suppress(OSError):  # This fails if kern.ipc.maxsockbuf was lowered.
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BYTES)
     return pair

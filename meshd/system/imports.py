@@ -1,4 +1,4 @@
-"""Imports without the garbage collector, which takes a fifth of their time and finds next to nothing."""
+"""Pauses garbage collection during imports, where it takes a fifth of the time and frees almost nothing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def paused_collector() -> Iterator[None]:
-    """Pause the garbage collector while many objects are made that all stay in use."""
+    """Pause the garbage collector while many long-lived objects are created."""
     gc.disable()
     try:
         yield
@@ -20,9 +20,9 @@ def paused_collector() -> Iterator[None]:
 
 @contextmanager
 def lasting_imports() -> Iterator[None]:
-    """Pause the garbage collector for the large imports of a process's start.
+    """Pause the garbage collector during the large imports at startup.
 
-    Later collections skip all that exists after them, also the one at exit.
+    All objects are then frozen, so that later collections skip them, including the one at exit.
     """
     modules = len(sys.modules)
     with paused_collector():

@@ -1,7 +1,7 @@
-"""The format of the lines that a job writes to stderr while it works.
+"""The format of the progress lines that a job writes to stderr.
 
-If `JSON_LINES` is set in its environment, it writes its progress and its warnings as one JSON object a line. So a daemon that
-runs it as a job reads no figures from sentences.
+If `JSON_LINES` is set in its environment, a job writes progress and warnings as one JSON object per line, so the daemon
+need not parse numbers out of text.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ JSON_LINES: Final = "MESHD_JSON_LINES"
 
 
 class JobLine(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One line of a job's stderr. ``text`` is what a person would have been shown."""
+    """One line of a job's stderr. ``text`` is the human-readable form."""
 
     text: str
-    stage: str = ""  # if it tells progress
+    stage: str = ""  # Only progress lines name a stage.
     percent: int = 0
-    size_mb: int = 0  # what the stage works through; 0 if that is not known
+    size_mb: int = 0  # This is the amount of data that the stage processes, or 0 if unknown.
     warning: str = ""
 
     @classmethod

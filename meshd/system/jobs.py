@@ -1,4 +1,4 @@
-"""Jobs: child processes that do one thing and end, such as a download or the reading of a PDF."""
+"""Runs jobs: child processes that do one task and exit, such as a download or parsing a PDF."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import trio
 
 from meshd.system.job_lines import JSON_LINES, JobLine
 
-_KEPT_BYTES: Final = 1 << 16  # of what a job says, the end; and of a single line
+_KEPT_BYTES: Final = 1 << 16  # Only this many trailing bytes are kept of a job's stderr, and of any single line.
 
 
 @dataclass(frozen=True, slots=True)
 class JobResult:
-    """How a job ended. ``said`` is the end of its stderr."""
+    """A finished job's exit status, its stdout (``output``) and the tail of its stderr (``said``)."""
 
     status: int
     output: bytes
@@ -40,11 +40,11 @@ async def run_job(
     says_on_stdout: bool = False,
     kill: Callable[[int], None] | None = None,
 ) -> JobResult:
-    """Run a job to its end. Raises OSError if it cannot be started, and trio.TooSlowError after ``limit_s``.
+    """Run a job to completion. Raises OSError if it cannot start, and trio.TooSlowError after ``limit_s``.
 
-    ``variables`` are added to this process's environment. ``on_line`` gets each line that the job says, at once.
-    ``says_on_stdout``: it has no result, and its stdout is for people too.
-    A job that is cancelled or too slow is asked to end, unless ``kill`` ends it by its process id.
+    ``variables`` are added to its environment. ``on_line`` receives each stderr line as it arrives. With
+    ``says_on_stdout``, stdout is treated as log output too, rather than as a result. On cancellation or timeout the job
+    is terminated, by calling ``kill`` with its pid if that is given.
     """
     environment = {**os.environ, **(variables or {})}
     if on_line is not None:
@@ -74,7 +74,7 @@ async def run_job(
             try:
                 process: trio.Process = await nursery.start(start)
             except OSError as error:
-                failure = error  # raised outside of the nursery, which would wrap it
+                failure = error  # Raise it outside the nursery, which would wrap it in an exception group.
             else:
                 assert process.stdout is not None  # noqa: S101 - it is a pipe
                 nursery.start_soon(_read_lines, process.stderr or process.stdout, said, on_line)

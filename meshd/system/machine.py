@@ -12,7 +12,7 @@ from typing import NamedTuple
 class MachineId(NamedTuple):
     """A machine's identity, as two short hashes.
 
-    ``host`` outlasts a restart. ``boot`` is the same in all containers of one running Linux.
+    ``host`` survives a reboot. ``boot`` is shared by all containers on one running Linux kernel.
     """
 
     host: str

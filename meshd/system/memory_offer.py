@@ -1,6 +1,6 @@
-"""The memory that a machine offers to models, by the rules of each operating system. Sizes are bytes. Errors: OSError.
+"""Estimates the memory available for models on each operating system. Sizes are in bytes. Raises OSError.
 
-Read it before a model is loaded: it does not tell this node's models from other programs.
+Call this before loading a model, because it cannot distinguish this node's models from other programs.
 """
 
 from __future__ import annotations
@@ -16,18 +16,19 @@ from typing import Final
 from meshd.system import device
 
 _ROOT: Final = Path("/")
-_MACOS_KEEPS: Final = 2 << 30  # for programs, beside what is wired
-_WINDOWS_KEEPS: Final = 1 << 30  # of what the firmware hides: its own part, and the desktop's pictures
-_REACHED_SHARE: Final = 0.75  # a driver that shows less of what was set aside takes RAM in its place, as some ROCm does
+_MACOS_KEEPS: Final = 2 << 30  # This much is left for other programs, in addition to wired memory.
+_WINDOWS_KEEPS: Final = 1 << 30  # The firmware and the desktop's graphics need this much of the hardware-reserved RAM.
+# A driver that reports less than this fraction of the reserved video memory allocates from ordinary RAM instead, as
+# some ROCm versions do.
+_REACHED_SHARE: Final = 0.75
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryOffer:
-    """The bytes that a machine offers to models.
+    """The memory that a machine can give to models, in bytes.
 
-    ``ram`` is for the processor and a built-in GPU together, and ``gpu_only`` for that GPU alone.
-
-    ``total`` is all that the system manages, whatever limits this process.
+    ``ram`` is shared by the CPU and an integrated GPU, and ``gpu_only`` is usable only by that GPU. ``total`` is all
+    the memory that the OS manages, ignoring limits on this process.
     """
 
     ram: int
@@ -36,9 +37,9 @@ class MemoryOffer:
 
     def beyond_ram(self, gpu: device.Gpu) -> int:
         """Return the bytes of memory that an integrated GPU offers in addition to ``ram``."""
-        if gpu.backend == "mps":  # it shows Metal's recommended working set
+        if gpu.backend == "mps":  # This backend reports Metal's recommended working set as its free memory.
             return min(max(gpu.free_bytes - self.ram, 0), self.gpu_only)
-        if not self.gpu_only:  # Vulkan shows the sum of what was set aside and what it may borrow
+        if not self.gpu_only:  # Vulkan reports reserved video memory plus the RAM that the GPU may borrow.
             return max(gpu.free_bytes - self.total, 0)
         is_reached = gpu.free_bytes >= _REACHED_SHARE * self.gpu_only
         return min(gpu.free_bytes, self.gpu_only) if is_reached else 0
@@ -53,7 +54,8 @@ def memory_offer(own_bytes: int) -> MemoryOffer:
 
         offer = of_mac(memory, psutil.virtual_memory().wired)
     elif sys.platform == "win32":
-        installed_kb = ctypes.c_uint64()  # it stays 0 in a virtual machine whose firmware lists no modules
+        # The value stays 0 in a virtual machine whose firmware lists no memory modules.
+        installed_kb = ctypes.c_uint64()
         ctypes.windll.kernel32.GetPhysicallyInstalledSystemMemory(ctypes.byref(installed_kb))
         offer = of_windows(memory, installed_kb.value * 1024)
     else:
@@ -62,10 +64,10 @@ def memory_offer(own_bytes: int) -> MemoryOffer:
 
 
 def of_mac(memory: device.Memory, wired: int) -> MemoryOffer:
-    """Return a Mac's memory offer: Metal's working set, limited by ``wired`` memory such as another program's model.
+    """Return a Mac's memory for models: Metal's working set, limited by ``wired`` memory such as another model.
 
-    macOS keeps little memory free, and frees more by dropping files and compressing programs. Metal recommends at least two
-    thirds of the total. How much more is known only once it is asked.
+    macOS keeps little memory free, and reclaims more by dropping cached files and compressing memory. Metal's
+    recommended working set is at least two thirds of the total. The exact size is known only after querying Metal.
     """
     most = max(memory.free, memory.total - wired - _MACOS_KEEPS)
     ram = min(most, max(memory.free, memory.total * 2 // 3))
@@ -78,14 +80,15 @@ def of_windows(memory: device.Memory, installed: int) -> MemoryOffer:
 
 
 def of_linux(memory: device.Memory, total: int, root: Path = _ROOT) -> MemoryOffer:
-    """Return the memory offer on Linux: free RAM, and the free video memory of an integrated AMD GPU.
+    """Return the memory for models on Linux: free RAM, and the free video memory of an integrated AMD GPU.
 
-    In WSL 2 the first is the virtual machine's, and no driver tells the second.
+    In WSL 2, the RAM is that of the virtual machine, and no driver reports the video memory.
     """
     set_aside = 0
-    with contextlib.suppress(OSError, ValueError):  # Android hides these files
+    with contextlib.suppress(OSError, ValueError):  # Android hides these files.
         for size in root.glob("sys/class/drm/card*/device/mem_info_vram_total"):
-            is_built_in = any(size.parent.glob("hwmon/hwmon*/in1_label"))  # no card has this sensor of the northbridge
+            # Only integrated GPUs have this northbridge sensor.
+            is_built_in = any(size.parent.glob("hwmon/hwmon*/in1_label"))
             if is_built_in:
                 set_aside = int(size.read_bytes()) - int(size.with_name("mem_info_vram_used").read_bytes())
     return MemoryOffer(memory.free, total, set_aside)

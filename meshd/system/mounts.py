@@ -14,7 +14,7 @@ _MOUNT_FOLDERS: Final = tuple(map(Path, ("/mnt", "/media", "/run/media", "/Volum
 
 
 def vacant_mount_point(path: Path) -> Path | None:
-    """Return the folder at or above ``path`` where a disk belongs and none is mounted, if the system shows one."""
+    """Return the expected mount point at or above ``path`` if nothing is mounted there, otherwise None."""
     path = Path(os.path.realpath(path))
     expected = _mount_points(_FSTAB)
     with suppress(OSError):
@@ -28,7 +28,10 @@ def vacant_mount_point(path: Path) -> Path | None:
 
 
 def _usual_mount_point(path: Path) -> Path | None:
-    """Return ``/mnt/disk`` for a path below it, if it is absent or empty. ``/mnt/models`` itself may be a plain folder."""
+    """Return the likely mount point above ``path``, such as ``/mnt/disk``, if it is missing or empty.
+
+    ``path`` itself is never returned, because ``/mnt/models`` may be an ordinary folder.
+    """
     for folder in path.parents:
         if folder.parent in _MOUNT_FOLDERS and not _is_mounted(folder.parent):
             return None if folder.exists() and any(folder.iterdir()) else folder
@@ -36,12 +39,12 @@ def _usual_mount_point(path: Path) -> Path | None:
 
 
 def _is_mounted(folder: Path) -> bool:
-    """Whether something is mounted there. Only Linux's table shows a bind mount within one disk."""
+    """Return whether ``folder`` is a mount point. A bind mount within one disk shows only in Linux's mount table."""
     return os.path.ismount(folder) or folder in _mount_points(_MOUNTED)
 
 
 def _mount_points(table: Path) -> set[Path]:
-    """Return the folders in a file of fstab's format, where a space is written in octal; none if it cannot be read."""
+    """Parse the mount points in an fstab-format file, decoding octal escapes. An unreadable file has none."""
     try:
         text = os.fsdecode(table.read_bytes())
     except OSError:

@@ -1,6 +1,6 @@
-"""Asks NVIDIA's management library how much of a card is free, on Windows and in WSL 2. Standard library only.
+"""Queries NVML for a GPU's free memory on Windows and WSL 2, using only the standard library.
 
-There CUDA may count the memory of other programs as free, and a card that is too full spills into RAM without an error.
+On those systems CUDA may count other programs' memory as free, and an overcommitted GPU silently spills into RAM.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import functools
 import sys
 from typing import Final
 
-# Every driver brings it. On Linux itself CUDA's figure is right.
+# Every NVIDIA driver ships this library. Native Linux does not need it, because CUDA's value is correct there.
 _FILE: Final = "nvml.dll" if sys.platform == "win32" else "/usr/lib/wsl/lib/libnvidia-ml.so.1"
 _SUCCESS: Final = 0
 

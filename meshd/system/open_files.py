@@ -1,6 +1,6 @@
-"""Keeps files open while they are written piece by piece. Blocking, for one thread at a time. Errors: OSError.
+"""Keeps files open while they are written in chunks. Calls block, raise OSError and are not thread-safe.
 
-To close a file that was written takes milliseconds under a virus scanner or on a network share.
+Closing a modified file takes milliseconds under a virus scanner or on a network share.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from typing import Final
 
 from meshd import system
 
-MOST_OPEN: Final = 64  # macOS gives a command 256 descriptors
+MOST_OPEN: Final = 64  # macOS allows a process only 256 descriptors by default.
 
 
 class OpenFiles:
     """Keeps the most recently written files open. Nothing is buffered, so readers see each piece at once."""
 
     def __init__(self) -> None:
-        self._open: dict[Path, FileIO] = {}  # the one that was written longest ago is first
+        self._open: dict[Path, FileIO] = {}  # The least recently written file comes first.
         self._unflushed: set[Path] = set()
         weakref.finalize(self, _close_all, self._open)
 
     def write(self, path: Path, at: int, data: bytes | memoryview) -> None:
-        """Put ``data`` at this offset of a file, which is made if it is absent."""
+        """Write ``data`` at the offset ``at``, creating the file if necessary."""
         file = self._file(path)
         self._unflushed.add(path)
         file.seek(at)
         rest = memoryview(data)
-        while rest:  # a disk that fills up takes a part first
+        while rest:  # A write can be partial when the disk is filling up.
             rest = rest[file.write(rest) :]
 
     def flush(self) -> None:
@@ -67,9 +67,10 @@ def _open_or_make(path: Path) -> FileIO:
 
 
 def _lies_at(file: FileIO, path: Path) -> bool:
-    """Whether an open file is still at its path.
+    """Return whether an open file is still at ``path``.
 
-    Another node of the store may have installed it, and then it must not change.
+    Another node that shares the model store may have moved the finished file into place, after which it must not be
+    modified.
     """
     try:
         return os.path.samestat(os.fstat(file.fileno()), path.stat())

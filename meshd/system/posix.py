@@ -58,7 +58,7 @@ __all__ = [
 ]
 
 _M_ARENA_MAX: Final = -8
-_OPEN_FILES: Final = 10_240  # OPEN_MAX of macOS
+_OPEN_FILES: Final = 10_240  # This is OPEN_MAX on macOS.
 
 
 # --- files ------------------------------------------------------------------------------------------------------------
@@ -84,7 +84,7 @@ def open_movable(path: str, flags: int) -> int:
 
 
 def open_uncached(path: str, flags: int) -> int:
-    """An ``opener`` for reads that pass the system's cache by, where the file system can do that. See `meshd.system.disk`."""
+    """An ``opener`` for reads that bypass the page cache, where supported. See `meshd.system.disk`."""
     if sys.platform == "darwin":
         descriptor = os.open(path, flags)
         with contextlib.suppress(OSError):
@@ -98,7 +98,7 @@ def open_uncached(path: str, flags: int) -> int:
 
 
 def extend_sparse(file: BinaryIO, size: int) -> None:
-    """Lengthen a file to ``size`` by a hole, which takes no space on the disk."""
+    """Extend a file to ``size`` bytes as a sparse file, without using disk space."""
     file.truncate(size)
 
 
@@ -111,7 +111,7 @@ def flush(path: Path) -> None:
     try:
         flush_open(descriptor)
     except OSError as error:
-        if error.errno != errno.EINVAL or not path.is_dir():  # some shares cannot flush a folder
+        if error.errno != errno.EINVAL or not path.is_dir():  # Some network shares cannot fsync a folder.
             raise
     finally:
         os.close(descriptor)
@@ -120,8 +120,8 @@ def flush(path: Path) -> None:
 def flush_open(descriptor: int) -> None:
     """Write an open file through to the disk."""
     os.fsync(descriptor)
-    if sys.platform == "darwin":  # its fsync leaves the data in the drive's cache
-        with contextlib.suppress(OSError):  # network shares refuse
+    if sys.platform == "darwin":  # On macOS, fsync leaves the data in the drive's cache.
+        with contextlib.suppress(OSError):  # Network shares do not support F_FULLFSYNC.
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
 
 
@@ -152,12 +152,12 @@ def worker_options(sock: socket.socket, environment: Mapping[str, str]) -> Mappi
 
 
 def worker_input(sock: socket.socket, pid: int) -> bytes:  # noqa: ARG001
-    """Return what a child needs on its stdin, before EOF, to get its socket: nothing here."""
+    """Return the bytes that a child must read from stdin to obtain its socket. POSIX needs none."""
     return b""
 
 
 def worker_socket(number: str) -> socket.socket:
-    """Return, in a child, the socket that has this number in its parent."""
+    """In a child process, return the inherited socket with the file descriptor ``number``."""
     return socket.socket(fileno=int(number))
 
 
@@ -173,11 +173,11 @@ def is_running(pid: int) -> bool:
 
 
 def processor_s(pid: int) -> float:
-    """The processor time that a process has used; 0 if it has ended or is hidden."""
+    """Return a process's CPU time in seconds, or 0 if it has exited or is inaccessible."""
     if sys.platform in ("linux", "android"):
         with contextlib.suppress(OSError):
             after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            return sum(map(int, after_name[11:13])) / os.sysconf("SC_CLK_TCK")  # utime, stime
+            return sum(map(int, after_name[11:13])) / os.sysconf("SC_CLK_TCK")  # These fields are utime and stime.
     else:
         import psutil  # noqa: PLC0415  # installed only where there is no /proc
 
@@ -187,7 +187,7 @@ def processor_s(pid: int) -> float:
 
 
 def descendants(pid: int) -> list[int]:
-    """The children of a process, and theirs."""
+    """Return the pids of all descendants of a process."""
     found: list[int] = []
     if sys.platform in ("linux", "android"):
         with contextlib.suppress(OSError):
@@ -203,12 +203,12 @@ def descendants(pid: int) -> list[int]:
 
 
 def ask_to_stop(pid: int) -> None:
-    """Request a graceful shutdown (SIGTERM). This and the next three ignore a process that has ended."""
+    """Request a graceful shutdown (SIGTERM). Like `kill`, `suspend` and `resume`, this ignores an exited process."""
     _signal(pid, signal.SIGTERM)
 
 
 def kill(pid: int) -> None:
-    """End a process at once."""
+    """Kill a process immediately."""
     _signal(pid, signal.SIGKILL)
 
 
@@ -218,7 +218,7 @@ def suspend(pid: int) -> None:
 
 
 def resume(pid: int) -> None:
-    """Let a suspended process go on."""
+    """Resume a suspended process."""
     _signal(pid, signal.SIGCONT)
 
 
@@ -235,7 +235,7 @@ HANG_UP: Final = signal.SIGHUP
 
 
 def is_admin() -> bool:
-    """Whether this process may change the whole system."""
+    """Return whether this process runs as root."""
     return os.geteuid() == 0
 
 
@@ -243,10 +243,11 @@ def prepare_daemon() -> None:
     """Set up a long-running process. Call it once, at the start."""
     import ctypes  # noqa: PLC0415  # a fleet's agent runs on Pythons without it
 
-    # glibc gives each thread a heap of its own, whose end `trim_heap` cannot return: 5 MB after a model was hashed (measured).
+    # Use one malloc arena. glibc's per-thread arenas keep memory that `trim_heap` cannot release (measured: 5 MB after
+    # hashing a model).
     with contextlib.suppress(AttributeError):
         ctypes.pythonapi.mallopt(_M_ARENA_MAX, 1)
-    if sys.platform == "darwin":  # its default of 256 descriptors is too few for a server
+    if sys.platform == "darwin":  # The macOS default of 256 descriptors is too low for a server.
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, _OPEN_FILES)), hard))
@@ -268,22 +269,22 @@ def lower_priority(nice: int) -> None:
     threads = [int(task.name) for task in tasks.iterdir()] if tasks.is_dir() else [0]
     lowered = os.getpriority(os.PRIO_PROCESS, 0) + nice
     for thread in threads:
-        with contextlib.suppress(OSError):  # it has ended
+        with contextlib.suppress(OSError):  # The thread may have exited.
             os.setpriority(os.PRIO_PROCESS, thread, lowered)
 
 
 def lower_session_priority(nice: int) -> None:
-    """Make a nice value count against the programs of other sessions too.
+    """Lower this process's priority relative to programs in other sessions.
 
-    Linux divides the processor among sessions first (autogroups), whatever the nice values within them. So this process gets a
-    session of its own.
+    Linux first divides CPU time among sessions (autogroups), regardless of the nice values within them. The process
+    therefore starts its own session and sets that session's nice value.
     """
     group = Path("/proc/self/autogroup")
     if not group.exists():
         return
     if os.getsid(0) != os.getpid():
         os.setsid()
-    for _ in range(10):  # the system takes ten such changes a second, from all users together
+    for _ in range(10):  # Retry, because the kernel allows only ten such changes per second across all users.
         with contextlib.suppress(BlockingIOError):
             group.write_bytes(b"%d" % nice)
             return
@@ -295,12 +296,12 @@ def trim_heap() -> None:
     """Return freed memory to the system. glibc keeps it otherwise: 60-90 MB after an engine has loaded (measured)."""
     import ctypes  # noqa: PLC0415  # a fleet's agent runs on Pythons without it
 
-    with contextlib.suppress(AttributeError):  # other C libraries neither have nor need this call
+    with contextlib.suppress(AttributeError):  # Only glibc has or needs this call.
         ctypes.pythonapi.malloc_trim(0)
 
 
 def discard_pages(address: int, size: int) -> None:
-    """Return the whole pages of this memory to the system. They stay usable, and their contents are lost."""
+    """Release the whole pages in an address range to the OS. The range stays mapped, but its contents are lost."""
     import ctypes  # noqa: PLC0415  # as above
     import mmap  # noqa: PLC0415  # the same
 
@@ -320,6 +321,6 @@ def limit_memory(size: int) -> None:
 
 # --- sockets ----------------------------------------------------------------------------------------------------------
 
-# I/O on a non-blocking socket by its number. Every token passes here, so there is no wrapper.
+# These read and write a non-blocking socket by descriptor. They run for every token, so they have no wrapper.
 socket_read: Final = os.read
 socket_write: Final = os.write

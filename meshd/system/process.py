@@ -24,7 +24,7 @@ KILL_AFTER_S = 3.0
 _LOOK_S = 0.1
 _KEPT_LINES = 20
 _MAX_LINE = 1000
-_SIGKILL = 9  # Windows lacks the name
+_SIGKILL = 9  # Windows has no signal.SIGKILL.
 
 
 class Child:
@@ -74,7 +74,7 @@ class Child:
         return self._last[-1] if self._last else f"ended with status {code}"
 
     def used_s(self) -> float:
-        """Return the processor time that the child has used, in seconds."""
+        """Return the CPU time that the child has used, in seconds."""
         return system.processor_s(self.pid)
 
     @contextmanager
@@ -89,7 +89,7 @@ class Child:
                 try:
                     while not limit.is_over(trio.current_time()):
                         await trio.sleep(_LOOK_S)
-                finally:  # also when the daemon ends, because the waiter may be shielded
+                finally:  # Cancel on daemon shutdown too, because the waiting task may be shielded.
                     waiting.cancel()
 
         self._nursery.start_soon(watch)

@@ -1,4 +1,4 @@
-"""The command line of a child Python."""
+"""Builds the command line for a Python subprocess."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from pathlib import Path
 
 
 def module_command(module: str, *arguments: str | Path, python: Path | None = None) -> list[str]:
-    """Return the command that runs ``module`` in ``python``, by default the one of this process.
+    """Return the command that runs ``module`` with ``python``, by default the current interpreter.
 
-    Without ``-P``, Python would import from the current folder first, where a file such as ``json.py`` may lie.
+    ``-P`` stops a file such as ``json.py`` in the current folder from shadowing a real module.
     """
     return [str(python or sys.executable), "-P", "-m", module, *map(str, arguments)]

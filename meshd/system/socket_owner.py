@@ -1,6 +1,6 @@
-"""Which user owns the other end of a TCP connection on loopback.
+"""Finds the user who owns the other end of a loopback TCP connection.
 
-Linux answers that through sock_diag(7), in constant time. Android forbids the question, and other systems are not asked.
+On Linux this is a constant-time sock_diag(7) query. Android forbids the query, and other systems are not supported.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ Address = tuple[str, int]
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
 _NLM_F_REQUEST: Final = 1
-_ANY: Final = 0xFFFFFFFF  # every state; no cookie
-_HEADER: Final = struct.Struct("=IHHII")  # nlmsghdr
-_QUESTION: Final = struct.Struct("=BBxxI36sIII")  # inet_diag_req_v2
-_ANSWER: Final = struct.Struct("=4x4s56xII")  # of inet_diag_msg: both ports, uid, inode
+_ANY: Final = 0xFFFFFFFF  # As a state mask this matches every state, and as a cookie it means "none".
+_HEADER: Final = struct.Struct("=IHHII")  # This is struct nlmsghdr.
+_QUESTION: Final = struct.Struct("=BBxxI36sIII")  # This is struct inet_diag_req_v2.
+_ANSWER: Final = struct.Struct("=4x4s56xII")  # This reads both ports, the uid and the inode from struct inet_diag_msg.
 
 
 def socket_owner(client: Address, server: Address) -> int | None:
@@ -43,7 +43,7 @@ def socket_owner(client: Address, server: Address) -> int | None:
 
 @functools.cache
 def is_supported() -> bool:
-    """Whether this system names the owner of a socket. It is tried once, on a socket of our own."""
+    """Return whether this system can report a socket's owner, by testing once with a local socket."""
     try:
         with socket.create_server(("127.0.0.1", 0)) as own:
             return _look_up(own.getsockname(), ("127.0.0.1", 0)) != NOBODY
@@ -62,7 +62,8 @@ def _look_up(source: Address, destination: Address) -> int:
     if _HEADER.unpack_from(reply)[1] != _SOCK_DIAG_BY_FAMILY:
         return NOBODY
     found, user, inode = _ANSWER.unpack_from(reply, _HEADER.size)
-    # For a connection that is gone the kernel offers a listener on its port, and it calls a closed socket root's.
+    # If the connection is gone, the kernel may return a listener on the same port. It also reports root as the owner of
+    # a closed socket.
     return int(user) if found == ports and inode else NOBODY
 
 
@@ -70,6 +71,6 @@ def _ask_kernel(message: bytes) -> bytes:
     if sys.platform == "linux":
         with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
             kernel.send(message)
-            return kernel.recv(4096, socket.MSG_DONTWAIT)  # the kernel has answered when `send` returns
+            return kernel.recv(4096, socket.MSG_DONTWAIT)  # The reply is already queued when `send` returns.
     else:
         raise OSError("only Linux has sock_diag")

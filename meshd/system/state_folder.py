@@ -1,8 +1,7 @@
-"""The state folder: an exclusive lock for one daemon, and atomic file writes.
+"""Locks the state folder for one daemon, and writes its files atomically.
 
-Owns the lock and the way files are written; not what is in them. Every failure is a StateError that names the folder and
-``--state-dir``. The lock is the kernel's: it goes with the process, however that ends, and a child started by exec
-does not inherit it.
+This module does not interpret the files. Every failure is a StateError that names the folder and ``--state-dir``. The
+kernel releases the lock however the process exits, and a child started by exec does not inherit it.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from meshd.errors import StateError
 from meshd.system.full_disk import is_full, overwrite
 
 LOCK_FILE = "lock"
-ADDRESS_FILE = "address"  # "PID EPOCH HOST:PORT": where the latest daemon listened for HTTP
+ADDRESS_FILE = "address"  # This file holds the latest daemon's HTTP address, as "PID EPOCH HOST:PORT".
 LOG_FILE = "meshd.log"
-LOG_BYTES = 4 << 20  # then it is rotated
-STORE_FILE = "models-dir"  # where the running node keeps its models
+LOG_BYTES = 4 << 20  # The log is rotated at this size.
+STORE_FILE = "models-dir"  # This file records where the running node stores its models.
 
 
 @contextlib.contextmanager
@@ -59,7 +58,7 @@ def require_privacy(folder: Path) -> None:
 
 
 def holder_of(folder: Path) -> str | None:
-    """The pid of the process that holds a folder's lock. None if it is free or cannot be looked at. Makes nothing there."""
+    """Return the pid that holds a folder's lock, or None if the lock is free or unreadable. Creates no files."""
     try:
         fd = os.open(folder / LOCK_FILE, os.O_RDONLY)
     except OSError:
@@ -87,7 +86,7 @@ def _pid_in(fd: int) -> str:
 
 
 class StateFolder:
-    """The folder while this process holds its lock. Use as a context manager."""
+    """A context manager that holds the state folder's lock, and reads and writes its files."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -113,7 +112,8 @@ class StateFolder:
                 "stop it or choose another folder with --state-dir",
                 param="--state-dir",
             )
-        os.ftruncate(fd, os.write(fd, f"{os.getpid()}\n".encode()))  # truncating first would give up the file's block
+        # Truncating before the write would free the file's block, which a full disk may not give back.
+        os.ftruncate(fd, os.write(fd, f"{os.getpid()}\n".encode()))
 
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
@@ -123,7 +123,7 @@ class StateFolder:
             self._lock_fd = None
 
     def write(self, name: str, data: bytes) -> None:
-        """Replace a small file that a start needs, even on a full disk. Raises StateError."""
+        """Replace a small file that is needed at startup, even if the disk is full. Raises StateError."""
         with naming_the_folder(self.path):
             try:
                 write_whole(self.path / name, data)
@@ -133,7 +133,7 @@ class StateFolder:
                 overwrite(self.path / name, data)
 
     def read(self, name: str) -> bytes | None:
-        """A file of the folder, None if there is none. Raises StateError."""
+        """Return the contents of a file in the folder, or None if it is missing. Raises StateError."""
         with naming_the_folder(self.path):
             path = self.path / name
             return path.read_bytes() if path.exists() else None
@@ -144,7 +144,7 @@ def write_whole(path: Path, data: bytes) -> None:
 
     The file and then its folder are synced before this returns. Raises OSError.
     """
-    fd, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)  # 0600 by definition
+    fd, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)  # mkstemp always uses mode 0600.
     try:
         with os.fdopen(fd, "wb") as file:
             file.write(data)

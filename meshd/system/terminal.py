@@ -1,7 +1,7 @@
-"""Keeps control characters from a terminal, where they could retitle the window, hide lines or write the clipboard.
+"""Filters control characters from terminal output, where they could set the title, hide lines or write the clipboard.
 
-Models, peers and devices all get their text printed somewhere. So the standard streams are filtered as a whole, and the few
-writers of meshd's own escape sequences ask for the `unfiltered` stream. Pipes and files get every character.
+Text from models, peers and devices is printed in many places, so the standard streams are filtered as a whole. Code
+that writes meshd's own escape sequences uses the `unfiltered` stream. Pipes and files are not filtered.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def _columns_of(char: str) -> int:
 
 
 class _Filtered:
-    """A text stream whose writes are `printable`."""
+    """A text stream wrapper that replaces control characters on write."""
 
     def __init__(self, stream: TextIO) -> None:
         self.stream = stream
@@ -57,6 +57,6 @@ def filter_terminals() -> None:
 
 
 def unfiltered(stream: TextIO) -> TextIO:
-    """Return the stream behind the filter. What others wrote must be made `printable` before it goes there."""
+    """Return the stream behind the filter. Pass untrusted text through `printable` before writing it there."""
     found = cast(object, stream)
     return found.stream if isinstance(found, _Filtered) else stream

@@ -62,7 +62,7 @@ __all__ = [
 
 _kernel32: Final = ctypes.WinDLL("kernel32", use_last_error=True)
 for _function in (_kernel32.CreateEventW, _kernel32.OpenEventW, _kernel32.CreateJobObjectW, _kernel32.CreateFileW):
-    _function.restype = ctypes.c_ssize_t  # a HANDLE
+    _function.restype = ctypes.c_ssize_t  # These functions return a HANDLE.
 
 
 def _checked(result: int) -> int:
@@ -76,7 +76,7 @@ def _checked(result: int) -> int:
 
 _LOCKFILE_FAIL_IMMEDIATELY: Final = 1
 _LOCKFILE_EXCLUSIVE_LOCK: Final = 2
-_FILE_SHARE_ALL: Final = 7  # read, write and delete
+_FILE_SHARE_ALL: Final = 7  # This combines read, write and delete sharing.
 _FSCTL_SET_SPARSE: Final = 0x900C4
 _NO_BUFFERING: Final = 0x2000_0000
 _CREATE_NEW: Final = 1
@@ -134,9 +134,10 @@ def open_uncached(path: str, flags: int) -> int:  # noqa: ARG001
 
 
 def extend_sparse(file: BinaryIO, size: int) -> None:
-    """Lengthen a file to ``size`` by a hole.
+    """Extend a file to ``size`` bytes as a sparse file.
 
-    ``truncate`` would write the zeros, and so would NTFS unless the file is marked. FAT has no holes, and refuses the mark.
+    ``truncate`` would write zeros, and so would NTFS unless the file is flagged as sparse. FAT has no sparse files and
+    rejects the flag.
     """
     if file.seek(0, os.SEEK_END) < size:
         handle = wintypes.HANDLE(msvcrt.get_osfhandle(file.fileno()))
@@ -191,7 +192,7 @@ def is_private(mode: int) -> bool:  # noqa: ARG001
 
 _EVENT_MODIFY_STATE: Final = 2
 
-# A hidden console. With DETACHED_PROCESS, each worker would open a window.
+# Use a hidden console, because with DETACHED_PROCESS each worker would open a window.
 DETACHED: Final[Mapping[str, Any]] = {
     "creationflags": subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
 }
@@ -202,7 +203,7 @@ def worker_options(sock: socket.socket, environment: Mapping[str, str]) -> Mappi
 
     Skips the launcher of a virtual environment, as `multiprocessing` does: `worker_input` needs the real pid.
     """
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)  # a socketpair is a TCP connection
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)  # On Windows, a socketpair is a TCP connection.
     python = getattr(sys, "_base_executable", sys.executable)
     launcher = {} if python == sys.executable else {"__PYVENV_LAUNCHER__": sys.executable}
     return {"executable": python, "env": {**environment, **launcher}}
@@ -227,9 +228,9 @@ def is_running(pid: int) -> bool:
 
 
 def processor_s(pid: int) -> float:
-    """Return the processor time of a process and its children.
+    """Return the CPU time of a process and its descendants, in seconds.
 
-    The ``python.exe`` of a virtual environment only starts the real one.
+    Descendants count because a virtual environment's ``python.exe`` is only a launcher for the real interpreter.
     """
     used_s = 0.0
     for each in (pid, *descendants(pid)):
@@ -239,7 +240,7 @@ def processor_s(pid: int) -> float:
 
 
 def descendants(pid: int) -> list[int]:
-    """Return the children of a process, and theirs. Parents come before their children."""
+    """Return the pids of all descendants of a process, parents before their children."""
     try:
         return [child.pid for child in psutil.Process(pid).children(recursive=True)]
     except psutil.NoSuchProcess:
@@ -247,9 +248,9 @@ def descendants(pid: int) -> list[int]:
 
 
 def ask_to_stop(pid: int) -> None:
-    """Request a graceful shutdown by the event of `prepare_daemon`; ``pid`` may be a launcher.
+    """Request a graceful shutdown by setting the event that `prepare_daemon` created.
 
-    A process without one is killed, as by SIGTERM.
+    ``pid`` may be the daemon's launcher. A process without such an event is killed, as an unhandled SIGTERM would do.
     """
     for member in (pid, *descendants(pid)):
         with contextlib.suppress(FileNotFoundError):
@@ -261,11 +262,12 @@ def ask_to_stop(pid: int) -> None:
 
 
 def _stop_event(pid: int) -> str:
-    return f"Global\\meshd-stop-{pid}"  # a task that starts at boot runs in another logon session
+    # The name is global, because a task that starts at boot runs in another logon session.
+    return f"Global\\meshd-stop-{pid}"
 
 
 def kill(pid: int) -> None:
-    """End a process at once, by TerminateProcess."""
+    """Kill a process immediately with TerminateProcess."""
     _apply(psutil.Process.kill, pid)
 
 
@@ -275,7 +277,7 @@ def suspend(pid: int) -> None:
 
 
 def resume(pid: int) -> None:
-    """Let a suspended process go on. Does nothing to a process that runs."""
+    """Resume a suspended process. A running process is unaffected."""
     _apply(psutil.Process.resume, pid)
 
 
@@ -333,8 +335,8 @@ def prepare_daemon() -> None:
 
 
 def execute(command: Sequence[str]) -> NoReturn:
-    """Run another program, and exit with its status. There is no exec, so this process stays until its successor ends."""
-    signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C reaches the successor by itself
+    """Run another program, wait for it and exit with its status, because Windows has no exec."""
+    signal.signal(signal.SIGINT, lambda *_: None)  # The child receives Ctrl-C directly.
     sys.exit(subprocess.call(command))  # noqa: S603
 
 
@@ -358,7 +360,7 @@ def lower_priority(nice: int) -> None:  # noqa: ARG001
 
 
 def lower_session_priority(nice: int) -> None:
-    """Do nothing: a priority class counts against all programs."""
+    """Do nothing, because a Windows priority class already applies across sessions."""
 
 
 def trim_heap() -> None:
@@ -366,7 +368,7 @@ def trim_heap() -> None:
 
 
 def discard_pages(address: int, size: int) -> None:
-    """Do nothing: Windows moves pages that nobody touches out of memory by itself."""
+    """Do nothing, because Windows pages out unused memory automatically."""
 
 
 def limit_memory(size: int) -> None:

@@ -1,4 +1,4 @@
-"""A time limit for another process, which a slow or busy device does not shorten."""
+"""A timeout for another process that is based on its CPU time, so that slow or busy devices do not trigger it."""
 
 from __future__ import annotations
 
@@ -6,12 +6,10 @@ from collections.abc import Callable
 
 
 class WorkLimit:
-    """A timeout for another process, which expires when it uses too much processor time or uses none for too long.
+    """A timeout that expires when a process has used ``limit_s`` of CPU time, or none at all for ``limit_s``.
 
-    The process may compute for ``limit_s``, however long the device takes for that, and may stand still for as long.
-
-    So one that is frozen or spins is given up after about ``limit_s``, and one that is only slow is waited for.
-    ``used_s`` returns its processor time, as `system.processor_s` does.
+    A frozen or spinning process therefore times out after about ``limit_s``, while one that is only short of CPU gets
+    longer. ``used_s`` returns the process's CPU time, as `system.processor_s` does.
     """
 
     def __init__(self, limit_s: float, used_s: Callable[[], float], now: float) -> None:
@@ -23,11 +21,12 @@ class WorkLimit:
         self._computed_at = now
 
     def is_over(self, now: float) -> bool:
-        """Whether the process has exceeded the limit. Ask it several times within ``limit_s``."""
+        """Return whether the process has exceeded the limit. Call this several times per ``limit_s``."""
         used_s = self._used_s()
         if used_s > self._last_s:
             self._last_s = used_s
             self._computed_at = now
-        computed_s = min(self._last_s - self._first_s, now - self._began)  # several threads count as one
+        # CPU time is capped at wall time, so that several threads count as one.
+        computed_s = min(self._last_s - self._first_s, now - self._began)
         still_s = now - self._computed_at
         return max(computed_s, still_s) >= self._limit_s

@@ -1,1 +1,1 @@
-"""What `mass-equip` does to a fleet: equip, upgrade, restart, rotate the key, remove."""
+"""The subcommands of `mass-equip`, such as equip, upgrade, rotate-key and remove. Start with `equip`."""

@@ -38,27 +38,27 @@ class DevicePlan:
     """One device's planned changes."""
 
     wanted: Installation = field(init=False)
-    renew: str = ""  # the device it was cloned from
-    fault: str = ""  # what is wrong with its daemon
-    serving: bool = False  # its daemon works, so a restart must be a rolling one
-    lonely: bool = False  # its daemon works, and sees no other node
-    founder: bool = False  # it is the room's first node, so no peer has to admit it
-    text: str = ""  # contents of meshd.toml
-    dirty: bool = False  # a change awaits a daemon restart
-    lacking: str = ""  # why the engine failed to install
-    before: int | None = None  # the pid of the daemon that was replaced
+    renew: str = ""  # If the device needs a new identity, this names the owner of its current one.
+    fault: str = ""  # This describes the daemon's problem, if any.
+    serving: bool = False  # The daemon works, so any restart must be a rolling restart.
+    lonely: bool = False  # The daemon works but sees no peers.
+    founder: bool = False  # The device is the room's first node, so no peer has to admit it.
+    text: str = ""  # This is the planned content of meshd.toml.
+    dirty: bool = False  # A change needs a daemon restart to take effect.
+    lacking: str = ""  # This explains why the engine failed to install.
+    before: int | None = None  # This is the pid of the daemon that was replaced.
 
 
 @dataclass(slots=True)
 class RoomFacts:
     """Facts from running devices, used to set up later ones."""
 
-    seeds: list[str] = field(default_factory=list)  # mesh addresses
+    seeds: list[str] = field(default_factory=list)  # These are the mesh addresses of running nodes.
     http: str = ""
     digest: str = ""
     held: list[list[int]] = field(default_factory=list)
     handed_out: int = 0
-    engine: str = ""  # torch, or one of `software.engines_of`
+    engine: str = ""  # The value is "torch" or a result of `software.engines_of`.
 
     def learn(self, seen: SeenNode) -> None:
         """Record a running node's addresses, model digest, engine and layers."""
@@ -90,7 +90,7 @@ class Equipping:
         self.plans: dict[Worker, DevicePlan] = {}
         self.room = RoomFacts()
         self._turn = threading.Lock()
-        self._canary: Device | None = None  # the device that did not come back with new settings
+        self._canary: Device | None = None  # This is the device that failed to restart with the new settings, if any.
         self._installer = Installer(wish, cargo, fleet.ledger, place)
 
     def run(self) -> None:
@@ -102,7 +102,7 @@ class Equipping:
         for wave in waves(self.fleet, self._preparations):
             self._meet_all(wave)
             waiting += wave
-            if self._has_model():  # otherwise a late device may have one
+            if self._has_model():  # Without a model, keep waiting: a slower device may have one configured.
                 self._equip(waiting)
                 waiting = []
         if waiting:
@@ -126,12 +126,12 @@ class Equipping:
             each(self._start, first)
             if self.room.http:
                 started = first
-            else:  # it is still fetching the model, which the others then get from it
+            else:  # The first node is still downloading the model, and the others will fetch it from there.
                 each(self._finish, first)
-        each(self._start, waiting)  # all before any rolling restart, which may need them as replicas
+        each(self._start, waiting)  # Start these nodes before any rolling restart, which may need them as replicas.
         each(self._finish, [*started, *waiting])
 
-    # --- before anything is changed -----------------------------------------------------------------------------------
+    # --- planning -----------------------------------------------------------------------------------------------------
 
     def _preparations(self, device: Device) -> list[Preparation]:
         ports = settings.ports_of(settings_of([*self.wish.flags, *device.flags], str(device)))
@@ -148,7 +148,7 @@ class Equipping:
             self._meet_guides()
 
     def _admit(self, worker: Worker) -> None:
-        """Refuse a barred device, or with ``--readmit`` plan a new identity for it: the others block its old one."""
+        """Reject a barred device. With ``--readmit``, plan a new identity instead, as peers block the old one."""
         identity = worker.facts.identity
         if not self.wish.readmit:
             self.fleet.refuse_barred(worker)
@@ -188,7 +188,8 @@ class Equipping:
 
     def _meet_guides(self) -> None:
         fleet, named = self.fleet, {worker.device.where for worker in self.fleet.workers}
-        login = fleet.workers[0].device.options  # an earlier version's ledger has no options
+        # Ledgers from earlier versions store no login options, so borrow these.
+        login = fleet.workers[0].device.options
         others = [device for device in fleet.ledger.devices if device.where not in named]
         others = [replace(device, options=login) if device.options == DeviceOptions() else device for device in others]
         guides = [Worker(fleet.asker(each), Outcome(each), fleet.progress) for each in others]
@@ -239,7 +240,7 @@ class Equipping:
         if plan.renew:
             changes.append(f"give it an identity of its own (it has that of {plan.renew})")
         if new_text := facts.config != plan.text:
-            if not plan.wanted.missing:  # only the meshd that will read them can judge them
+            if not plan.wanted.missing:  # Only the meshd version that will read the settings can validate them.
                 worker.order("check_config", text=plan.text)
             changes.append(f"write meshd.toml: {', '.join(plan.text.splitlines()[1:]) or 'no settings'}")
         changes += self._installer.surroundings(worker)
@@ -248,7 +249,7 @@ class Equipping:
             changes.append("restart meshd" if facts.running else "start meshd")
         worker.outcome.changes += changes
 
-    # --- changing -----------------------------------------------------------------------------------------------------
+    # --- applying changes ---------------------------------------------------------------------------------------------
 
     def _prepare(self, worker: Worker) -> None:
         steps = {step.name: step for step in self._preparations(worker.device)}
@@ -266,13 +267,13 @@ class Equipping:
         about = self._installer.build(worker, wanted)
         plan.lacking = about.warning
         if _is_repair(worker.facts, wanted) or (plan.lacking and worker.facts.stamp == wanted.stamp):
-            return  # a running daemon has this very software
+            return  # Any running daemon already uses this build.
         worker.order("switch", stamp=wanted.stamp)
         worker.did(f"installed meshd {about.version}{WITH[wanted.extra if about.engine else '']}")
         plan.dirty = True
 
     def _start(self, worker: Worker) -> None:
-        """Configure the device and start its daemon. One that works gets its settings later, when its turn to restart comes."""
+        """Configure the device and start its daemon. A working daemon is reconfigured later, at its restart."""
         plan = self.plans[worker]
         self._give_key(worker, plan)
         if plan.renew:
@@ -283,7 +284,7 @@ class Equipping:
         plan.dirty |= self._installer.surround(worker)
         if plan.serving:
             return
-        with self._turn:  # one election at a time
+        with self._turn:  # Only one device may elect its layers at a time.
             self._enlist()
             self._suggest_range(worker, plan)
             worker.doing("starting")
@@ -318,7 +319,7 @@ class Equipping:
         plan.dirty = True
 
     def _give_settings(self, worker: Worker, plan: DevicePlan) -> None:
-        plan.text = self._settings(worker)  # a new device's seeds are the devices running by now
+        plan.text = self._settings(worker)  # A new device's seeds are the nodes that are running by now.
         if worker.facts.config != plan.text:
             worker.order("set_config", text=plan.text)
             worker.did("wrote meshd.toml")
@@ -349,14 +350,14 @@ class Equipping:
         worker.doing(f"serves {layers_of(seen.status)}")
 
     def _restart(self, worker: Worker, plan: DevicePlan, *, changed: bool) -> SeenNode:
-        """Give a device its settings and a rolling restart.
+        """Write a device's settings and perform a rolling restart.
 
-        ``changed`` settings with which one device does not come back go to no other that works.
+        Once one device has failed to restart with ``changed`` settings, no other working device receives them.
         """
         if changed and self._canary is not None:
             raise DeviceFailed(f"it keeps its settings, because {self._canary} did not come back with the new ones")
         self._give_settings(worker, plan)
-        # With another key and no peer it is not in the room yet, so the room misses none of its layers.
+        # A node with a different key and no peers is not in the room yet, so restarting it cannot leave a gap.
         outsider = plan.lonely and worker.facts.key not in ("", key_hash("\n".join(self.fleet.ledger.key)))
         accept_gap = self.wish.accept_gap or outsider
         try:
@@ -398,14 +399,14 @@ class Equipping:
         except DeviceFailed as failed:
             layers = self.room.in_turn()
             if layers is None:
-                return  # the daemon elects for itself
+                return  # The daemon will choose its own range.
             worker.outcome.warnings.append(f"the room could not be asked ({failed}); took a range in turn")
         worker.order("set_range", digest=self.room.digest, layers=layers)
 
     def _wait_for_claim(self, worker: Worker) -> None:
         """Wait until the device has claimed its layers, so that the next election counts them.
 
-        Give up on a slow one (a download).
+        A timeout, for example during a model download, is not an error.
         """
 
         def settled() -> bool:

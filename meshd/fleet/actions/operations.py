@@ -22,7 +22,7 @@ FOLLOW_S: Final = 1.0
 
 
 def status(fleet: Fleet) -> None:
-    """Record each node's state. Raises LocalError if the room cannot answer."""
+    """Record each node's state. Raises LocalError if the room cannot serve requests."""
 
     def note_status(worker: Worker) -> None:
         facts = worker.facts
@@ -68,7 +68,7 @@ def _compare(fleet: Fleet) -> None:
 
 
 def restart(fleet: Fleet, *, accept_gap: bool, dry_run: bool) -> None:
-    """Restart one device at a time, those that do not answer first. Raises LocalError if the room cannot answer."""
+    """Restart one device at a time, unresponsive ones first. Raises LocalError if the room cannot serve."""
 
     def note_status(worker: Worker) -> None:
         if not worker.facts.stamp:
@@ -123,7 +123,8 @@ def logs(fleet: Fleet, count: int) -> list[str]:
     for worker in fleet.well:
         when = 0.0
         for line in worker.outcome.log.lines if worker.outcome.log else ():
-            with contextlib.suppress(ValueError):  # a traceback stays behind the line that it belongs to
+            # Lines without a timestamp, such as tracebacks, stay with the preceding line.
+            with contextlib.suppress(ValueError):
                 when = max(when, datetime.fromisoformat(line.partition(" ")[0]).timestamp())
             dated.append((when, f"{worker.device}: {line}"))
     return [line for _, line in sorted(dated, key=lambda pair: pair[0])]

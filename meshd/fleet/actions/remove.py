@@ -47,7 +47,7 @@ def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run
             worker.did(f"undid {name}")
         worker.did("removed")
 
-    for worker in fleet.workers:  # one at a time, so that other nodes can take over the layers
+    for worker in fleet.workers:  # Remove one device at a time, so that other nodes can take over its layers.
         fleet.each(remove_one, [worker])
         if not dry_run and (not worker.outcome.error or (forget and worker not in protected)):
             fleet.ledger.forget(worker.device)

@@ -19,7 +19,7 @@ A node keeps a range for two minutes before it looks for a less replicated one, 
 """
 
 DRAIN_S: Final = 60
-SETTLE_S: Final = 20.0  # for a started device to claim layers
+SETTLE_S: Final = 20.0  # A newly started node has this long to claim layers.
 
 
 def alone_with(me: SeenPeer, peers: Iterable[SeenPeer], gone: Set[str] = frozenset()) -> list[str]:
@@ -66,7 +66,7 @@ def _wait_for_others(worker: Worker) -> None:
     def held_elsewhere() -> bool:
         seen = worker.read_node().node
         if seen is None or seen.status.judged.state in (ModelState.DRAINING, ModelState.FAILED):
-            return True  # it serves nothing, so a restart loses nothing
+            return True  # The node serves nothing, so a restart loses nothing.
         alone[:] = alone_with(seen.me, seen.peers)
         if alone and not seen.peers:
             raise DeviceFailed(refusal(alone))
@@ -88,7 +88,7 @@ def wait_until_admitted(worker: Worker, others: list[Worker], seen: SeenNode, wa
     def admitted() -> bool:
         nonlocal lacking
         view = first_view(watchers)
-        if view is None:  # their fault, not this node's; restarting them comes next
+        if view is None:  # Unresponsive peers are not this node's fault, and they are restarted next.
             worker.outcome.warnings.append("no other node answered, so none has confirmed that it is admitted")
             return True
         known = next((peer for peer in view.peers if peer.node_id == me), None)
@@ -97,6 +97,7 @@ def wait_until_admitted(worker: Worker, others: list[Worker], seen: SeenNode, wa
             return False
         lacking = f"{view.status.name} has not admitted it: {known.objection or 'no verdict yet'}"
         is_this_run = known.is_alive and known.epoch == seen.me.epoch
-        return is_this_run and (known.is_idle or known.admitted is True)  # an idle model was unloaded meanwhile
+        # An idle model has been unloaded, so it needs no admission.
+        return is_this_run and (known.is_idle or known.admitted is True)
 
     until(admitted, wait_s, lambda: lacking)

@@ -21,7 +21,7 @@ from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, tell, until
 
-TAKEN_UP_S: Final = 60.0  # a daemon reads the file every two seconds
+TAKEN_UP_S: Final = 60.0  # A daemon reloads the key file every two seconds.
 STEPS: Final = ("accept the new key", "send with the new key", "forget the old key")
 
 
@@ -61,7 +61,7 @@ def _is_named(entry: LedgerEntry, word: str) -> bool:
 
 
 def replace_read_key(fleet: Fleet, *, dry_run: bool) -> None:
-    """Give every device a new read key. The next `equip` brings it to a device that fails."""
+    """Give every device a new read-only key. A device that fails receives it at the next `equip`."""
     key = "" if dry_run else fleet.ledger.set_read_key()
 
     def push(worker: Worker) -> None:
@@ -75,10 +75,10 @@ def replace_read_key(fleet: Fleet, *, dry_run: bool) -> None:
 
 
 class Rotation:
-    """One key rotation.
+    """One rotation of the mesh key.
 
-    ``barred``: a node id to block on all links and exclude from the new key. ``grace_s``: how long the old API key stays valid
-    once the new one is in the ledger.
+    ``barred`` is the id of a node to block on all links and exclude from the new key. ``grace_s`` is how long the old
+    API key stays valid once the new one is in the ledger.
     """
 
     def __init__(self, fleet: Fleet, barred: str = "", *, grace_s: float = 10.0, dry_run: bool = False) -> None:
@@ -96,7 +96,8 @@ class Rotation:
                 worker.outcome.changes += [*([f"bar {self.barred[:8]}"] if self.barred else []), *STEPS]
             return
         if self.barred:
-            self.ledger.bar(self.barred)  # first: a run that finishes this one may lack --except
+            # Record the block first, because a run that resumes this rotation may omit --except.
+            self.ledger.bar(self.barred)
             self.ledger.save()
             self.fleet.each(self._bar)
             self._all_well("no key was changed")
@@ -104,7 +105,7 @@ class Rotation:
             self.ledger.set_key(self.fleet.workers[0].ask("get_key", KeyLines).lines)
         if self._was_complete():
             self.ledger.set_pending_key("")
-            if not self.barred:  # a barred node has that key too, so barring needs another rotation
+            if not self.barred:  # The barred node also has the pending key, so excluding it takes another rotation.
                 for worker in self.fleet.workers:
                     worker.outcome.warnings.append(
                         "the interrupted rotation had been done; run this again for another key"
@@ -138,7 +139,7 @@ class Rotation:
             worker.did(f"barred {self.barred[:8]}")
 
     def _was_complete(self) -> bool:
-        """True after a rotation that was interrupted when every device had forgotten the old key."""
+        """Return whether the last rotation was interrupted after every device had dropped the old key."""
         return bool(self.ledger.pending_key) and self.ledger.key == [self.ledger.pending_key]
 
     def _new_key(self) -> str:
@@ -149,7 +150,7 @@ class Rotation:
 
     def _push(self, worker: Worker, step: str, ring: list[str]) -> None:
         worker.doing(step)
-        with self._turn:  # only the first device has to derive the ids
+        with self._turn:  # Only the first device has to derive the key ids.
             ids = worker.ask("set_key", RingIds, lines=ring, name=True, mesh_ids=self._ids.get(step)).mesh_ids
             self._ids[step] = ids
         shown: list[str] = []

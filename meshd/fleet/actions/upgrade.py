@@ -26,11 +26,11 @@ class Upgrade:
     def __init__(self, fleet: Fleet, wish: Wish, cargo: Cargo, place: Path) -> None:
         self.fleet, self.wish, self.cargo = fleet, wish, cargo
         self._wanted: dict[Worker, Installation] = {}
-        self._lacking: dict[Worker, str] = {}  # why the engine failed to install
+        self._lacking: dict[Worker, str] = {}  # Each value explains why that device's engine failed to install.
         self._installer = Installer(wish, cargo, fleet.ledger, place)
 
     def run(self) -> None:
-        """Upgrade all devices, recording failures in their outcomes. Raises LocalError if the room cannot answer."""
+        """Upgrade all devices and record failures in their outcomes. Raises LocalError if the room cannot serve."""
         answering = survey(self.fleet)
         self._installer.build_wheel(answering)
         self.fleet.each(self._prepare, answering)

@@ -22,11 +22,11 @@ from meshd.install.bootstrap import InstallFailed
 from meshd.install.shell import must, read, run
 
 COMPLETE = "complete.json"
-MANIFEST = "manifest.json"  # the size of every installed file
-ENGINE_NAMES = {"engine": "torch", "gguf": "llama.cpp"}  # by pip's extra
+MANIFEST = "manifest.json"  # This file lists the size of every installed file.
+ENGINE_NAMES = {"engine": "torch", "gguf": "llama.cpp"}  # The keys are the names of meshd's pip extras.
 _TRIALS = {
     "engine": "import torch, transformers",
-    # An older meshd has no module of its own for that.
+    # An older meshd has no `bindings` module.
     "gguf": "try: import meshd.inference.llama_engine.bindings\nexcept ModuleNotFoundError: import llama_cpp",
 }
 
@@ -38,7 +38,7 @@ def current() -> str:
 
 
 def described(stamp: str) -> dict[str, Any] | None:
-    """Return a complete environment's metadata: version, engine (whether it has one), extra (which), warning, and its labels."""
+    """Return an environment's metadata (see `BuiltEnvironment`), or None if the environment is incomplete."""
     return _document(places.environments() / stamp / COMPLETE) if stamp else None
 
 
@@ -52,7 +52,7 @@ def _document(path: Path) -> dict[str, Any] | None:
 def damage() -> str:
     """Return what is wrong with the environment in use; "" if nothing is, or if there is none."""
     if not current():
-        link = bootstrap.environment()  # the installer's has no stamp
+        link = bootstrap.environment()  # An environment created by the installer has no stamp.
         return "its environment is incomplete" if link.is_symlink() and not bootstrap.is_whole(link) else ""
     if changed := _changed_file(bootstrap.environment()):
         return f"{changed.rpartition('site-packages/')[2]} is missing or damaged"
@@ -75,7 +75,8 @@ def _changed_file(place: Path) -> str:
 def _sizes(place: Path) -> Iterator[tuple[str, int]]:
     for folder, _, names in chain(os.walk(place / "lib"), os.walk(place / "bin")):
         for path in (Path(folder, name) for name in names if not folder.endswith("__pycache__")):
-            # The interpreter changes with the system, and the mark with `meshd install`.
+            # Skip files that change legitimately: symlinks to the system's Python, and the marker that `meshd install`
+            # removes.
             if not path.is_symlink() and path.name != bootstrap.HELD:
                 yield str(path).removeprefix(f"{place}/"), path.stat().st_size
 
@@ -133,9 +134,8 @@ def _install(place: Path, request: dict[str, Any], wheels: IO[bytes], *, anew: b
     about = {"version": _version(place), "engine": bool(extra and not warning), "extra": extra, "warning": warning}
     about |= request.get("labels", {})
     places.write_whole(place / MANIFEST, json.dumps(dict(_sizes(place))))
-    bootstrap.hold_engines(
-        place, held=not about["engine"]
-    )  # an entry stays one until the administrator decides otherwise
+    # A node without an engine stays that way until the administrator installs one.
+    bootstrap.hold_engines(place, held=not about["engine"])
     places.write_whole(place / COMPLETE, json.dumps(about))
     _compile_later(place)
     return about
@@ -159,19 +159,25 @@ def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
 
 
 def _add_packages(place: Path, carried: Path, request: dict[str, Any], what: list[str]) -> None:
-    """Install the uploaded wheels named in ``what``, and what they need. ``index``: pip's flags for other sources."""
-    if request["bundled"]:  # exactly what is needed
+    """Install the uploaded wheels named in ``what`` and their dependencies.
+
+    The request's ``index`` holds pip's flags for other package sources.
+    """
+    if request["bundled"]:  # A bundle contains exactly the required wheels, so pip is not needed.
         unpack.install(place, carried.glob("*.whl"))
         return
     names = [carried / name for name in what]
     words = ["install", "--no-compile", "--find-links", carried, *request["index"], *names]
     pip.call(words, carried, python=place / "bin/python")
-    if not (place / "bin/meshd").exists():  # pip was satisfied by a different, system-wide meshd
+    if not (place / "bin/meshd").exists():  # pip skipped the wheel, because another meshd is installed system-wide.
         unpack.install(place, [carried / request["wheel"]])
 
 
 def _compile_later(place: Path) -> None:
-    """Compile bytecode in the background: the command line's, or all of it for a system unit, which may not write any."""
+    """Compile bytecode in the background.
+
+    Normally only the CLI's modules are compiled. A system unit cannot write bytecode itself, so there all modules are.
+    """
     what = ["-m", "compileall", f"{place}/lib"] if service.kind() == "systemd" else ["-c", "import meshd.cli.app"]
     run(["sh", "-c", 'nice -n 19 "$@" >/dev/null 2>&1 &', "sh", place / "bin/python", "-P", *what])
 

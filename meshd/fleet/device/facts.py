@@ -111,7 +111,7 @@ def _macs() -> list[str]:
     Software-assigned ones (bridges, randomised Wi-Fi) do not identify the machine and may be stored on disk.
     """
     found: set[bytes] = set()
-    with contextlib.suppress(OSError):  # Android denies access
+    with contextlib.suppress(OSError):  # Android denies access to the interface list.
         for _, name in socket.if_nameindex():
             found |= _hardware_address(name)
     return sorted(mac.hex(":") for mac in found if any(mac) and not mac[0] & 0b11)

@@ -1,4 +1,4 @@
-"""llama.cpp's archive on this device: unpacked and tried once, then copied into each environment that is built."""
+"""Unpacks and tests a llama.cpp archive once per device, then copies it into each new environment."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from meshd.install import archives, prerequisites, shell
 
 
 def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
-    """Unpack and test-load an uploaded llama.cpp archive. Without an upload, answer whether its files are ``wanted``.
+    """Unpack and test-load an uploaded llama.cpp archive. Without an upload, report whether one is ``wanted``.
 
-    ``files`` is a tar of the archive's files by their hashes, meshd's ``wheel`` for the trial load, and the OpenMP runtime.
+    ``files`` is a tar with the archive's files (named by hash), meshd's ``wheel`` for the test load, and the OpenMP
+    runtime.
     """
     place = _place(request["archive"])
     if place.exists() or not request["size"]:

@@ -9,7 +9,7 @@ from meshd.fleet.device import places, service
 from meshd.install import shell
 from meshd.install.shell import run
 
-_LEVELS = ("ERROR",) * 4 + ("WARNING", "INFO", "INFO", "DEBUG")  # by syslog priority
+_LEVELS = ("ERROR",) * 4 + ("WARNING", "INFO", "INFO", "DEBUG")  # The index is the syslog priority.
 
 
 def tail(count: int, cursor: str = "") -> tuple[list[str], str]:

@@ -53,14 +53,14 @@ def main() -> None:
             answer = {"trouble": str(failed)}
         except OSError as error:
             answer = {"trouble": f"{request['do']}: {error}"[:500]}
-        while payload.read(1 << 18):  # what the request did not need
+        while payload.read(1 << 18):  # Discard any payload that the handler did not read.
             pass
         sys.stdout.write(f"\n{MARK}{json.dumps(answer)}\n")
         sys.stdout.flush()
 
 
 def answers(request: Request, payload: BinaryIO) -> dict[str, Any]:
-    """The answer to one request. Raises InstallFailed, OSError."""
+    """Handle one request and return the response. Raises InstallFailed, OSError."""
     if request["do"] == "build":
         return environments.build(request, payload)
     if request["do"] == "library":
@@ -95,7 +95,8 @@ def _link(_request: Request) -> dict[str, Any]:
 
 
 def _set_key(request: Request) -> dict[str, Any]:
-    if not request["name"]:  # a rotation waits for the running daemon to reload the key
+    # A key rotation (``name`` is true) needs no restart, because it waits for the daemon to reload the key.
+    if not request["name"]:
         places.write_whole(places.untold(), "")
     head = "# The mesh key: whoever has this file is a member of the room. The first key sends, all are accepted.\n"
     places.write_whole(places.state() / "mesh.key", head + "".join(f"{line}\n" for line in request["lines"]))
@@ -163,7 +164,7 @@ def _elect(request: Request) -> dict[str, Any]:
     result = next((line for line in asked.text.splitlines() if line.startswith("{")), None)
     if result is None:
         raise InstallFailed(asked.last_line)
-    layers = json.loads(result)["layers"]  # None for a device that is too small
+    layers = json.loads(result)["layers"]  # The value is None if the device is too small to hold layers.
     return {"layers": layers, "reason": "" if layers else asked.last_line}
 
 
@@ -174,7 +175,7 @@ def _set_range(request: Request) -> dict[str, Any]:
 
 
 def _identity(request: Request) -> dict[str, Any]:
-    """This device's node id; a new one on request (the daemon is stopped for it)."""
+    """Return this device's node id. With ``renew``, stop the daemon and generate a new identity first."""
     if request["renew"]:
         service.stop()
         return {"node_id": must([places.meshd(), "identity", "new"], "meshd identity new").split()[-1]}
@@ -215,7 +216,8 @@ def _logs(request: Request) -> dict[str, Any]:
 
 
 def _run(request: Request) -> dict[str, Any]:
-    path = f"{os.environ.get('PATH', os.defpath)}:{places.meshd().parent}"  # ssh reads no profile
+    # A non-interactive SSH session reads no shell profile.
+    path = f"{os.environ.get('PATH', os.defpath)}:{places.meshd().parent}"
     done = run_script(request["script"], path, request["wait_s"])
     return {"output": done.text, "exit_status": done.code}
 
@@ -224,10 +226,11 @@ def _remove(request: Request) -> dict[str, Any]:
     """Remove everything mass-equip installed; with ``purge`` also the state folder (identity, models)."""
     service.stop()
     service.uninstall()
-    for name in ("mesh.key", "read.key", "meshd.toml"):  # delete the room's key even if a later step fails
+    for name in ("mesh.key", "read.key", "meshd.toml"):  # Delete the keys first, in case a later step fails.
         (places.state() / name).unlink(missing_ok=True)
     if places.meshd().exists():
-        run([places.meshd(), "cache", "--clear", "--state-dir", places.state()])  # the room's conversations
+        # The disk cache contains the room's conversations.
+        run([places.meshd(), "cache", "--clear", "--state-dir", places.state()])
     removal.remove()
     undone = preparing.undo_all()
     places.remove_home()

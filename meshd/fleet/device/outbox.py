@@ -1,4 +1,4 @@
-"""Wheels that this device makes for all devices of its kind. They wait in a folder until the caller has fetched them."""
+"""Builds wheels for all devices of this platform, and keeps them in an outbox until mass-equip fetches them."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ def call(
 
 
 def bundled() -> Path | None:
-    """Return the wheel of pip that comes with `ensurepip`, which Debian packages apart."""
+    """Return the pip wheel bundled with `ensurepip`, or None. Debian packages it separately."""
     folders = (sysconfig.get_config_var("WHEEL_PKG_DIR"), f"{sysconfig.get_path('stdlib')}/ensurepip/_bundled")
     return next((max(found) for each in folders if each and (found := list(Path(each).glob("pip-*.whl")))), None)
 
@@ -59,14 +59,15 @@ def _command(python: Path | None, place: Path) -> list[str | Path]:
     archive = bundled() or places.home() / _SENT
     if not archive.exists():
         raise InstallFailed(f"{sys.executable} has no pip; install it (Debian: python3-venv)")
-    shutil.unpack_archive(archive, place, "zip")  # zipimport would compile every module twice
+    shutil.unpack_archive(archive, place, "zip")  # Running pip directly from the zip would compile every module twice.
     return [python or sys.executable, place / "pip/__pip-runner__.py"]
 
 
 def fetch(folder: Path, order: dict[str, Any], how: Sequence[str]) -> None:
-    """Fill ``folder`` with wheels for the order's ``requirements`` under its ``pins``. ``how``: pip's command and flags.
+    """Fill ``folder`` with wheels for the ``requirements`` in ``order``, constrained by its ``pins``.
 
-    The order's ``cpu_torch`` comes from pip's own sources if they have it. Nothing else is ever taken from PyTorch's index.
+    ``how`` is pip's subcommand with its flags. The ``cpu_torch`` requirement comes from pip's configured sources if
+    possible, else from PyTorch's index. No other package is taken from that index.
     """
     wanted = list(order["requirements"])
     if torch := order["cpu_torch"]:

@@ -51,7 +51,7 @@ def outbox() -> Path:
 
 
 def untold() -> Path:
-    """A marker file that exists while a change awaits a daemon restart, across runs."""
+    """Return the path of a marker file that exists while a change needs a daemon restart, even across runs."""
     return home() / "untold"
 
 
@@ -71,7 +71,7 @@ def write_whole(path: Path, text: str, mode: int = 0o600) -> None:
 
 
 def receive(files: IO[bytes], folder: Path) -> None:
-    """Make ``folder`` hold just the files of a tar from the administrator. Raises InstallFailed."""
+    """Replace the contents of ``folder`` with the files of an uploaded tar stream. Raises InstallFailed."""
     shutil.rmtree(folder, ignore_errors=True)
     home().mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
@@ -84,7 +84,7 @@ def receive(files: IO[bytes], folder: Path) -> None:
 
 
 def remove_home() -> None:
-    """Delete what any version of mass-equip keeps in `home`. Anything else stays, and then the folder too."""
+    """Delete the files that any version of mass-equip keeps in `home`, and the folder if it is then empty."""
     for name in ("undo", "outbox", "llama"):
         shutil.rmtree(home() / name, ignore_errors=True)
     for name in ("untold", "building", "pip.zip", "pip.zip.part", "log", "log.1", "run", "run.pid", "meshd.service"):

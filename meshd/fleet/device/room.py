@@ -16,15 +16,15 @@ from meshd.fleet.device import logs, places, service
 from meshd.install.shell import run
 
 ANSWER_S = 5.0
-PATIENCE_S = 8.0  # before a daemon counts as hung
+PATIENCE_S = 8.0  # A daemon that does not respond for this long counts as hung.
 HTTP_PORT = 8090
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def read_node(*, patient: bool = False) -> dict[str, Any]:
-    """Return pid, status, self, peers, hive and hives. If the daemon does not respond, ``silent`` has the reason.
+    """Return the node's pid, status, peers and layer coverage. If it does not respond, ``silent`` says why.
 
-    ``patient``: keep trying while it runs, because it may be starting or busy.
+    With ``patient``, keep retrying while the daemon is running, because it may be starting or busy.
     """
     give_up = time.monotonic() + PATIENCE_S
     while not (seen := _read_once()).get("self") and seen["pid"] and patient and time.monotonic() < give_up:
@@ -56,7 +56,8 @@ def _by_model(me: dict[str, Any], peers: list[dict[str, Any]]) -> dict[str, Any]
     hives, verdicts = [], {}
     for stage in me.get("models", ()):
         query = urllib.parse.urlencode({"model": stage["model"]})
-        with contextlib.suppress(urllib.error.HTTPError):  # not fetched yet, or just unloaded
+        # The model may not be downloaded yet, or may just have been unloaded.
+        with contextlib.suppress(urllib.error.HTTPError):
             hives.append(ask(f"/mesh/hive?{query}"))
             for peer in ask(f"/mesh/peers?{query}")["peers"]:
                 verdicts[peer["node_id"], stage["digest"]] = peer["admitted"]
@@ -101,7 +102,8 @@ def ask(path: str) -> Any:
     except urllib.error.HTTPError as refused:
         if refused.code != 401:
             raise
-    key = run([places.meshd(), "key", "show", "--api"]).text.strip()  # with --api-key-file, loopback needs a key too
+    # With --api-key-file, even loopback requests need a key.
+    key = run([places.meshd(), "key", "show", "--api"]).text.strip()
     return _fetch(where, key)
 
 

@@ -41,10 +41,11 @@ def uninstall() -> None:
 
 
 def boot_warning() -> str:
-    """Why this device may not be back after a reboot; "" when it will."""
+    """Return why the node may not start after a reboot, or "" if it will."""
     if kind() == "cron" and all(run(["pgrep", "-x", name]).code == 1 for name in ("cron", "crond")):
         return "cron is installed but does not run: start it, or the device does not come back after a reboot"
-    return "" if kind().startswith("systemd") else chosen().warning()  # lingering is one of the preparations
+    # For systemd, a system preparation already takes care of lingering.
+    return "" if kind().startswith("systemd") else chosen().warning()
 
 
 def running() -> int | None:
@@ -53,8 +54,9 @@ def running() -> int | None:
         with (places.state() / "lock").open("rb") as file:
             pid = int(file.read(20).decode("ascii", "replace").strip() or 0)
             if pid <= 0 or not system.is_running(pid):
-                return None  # check the pid first: probing the lock could make a starting daemon find it taken
-            return None if system.try_lock(file.fileno(), shared=True) else pid  # free: the pid was reused
+                return None  # Check the pid first, because probing the lock could make a starting daemon find it taken.
+            # If the lock is free, another process has reused the pid.
+            return None if system.try_lock(file.fileno(), shared=True) else pid
     except (OSError, ValueError):
         return None
 
@@ -63,8 +65,8 @@ def stop(*, hung: bool = False) -> None:
     """Stop the daemon and its supervisor, and wait for both. A ``hung`` daemon gets no time to drain. Raises InstallFailed."""
     if hung and (pid := running()) is not None:
         kill_tree(pid)
-    chosen().stop()  # first: it would restart a daemon that is stopped directly
-    # From before systemd, or from an earlier version:
+    chosen().stop()  # Stop the service first, or it would restart the daemon.
+    # A supervisor may remain from an earlier version, or from before the device had systemd.
     service.stop(lambda: keepalive.pid_of(places.state()) or script.earlier_supervisor(places.home()))
     service.stop(running)
 

@@ -1,4 +1,4 @@
-"""Installs wheels that need no resolving by unpacking them. On a small device pip takes longer than all the rest of a run."""
+"""Installs already resolved wheels by unzipping them, because pip would dominate the run time on small devices."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _unpack(wheel: Path, site: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         for member in archive.infolist():
             member.filename = re.sub(r"^[^/]+\.data/(purelib|platlib)/(?=.)", "", member.filename)
-            if not re.match(r"[^/]+\.data/", member.filename):  # scripts, headers and manuals
+            if not re.match(r"[^/]+\.data/", member.filename):  # Skip scripts, headers and manual pages.
                 path = archive.extract(member, site)
                 if member.external_attr >> 16 & 0o111:
                     Path(path).chmod(0o755)

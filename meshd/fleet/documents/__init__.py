@@ -1,1 +1,1 @@
-"""The JSON that `mass-equip` receives, as types: the answers of a device's agent, and the documents of its node."""
+"""Types for the JSON that `mass-equip` receives. Start with `answers` (from the agent) and `node` (from meshd)."""

@@ -1,6 +1,6 @@
-"""What a device's agent (`meshd.fleet.device.main`) answers to each request. Pure.
+"""The response types of the device agent (`meshd.fleet.device.main`). Pure.
 
-The agent is sent with every connection, so its answers are of this version and their fields need no defaults.
+The agent is sent with every connection, so its version always matches and the fields need no defaults.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from meshd.install.archives import Platform
 
 @dataclass(frozen=True, slots=True)
 class BuiltEnvironment:
-    """The answer to ``build``: what an environment contains. The device stores it, so it may be any release's."""
+    """The response to ``build``: an environment's metadata, which any release may have stored on the device."""
 
     version: str = "0"
-    engine: bool = False  # whether it has one
-    extra: str = ""  # pip's name for the engine that was asked for
-    warning: str = ""  # why that failed to install
-    packages: str = ""  # a hash of all packages but meshd
-    dated: int = 0  # the time of meshd's commit
+    engine: bool = False  # This is true if an engine is installed.
+    extra: str = ""  # This is the pip extra of the requested engine.
+    warning: str = ""  # This explains why the engine failed to install.
+    packages: str = ""  # This hash covers all packages except meshd.
+    dated: int = 0  # This is the Unix time of meshd's commit.
     cuda: bool = False
 
 
@@ -32,8 +32,8 @@ class DeviceFacts:
     system: str
     libc: str
     python: str
-    kind: str  # shared by devices that run the same binaries
-    machine: str  # shared by logins to the same home; "" if unknown
+    kind: str  # Binary-compatible devices share this hash.
+    machine: str  # Logins to the same home folder on one machine share this value. It is "" if unknown.
     macs: tuple[str, ...]
     lacks_openmp: bool
     nvidia: bool
@@ -41,24 +41,24 @@ class DeviceFacts:
     pip: bool
     ram_mb: int
     disk_free_mb: int
-    privilege: str  # root, sudo or user
+    privilege: str  # The value is "root", "sudo" or "user".
 
-    stamp: str  # names the environment in use; "" for none
+    stamp: str  # This names the active environment, or is "" if there is none.
     environment: BuiltEnvironment | None
     on_path: bool
-    service: str  # the kind of boot service that it can have
-    installed: bool  # it has that service
+    service: str  # This is the kind of boot service that the device supports.
+    installed: bool  # The boot service is installed and up to date.
     boot_warning: str
-    undo: list[str]  # the preparations that `remove` undoes
+    undo: list[str]  # `remove` will undo these system preparations.
 
-    running: int | None  # the daemon's pid
-    untold: bool  # a change awaits the daemon's restart
-    key: str  # a hash of the mesh key's ring
+    running: int | None  # This is the daemon's pid.
+    untold: bool  # A change needs a daemon restart to take effect.
+    key: str  # This is a hash of the mesh key ring.
     read_key: str
-    identity: str  # a hash of the node's key
-    config: str  # the text of meshd.toml
-    blocked: str  # the text of the list of barred nodes
-    range: str  # the text of range.json
+    identity: str  # This is a hash of the node's key.
+    config: str  # This is the text of meshd.toml.
+    blocked: str  # This is the text of the file that lists blocked nodes.
+    range: str  # This is the text of range.json.
 
     @property
     def software(self) -> BuiltEnvironment:
@@ -71,13 +71,13 @@ class CheckedPreparation:
     """The result of one preparation's check."""
 
     name: str
-    state: str  # fine, todo or warn
+    state: str  # The value is "fine", "todo" or "warn".
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Surveyed:
-    """The answer to ``facts``: a device's facts, and the results of its preparations' checks."""
+    """The response to ``facts``: a device's facts, and the results of its system checks."""
 
     facts: DeviceFacts
     preparations: list[CheckedPreparation]
@@ -85,42 +85,42 @@ class Surveyed:
 
 @dataclass(frozen=True, slots=True)
 class EnvironmentCheck:
-    """The answer to ``verify``: what is wrong with the environment in use, or ""."""
+    """The response to ``verify``: what is wrong with the active environment, or ""."""
 
     damage: str
 
 
 @dataclass(frozen=True, slots=True)
 class Tidied:
-    """The answer to ``tidy``: the free space afterwards."""
+    """The response to ``tidy``: the free disk space after the cleanup."""
 
     disk_free_mb: int
 
 
 @dataclass(frozen=True, slots=True)
 class Switched:
-    """The answer to ``switch``: the stamp of the former environment, or ""."""
+    """The response to ``switch``: the name (stamp) of the previous environment, or ""."""
 
     before: str
 
 
 @dataclass(frozen=True, slots=True)
 class LibraryNeed:
-    """The answer to ``library``: whether the device still needs the files of llama.cpp's archive."""
+    """The response to ``library``: whether the device still needs the llama.cpp archive."""
 
     wanted: bool
 
 
 @dataclass(frozen=True, slots=True)
 class MadeWheels:
-    """The answer to ``bundle`` and ``compile``: the names of the wheels in the device's outbox."""
+    """The response to ``bundle`` and ``compile``: the names of the wheels in the device's outbox."""
 
     wheels: list[str]
 
 
 @dataclass(frozen=True, slots=True)
 class WheelPiece:
-    """The answer to ``take``: a piece of a wheel, in base64."""
+    """The response to ``take``: one chunk of a wheel, in base64."""
 
     data: str
     last: bool
@@ -128,7 +128,7 @@ class WheelPiece:
 
 @dataclass(frozen=True, slots=True)
 class PathLink:
-    """The answer to ``link``: the link that puts meshd on the PATH, and why a shell may not find it."""
+    """The response to ``link``: the symlink that puts meshd on the PATH, and why a shell may not find it."""
 
     link: str
     warning: str
@@ -136,42 +136,42 @@ class PathLink:
 
 @dataclass(frozen=True, slots=True)
 class InstalledService:
-    """The answer to ``install_service``: the kind of boot service."""
+    """The response to ``install_service``: the kind of boot service."""
 
     service: str
 
 
 @dataclass(frozen=True, slots=True)
 class KeyLines:
-    """The answer to ``get_key`` and ``new_key``: a key ring, the sending key first."""
+    """The response to ``get_key`` and ``new_key``: a key ring, with the key used for sending first."""
 
     lines: list[str]
 
 
 @dataclass(frozen=True, slots=True)
 class RingIds:
-    """The answer to ``set_key`` in a rotation: the public ids of the ring's keys."""
+    """The response to ``set_key`` during a rotation: the public ids of the keys in the ring."""
 
     mesh_ids: list[str]
 
 
 @dataclass(frozen=True, slots=True)
 class ShownKey:
-    """The answer to ``api_key``: the room's API key."""
+    """The response to ``api_key``: the room's API key."""
 
     key: str
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceIdentity:
-    """The answer to ``identity``: the id of the device's node."""
+    """The response to ``identity``: the id of the device's node."""
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class ElectedRange:
-    """The answer to ``elect``: the best range for the device, or why it has none."""
+    """The response to ``elect``: the best layer range for the device, or why there is none."""
 
     layers: list[int] | None
     reason: str
@@ -179,21 +179,21 @@ class ElectedRange:
 
 @dataclass(frozen=True, slots=True)
 class DrainResult:
-    """The answer to ``drain``: the work that still runs, in words, or ""."""
+    """The response to ``drain``: a description of the work that is still running, or ""."""
 
     left: str
 
 
 @dataclass(frozen=True, slots=True)
 class DaemonRestart:
-    """The answer to ``restart``: the pid of the daemon that was stopped, if one ran."""
+    """The response to ``restart``: the pid of the daemon that was stopped, if any."""
 
     before: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class LogExcerpt:
-    """The answer to ``logs``: some lines, and the cursor that asks for those after them."""
+    """The response to ``logs``: log lines, and a cursor for fetching the following lines."""
 
     lines: list[str]
     cursor: str
@@ -201,7 +201,7 @@ class LogExcerpt:
 
 @dataclass(frozen=True, slots=True)
 class ScriptResult:
-    """The answer to ``run``: what a script printed, and how it ended."""
+    """The response to ``run``: a script's output and exit status."""
 
     output: str
     exit_status: int
@@ -209,6 +209,6 @@ class ScriptResult:
 
 @dataclass(frozen=True, slots=True)
 class DeviceRemoval:
-    """The answer to ``remove``: the preparations that were undone."""
+    """The response to ``remove``: the system preparations that were undone."""
 
     undone: list[str]

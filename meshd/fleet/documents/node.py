@@ -1,8 +1,8 @@
-"""What a device answers to ``read_node``: the parts of its node's documents that `mass-equip` uses. Pure.
+"""The response to ``read_node``: the parts of a node's status documents that `mass-equip` uses. Pure.
 
-`meshd.status.documents` needs msgspec, and the administrator's machine has only Python. So these are read here, and nowhere else,
-from a node of any version. A test holds that both readings agree. Each ``read`` raises KeyError, TypeError or ValueError for
-other JSON. Layers are ``[start, end]``.
+`meshd.status.documents` needs msgspec, which the administrator's machine may lack. This module is therefore
+mass-equip's only parser for these documents, and accepts every meshd version. A test checks that both parsers agree.
+Each ``read`` raises KeyError, TypeError or ValueError for unexpected JSON. Layer ranges are ``[start, end]``.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class SeenPeer:
     is_loading: bool
     is_idle: bool
     admitted: bool | None
-    objection: str  # why it is not admitted, if that is known
+    objection: str  # This explains why the peer is not admitted, if the reason is known.
     stages: Sequence[SeenStage]
 
     @classmethod
@@ -102,7 +102,8 @@ class SeenPeer:
                 layers=each["layers"],
                 admitted=bool(each.get("admitted", found["admitted"])),
             )
-            for each in models or [found]  # the first release has one model, in the peer's own fields
+            # The first release describes its single model in the peer's top-level fields.
+            for each in models or [found]
             if each["layers"]
         ]
         return cls(
@@ -140,7 +141,7 @@ class SeenPeer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeenHive:
-    """``GET /mesh/hive``: the room's coverage of one model. ``status`` says it in words."""
+    """The room's layer coverage for one model, from ``GET /mesh/hive``. ``status`` is a readable summary."""
 
     model: str | None
     digest: str | None
@@ -170,9 +171,10 @@ class SeenHive:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeenNode:
-    """The reports of a node that has answered: its status, its peers and its models' layer coverage.
+    """A responding node's status, peers and layer coverage.
 
-    ``hive`` is that of its first model; ``hives`` has all, in a room with several.
+    ``hive`` is the coverage of its first model. In a room with several models, ``hives`` covers all of the node's
+    models.
     """
 
     status: SeenStatus
@@ -193,15 +195,16 @@ class SeenNode:
 
     @property
     def worst_hive(self) -> SeenHive:
-        """The coverage of the first model that cannot answer, else of the first model."""
+        """The coverage of the first model that cannot be served, or of the first model if all can."""
         return min([self.hive, *self.hives], key=lambda hive: hive.can_answer)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeReading:
-    """The result of asking a device about its node.
+    """The result of querying a device's node.
 
-    ``pid`` is None if no daemon runs. Without a ``node``, ``silent`` says why, and ``last_words`` are the end of its log.
+    ``pid`` is None if no daemon is running. If ``node`` is None, ``silent`` gives the reason and ``last_words`` holds
+    the last log lines.
     """
 
     pid: int | None
@@ -211,7 +214,7 @@ class NodeReading:
 
     @classmethod
     def read(cls, found: _Json) -> Self:
-        has_joined = bool(found.get("self"))  # for a moment after its start, a node is not among its own peers
+        has_joined = bool(found.get("self"))  # Just after startup, a node is not yet in its own member list.
         return cls(
             pid=found["pid"],
             node=SeenNode.read(found) if has_joined else None,

@@ -1,1 +1,4 @@
-"""Readers for lists of devices. Each format turns text into rows, and `rows.device_of` validates them all alike."""
+"""Parsers for device lists. Start with `files`, which detects the format.
+
+Each parser turns text into rows, which `rows.device_of` validates.
+"""

@@ -11,7 +11,7 @@ from meshd import user_text
 from meshd.fleet.lists.rows import Row, key_of
 from meshd.user_text import Unreadable
 
-MAX_HOSTS: Final = 4096  # of one pattern
+MAX_HOSTS: Final = 4096  # One host pattern may expand to at most this many hosts.
 _SECTION: Final = re.compile(r"\[([\w.-]+)(?::(vars|children))?\]\s*([#;].*)?")
 _RANGE: Final = re.compile(r"\[(?:(\d{1,9}):(\d{1,9})|([a-z]):([a-z]))(?::([1-9]\d{0,8}))?\]")
 _JUMP: Final = re.compile(r"(?:ProxyJump[= ]|-J ?)[\"']?([^\s\"']+)")
@@ -26,7 +26,7 @@ def is_inventory(text: str) -> bool:
 
 
 def rows(text: str) -> Iterator[Row]:
-    """Yield every host once. Its own variables override its groups', and those their parents'."""
+    """Yield every host once. Host variables override group variables, which override those of parent groups."""
     hosts: dict[str, tuple[int, dict[str, str], set[str]]] = {}
     shared: dict[str, dict[str, str]] = defaultdict(dict)
     parents: dict[str, set[str]] = defaultdict(set)
@@ -52,14 +52,15 @@ def rows(text: str) -> Iterator[Row]:
         if with_port := re.fullmatch(r"[^:]+:(\d+)", name):
             values["port"] = with_port[1]
         values |= own
-        if values.pop("connection", "") != "local":  # Ansible's own machine
+        # A local connection means Ansible's control machine, which is skipped.
+        if values.pop("connection", "") != "local":
             yield f"line {number}", {"host": name, **values}
 
 
 def _lineage(groups: set[str], parents: Mapping[str, set[str]]) -> list[str]:
     """Return the groups and their ancestors, the most distant first."""
     depths: dict[str, int] = {}
-    for depth in range(len(parents) + 1):  # a bound, because groups may contain each other
+    for depth in range(len(parents) + 1):  # The loop is bounded, because groups may contain each other.
         depths |= dict.fromkeys(groups - {"all"}, depth)
         groups = {parent for group in groups for parent in parents.get(group, ())}
     return ["all", *sorted(depths, key=lambda group: (-depths[group], group))]

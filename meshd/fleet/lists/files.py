@@ -37,7 +37,7 @@ def read_file(path: Path, ignored: list[str] | None = None) -> list[Device]:
 
 def devices_in(text: str, *, toml: bool = False, ignored: list[str] | None = None) -> list[Device]:
     """Parse a list, detecting its format. Raises Unreadable."""
-    text = re.sub(r"(?m)^```\w*$", "", user_text.visible(text))  # copied from Markdown
+    text = re.sub(r"(?m)^```\w*$", "", user_text.visible(text))  # Strip code fences that were copied from Markdown.
     found: dict[object, tuple[str, Device]] = {}
     for where, values in tables.rows(text) if toml else _rows(text, [] if ignored is None else ignored):
         device = device_of((where, values))

@@ -12,7 +12,7 @@ from meshd.fleet.hosts import Device, DeviceOptions, parse, parse_port
 from meshd.user_text import Unreadable
 
 Row = tuple[str, Mapping[str, Any]]
-"""A place such as "line 3", and the values found there."""
+"""A row's location in the file, such as "line 3", and its values."""
 
 KEYS: Final = ("host", "user", "port", "layers", "capacity_mb", "flags", "identity", "jump", "python")
 _SPELLINGS: Final = {
@@ -24,7 +24,7 @@ _SPELLINGS: Final = {
     "python": "python_interpreter",
 }
 _ALIASES: Final = {key: key for key in KEYS} | {word: key for key, text in _SPELLINGS.items() for word in text.split()}
-HOST_KEYS: Final = ("address", "host", "name")  # the first that has a value is connected to
+HOST_KEYS: Final = ("address", "host", "name")  # The first of these keys that has a value gives the SSH host.
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from meshd import user_text
 from meshd.fleet.lists.rows import HOST_KEYS, KEYS, Row, key_of
 from meshd.user_text import Unreadable
 
-Record = tuple[int, list[str]]  # a line number and its cells
+Record = tuple[int, list[str]]  # A record is a line number and that line's cells.
 
 _ADD_HEADER: Final = "add a first row that names the columns, such as host,user,port,layers,capacity_mb,flags"
 _ADDRESS: Final = re.compile(r"\S+@\S+|(\d+\.){3}\d+(:\d+)?|[A-Za-z][\w-]*(\.[\w-]+)+(:\d+)?|\S*::\S*")
@@ -39,7 +39,8 @@ def rows(text: str, ignored: list[str]) -> Iterator[Row]:
 
 
 def _records(text: str) -> list[Record]:
-    lines = [entry for entry in user_text.entries(text) if not re.fullmatch('"?sep=.?"?', entry[1])]  # added by Excel
+    # Skip the "sep=" line that Excel adds.
+    lines = [entry for entry in user_text.entries(text) if not re.fullmatch('"?sep=.?"?', entry[1])]
     bare = [re.sub(r'"[^"]*"|\s#.*', "", line) for _, line in lines]
     separator = max("\t;,|\uff0c\uff1b", key=lambda mark: sum(mark in line for line in bare))
     if not any(separator in line for line in bare):
@@ -62,7 +63,10 @@ def _records(text: str) -> list[Record]:
 
 
 def _header(records: Sequence[Record]) -> int | None:
-    """Return the header's index. A lone word such as "server" is a host: only "host", "ip" and the like head one column."""
+    """Return the index of the header row, or None.
+
+    A lone word such as "server" counts as a host. Only "host", "ip" and similar words can head a single column.
+    """
     for index, (_, cells) in enumerate(records):
         if any(_ADDRESS.fullmatch(cell) for cell in cells):
             return None
@@ -81,7 +85,8 @@ def _named(header: Record, records: Sequence[Record], ignored: list[str]) -> Ite
     keys = [key for name in names if (key := key_of(name))]
     if twice := next((key for key in keys if keys.count(key) > 1 and key != "name"), None):
         raise Unreadable(f"line {line}: two columns mean {twice}; rename or delete one")
-    # A near miss is kept, so that it is reported. Beside a column of hosts, a name is only a label.
+    # Keep misspelt column names, so that they are reported as errors. If there is a host column, a name column is only
+    # a label.
     unused = set(KEYS) - set(keys)
     used = {name for name in names if key_of(name) or user_text.did_you_mean(name, unused, likeness=0.75)}
     if {"address", "host"} & set(keys):
@@ -99,7 +104,8 @@ def _named(header: Record, records: Sequence[Record], ignored: list[str]) -> Ite
 def _guess_columns(records: Sequence[Record]) -> list[str]:
     """Name the columns of a table without a header by the shape of their values."""
     columns = [list(filter(None, column)) for column in zip_longest(*(cells for _, cells in records))]
-    # Hosts look like addresses, or else they differ where users repeat. Of equal columns the first wins.
+    # The host column has the most values that look like addresses, or else the most distinct names, since user names
+    # repeat. The first column wins a tie.
     host = max(range(len(columns)), key=lambda index: _host_likeness(columns[index]))
     names = ["host" if index == host else "" for index in range(len(columns))]
     for index, column in enumerate(columns):
@@ -107,7 +113,8 @@ def _guess_columns(records: Sequence[Record]) -> list[str]:
             continue
         first = user_text.plain(column[0])
         fitting = [key for key, shape in _SHAPES.items() if key not in names and re.fullmatch(shape, first)]
-        labels = index < host and len(set(column)) == len(column) > 1  # names or row numbers
+        # Unique values before the host column are labels or row numbers.
+        labels = index < host and len(set(column)) == len(column) > 1
         if not fitting or labels:
             line = next(number for number, cells in records if any(cells[index : index + 1]))
             raise Unreadable(f"line {line}: cannot tell what column {index + 1} ({column[0]!r}) is; {_ADD_HEADER}")

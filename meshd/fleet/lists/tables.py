@@ -20,7 +20,7 @@ def is_toml(text: str) -> bool:
 
 def rows(text: str) -> Iterator[Row]:
     """Yield the rows. Keys above the first table apply to every device."""
-    # Several [device] tables are meant as [[device]], and one spelling keeps them in the file's order.
+    # Rewrite all variants as [[device]]. That accepts repeated [device] tables and preserves the file's order.
     text = re.sub(rf"(?im)^[ \t]*\[\[? *{_NAMES} *\]\]?", "[[device]]", text)
     document = user_text.parse_toml(text)
     lists = [name for name, value in document.items() if re.fullmatch(f"(?i){_NAMES}", name) and _is_nested(value)]

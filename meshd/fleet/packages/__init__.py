@@ -1,1 +1,1 @@
-"""The software that a device gets: which wheels and builds, and how they are installed."""
+"""Selects, builds and installs the wheels and llama.cpp builds for each device. Start with `installer`."""

@@ -24,7 +24,7 @@ from meshd.install.bootstrap import PIP_S, InstallFailed
 
 
 class Bundles:
-    """The bundles under ``folder``. Thread-safe."""
+    """A thread-safe cache of dependency bundles under ``folder``."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -93,7 +93,7 @@ def _publish(part: Path, place: Path) -> None:
 
 
 def _is_current(place: Path, pins: Mapping[str, str]) -> bool:
-    """Return whether the bundle is whole and has the pinned versions. Pins of other packages do not matter."""
+    """Return whether the bundle is complete and its packages have the pinned versions."""
     with contextlib.suppress(OSError):
         names = (place / "contents").read_text(encoding="utf-8").split()
         versions = {package_of(name.split("-")[0]): name.split("-")[1].partition("+")[0] for name in names}
@@ -103,7 +103,7 @@ def _is_current(place: Path, pins: Mapping[str, str]) -> bool:
 
 
 def kind_of(facts: DeviceFacts) -> str:
-    """Name the devices that can share wheels, such as ``aarch64-glibc2.36-python3.11``."""
+    """Return a platform name shared by devices that use the same wheels: ``aarch64-glibc2.36-python3.11``."""
     return f"{facts.arch}-{facts.libc or facts.system}-python{facts.python.rpartition('.')[0]}"
 
 

@@ -47,9 +47,8 @@ AGAIN: Final = "run this again to retry, or accept it with --no-engine"
 class Installation:
     """The software environment that is planned for a device.
 
-    ``missing`` names the software still to install, or is "". ``damage`` describes a fault in the present environment.
-
-    With ``or_torch``, llama.cpp was only preferred.
+    ``missing`` names the software still to install, or is "". ``damage`` describes a fault in the current environment.
+    ``or_torch`` allows falling back to torch if llama.cpp is unavailable.
     """
 
     stamp: str
@@ -76,7 +75,7 @@ class Installer:
             self._add_kernels(well)
 
     def _add_kernels(self, workers: Sequence[Worker]) -> None:
-        """Put the kernels of these devices into meshd's wheel. Those that cannot be compiled are a warning."""
+        """Add the kernels for these devices to meshd's wheel. A compilation failure only produces a warning."""
         if self._cargo.is_supplied:
             return
         for worker in workers:
@@ -99,9 +98,10 @@ class Installer:
             wheels.package_of(wheel.name.partition("-")[0]) == PACKAGE for wheel in self._cargo.others
         )
         extra, otherwise = (extra_for(wish, facts, room_engine=room_engine, llama=had) for had in (llama, False))
-        if extra and not has.engine:  # half an engine from an interrupted run may be what fills the disk
+        if extra and not has.engine:  # A partial engine from an interrupted run may be filling the disk.
             self._tidy(worker, DISK_MB[extra])
-        if engine is None and (reason := obstacle(extra, worker.facts)):  # with the space that was just freed
+        # `worker.facts` now includes the space that was just freed.
+        if engine is None and (reason := obstacle(extra, worker.facts)):
             worker.outcome.warnings.append(f"an entry without layers: {reason}")
             extra = ""
         stamp = self._cargo.stamp(extra=extra, system_site_packages=self._shares_system(worker))
@@ -119,7 +119,7 @@ class Installer:
         return Installation(stamp, extra, missing, damage, or_torch=(extra, otherwise) == ("gguf", "engine"))
 
     def _shares_system(self, worker: Worker) -> bool:
-        """Return whether the device's own packages are used. PyPI has few wheels for Android, so Termux's always are."""
+        """Return whether to use system site-packages. Termux always does, because PyPI has few Android wheels."""
         return bool(self._wish.system_site_packages or worker.facts.termux)
 
     def _tidy(self, worker: Worker, needed_mb: int) -> None:
@@ -143,7 +143,8 @@ class Installer:
         Call this for all devices before any `build`.
         """
         if wanted.missing and not worker.facts.pip:
-            with contextlib.suppress(InstallFailed):  # a bundle needs no pip; a step that does reports its lack
+            # Installing a bundle needs no pip. Any step that does need it reports the error.
+            with contextlib.suppress(InstallFailed):
                 with self._lock:
                     archive = wheels.pip_archive(self._place)
                 worker.order("set_pip", payload=archive)
@@ -255,7 +256,7 @@ class Installer:
 
 
 def require_engine(wanted: Installation, lacking: str) -> None:
-    """Fail a device whose engine could not be installed. ``lacking``: the reason, or ""."""
+    """Raise DeviceFailed if the engine could not be installed, in which case ``lacking`` holds the reason."""
     if lacking:
         raise DeviceFailed(f"it serves no layers, for lack of {ENGINE_NAMES[wanted.extra]}: {lacking}; {AGAIN}")
 

@@ -40,8 +40,9 @@ class LlamaBuilds:
     def __init__(self, folder: Path, cargo: Cargo, scratch: Path) -> None:
         self._folder, self._cargo, self._scratch = folder, cargo, scratch
         self._downloads, self._fetching = Downloads(folder / "archives"), threading.Lock()
-        self._archives: dict[str, Archive] = {}  # by device
-        self._hashed = functools.cache(with_hashes)  # GitHub answers only so many questions in an hour
+        self._archives: dict[str, Archive] = {}  # The keys are device addresses.
+        # The results are cached, because GitHub's API has an hourly rate limit.
+        self._hashed = functools.cache(with_hashes)
         self._locks: dict[Path, threading.Lock] = {}
         self._failures: dict[Path, str] = {}
 

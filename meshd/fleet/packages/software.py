@@ -9,10 +9,11 @@ from typing import Final
 from meshd.fleet.documents.answers import BuiltEnvironment, DeviceFacts
 from meshd.models.catalog import listed
 
-DISK_MB: Final = {"engine": 1600, "gguf": 450, "": 300}  # by pip extra, including the wheels
+# This is the disk space needed for each pip extra, including its wheels.
+DISK_MB: Final = {"engine": 1600, "gguf": 450, "": 300}
 CUDA_DISK_MB: Final = 12_000
-MIN_FREE_DISK_MB: Final = 30  # for meshd alone, its state and its log
-ENGINE_ARCHS: Final = ("x86_64", "amd64", "aarch64", "arm64")  # which torch has wheels for
+MIN_FREE_DISK_MB: Final = 30  # This is enough for meshd itself, its state and its log.
+ENGINE_ARCHS: Final = ("x86_64", "amd64", "aarch64", "arm64")  # torch has wheels for these architectures.
 ENGINE_RAM_MB: Final = 900
 WITH: Final = {"engine": "", "gguf": " with llama.cpp", "": " without torch"}
 _GGUF_NAME: Final = re.compile(r"gguf|/.*:|(?<![a-z0-9])(i?q[1-8]_|mxfp4)", re.IGNORECASE)
@@ -36,7 +37,8 @@ class Wish:
 
 def engines_of(models: str) -> set[str]:
     """Infer an engine from each name in ``--model``: ``hash``, ``llama``, ``either`` for a short name, else ""."""
-    names = map(str.strip, re.split(r",(?!\s*\w+=)", models))  # hash:30,layer_mb=5 is one name
+    # A comma before an option, as in hash:30,layer_mb=5, does not separate names.
+    names = map(str.strip, re.split(r",(?!\s*\w+=)", models))
     return set(map(_engine_shown, names))
 
 
@@ -53,15 +55,16 @@ def engine_of(models: str) -> str:
 
 
 def extra_for(wish: Wish, facts: DeviceFacts, *, room_engine: str = "", llama: bool = True) -> str:
-    """Return the pip extra for the requested engine, else for the model's, else "". The hash model needs none.
+    """Return the pip extra for the requested engine, else for the model's engine, or "" if none is needed.
 
-    A short name follows the room. In a new room it means the GGUF, if ``llama`` can be had.
+    The synthetic hash model needs no engine. A short model name uses the room's engine. In a new room it means the
+    GGUF, provided that ``llama`` says llama.cpp is available.
     """
     configured = "".join(re.findall(r'^model = "(.*)"', facts.config, re.MULTILINE))
     if wish.model and wish.model != configured:
         engine = engine_of(wish.model)
     else:
-        # The installed engine stays: --gguf or --no-gguf may have chosen it against the model's name.
+        # Keep the installed engine, because --gguf or --no-gguf may have overridden what the model's name implies.
         installed = {"gguf": "llama", "engine": "torch"}.get(facts.software.extra)
         engine = installed or (engine_of(configured) if configured else room_engine)
     if engine == "either":
@@ -72,7 +75,7 @@ def extra_for(wish: Wish, facts: DeviceFacts, *, room_engine: str = "", llama: b
 
 
 def obstacle(extra: str, facts: DeviceFacts) -> str:
-    """Return why a device cannot use an engine, or "". A disk that filled up later is no reason to take one away."""
+    """Return why a device cannot use an engine, or "". Disk space is ignored if an engine is already installed."""
     cure = "it could hold layers of a GGUF model"
     if extra == "engine" and (facts.termux or facts.arch not in ENGINE_ARCHS):
         return f"there is no torch for {'Android' if facts.termux else facts.arch}; {cure}"

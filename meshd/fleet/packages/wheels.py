@@ -27,21 +27,23 @@ from meshd.install.wheel import WHEEL_NAME, own_wheel, with_kernels
 from meshd.system.deletion import delete_own
 
 ROOT = Path(__file__).resolve().parents[3]
-_BESIDE = ("pyproject.toml", "setup.py", "README.md", "LICENSE")  # what a build needs beside the package
+# A build needs these files in addition to the package.
+_BESIDE = ("pyproject.toml", "setup.py", "README.md", "LICENSE")
 
 
 @dataclass(frozen=True, slots=True)
 class Cargo:
-    """The wheels to upload. ``own`` is meshd's; ``others`` allow an offline install. ``dated``: its commit's time, or 0.
+    """The wheels to upload: meshd's ``own``, and ``others`` for an offline installation.
 
-    With a ``checkout``, ``own`` is where its wheel is kept. It may be missing until `build` is called.
+    ``dated`` is the time of meshd's commit, or 0. With a ``checkout``, ``own`` is a path in the cache, which may not
+    exist until `build` is called.
     """
 
     own: Path
     others: tuple[Path, ...] = ()
     dated: int = 0
     checkout: Path | None = None
-    is_supplied: bool = False  # ``own`` is the user's, and stays as it is
+    is_supplied: bool = False  # The user supplied meshd's wheel, so it must not be modified.
 
     @property
     def version(self) -> str:
@@ -52,9 +54,9 @@ class Cargo:
         return self.checkout is None or zipfile.is_zipfile(self.own)
 
     def build(self, place: Path, progress: ProgressTable) -> None:
-        """Build the checkout's wheel of meshd in the folder ``place``, unless it is cached.
+        """Build meshd's wheel from the checkout in the folder ``place``, unless it is cached.
 
-        That takes a minute and the network.
+        The build takes about a minute and needs network access.
         """
         if self.checkout is None or self.is_built:
             return
@@ -67,7 +69,7 @@ class Cargo:
         shutil.copy(built, self.own)
 
     def add_kernels(self, targets: Sequence[Target]) -> None:
-        """Add to meshd's wheel those of the ``targets`` that are compiled."""
+        """Add the already compiled kernel libraries of ``targets`` to meshd's wheel."""
         before = self.own.read_bytes()
         if (after := with_kernels(before, targets)) != before:
             part = self.own.with_suffix(".part")
@@ -75,7 +77,7 @@ class Cargo:
             part.replace(self.own)
 
     def stamp(self, *, extra: str, system_site_packages: bool) -> str:
-        """Return the name of an environment built from these wheels. A dry run may not know it."""
+        """Return the name of an environment built from these wheels, or a placeholder if meshd's is not built yet."""
         if not self.is_built:
             return f"{self.version} (this checkout, not built yet)"
         rows = _about(self.own, "RECORD").decode().splitlines()
@@ -138,7 +140,7 @@ def pins() -> dict[str, str]:
 
 
 def fits(wheel: str, arch: str) -> bool:
-    """Whether a wheel's platform tag may be this machine's."""
+    """Return whether a wheel's platform tag may be compatible with the architecture ``arch``."""
     platform = wheel.removesuffix(".whl").rpartition("-")[2]
     machines = ("x86_64", "amd64", "aarch64", "arm64", "armv7l", "armv6l", "i686", "ppc64le", "s390x", "riscv64")
     named = [machine for machine in machines if machine in platform]

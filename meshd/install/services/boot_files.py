@@ -14,7 +14,7 @@ from meshd.install.services.keepalive import STOP_S, WATCHDOG_S
 
 CRON_MARK = "# meshd"
 
-# How every version has written them. A file or a line that does not match is somebody else's.
+# These patterns match what any version of meshd has written. Files and lines that do not match are not meshd's.
 OWN_UNIT = re.compile(r"\A# Written by (meshd service install|mass-equip); overwritten by its next run\.")
 OWN_TERMUX_SCRIPT = re.compile(r"\A#!.*\nsetsid .+/run'? >/dev/null 2>&1 &\n\Z")
 _OWN_CRON_LINE = re.compile(rf"^@reboot setsid .+/run'? >/dev/null 2>&1 {CRON_MARK}$\n?", re.MULTILINE)
@@ -27,22 +27,23 @@ def unit_path(path: Path, prefix: str = "") -> str:
 
 
 def unit_argument(path: Path) -> str:
-    """Quote an argument of ExecStart. There alone, and not in the program's path, systemd also reads $ as a variable."""
+    """Quote an ExecStart argument. systemd also expands $ in arguments, though not in the executable's path."""
     return unit_path(path).replace("$", "$$")
 
 
 def cron_word(path: Path) -> str:
     """Quote a path for a crontab.
 
-    cron reads % as a line break, even within quotes, and some versions halve two backslashes. So each stands apart: an
-    escaped % outside the quotes also suits a cron that passes it on as it is.
+    cron treats % as a line break even inside quotes, and some versions collapse double backslashes. Each of these
+    characters is therefore quoted separately. An escaped % outside quotes also works if cron passes it on unchanged.
     """
     pieces = re.findall(r"[%\\]|[^%\\]+", str(path))
     return "".join("\\%" if piece == "%" else shlex.quote(piece) for piece in pieces)
 
 
-# Sandboxing for system units; a user unit may not set most of it. ProtectClock would hide every GPU before systemd 252, and
-# without capabilities the clock cannot be set anyway. CUDA would compile its kernels at each start if it could not keep them.
+# These settings sandbox a system unit. Most are not allowed in a user unit. ProtectClock is omitted: before systemd 252
+# it hides every GPU, and a process without capabilities cannot set the clock anyway. CUDA needs a writable cache, or it
+# recompiles its kernels at each start.
 _WALLS = """\
 CapabilityBoundingSet=
 ProtectSystem=strict
@@ -84,7 +85,7 @@ def unit(
     walls = f"{_WALLS}ReadWritePaths={unit_path(state)}\n" if user else ""
     mounts = ""
     if user and models:
-        walls += f"ReadWritePaths={unit_path(models, '-')}\n"  # with a minus it may be missing
+        walls += f"ReadWritePaths={unit_path(models, '-')}\n"  # The "-" prefix allows the folder to be missing.
         mounts = f"RequiresMountsFor={unit_path(models)}\n"
     return f"""\
 # Written by {author}; overwritten by its next run.
@@ -131,7 +132,7 @@ exec {shlex.join(map(str, (meshd.with_name("python3"), "-I", supervisor, state, 
 
 
 def cron_table(before: str, home: Path) -> str:
-    """The user's crontab with our line in it, once; every other line as it was."""
+    """Return the crontab ``before`` with exactly one meshd entry, leaving all other lines unchanged."""
     kept = without_cron_line(before)
     if kept and not kept.endswith("\n"):
         kept += "\n"

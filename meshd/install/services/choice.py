@@ -40,7 +40,7 @@ def installed(state: Path) -> Service | None:
     """Return the service that starts the node of a state folder at boot, if there is one."""
     try:
         getpass.getuser()
-    except (KeyError, OSError):  # a user without a name, as in a container, has no service
+    except (KeyError, OSError):  # A user ID without a name, as in a container, has no service.
         return None
     services = (choose(per_user=per_user, state=state) for per_user in (True, False))
     return next((service for service in services if service.is_installed()), None)

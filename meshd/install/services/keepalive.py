@@ -29,24 +29,25 @@ MODULES: Final = (
     "install.services.watchdog",
     "install.services.keepalive",
 )
-ANY_VERSION: Final = r"meshd\.(install\.services|autostart)\.keepalive"  # this module's names, as a pattern
+# This matches the module's current and former names.
+ANY_VERSION: Final = r"meshd\.(install\.services|autostart)\.keepalive"
 WATCHDOG_S: Final = 30
-STOP_S: Final = 45  # longer than the daemon's drain, short enough to wait for
+STOP_S: Final = 45  # The timeout is a little longer than the daemon needs to drain.
 
 _WRONG_USAGE: Final = 2
 _LOG_BYTES: Final = 10_000_000
 _PAUSE_S: Final = 2.0
-_LAST_LINES_S: Final = 5.0  # a worker may hold the pipe for longer than the daemon
-_POLL_S: Final = 0.25  # Windows runs no signal handler during a blocking wait
+_LAST_LINES_S: Final = 5.0  # A worker may keep the log pipe open after the daemon exits.
+_POLL_S: Final = 0.25  # Polling is needed, because Windows runs no signal handlers during a blocking wait.
 
 
 def folder_of(state: Path) -> Path:
-    """The folder of a supervisor's log and lock."""
+    """Return the folder that holds the supervisor's log and lock file."""
     return state / "service"
 
 
 def arguments(state: Path) -> list[str]:
-    """Python's arguments for the supervisor of ``state``."""
+    """Return the Python arguments that start the supervisor for the state folder ``state``."""
     return ["-P", "-m", "meshd.install.services.keepalive", str(state)]
 
 
@@ -62,9 +63,10 @@ def holder(folder: Path) -> int | None:
 
 
 def main(state: str, *program: str) -> None:
-    """Keep the node of ``state`` running until a stop signal. Beside another supervisor there is nothing to do.
+    """Keep the node in ``state`` running until a stop signal arrives.
 
-    Any other trouble with the supervisor's folder is written to the log and to stderr, and the exit status is 1.
+    Return at once if another supervisor is running. Any other error with the supervisor's folder goes to the log and
+    stderr, with exit status 1.
     """
     received: list[int] = []
     for number in system.STOP_SIGNALS:
@@ -73,7 +75,7 @@ def main(state: str, *program: str) -> None:
     folder = folder_of(Path(state))
     command = [*(program or (sys.executable, "-P", "-m", "meshd")), "start", "--state-dir", state]
     try:
-        folder.mkdir(exist_ok=True)  # with the access rights of the state folder
+        folder.mkdir(exist_ok=True)  # The folder inherits the state folder's access rights.
         with StateFolder(folder):
             supervise(command, folder / "log", lambda: bool(received))
     except (OSError, StateError) as error:
@@ -83,7 +85,7 @@ def main(state: str, *program: str) -> None:
 
 
 def supervise(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -> None:
-    """Run ``command`` again and again, with its output in ``log``."""
+    """Run ``command`` with its output in ``log``, restarting it until a stop request or a usage error."""
     while not stopping():
         if _run_once(command, log, stopping) == _WRONG_USAGE or stopping():
             return
@@ -91,14 +93,15 @@ def supervise(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -
 
 
 def _run_once(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -> int:
-    environment = {**os.environ, "MESHD_LOG_TIME": "true", "_MESHD_KEEPALIVE": "1"}  # see `system.windows.restart`
+    # `system.windows.restart` reads _MESHD_KEEPALIVE.
+    environment = {**os.environ, "MESHD_LOG_TIME": "true", "_MESHD_KEEPALIVE": "1"}
     environment |= {"NOTIFY_SOCKET": str(log.with_name("notify")), "WATCHDOG_USEC": str(round(WATCHDOG_S * 1e6))}
     reading, writing = os.pipe()
     copier = threading.Thread(target=_copy, args=(reading, log), daemon=True)
     copier.start()
     try:
         daemon = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=writing, stderr=writing, env=environment)  # noqa: S603
-    except OSError as error:  # the installation is damaged, and may be repaired
+    except OSError as error:  # The installation is damaged. Keep retrying, because it may be repaired.
         _report(log, f"meshd cannot be started: {error}")
         return 1
     finally:
@@ -120,7 +123,7 @@ def _run_once(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -
 
 
 def _watch(pid: int, log: Path) -> None:
-    if sys.platform != "win32":  # it has no such sockets
+    if sys.platform != "win32":  # Windows has no Unix datagram sockets.
         from meshd.install.services.watchdog import watch  # noqa: PLC0415
 
         try:
@@ -142,7 +145,7 @@ def _report(log: Path, text: str) -> None:
 def _append(log: Path, line: bytes) -> None:
     """Append a line to the log, which is rotated when it is large. A full disk loses lines and does not block the daemon."""
     with contextlib.suppress(OSError), log.open("ab") as file:
-        if file.tell() > _LOG_BYTES:  # not renamed: Windows refuses that while the log is being followed
+        if file.tell() > _LOG_BYTES:  # Copy and truncate, because Windows cannot rename a log that a reader has open.
             shutil.copyfile(log, log.with_suffix(".1"))
             file.truncate(0)
         file.write(line)

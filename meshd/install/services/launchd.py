@@ -36,7 +36,7 @@ class LaunchdJob(Service):
         self._unload()
         self.file.parent.mkdir(parents=True, exist_ok=True)
         self.file.write_bytes(self._definition())
-        self.file.chmod(0o644)  # launchd refuses a file that others can write
+        self.file.chmod(0o644)  # launchd rejects a file that other users can write.
         cure = "allow it in System Settings > General > Login Items"
         if self.per_user:
             cure = "--user needs a login at the Mac's screen; over SSH, use sudo without --user"
@@ -44,19 +44,20 @@ class LaunchdJob(Service):
             shell.must(["launchctl", "enable", self._target], timeout_s=PATIENCE_S, cure=cure)
             shell.must(["launchctl", "bootstrap", self._domain, self.file], timeout_s=PATIENCE_S, cure=cure)
         except BaseException:
-            self.file.unlink()  # or launchd would load it at the next login
+            self.file.unlink()  # Otherwise launchd would load the job at the next login.
             raise
         self._await_start()
 
     def start(self) -> None:
         self.stop()
         cure = "it needs a login at the Mac's screen" if self.per_user else "it needs sudo"
-        command = ["launchctl", "kickstart", "-k", self._target]  # -k: it may not have seen the end yet
+        # The -k flag is needed because launchd may not have noticed the exit yet.
+        command = ["launchctl", "kickstart", "-k", self._target]
         shell.must(command, timeout_s=PATIENCE_S, cure=cure, privileged=not self.per_user)
         self._await_start()
 
     def stop(self) -> None:
-        stop(self.pid)  # launchd leaves a job alone that has ended with 0, and this needs no root
+        stop(self.pid)  # A signal needs no root, and launchd does not restart a job that exits with status 0.
 
     def uninstall(self) -> None:
         require_own(self.file, _OWN_JOB)
@@ -89,7 +90,7 @@ class LaunchdJob(Service):
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
             "ExitTimeOut": keepalive.STOP_S,
-            "ProcessType": "Interactive",  # the default throttles CPU and disk
+            "ProcessType": "Interactive",  # The default process type throttles CPU and disk.
         }
         return plistlib.dumps(job if self.per_user else {**job, "UserName": self.owner})
 
@@ -97,8 +98,10 @@ class LaunchdJob(Service):
         wait_until(self.pid, f"the service does not run: see `{self.log}` and `launchctl print {self._target}`")
 
     def _unload(self) -> None:
-        """Unload the job, and wait until it is gone. bootout may return while the node still drains, and bootstrap fails
-        until the job is gone.
+        """Unload the job and wait until it is gone.
+
+        ``launchctl bootout`` may return while the node is still draining, and ``launchctl bootstrap`` fails until the
+        job is gone.
         """
         shell.run(["launchctl", "bootout", self._target])
         wait_until(

@@ -1,4 +1,4 @@
-"""Linux without systemd, and Android: cron or Termux:Boot starts a script, which runs `keepalive`."""
+"""Boot services for Android and Linux without systemd, where Termux:Boot or cron starts `keepalive`."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from meshd.install.services.service import FileService, require_own, stop
 from meshd.system.state_folder import write_whole
 
 _CRONTAB_S: Final = 60.0
-# What `crontab -l` says if the user has no table: Vixie's cron and its heirs, fcron, BusyBox.
+# `crontab -l` prints these messages if the user has no crontab (Vixie cron and derivatives, fcron, BusyBox).
 _NO_TABLE: Final = re.compile(r"no crontab for|has no fcrontab|can't open '.*': No such file")
 
 
 class BareScript(FileService):
-    """A service that is only the supervisor's start script, with nothing to run it at boot. Always per user.
+    """A per-user service that consists only of the supervisor's start script, with nothing to run it at boot.
 
-    The supervisor is a copy beside it, and so also runs when the installation is damaged, or goes back to an earlier version.
+    The supervisor is copied next to the script, so it still runs if the installation is damaged or rolled back.
     """
 
     manager = "none"
@@ -111,7 +111,7 @@ class TermuxBoot(BareScript):
     def uninstall(self) -> None:
         require_own(self._boot_script, boot_files.OWN_TERMUX_SCRIPT)
         super().uninstall()
-        shell.run(["termux-wake-unlock"])  # the script took the wake lock
+        shell.run(["termux-wake-unlock"])  # The start script acquired the wake lock.
 
     def warning(self) -> str:
         if Path("/data/data/com.termux.boot").exists():
@@ -141,7 +141,10 @@ def remove_cron_line() -> None:
 
 
 def _crontab() -> str:
-    """Return the user's table. Only a table that is known to be missing counts as empty: a new one replaces all of it."""
+    """Return the user's crontab, or "" if there is none.
+
+    Read errors raise InstallFailed, because writing back an empty result would erase the user's entries.
+    """
     if shutil.which("crontab") is None:
         return ""
     try:

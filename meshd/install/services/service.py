@@ -25,9 +25,10 @@ ELEVATE: Final = 'open the terminal with "Run as administrator"'
 
 @dataclass(frozen=True)
 class Service(ABC):
-    """The service of the node in ``state``, which runs as ``owner``. A ``per_user`` one needs no administrator.
+    """A boot service that runs the node in the state folder ``state`` as the user ``owner``.
 
-    ``program`` is the command meshd, and ``author`` the command that writes the service.
+    A ``per_user`` service needs no administrator rights. ``program`` is the meshd executable, and ``author`` names the
+    command that installs the service.
     """
 
     manager: ClassVar[str]
@@ -52,7 +53,7 @@ class Service(ABC):
         return f"tail -f {shlex.quote(str(folder_of(self.state) / 'log'))}"
 
     def is_installed(self) -> bool:
-        """Whether the service is there, and is that of this state folder."""
+        """Return whether the service is installed for this state folder."""
         return self.file.exists()
 
     def check_rights(self) -> None:
@@ -81,15 +82,15 @@ class Service(ABC):
 
     @abstractmethod
     def stop(self) -> None:
-        """Stop the node if this service runs it, and wait for its end."""
+        """Stop the node if this service runs it, and wait for it to exit."""
 
     @abstractmethod
     def pid(self) -> int | None:
-        """The service's main process; None if it does not run."""
+        """Return the pid of the service's main process, or None if it is not running."""
 
     @abstractmethod
     def warning(self) -> str:
-        """What the user must still do for the node to join its room after a reboot; "" for nothing."""
+        """Return what the user must still do for the node to rejoin its room after a reboot, or ""."""
 
 
 class FileService(Service):
@@ -140,14 +141,14 @@ def wait_until(condition: Callable[[], object], failure: str) -> None:
 
 
 def stop(find: Callable[[], int | None]) -> None:
-    """Shut down the process that ``find`` returns, kill it if it does not drain in time, and wait for its end."""
+    """Stop the process that ``find`` returns and wait for it to exit. Kill it if it does not drain in time."""
     for end, flag, patience_s in ((system.ask_to_stop, "-15", PATIENCE_S), (system.kill, "-9", 10)):
         if (pid := find()) is None:
             return
         try:
             end(pid)
             if not came_true(lambda: find() is None, 1.0):
-                system.resume(pid)  # a frozen process handles no signal
+                system.resume(pid)  # A suspended process cannot handle the signal.
         except PermissionError:
             if sys.platform != "win32":
                 shell.must(["kill", flag, str(pid)], f"process {pid} cannot be stopped", privileged=True)

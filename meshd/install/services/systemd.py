@@ -14,14 +14,15 @@ from meshd.install.services import boot_files
 from meshd.install.services.service import PATIENCE_S, FileService, require_own
 from meshd.install.shell import SYSTEM_UNIT
 
-# In a shell, for sudo.
+# This writes a file atomically. It is a shell command so that it can run under sudo.
 _WRITE: Final = (
     'umask 022 && mkdir -p "${0%/*}" && new=$(mktemp "$0.XXXXXX") && cat > "$new" && chmod 644 "$new" && mv "$new" "$0"'
 )
 _DEVICES: Final = Path("/dev")
 _GPU_DEVICES: Final = ("dri/renderD*", "kfd", "nvidiactl", "nvmap")
-_PROGRAMS: Final = Path("/usr/bin")  # never the user's PATH, because root runs them
-# CUDA makes its device files at its first use after a boot, by a setuid program that the sandbox forbids. These make them before.
+_PROGRAMS: Final = Path("/usr/bin")  # Root runs these programs, so they are never looked up on the user's PATH.
+# CUDA creates its device files on first use after a boot, with a setuid program that the sandbox blocks. These commands
+# create the files in advance.
 _NVIDIA_COMMANDS: Final = {"nvidia-smi": "-L", "nvidia-modprobe": "-u -c 0"}
 
 
@@ -31,7 +32,10 @@ def has_systemd() -> bool:
 
 
 def _gpu_groups() -> list[str]:
-    """Return the groups that may open the GPUs. A desktop lends these to whoever is logged in, but not to a service at boot."""
+    """Return the groups that have access to the GPU devices.
+
+    A desktop grants GPU access to the logged-in user, but not to a service that starts at boot.
+    """
     devices = [path for pattern in _GPU_DEVICES for path in _DEVICES.glob(pattern)]
     listed = shell.run(["stat", "-c", "%a %G", *devices]).text if devices else ""
     return sorted(set(re.findall(r"^660 ([\w-]+)$", listed, re.MULTILINE)) - {"root", "UNKNOWN"})
@@ -66,7 +70,8 @@ class SystemdUnit(FileService):
 
     def register(self) -> None:
         require_own(self.file, boot_files.OWN_UNIT)
-        if models := self._models_dir():  # the unit opens only a folder that is there; `warning` tells if it is not
+        # The unit can only grant access to an existing folder. `warning` reports if it could not be created.
+        if models := self._models_dir():
             as_owner = ["runuser", "-u", self.owner, "--"] if system.is_admin() else []
             shell.run([*as_owner, "mkdir", "-p", models])
         failure = f"{self.file} cannot be written"
@@ -107,7 +112,7 @@ class SystemdUnit(FileService):
         return ""
 
     def _lacking_groups(self) -> list[str]:
-        """Return the GPUs' groups that the owner needs and is not in. A user unit cannot join any."""
+        """Return the GPU groups that the service's user is missing. A user unit cannot add groups itself."""
         needed = [] if self.owner == "root" else _gpu_groups()
         return [group for group in needed if group not in shell.run(["id", "-Gn", self.owner]).text.split()]
 
@@ -144,9 +149,11 @@ class SystemdUnit(FileService):
         text = user_text.unquoted(str(given))
         if not text or re.search(r"[\0\r\n]", text):
             return None
-        in_home = re.sub(r"^~(?=/|$)", lambda _: f"~{self.owner}", text)  # under sudo, ~ alone would be root's
+        # Under sudo, a bare ~ would expand to root's home.
+        in_home = re.sub(r"^~(?=/|$)", lambda _: f"~{self.owner}", text)
         folder = Path("/", os.path.expanduser(in_home)).resolve()  # noqa: PTH111 - never raises
-        if re.search(r"[\r\n]", str(folder)):  # the node's user could add lines to a unit that root runs
+        # A line break would let the node's user inject lines into a unit that root runs.
+        if re.search(r"[\r\n]", str(folder)):
             raise InstallFailed(f"models_dir leads to {str(folder)!r}, and a unit cannot name a path with a line break")
         return folder
 

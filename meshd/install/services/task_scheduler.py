@@ -61,7 +61,8 @@ class ScheduledTask(Service):
             raise InstallFailed(f"a task that starts at boot needs rights: {ELEVATE}, or use --user to start at login")
 
     def make_state_folder(self) -> None:
-        self.state.mkdir(parents=True, exist_ok=True)  # from an elevated terminal, 0o700 admits administrators only
+        # No mode is set, because from an elevated terminal 0o700 grants access only to administrators.
+        self.state.mkdir(parents=True, exist_ok=True)
 
     def install(self) -> None:
         _require_own_task()
@@ -96,26 +97,28 @@ class ScheduledTask(Service):
         )
 
     def stop(self) -> None:
-        stop(self.pid)  # `schtasks /End` would not let the node drain
-        stop(lambda: keepalive.holder(self.state))  # a daemon outlives a task that was ended that way
+        stop(self.pid)  # `schtasks /End` would not let the node drain.
+        stop(lambda: keepalive.holder(self.state))  # The daemon survives if its task was stopped with `schtasks /End`.
 
     def _definition(self) -> str:
-        domain = os.environ.get("USERDOMAIN", "WORKGROUP")  # OpenSSH sets WORKGROUP, which names no account
+        # OpenSSH sets this variable to WORKGROUP, which is not valid in an account name.
+        domain = os.environ.get("USERDOMAIN", "WORKGROUP")
         user = escape(self.owner if domain == "WORKGROUP" else f"{domain}\\{self.owner}")
         windowless = Path(sys.executable).with_name("pythonw.exe")
         return _TASK.format(
             trigger=f"<LogonTrigger><UserId>{user}</UserId></LogonTrigger>" if self.per_user else "<BootTrigger/>",
             user=user,
-            logon="InteractiveToken" if self.per_user else "S4U",  # S4U: without a login or a stored password
+            # An S4U task runs without a login or a stored password.
+            logon="InteractiveToken" if self.per_user else "S4U",
             python=escape(str(lasting(windowless if windowless.exists() else Path(sys.executable)))),
             arguments=escape(subprocess.list2cmdline(keepalive.arguments(self.state))),
         )
 
 
 def _require_own_task() -> None:
-    """Raise if somebody else has made a task of our name."""
+    """Raise InstallFailed if a task named meshd exists that meshd did not create."""
     task = shell.run(["schtasks", "/Query", "/TN", _NAME, "/XML"])
-    definition = task.text.replace("\0", "")  # it may come as UTF-16
+    definition = task.text.replace("\0", "")  # The output may be UTF-16.
     if task.code == 0 and not re.search(keepalive.ANY_VERSION, definition):
         raise InstallFailed(
             f"meshd did not make the task {_NAME}, and leaves it as it is; remove it in Task Scheduler first"

@@ -16,8 +16,8 @@ from pathlib import Path
 
 assert sys.platform != "win32"  # noqa: S101 - mypy skips the rest there
 
-_TICKS = 30  # in one watchdog interval
-_START_TICKS = 10 * _TICKS  # a first start compiles its modules, which is slow on an SD card
+_TICKS = 30
+_START_TICKS = 10 * _TICKS  # The first start compiles bytecode, which is slow on an SD card.
 
 
 def watch(address: Path, pid: int, interval_s: float, report: Callable[[str], object]) -> None:

@@ -1,5 +1,6 @@
-"""Upgrades through the room: a member's command line sends its build to the devices whose owners allow that.
+"""Peer-to-peer upgrades: the CLI on one node sends its meshd build to the devices whose owners allow it.
 
-An order enters through the `mailbox` in the state folder, never over HTTP, and travels on the mesh's own links. The receiving
-`service` checks its owner's `consent`, installs the build in an overlay (`builds`), and runs it on `trial`.
+An upgrade request enters through the `mailbox` in the state folder, never over HTTP, and travels over the mesh links.
+Start with `service`, which checks the owner's `consent`, installs the build in an overlay (`builds`), and runs it on
+probation (`trial`).
 """

@@ -1,4 +1,4 @@
-"""Installs a build of meshd in a new overlay, beside the one that runs. Blocks. Raises InstallFailed."""
+"""Installs a meshd build into a new overlay, next to the running build. Calls block and raise InstallFailed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _CHECK: Final = "import sys, meshd.daemon, meshd.cli.app, meshd.config; meshd.co
 
 
 def files_untrusted(sent: BuildWheel) -> dict[str, bytes]:
-    """Return the files of a wheel, if it is the build that it claims to be and holds nothing but meshd."""
+    """Return a wheel's files after checking that they match its build hash and all belong to meshd."""
     try:
         with zipfile.ZipFile(io.BytesIO(sent.wheel)) as archive:
             if sum(member.file_size for member in archive.infolist()) > _MAX_UNPACKED:
@@ -43,9 +43,10 @@ def files_untrusted(sent: BuildWheel) -> dict[str, bytes]:
 
 
 def prepare(sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Callable[[], str]) -> Path:
-    """Return the overlay of a build that can be imported, and accepts the settings in ``argv``.
+    """Install a build into a new overlay and return the overlay's folder.
 
-    ``refusal`` returns why the owner no longer allows the build, or "". It is checked around each step that runs foreign code.
+    The build must import and accept the settings in ``argv``. ``refusal`` returns why the owner no longer allows the
+    build, or "". It is checked around each step that runs received code.
     """
 
     def require_consent() -> None:
@@ -59,7 +60,7 @@ def prepare(sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Call
         for name, data in files.items():
             (site / name).parent.mkdir(parents=True, exist_ok=True)
             (site / name).write_bytes(data)
-            system.flush(site / name)  # after a power cut, the node starts from these files
+            system.flush(site / name)  # These files must survive a power cut, because the node will start from them.
         needs = [
             line for found in metadata.distributions(name="meshd", path=[str(site)]) for line in found.requires or ()
         ]
@@ -76,7 +77,7 @@ def prepare(sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Call
 
 
 def _add_packages(python: Path, changed: Iterable[str], config: Config, require_consent: Callable[[], None]) -> None:
-    """Install the requirements that are new in a build: its own, and those of the engines that are here."""
+    """Install a build's changed requirements, both for meshd itself and for the installed engines."""
     if own := sorted(line for line in changed if "extra ==" not in line):
         bootstrap.ensure_pip(python)
         bootstrap.pip_install(python, "its dependencies", [*(["--no-index"] if config.offline else []), *own])

@@ -1,4 +1,4 @@
-"""The owner's consent to upgrades sent by other nodes. It is given when joining, or in the settings, which win."""
+"""The owner's consent to upgrades from other nodes. A setting overrides the choice made when joining."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def distrust(config: Config, sender: NodeId, *, keyed: bool) -> str:
 
 
 def refusal(config: Config, sender: NodeId, *, keyed: bool) -> str:
-    """Return why this device refuses upgrade orders from the node ``sender``, or ""."""
+    """Return why this device rejects upgrade requests from the node ``sender``, or ""."""
     if not is_given(config):
         return "its owner has not allowed upgrades (allow_upgrades in its meshd.toml)"
     return distrust(config, sender, keyed=keyed)

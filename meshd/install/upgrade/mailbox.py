@@ -1,7 +1,7 @@
-"""Passes upgrade orders from the command line to this device's node, as files in the state folder.
+"""Passes upgrade requests from the CLI to the local node, as files in the state folder.
 
-Only the node's own user can write there. No HTTP key can, so none can start an upgrade. An order counts only while the command
-that wrote it holds the mailbox's lock, which also keeps a second command out.
+Only the node's own user can write there, so no API key can start an upgrade. A request is valid only while the CLI
+process that wrote it holds the mailbox's lock, which also excludes a second CLI process.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ POLL_S: Final = 0.05
 
 
 class Letter(Struct, frozen=True):
-    """An order for ``node``, or with the same ``number`` its answer. A failure has no ``message``."""
+    """A request for ``node``, or the response with the same ``number``. On failure, ``message`` is None."""
 
     number: int
     node: HexNodeId
@@ -34,11 +34,14 @@ class Letter(Struct, frozen=True):
 
 
 class Unanswered(LocalError):
-    """This device's node has not answered in time."""
+    """The local node did not respond in time."""
 
 
 def ask(mailbox: StateFolder, node: NodeId, order: Packed, timeout_s: float) -> Message:
-    """Have this device's node deliver an order, and return the answer. Blocks. Raises Unanswered, PeerError, StateError."""
+    """Send a request to ``node`` through the local node, and block until the response arrives.
+
+    Raises Unanswered, PeerError, StateError.
+    """
     number, give_up = secrets.randbits(63), time.monotonic() + timeout_s
     mailbox.write("order", pack(Letter(number, node, order.message())))
     while time.monotonic() < give_up:
@@ -52,12 +55,12 @@ def ask(mailbox: StateFolder, node: NodeId, order: Packed, timeout_s: float) -> 
 
 
 def has_mail(state: Path) -> bool:
-    """Return whether the state folder's mailbox holds a file with an upgrade order."""
+    """Return whether an upgrade request is waiting in the mailbox."""
     return os.path.exists(state / FOLDER / "order")  # noqa: PTH110 - never raises
 
 
 def take(state: Path) -> Letter | None:
-    """Take the upgrade order out of the mailbox, and return it if the command that sent it still waits.
+    """Remove the request from the mailbox, and return it if the CLI process that sent it is still waiting.
 
     Raises OSError, BadFrame.
     """
@@ -68,5 +71,5 @@ def take(state: Path) -> Letter | None:
 
 
 def answer(state: Path, letter: Letter) -> None:
-    """Leave an answer for the command. Raises OSError."""
+    """Write the response for the waiting CLI process. Raises OSError."""
     write_whole(state / FOLDER / "answer", pack(letter))

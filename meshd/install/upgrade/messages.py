@@ -1,4 +1,4 @@
-"""The messages between ``meshd upgrade`` and a node. Each stream is one order and one answer."""
+"""The messages between ``meshd upgrade`` and a node. Each stream carries one request and one response."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Phase = Literal["idle", "preparing", "prepared", "leaving", "trial"]
 class AskBuild(Packed, frozen=True):
     """A request for a node's version and upgrade phase.
 
-    The answer is a `NodeBuild`, as for the orders that change something.
+    The response is a `NodeBuild`, as it is for the requests that change the node's state.
     """
 
     KIND: ClassVar[str] = "upgrade.look"
@@ -28,9 +28,9 @@ class AskBuild(Packed, frozen=True):
 class NodeBuild(Packed, frozen=True):
     """A node's meshd version, build hash and upgrade phase.
 
-    ``refusal`` says why it takes no build from the node that asks. ``failure`` says why the last build was not taken, and
-    ``trouble`` why one of its models has failed. ``kernels`` are the libraries that it can run, the best first; older nodes
-    do not say.
+    ``refusal`` explains why the node rejects builds from the requester, ``failure`` why its last upgrade failed, and
+    ``trouble`` why one of its models failed. ``kernels`` lists the kernel libraries that it can run, best first. Older
+    nodes omit that field.
     """
 
     KIND: ClassVar[str] = "upgrade.build"
@@ -45,13 +45,13 @@ class NodeBuild(Packed, frozen=True):
 
 
 class AskWheel(Packed, frozen=True):
-    """A request for the wheel of the meshd build that a node runs. The answer is a `BuildWheel`."""
+    """A request for the wheel of the meshd build that a node runs. The response is a `BuildWheel`."""
 
     KIND: ClassVar[str] = "upgrade.fetch"
 
 
 class BuildWheel(Packed, frozen=True):
-    """A build of meshd with its wheel. As an order: install it beside the running one."""
+    """A meshd build and its wheel. Sent as a request, it asks the node to install the build without running it."""
 
     KIND: ClassVar[str] = "upgrade.wheel"
 
@@ -61,7 +61,10 @@ class BuildWheel(Packed, frozen=True):
 
 
 class TryBuild(Packed, frozen=True):
-    """Hand the running answers over, and run the prepared build. Go back unless a `BuildVerdict` keeps it within ``trial_s``."""
+    """A request to drain the node and start the prepared build.
+
+    The node rolls back unless a `BuildVerdict` confirms the build within ``trial_s`` seconds.
+    """
 
     KIND: ClassVar[str] = "upgrade.try"
 
@@ -70,9 +73,9 @@ class TryBuild(Packed, frozen=True):
 
 
 class BuildVerdict(Packed, frozen=True):
-    """The order that ends a new build's trial, by keeping the build or rolling it back.
+    """A request that ends a new build's trial, by keeping the build or rolling it back.
 
-    The build on trial receives it, so a build that could not be upgraded again is never kept.
+    The new build itself must handle this request, so a build that could not be upgraded again is never kept.
     """
 
     KIND: ClassVar[str] = "upgrade.verdict"

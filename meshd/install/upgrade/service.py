@@ -1,4 +1,4 @@
-"""A node's part in upgrades: it delivers the orders of its own command line, and follows those that its owner allows."""
+"""The node's side of upgrades: it forwards the local CLI's requests and executes those that its owner allows."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from meshd.system.state_folder import write_whole
 from meshd.vocabulary import NodeId
 
 IDLE_POLL_S: Final = 1.0
-EAGER_S: Final = 30.0  # after an order the mailbox is watched closely, as the next one is near
+EAGER_S: Final = 30.0  # The mailbox is polled faster for this long after a request, because more usually follow.
 ASK_S: Final = 4.0
 WHEEL_S: Final = 120.0
-_ANSWERED_S: Final = 0.3  # for the answer to leave before the node does
+_ANSWERED_S: Final = 0.3  # This delay lets the response go out before the node shuts down.
 
 
 @functools.cache
@@ -40,11 +40,10 @@ def _own_kernels() -> tuple[str, ...]:
 
 
 class UpgradeService:
-    """Delivers and follows upgrade orders.
+    """Forwards and executes upgrade requests.
 
-    ``leave`` is set when the daemon is to end this run: for ``trial``, or because its own trial is over.
-
-    ``failure`` says why the last trial failed. ``trouble`` returns why a model has failed.
+    The event ``leave`` tells the daemon to shut down, either to start ``trial`` or because its own trial is over.
+    ``failure`` explains why the last trial failed. ``trouble`` returns why a model has failed.
     """
 
     def __init__(
@@ -65,26 +64,26 @@ class UpgradeService:
         self._failure, self._trouble = failure, trouble
         self._verdict_file = os.environ.get(trial.VARIABLE)
         self._phase: Phase = "trial" if self._verdict_file else "idle"
-        self._prepared: tuple[str, Path] | None = None  # the build, and its overlay
+        self._prepared: tuple[str, Path] | None = None  # This holds the prepared build's hash and its overlay folder.
         self.trial: trial.BuildTrial | None = None
         self.leave = trio.Event()
 
     @property
     def on_trial(self) -> bool:
-        """Whether this process is a build on trial."""
+        """Whether this process runs a new build that has not been confirmed yet."""
         return self._verdict_file is not None
 
-    # --- orders of this device's command line -------------------------------------------------------------------------
+    # --- requests from the local CLI ----------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Deliver orders until cancelled."""
+        """Poll the mailbox and deliver its requests until cancelled."""
         if self._failure:
             self._log_line(f"went back to {__version__} from the new build, because {self._failure}", "warning")
         eager_until = 0.0
         while True:
             await trio.sleep(mailbox.POLL_S if self.on_trial or trio.current_time() < eager_until else IDLE_POLL_S)
             if mailbox.has_mail(self._config.state):
-                with contextlib.suppress(OSError, BadFrame):  # the command gives up, and says so
+                with contextlib.suppress(OSError, BadFrame):  # After an error, the CLI times out and reports that.
                     if letter := await trio.to_thread.run_sync(mailbox.take, self._config.state):
                         eager_until = trio.current_time() + EAGER_S
                         await trio.to_thread.run_sync(mailbox.answer, self._config.state, await self._deliver(letter))
@@ -109,7 +108,7 @@ class UpgradeService:
                 return answer
         raise LinkLost("it does not answer")
 
-    # --- orders for this node -----------------------------------------------------------------------------------------
+    # --- requests for this node ---------------------------------------------------------------------------------------
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve an ``upgrade.*`` stream."""
@@ -122,7 +121,7 @@ class UpgradeService:
         stream.cancel()
 
     def _settings(self) -> Config:
-        """Read the settings anew, so that a consent ends as soon as it is withdrawn."""
+        """Reload the settings, so that withdrawing consent takes effect immediately."""
         try:
             return load(self._argv)
         except MeshdError as error:
@@ -135,9 +134,8 @@ class UpgradeService:
         try:
             settings = self._settings()
         except Conflict:
-            return (
-                ""  # A rollback could not start with these settings either. The next order is refused and names them.
-            )
+            # A rollback could not start with these settings either. The next request is rejected with their error.
+            return ""
         return consent.refusal(settings, sender, keyed=self._keyed)
 
     async def _follow_untrusted(self, sender: NodeId, order: Message, *, refusal: str) -> Message:
@@ -166,7 +164,7 @@ class UpgradeService:
         self._nursery.start_soon(self._prepare, sent, functools.partial(self._withdrawal, sender))
 
     async def _prepare(self, sent: BuildWheel, refusal: Callable[[], str]) -> None:
-        if self._prepared is not None:  # by a command that was interrupted
+        if self._prepared is not None:  # Delete the build that an interrupted upgrade left behind.
             await trio.to_thread.run_sync(shutil.rmtree, self._prepared[1], True)
         try:
             place = await trio.to_thread.run_sync(

@@ -1,7 +1,8 @@
-"""The trial of a new build. It runs as a child of the old daemon, which has left the room and only watches.
+"""Runs a new build on trial, as a child of the old daemon, which leaves the room and only monitors it.
 
-So the way back needs neither a supervisor nor any of the new code. The overlay's link changes only after a verdict. If the power
-fails before that, the old build starts. The watcher holds a lock of its own, so that whoever stops the node can end it too.
+A rollback therefore needs neither a supervisor nor any new code. The overlay's symlink changes only once the build is
+confirmed, so the old build starts after an earlier power cut. The monitoring process (the watcher) holds its own lock,
+so that a command that stops the node can find and stop it too.
 """
 
 from __future__ import annotations
@@ -25,13 +26,14 @@ from meshd.system.python import module_command
 from meshd.system.state_folder import ADDRESS_FILE, StateFolder, holder_of
 from meshd.system.work_limit import WorkLimit
 
-VARIABLE: Final = "_MESHD_TRIAL"  # the path of the file for the verdict
+# This variable names the file in which the new build records whether it was confirmed.
+VARIABLE: Final = "_MESHD_TRIAL"
 KEPT, REFUSED = "kept", "refused"
-LISTEN_S: Final = 60.0  # its modules are compiled already
-HAND_OVER_S: Final = 600.0  # for the answers that run when a node restarts
+LISTEN_S: Final = 60.0  # The new build must start listening within this time. Its bytecode is already compiled.
+HAND_OVER_S: Final = 600.0  # A restarting node has this long to hand over its running requests.
 _POLL_S: Final = 0.1
 _CONSENT_POLL_S: Final = 1.0
-_WATCHER_FOLDER: Final = "trial"  # has only the lock
+_WATCHER_FOLDER: Final = "trial"  # This folder contains only the watcher's lock file.
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,12 +53,12 @@ class TrialStopped(Exception):
 
 
 def watcher_of(state: Path) -> str | None:
-    """The pid of the process that watches a trial in this state folder, and would start the node again."""
+    """Return the pid of the process that monitors a build trial and would restart the node, or None."""
     return holder_of(state / _WATCHER_FOLDER)
 
 
 def stop_watcher(state: Path) -> None:
-    """Have a running trial end without a further start of the node."""
+    """Abort a running build trial without restarting the node."""
     if (pid := watcher_of(state)) is not None and pid.isdigit():
         system.ask_to_stop(int(pid))
 
@@ -64,9 +66,10 @@ def stop_watcher(state: Path) -> None:
 def run(
     trial: BuildTrial, state: Path, argv: Sequence[str], *, sockets: Sequence[int], alive: Callable[[], None]
 ) -> str:
-    """Try a build, and put it in use if it is kept. Return why it is not, or "". Raises TrialStopped.
+    """Run a build on trial, and activate it if it is confirmed. Return why it failed, or "" on success.
 
-    It inherits the descriptors in ``sockets``. ``alive`` feeds the watchdog of this process's supervisor.
+    The build inherits the descriptors in ``sockets``. ``alive`` feeds the watchdog of this process's supervisor. Raises
+    TrialStopped.
     """
     verdict, signals = trial.place / "verdict", list[int]()
     variables = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
