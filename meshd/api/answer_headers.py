@@ -1,4 +1,4 @@
-"""The headers that say over which route an answer ran, and how fast. Pure."""
+"""Response headers that report which nodes served a request and how long it took. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshd.chain.request import (
 )
 from meshd.directory import Directory
 
-TIMING_OPTION: Final = "meshd_timing"  # in ``stream_options``, it asks for a `timing_comment`
+TIMING_OPTION: Final = "meshd_timing"  # Setting this key in ``stream_options`` requests a `timing_comment`.
 
 _TIMING: Final = re.compile(r"(?:: )?ttft;dur=([0-9]{1,9}\.[0-9]), total;dur=([0-9]{1,9}\.[0-9])")
 
@@ -25,28 +25,29 @@ class GenerationTime(NamedTuple):
 
 
 def route_headers(use: RouteUse) -> Headers:
-    """Return the headers that name an answer's route: ``X-Mesh-Route: n1[0:15]->n2[15:30]`` and ``X-Mesh-Mode``."""
+    """Return the headers that describe a request's route: ``X-Mesh-Route: n1[0:15]->n2[15:30]`` and ``X-Mesh-Mode``."""
     hops = use.signature.rpartition("|")[2]
     text = "".join(char if " " <= char <= "~" else "?" for char in hops)
     return ("X-Mesh-Route", text), ("X-Mesh-Mode", use.mode)
 
 
 def answer_headers(report: Finished, directory: Directory) -> Headers:
-    """The route's headers, and Server-Timing with the mean per token of each hop."""
+    """Return the route headers, and a Server-Timing header with each hop's mean latency per token."""
     parts = [_timing(report)]
     parts += [f"{directory.label(hop.node_id)};dur={hop.compute_ms + hop.wire_ms:.1f}" for hop in report.route]
     return (*route_headers(report.routing), ("Server-Timing", ", ".join(parts)))
 
 
 def started_headers(report: Finished, ttft_ms: float) -> Headers:
-    """The headers known before a stream's first token."""
+    """Return the route and timing headers that are available at the start of a stream."""
     return (*route_headers(report.routing), ("Server-Timing", f"ttft;dur={ttft_ms:.1f}"))
 
 
 def timing_comment(report: Finished) -> bytes:
-    """Return the SSE comment that gives a finished stream's Server-Timing.
+    """Return the SSE comment that carries a finished stream's Server-Timing.
 
-    Comments are not part of a stream's journal, so an entry that sends none can still continue the stream.
+    Comments are not recorded in the failover journal, so an entry node that does not send them can still resume the
+    stream.
     """
     return f": {_timing(report)}\n\n".encode()
 

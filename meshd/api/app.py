@@ -1,8 +1,8 @@
 """The HTTP application: the route table, request checks and handlers.
 
-Checks run in this order: Host and Origin, path, method, HTTPS, the key's right. Then `connection` reads the body and the
-handler runs. Requests that need a model go through `dispatch`. The only state is what tenants hold: requests, event streams and
-the memory of their bodies.
+Checks run in this order: Host and Origin, path, method, HTTPS, and the API key's rights. Then `connection` reads the
+body and the handler runs. Requests that need a model go through `dispatch`. The only state is each tenant's resource
+usage: requests, event streams and memory for request bodies.
 """
 
 from __future__ import annotations
@@ -62,13 +62,18 @@ from meshd.vocabulary import HTTPS_HEADER, Endpoint
 MAX_EVENT_STREAMS = 32
 _CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
 _RUNNING = Response(200, b"Ollama is running", (("Content-Type", "text/plain; charset=utf-8"),))
-_FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
+# Clients append these paths to a configured base URL.
+_FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """An HTTP route. ``live``: an endless stream, so there is no HEAD. ``health``: answered on a reserve connection,
-    as all admin routes are. ``body_bytes`` None: JSON, within the server's own limit."""
+    """An HTTP route.
+
+    ``live`` marks an endless stream, which does not support HEAD. ``health`` lets the route use the connections
+    reserved for health checks, as all admin routes can. ``body_bytes`` limits the body size, and None means a JSON body
+    within the server's default limit.
+    """
 
     method: str
     path: str
@@ -88,7 +93,10 @@ class WrongMethod(MethodNotAllowed):
 
 
 class HttpsRequired(Forbidden):
-    """A request in clear for a route that needs a key. A redirect would let its client go on sending the key in clear."""
+    """Raised for an unencrypted request to a route that needs an API key.
+
+    This is an error because a redirect would let the client keep sending its key unencrypted.
+    """
 
     code = "https_required"
 
@@ -100,7 +108,7 @@ class HttpsUrls(Protocol):
 
 
 class App:
-    """The application that `HttpServer` serves. ``on_demand`` has the models that no node serves until they are asked for."""
+    """The application that `HttpServer` serves. ``on_demand`` manages the models that are loaded on first request."""
 
     def __init__(
         self,
@@ -130,7 +138,7 @@ class App:
 
     @property
     def in_flight(self) -> int:
-        """The number of requests that this node owns or forwards now."""
+        """The number of requests that this node is currently running or forwarding."""
         return self._dispatcher.in_flight
 
     @property
@@ -190,10 +198,10 @@ class App:
             Route("POST", "/admin/stop", admin, self._stop),
         ]
 
-    # --- before the handler -------------------------------------------------------------------------------------------
+    # --- Checks that run before the handler ---
 
     def style(self, head: Request) -> ResponseStyle:
-        """Return the error format of the request's dialect, and the headers for CORS, HTTPS and the address proof."""
+        """Return the error format of the requested API, and the headers for CORS, HTTPS and the address proof."""
         https = ((HTTPS_HEADER, "required"),) if head.exposed else ()
         headers = self._proof_headers(head, self.guards.access) or self.guards.cors(head)
         return ResponseStyle(service.error_format(self._canonical(head.path)), (*headers, *https))
@@ -202,7 +210,7 @@ class App:
         """Return a request's handler and body limit. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
         if allowed := self.guards.preflight(head):
             return RequestPlan(0, partial(_preflight, allowed), tenant=stranger(head))
-        # A health check with a challenge from a valid key may come from any page.
+        # A health check may come from any origin if its challenge was derived from a valid API key.
         allows_any_origin = ("Access-Control-Allow-Origin", "*") in self._proof_headers(head, self.guards.access)
         if not allows_any_origin:
             self.guards.page(head, authority)
@@ -243,7 +251,10 @@ class App:
         return self._https.url(called, Endpoint(request.local, called.port))
 
     def _room_sees(self) -> bool:
-        """Whether any model takes pictures, be it on another node or not loaded. A body does not name its model in advance."""
+        """Return whether any model accepts images, including unloaded models and those on other nodes.
+
+        The body size limit must be chosen before the request's model is known.
+        """
         models = self._node.models()
         offers = (offer for member in models[0].directory().members.values() for offer in member.advert.offers)
         offered = any(map(sees, models)) or any(offer.projector for offer in offers)
@@ -280,13 +291,13 @@ class App:
         return route
 
     async def take_over(self, request: Request, writer: Writer) -> Response | None:
-        """Answer a forwarded request. The forwarding node has checked its key and applied its rights. Raises MeshdError."""
+        """Handle a forwarded request, which the forwarding node has already authorised. Raises MeshdError."""
         route = self._find(request)
         if route.needs is not Right.INFER:
             raise NotFound(f"{request.path[:200]} cannot be forwarded to another node")
         return await self._run(route, replace(request, passed_on=True, right=Right.ADMIN), writer)
 
-    # --- requests that an entry owns ----------------------------------------------------------------------------------
+    # --- Generation requests that run on this node ---
 
     async def _chain(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
@@ -308,10 +319,10 @@ class App:
         wanted = await read_completion(fields, own, node, request.tenant)
         return await answer_openai(COMPLETION, wanted, own, node, writer, recorder=request.recorder)
 
-    # --- other dialects -----------------------------------------------------------------------------------------------
+    # --- APIs that are translated to chat completions ---
 
     def _translated(self, read: Callable[[Fields, ReplyStamp], Translation | Json]) -> Handler:
-        """Return a dialect's handler. ``read`` returns a finished document if there is nothing to generate."""
+        """Return the handler of a translated API. ``read`` returns the final response if there is nothing to generate."""
 
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = await read_body(request.body)
@@ -359,9 +370,9 @@ class App:
     # --- the dashboard's files and events -----------------------------------------------------------------------------
 
     async def _front_page(self, request: Request, writer: Writer) -> Response:
-        """Return the dashboard to a browser, and to a program the words by which it knows Ollama's API."""
+        """Return the dashboard to a browser. Other clients get the banner that they use to detect an Ollama server."""
         is_browser = "text/html" in request.headers.get("accept", "")
-        if is_browser and request.exposed:  # before the page can send a key
+        if is_browser and request.exposed:  # Redirect to HTTPS before the page can send an API key.
             return Response(307, headers=(("Location", f"{self._url(request)}/"),))
         page = await self._asset(request, writer) if is_browser else _RUNNING
         return replace(page, headers=(*page.headers, ("Vary", "Accept")))
@@ -431,7 +442,7 @@ def _no_body(request: Request) -> None:
 
 
 def _origin(request: Request) -> str:
-    """Return the URL at which a caller is served: its Host if that is safe to paste into a shell, else the default address."""
+    """Return the base URL from the Host header if it is safe to paste into a shell, or else the default address."""
     host = request.headers.get("host", "")
     if not (host and host.isascii() and all(char.isalnum() or char in ".:-[]" for char in host)):
         host = "127.0.0.1:8090"

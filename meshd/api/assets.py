@@ -1,7 +1,7 @@
-"""The dashboard's static files. They contain no room data, so they need no key.
+"""The dashboard's static files. They contain no room data, so they need no API key.
 
-The Content Security Policy allows only the page's own scripts, connections to this node, and the health check by which another
-node proves that it may get the key. All data is inserted as text.
+The Content Security Policy allows only the page's own scripts, connections to this node, and other nodes' health
+checks, which the page uses to verify a node before sending it the API key. All data is inserted as text.
 """
 
 from __future__ import annotations

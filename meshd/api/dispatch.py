@@ -1,10 +1,11 @@
-"""Brings a request to its model: runs it here if this node can own it, and else forwards it to an entry that can.
+"""Dispatches inference requests. This node runs a request if it can be its entry node, and forwards it otherwise.
 
-A request whose layers are all at another site is forwarded too, so that it makes the journey once, and not for each token.
+A request whose layers are all at a remote site is also forwarded, so that it crosses the WAN once instead of once per
+token.
 
-Any generation waits for an idle model to load. A request also waits for a starting node and for other loads: until its deadline,
-or with an infinite one while they advance. Only one without any is told at once. Keep-alives are sent during the wait.
-The waits themselves are the node's (`meshd.hosting.room_list.readiness`).
+Every generation request waits for an idle model to load. Requests also wait for node startup and other loads until
+their deadline or, if the deadline is infinite, for as long as there is progress. A request without a deadline fails
+immediately instead. Keep-alives are sent during the wait, which `meshd.hosting.room_list.readiness` implements.
 """
 
 from __future__ import annotations
@@ -42,8 +43,9 @@ from meshd.planning.away import has_current_entry, runs_far_away
 _Run = Callable[[Fields, EntryModel, HostedModel, Request, Writer], Awaitable[Response | None]]
 
 MAX_REQUESTS = 256
-KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
-TYPED_MODEL = "x-mesh-typed-model"  # the caller's short name for the model, which older entries may not know
+KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # Only an admin may decide which models stay loaded.
+# This header forwards the client's short model name, which older entry nodes may not recognise.
+TYPED_MODEL = "x-mesh-typed-model"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,14 +64,14 @@ class _Call:
 
     request: Request
     fields: Fields
-    model: str  # as the caller named it, or else the default
+    model: str  # This is the model name that the client sent, or the default model.
     deadline_s: float | None
     keep_s: float | None
     began: float
-    headers: list[tuple[str, str]]  # of the response. More are added once the parameters are read
+    headers: list[tuple[str, str]]  # These are response headers. Parsing the parameters may add more.
 
     def request_now(self) -> Request:
-        """The request, with the time that it has waited here."""
+        """Return the request with its waiting time updated to now."""
         return self.request.later(trio.current_time() - self.began)
 
     def left_s(self, request: Request) -> float | None:
@@ -80,7 +82,7 @@ class _Call:
 
 
 class Dispatcher:
-    """Runs or forwards the requests that need a model, and counts them meanwhile."""
+    """Runs or forwards the requests that need a model, and counts those in flight."""
 
     def __init__(self, node: ApiNode, lookup: ModelLookup, on_demand: OnDemand | None, pdfs: PdfService) -> None:
         self._node = node
@@ -91,7 +93,7 @@ class Dispatcher:
 
     @property
     def in_flight(self) -> int:
-        """The number of requests that this node owns or forwards now."""
+        """The number of requests that this node is currently running or forwarding."""
         return self._requests.used
 
     def handler(
@@ -102,10 +104,10 @@ class Dispatcher:
         *,
         task: str | None = "",
     ) -> Handler:
-        """Return a route's handler, which calls ``run`` if this node owns the request.
+        """Return a route handler that calls ``run`` if this node is the request's entry node.
 
-        ``deadline_s`` reads how long the request may wait. ``task``: the `Offer.task` that the model must have, "" to generate;
-        None if any will do, unloaded.
+        ``deadline_s`` returns how long a request may wait. ``task`` is the `Offer.task` that the model must support. An
+        empty string means generation, and None accepts any model without loading it.
         """
         return partial(self._handle, _Operation(run, dialect, deadline_s, task))
 
@@ -133,7 +135,7 @@ class Dispatcher:
                     pass
             if unloads and self._on_demand:
                 self._on_demand.unload(local.name)
-        self._lookup.digest_of(model)  # raises unless the model is served
+        self._lookup.digest_of(model)  # This call raises an error if no node serves the model.
 
     async def is_loaded_elsewhere(self, model: str) -> bool:
         """Whether the room holds all layers of a model that this node does not serve. Raises ModelNotFound."""
@@ -164,7 +166,7 @@ class Dispatcher:
             return await sse.beating(headed, answer, every_s=every_s, deaf=local.deaf)
 
     async def _read(self, operation: _Operation, request: Request) -> _Call:
-        """Parse the body. What this node decides is written back into it, for an entry that takes the request over."""
+        """Parse the request body. Defaults and restrictions are written back into it, in case it is forwarded."""
         fields = await read_body(request.body)
         is_ollama = request.path.startswith(OLLAMA_PREFIX)
         if is_ollama and (canonical := normalized(fields)).document.keys() != fields.document.keys():
@@ -187,7 +189,7 @@ class Dispatcher:
         return _Call(request, fields, model, deadline_s, keep_s, began, headers)
 
     async def _answer(self, operation: _Operation, call: _Call, writer: Writer) -> Response | None:
-        """Wait until this node or another entry takes the request, and return its answer."""
+        """Wait until this node or another entry node can run the request, and return the response."""
         served_as = await self._ready(call.model, call.request, call.left_s(call.request))
         start = self._node.start_wait()
         while True:
@@ -202,7 +204,7 @@ class Dispatcher:
                     try:
                         return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
                     except (NoOtherEntry, StageUnavailable):
-                        pass  # This node knows best what to wait for.
+                        pass  # Fall back to the local path, which can tell which stages to wait for.
                     except EntriesLost as lost:
                         return await self._resume_here(operation, call, local, writer, lost)
                 try:
@@ -249,7 +251,8 @@ class Dispatcher:
     async def _ready(self, model: str, request: Request, deadline_s: float | None) -> str:
         if not self._on_demand:
             return model
-        may_list = request.right is Right.ADMIN and not request.passed_on  # an entry does not know the caller's right
+        # A forwarded request may not add models, because the original client's rights are unknown here.
+        may_list = request.right is Right.ADMIN and not request.passed_on
         return await self._on_demand.ready(model, deadline_s, may_list=may_list)
 
     async def _as_named(self, call: _Call, own: EntryModel, local: HostedModel) -> EntryModel:
@@ -271,7 +274,7 @@ class Dispatcher:
         return replace(request, body=fields.replaced({"model": name}).encoded(), headers=headers)
 
     async def _pass_on(self, request: Request, writer: Writer, model: str, deadline_s: float | None) -> Response | None:
-        """Forward the request: this node has no tokenizer, or serves another model."""
+        """Forward the request to another entry node, for example because this node does not serve the model."""
         digest = self._lookup.digest_of(model) if model else ""
         local = self._lookup.local(model) or self._lookup.first
         if self._node.pass_on is None or request.passed_on:
@@ -282,13 +285,16 @@ class Dispatcher:
         try:
             return await self._node.pass_on(passed, writer, digest=digest, deadline_s=deadline_s)
         except NoOtherEntry:
-            if owner(local) is not None:  # of another model
+            if owner(local) is not None:  # This node is a working entry node, but for a different model.
                 raise
-            raise not_ready(local) from None  # this node's own reason is the one to fix
+            raise not_ready(local) from None  # Report why this node is not ready, because that is the problem to fix.
 
 
 def _goes_home(operation: _Operation, request: Request, local: HostedModel, own: EntryModel) -> bool:
-    """Whether to forward a request that this node could own. One that needs no layers stays."""
+    """Return whether to forward a request to the remote site that holds its layers, instead of running it here.
+
+    Requests that need no layers, such as tokenization, always run locally.
+    """
     if operation.task is None or request.passed_on:
         return False
     directory = local.directory()
@@ -296,17 +302,19 @@ def _goes_home(operation: _Operation, request: Request, local: HostedModel, own:
 
 
 def _is_padded(operation: _Operation, call: _Call) -> bool:
-    """Whether a slow document gets keep-alives here.
+    """Return whether this node should send whitespace keep-alives while a non-streaming response is pending.
 
-    A forwarded one gets them at the client's node. A caller with a deadline waits for its 504. Tokenizing may be the first step
-    of a stream.
+    Forwarded requests are padded by the forwarding node. Requests with a deadline are not padded, so that they can
+    still get a 504 status. Tokenize requests are not padded, because they may be the first step of a stream.
     """
     return operation.task is not None and not call.request.passed_on and call.deadline_s in (None, math.inf)
 
 
 def _parameters(operation: _Operation, call: _Call, own: EntryModel) -> Fields:
-    """Return the call's fields as this model reads them, and name in a header those that it ignores. Raises if the model does
-    not do the operation's task."""
+    """Return the request's parameters normalised for this model, and list the ignored ones in a response header.
+
+    Raises CallerError if the model does not support the operation's task.
+    """
     require_task(own, operation.task)
     if operation.task:
         return call.fields

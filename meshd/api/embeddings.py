@@ -1,7 +1,8 @@
-"""Embeddings in OpenAI's and Ollama's shapes, and reranking in those of Jina, Cohere and Text Embeddings Inference.
+"""The embedding APIs of OpenAI and Ollama, and the reranking APIs of Jina, Cohere and Text Embeddings Inference.
 
-Each handler reads its dialect, lets the room compute, and writes its dialect. A large answer is written in parts, between which
-the tokens of other answers flow. Errors: CallerError, ContextLengthExceeded, Busy, and those of `Embeddings.pool`.
+Each handler parses its request format, runs the model, and formats the result. Large responses are sent in chunks, so
+that they do not stall token streams. Handlers raise CallerError, ContextLengthExceeded, Busy, and the errors of
+`Embeddings.pool`.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.vocabulary import MB
 
 MAX_INPUTS: Final = 32_768
-MAX_REQUEST_BYTES: Final = 64 * MB  # of one request's ids and results
+MAX_REQUEST_BYTES: Final = 64 * MB  # This limits the memory for one request's token ids and results.
 _ALL_BYTES: Final = 256 * MB
 _PART_BYTES: Final = 64 << 10
 _USUAL: Final[Mapping[str, tuple[object, ...]]] = {
@@ -41,7 +42,8 @@ _USUAL: Final[Mapping[str, tuple[object, ...]]] = {
     "output_dtype": ("float",),
     "stream": (False,),
 }
-_TASKS: Final = {  # what is asked for, what a model of this task is, and how to get one
+# For error messages, each task has a name, a description of its models, and a hint on how to get such a model.
+_TASKS: Final = {
     "": ("chat", "a chat model", "GET /v1/models lists the others"),
     "embedding": (
         "embeddings",
@@ -62,9 +64,9 @@ _OTHER_TOKENIZER: Final = (
 
 @dataclass(frozen=True, slots=True)
 class _Texts:
-    """The inputs to embed or rerank: ``items`` are all texts or all lists of token ids.
+    """The inputs to embed or rerank. ``items`` are either all strings or all lists of token ids.
 
-    With a ``query``, each is paired with it.
+    For reranking, each item is paired with ``query``.
     """
 
     items: Sequence[Any]
@@ -82,7 +84,7 @@ class _Computed:
 
 
 def require_task(own: EntryModel, task: str | None) -> None:
-    """Raise CallerError unless the model has this `Offer.task`. None: any."""
+    """Raise CallerError unless the model supports ``task`` (see `Offer.task`). None accepts any model."""
     its = own.embedder.task if own.embedder else ""
     if task is not None and task != its:
         raise CallerError(
@@ -106,10 +108,11 @@ class EmbeddingRoutes:
             raise CallerError("input is required: a text, a list of texts, or token ids", param="input")
         in_base64 = fields.choice("encoding_format", ("float", "base64")) == "base64"
         width = fields.integer(_dimensions_field(fields), embedder.dimensions, 1, embedder.dimensions)
-        kept = fields.integer("truncate_prompt_tokens", 0, -1, 1 << 31)  # vLLM's; -1: as many as fit
+        # This is a vLLM parameter, in which -1 keeps as many tokens as fit.
+        kept = fields.integer("truncate_prompt_tokens", 0, -1, 1 << 31)
         limit = min(kept, own.spec.context) if kept > 0 else own.spec.context
         texts = _Texts(items, "input", fields.flag("truncate") or bool(kept), limit)
-        if in_base64:  # as OpenAI's library asks, through which LangChain sends the ids of OpenAI's tokenizer
+        if in_base64:  # OpenAI's SDK requests base64, and LangChain uses that SDK to send ids from OpenAI's tokenizer.
             await _refuse_foreign_ids(items, own)
 
         def entry(index: int, result: bytes) -> bytes:
@@ -124,7 +127,7 @@ class EmbeddingRoutes:
     async def ollama(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
-        """Answer Ollama's ``/api/embed``, whose vectors always have the length 1. Without an input it only loads the model."""
+        """Handle Ollama's ``/api/embed``, which returns unit vectors. A request without input only loads the model."""
         embedder = _embedder(own)
         asked = fields.integer(_dimensions_field(fields), 0, -(1 << 31), 1 << 31)
         width = min(asked, embedder.dimensions) if asked > 0 else embedder.dimensions
@@ -153,9 +156,9 @@ class EmbeddingRoutes:
     async def rerank(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, _writer: Writer
     ) -> Response:
-        """Answer ``/v1/rerank`` with the documents' scores.
+        """Handle ``/v1/rerank`` and return the documents' scores.
 
-        A request with ``texts`` instead of ``documents`` gets the bare list of Text Embeddings Inference.
+        A request with ``texts`` instead of ``documents`` gets a plain list, as in Text Embeddings Inference.
         """
         embedder, bare = _embedder(own), fields.given("texts") and not fields.given("documents")
         param = "texts" if bare else "documents"
@@ -188,7 +191,7 @@ class EmbeddingRoutes:
     async def _computed(
         self, texts: _Texts, own: EntryModel, node: HostedModel, request: Request
     ) -> AsyncIterator[_Computed]:
-        """Compute, and count the memory of ids and results until the answer is written."""
+        """Run the model and yield the results, charging their memory to the tenant until the context exits."""
         embedder, began = _embedder(own), trio.current_time()
         if len(texts.items) > MAX_INPUTS:
             raise CallerError(f"{texts.param} may have at most {MAX_INPUTS} entries", param=texts.param)
@@ -214,11 +217,14 @@ class EmbeddingRoutes:
 
 # --- requests ---------------------------------------------------------------------------------------------------------
 
-_TEXTS_AT_ONCE: Final = 128  # the tokenizer is serial, and a question must get its turn
+# Batches are small, because the tokenizer runs one job at a time and chat requests must not be starved.
+_TEXTS_AT_ONCE: Final = 128
 _CHARS_AT_ONCE: Final = 128 << 10
 _MOST_RANK_FIELDS: Final = 16
 _TRIED_INPUTS, _TRIED_IDS = 16, 64
-_FEWEST_IDS, _FEWEST_LOST, _LOST_SHARE = 6, 3, 0.02  # OpenAI's ids lose 40 % in BERT's vocabulary, 4 % in XLM-R's
+# These thresholds detect ids from another tokenizer. Decoding and re-encoding OpenAI's ids loses 40% of them with
+# BERT's vocabulary, and 4% with XLM-R's.
+_FEWEST_IDS, _FEWEST_LOST, _LOST_SHARE = 6, 3, 0.02
 
 
 def _embedder(own: EntryModel) -> EmbedderSpec:
@@ -227,7 +233,7 @@ def _embedder(own: EntryModel) -> EmbedderSpec:
 
 
 def _dimensions_field(fields: Fields) -> str:
-    """Return the name of the field with the vectors' length: OpenAI's, or that of Mistral and Voyage."""
+    """Return the name of the field that sets the embedding size. Mistral and Voyage use ``output_dimension``."""
     return "dimensions" if fields.given("dimensions") else "output_dimension"
 
 
@@ -243,7 +249,7 @@ def _inputs(fields: Fields) -> Sequence[Any]:
 
 
 def _documents(fields: Fields, param: str) -> list[str]:
-    """The text of each document. That of an object is its ``text``, or else the fields that Cohere's ``rank_fields`` names."""
+    """Return each document's text. For an object, use the fields in Cohere's ``rank_fields``, by default ``text``."""
     given, names = fields.get(param), dict.fromkeys(fields.strings("rank_fields", _MOST_RANK_FIELDS) or ["text"])
     if not isinstance(given, list):
         raise CallerError(f"{param} must be a list of texts, not {shown(given)}", param=param)
@@ -293,9 +299,9 @@ def _slices(items: Sequence[Any]) -> Iterator[tuple[int, Sequence[Any]]]:
 
 
 async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
-    """Raise CallerError for token ids that seem to be another tokenizer's: their text encodes to other ids.
+    """Raise CallerError if the token ids seem to come from another tokenizer, because they fail a round trip.
 
-    Another tokenizer's ids may all lie within the vocabulary. Their vectors would mean nothing, and nobody would notice.
+    Such ids may all be within the vocabulary, and would silently produce meaningless embeddings.
     """
     before, after = _embedder(own).before, _embedder(own).after
     tried = lost = 0
@@ -304,11 +310,11 @@ async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
             return
         ids = _checked_ids(item, f"input[{at}]", own)
         if (before or after) and ids[: len(before)] == before and ids[len(ids) - len(after) :] == after:
-            return  # only the model's own tokenizer puts these around a text
+            return  # Only the model's own tokenizer adds these special tokens.
         spelled = await _spelled(ids, own)
         changed, again = await _round_trip(spelled, own)
         if changed and (await _round_trip(await _spelled(again[len(before) :], own), own))[0]:
-            continue  # the tokenizer does not read its own spelling of this text
+            continue  # Skip this input, because even the model's own ids for it fail the round trip.
         tried, lost = tried + len(spelled), lost + changed
     if tried >= _FEWEST_IDS and lost >= max(_FEWEST_LOST, _LOST_SHARE * tried):
         raise CallerError(
@@ -340,10 +346,7 @@ def _checked_ids(given: object, param: str, own: EntryModel) -> tuple[int, ...]:
 
 
 def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> TokenInput:
-    """Return an embedder's input from token ids.
-
-    The ids that the model wants around a text are added, unless they are there.
-    """
+    """Build an embedding input from token ids, adding the model's start and end tokens if they are missing."""
     ids = _checked_ids(given, param, own)
     if not ids:
         raise CallerError(f"{param} has no token ids", param=param)
@@ -359,11 +362,11 @@ def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> Toke
     return TokenInput(struct.pack(f"<{len(whole)}i", *whole))
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------
+# --- Responses ---
 
 
 def _headers(fields: Fields) -> Headers:
-    """The headers of an answer. They name the fields that were not read, unless those ask for what is done anyway."""
+    """Return the response headers. ``X-Mesh-Ignored`` lists unused fields, unless they request default behaviour."""
     usual = [name for name, values in _USUAL.items() if fields.document.get(name) in values]
     ignored = [name for name in unread(fields) if name not in ("model", "keep_alive", *usual)]
     return ("Content-Type", "application/json"), *ignored_headers(ignored)
@@ -388,7 +391,7 @@ def _shortened(vector: bytes, width: int, *, unit: bool) -> bytes:
 
 
 def _floats(vector: bytes) -> bytes:
-    """Format a float32 vector as a JSON list. Nine digits give every float32 back exactly, in half the bytes of a double."""
+    """Format a float32 vector as a JSON list. Nine digits round-trip any float32, in half the space of a double."""
     count = len(vector) // VALUE_BYTES
     return b"[%b]" % (b",".join([b"%.9g"] * count) % struct.unpack(f"<{count}f", vector))
 

@@ -1,6 +1,7 @@
-"""JSON body validation: checks each value's type and bounds, and names the parameter in each error.
+"""Validates JSON request bodies: checks each value's type and bounds, and names the parameter in each error.
 
-Pure. ``null`` always means "not given". Booleans, numbers and strings are not coerced. NaN and infinities are rejected.
+``null`` always means "not given". Booleans, numbers and strings are not coerced. NaN and infinities are rejected. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,35 +17,40 @@ from typing import Any, Final, TypeVar, cast
 from meshd.errors import CallerError
 
 MAX_DEPTH: Final = 64
-"""Far above any real request, and far below the interpreter's stack limit, which the caller may have mostly used."""
+"""The nesting limit is far above any real request, and far below Python's recursion limit even on a deep stack."""
 
 _TOO_DEEP: Final = f"the body is nested too deeply: at most {MAX_DEPTH} lists and objects may lie inside one another"
 
 
-# Parsing costs time and memory for each value, so the characters that mark values are counted first. Those in strings count too,
-# however they are escaped, because a string may hold JSON that is parsed in turn (a tool call's arguments).
+# Each JSON value costs time and memory to parse, so brackets, commas and quotes are counted before parsing. They also
+# count inside strings, even when escaped, because a string may hold JSON that is parsed later (a tool call's
+# arguments).
 MAX_BRACKETS: Final = 1 << 16
 MAX_COMMAS: Final = 1 << 19
 MAX_QUOTES: Final = 1 << 19
-_MARKS: Final = (  # the characters, their name, their limit, and the bytes that each stands for once it is parsed
+# Each row has the characters, their name, their maximum count, and the estimated bytes of memory per occurrence.
+_MARKS: Final = (
     (b"[{", "opening brackets", MAX_BRACKETS, 128),
     (b",", "commas", MAX_COMMAS, 32),
     (b'"', "quotation marks", MAX_QUOTES, 16),
 )
 ESCAPED_MARK: Final = re.compile(rb"\\u00(?:[57][bB]|2[2cC])")
-MAX_FIELDS: Final = 1 << 14  # of one object
-MAX_FRACTIONS: Final = 1 << 14  # numbers that are not whole; writing one again costs as much as twenty token ids
-_MAX_DIGITS: Final = 400  # more than a float has; the time to convert an integer grows with the square of its digits
+MAX_FIELDS: Final = 1 << 14  # This limit applies to each JSON object.
+# Floats have their own limit, because serialising one costs as much as serialising twenty token ids.
+MAX_FRACTIONS: Final = 1 << 14
+# Parsing an integer takes quadratic time in its length. This limit is still above the range of a float.
+_MAX_DIGITS: Final = 400
 _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
-_MAY_SPELL_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\0")  # escaped, raw, or in UTF-16
+# This pattern matches an escaped surrogate, a raw one, or a UTF-16 body, which may contain one.
+_MAY_SPELL_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\0")
 
 _T = TypeVar("_T")
 
 
 def parsed_bytes(body: bytes) -> int:
     """Estimate the memory that a body takes once it is parsed. Raises CallerError if it holds too many values."""
-    total, plain = 2 * len(body), body.replace(b"\0", b"")  # UTF-16 has zeros between the characters
+    total, plain = 2 * len(body), body.replace(b"\0", b"")  # UTF-16 has zero bytes between ASCII characters.
     escaped = plain.lower() if ESCAPED_MARK.search(plain) else b""
     for marks, name, most, each in _MARKS:
         count = sum(body.count(mark) + escaped.count(b"\\u%04x" % mark) for mark in marks)
@@ -55,7 +61,7 @@ def parsed_bytes(body: bytes) -> int:
 
 
 def read_json(body: bytes) -> Fields:
-    """The object in a request's body. Raises CallerError."""
+    """Parse a request body that must be a JSON object. Raises CallerError."""
     if len(body) > MAX_BRACKETS:
         parsed_bytes(body)
     long_digits = b"0" * _MAX_DIGITS in body.translate(_DIGITS_AS_ZEROS, b"\0")
@@ -73,7 +79,7 @@ def read_json(body: bytes) -> Fields:
 
 
 def well_formed(value: _T) -> _T:
-    """A JSON value with U+FFFD for each half of a surrogate pair. JavaScript makes those when it cuts a string."""
+    """Replace lone surrogates in a JSON value with U+FFFD. JavaScript produces them when it truncates a string."""
     text, replaced = _SURROGATE.subn("\ufffd", json.dumps(value, ensure_ascii=False))
     return cast(_T, json.loads(text)) if replaced else value
 
@@ -91,7 +97,7 @@ def _short_integer(digits: str) -> int:
 
 
 def _check_shape(document: object) -> None:
-    """Raise CallerError for a document that parsed but is too deep to serialise into a message, or too wide."""
+    """Raise CallerError if the parsed JSON is nested too deeply to serialise, or an object has too many fields."""
     level, containers = [document], {list, dict}
     for _ in range(MAX_DEPTH):
         nesting = (items for items in map(_items, filter(None, level)) if not containers.isdisjoint(map(type, items)))
@@ -114,7 +120,7 @@ def _no_constant(name: str) -> float:
 
 
 def shown(value: object) -> str:
-    """A value as JSON, short enough for a message."""
+    """Format a value as JSON, truncated for use in an error message."""
     try:
         text = json.dumps(value, ensure_ascii=True)
     except ValueError:
@@ -135,7 +141,7 @@ def checked_text(value: object, param: str) -> str:
 
 
 class Fields:
-    """A JSON object, read field by field. ``asked`` has the names that were looked up."""
+    """A JSON object with validating accessors. ``asked`` records the names of the fields that were read."""
 
     def __init__(self, document: Mapping[str, Any], prefix: str = "") -> None:
         self._document = document
@@ -148,7 +154,7 @@ class Fields:
         return self._document
 
     def get(self, name: str) -> Any:
-        """The raw value; None when absent."""
+        """Return a field's raw value, or None if it is absent."""
         self.asked.add(name)
         return self._document.get(name)
 
@@ -162,7 +168,7 @@ class Fields:
     def encoded(self) -> bytes:
         """Encode the object as a JSON request body.
 
-        Unlike `dump_json` it keeps overflowed numbers, so that its reader refuses them.
+        Unlike `dump_json`, this preserves infinite numbers, so that the receiver rejects them.
         """
         return json.dumps(self._document, ensure_ascii=False, separators=(",", ":")).encode()
 
@@ -206,7 +212,7 @@ class Fields:
         return float(value)
 
     def clamped(self, name: str, low: float, high: float) -> Fields:
-        """Return an object of that one field, in which a finite number beyond a bound has become the bound."""
+        """Return an object that contains only the field ``name``, clamped to the bounds if it is a finite number."""
         value = self.get(name)
         if type(value) in (int, float) and abs(value) != math.inf:
             value = min(max(value, low), high)
@@ -220,7 +226,7 @@ class Fields:
         return value if isinstance(value, str) else None
 
     def strings(self, name: str, most: int) -> tuple[str, ...]:
-        """A list of strings; one string counts as a list of one."""
+        """Return a field's list of strings. A single string is accepted as a one-item list."""
         value = self.get(name)
         if value is None:
             return ()
@@ -230,19 +236,19 @@ class Fields:
         return tuple(checked_text(item, self.param(name)) for item in items)
 
     def ids(self, name: str, vocab_size: int) -> tuple[int, ...] | None:
-        """Token ids inside the vocabulary; None when absent."""
+        """Return a field's token ids, checked against the vocabulary, or None if the field is absent."""
         value = self.get(name)
         return None if value is None else token_ids(value, self.param(name), vocab_size)
 
     def objects(self, name: str, most: int) -> list[Fields]:
-        """A list of objects; empty when absent."""
+        """Return a field's list of objects, or an empty list if the field is absent."""
         items, param = self.get(name) if self.given(name) else [], self.param(name)
         if not isinstance(items, list) or len(items) > most or not all(isinstance(item, dict) for item in items):
             raise CallerError(f"{param} must be a list of at most {most} objects, not {shown(items)}", param=param)
         return [Fields(item, prefix=f"{param}[{index}].") for index, item in enumerate(items)]
 
     def object(self, name: str) -> Fields:
-        """A nested object; empty when absent."""
+        """Return a nested object, or an empty object if the field is absent."""
         value = self.get(name)
         if value is None:
             value = {}
@@ -255,7 +261,8 @@ def token_ids(value: object, param: str, vocab_size: int) -> tuple[int, ...]:
     """Return a list of token ids, checked against the vocabulary."""
     if not isinstance(value, list):
         raise CallerError(f"{param} must be a list of token ids, not {shown(value)}", param=param)
-    if set(map(type, value)) == {int} and min(value) >= 0 and max(value) < vocab_size:  # without a loop in Python
+    # This fast path avoids a Python-level loop.
+    if set(map(type, value)) == {int} and min(value) >= 0 and max(value) < vocab_size:
         return tuple(value)
     for index, item in enumerate(value):
         if isinstance(item, bool) or not isinstance(item, int):

@@ -1,13 +1,14 @@
-"""Request forwarding: proxies a request that this node cannot own to another entry, over their link.
+"""Request forwarding: proxies a request to another entry node over a peer link.
 
-The stream's first message is the request. The response returns as ``whole``, or as ``start`` (status and headers) and ``part``
-messages. Cancellation propagates both ways, including a client disconnect. The forwarding node checks the key. The link proves
-that node's membership.
+The stream's first message is the request. The response returns as one ``whole`` message, or as ``start`` (status and
+headers) and ``part`` messages. Cancellation propagates both ways, including a client disconnect. The forwarding node
+checks the API key, and the link authenticates the forwarding node.
 
-A machine that loses power sends nothing, so a silent entry times out as fast as a route's hop. The forwarding node enforces the
-client's deadline, which keeps running at the entry. If an entry is lost mid-stream, the next one continues from the
-stream's journal (`journal.py`), which follows the request as a second message. Older entries neither write nor read one.
-If no other is left, the request waits for the lost ones, which may only have a hiccup.
+A machine that loses power sends nothing, so a silent entry node has the same short timeout as a pipeline stage. The
+forwarding node enforces the client's deadline, which also applies at the entry node. If an entry node fails mid-stream,
+the next one resumes from the stream's journal (`journal.py`), which follows the request as a second message. Older
+releases do not support journals. If no entry node is left, the request waits for the lost ones, because the outage may
+be brief.
 """
 
 from __future__ import annotations
@@ -57,18 +58,19 @@ from meshd.planning.away import can_answer_alone
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.vocabulary import F16, NodeId
 
-LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
-JOURNAL_S: Final = 30.0  # for the largest journal to cross a slow link
-# The owning entry needs no other headers.
+LATE_S: Final = 0.25  # Wait this long past the deadline, so that the entry node's own timeout error can arrive.
+JOURNAL_S: Final = 30.0  # This timeout lets the largest journal cross a slow link.
+# Only these headers are forwarded, because the entry node needs no others.
 _FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL, AGENT_HEADER)
-_WIDENED: Final = (*SUPPORTED_PARAMETERS, "max_completion_tokens", "logit_bias")  # older entries take fewer values
+# Older releases accept a narrower range of values for these parameters.
+_WIDENED: Final = (*SUPPORTED_PARAMETERS, "max_completion_tokens", "logit_bias")
 
 
 _HeaderText = Annotated[str, Meta(pattern=r"\A[^\x00-\x1f]*\Z")]
 
 
 class ForwardedRequest(Payload, frozen=True):
-    """An HTTP request on a link. The answer is a `_Whole`, or a `_Start` and any number of `_Part`."""
+    """An HTTP request sent over a peer link. The reply is a `_Whole`, or a `_Start` followed by `_Part` messages."""
 
     KIND = "http"
     BODY = "body"
@@ -80,9 +82,9 @@ class ForwardedRequest(Payload, frozen=True):
     tenant: str
     body: bytes
     waited_ms: Annotated[int, Meta(ge=0, le=MAX_DEADLINE_MS)] = 0
-    record: bool = False  # the parts may carry notes
-    resume: bool = False  # a `Journal` follows
-    progress: bool = False  # `PromptNews` may come between the other messages
+    record: bool = False  # If true, the entry node may attach journal records to the response parts.
+    resume: bool = False  # If true, the next message is a `Journal` to resume from.
+    progress: bool = False  # If true, the entry node may interleave `PromptNews` messages.
 
 
 class _Start(Payload, frozen=True):
@@ -90,7 +92,7 @@ class _Start(Payload, frozen=True):
 
     status: Annotated[int, Meta(ge=200, le=599)]
     headers: Annotated[tuple[tuple[_HeaderText, _HeaderText], ...], Meta(max_length=32)]
-    recorded: bool = False  # the entry has obeyed ``record`` and ``resume``
+    recorded: bool = False  # This is true if the entry node honoured ``record`` and ``resume``.
 
 
 class _Whole(_Start, frozen=True, kw_only=True):
@@ -106,15 +108,16 @@ class _Part(Payload, frozen=True):
     SPARSE = ("notes",)
 
     body: bytes
-    notes: Count = 0  # so many bytes at the start of the body are for the journal
+    notes: Count = 0  # This many bytes at the start of the body are journal records.
 
 
 class RequestForwarder:
-    """Forwards requests to other entries over their links. It implements `meshd.api.node.Forwarder`.
+    """Forwards requests to other entry nodes. This class implements `meshd.api.node.Forwarder`.
 
-    Entries are tried nearest first. Unreachable, draining and full ones are skipped. One whose link broke is retried at the end,
-    and then for as long as it may have a hiccup. An entry that lacks the route or a parameter may be of an older version, so the
-    others are asked too. Whenever an entry is lost after it has added to the answer, the search begins anew.
+    Nodes are tried nearest first, skipping those that are unreachable, draining or full. A node whose link broke is
+    retried last, and then for as long as the outage could be temporary. A node that rejects the path or a parameter may
+    run an older version, so the others are tried too. If a node fails after sending part of the response, the search
+    starts again.
     """
 
     def __init__(self, links: Links, directory: Callable[[], Directory], prompts: PromptBoard | None = None) -> None:
@@ -169,7 +172,7 @@ class RequestForwarder:
                     left.append(member)
         if gone:
             raise EntriesLost(f"{gone}; no other node could continue the response", way_out.kept.journal())
-        if busy is not None:  # carries Retry-After
+        if busy is not None:  # Prefer the Busy error, because it carries Retry-After.
             raise busy
         if unsupported is not None:
             return await way_out.whole(unsupported)
@@ -184,9 +187,9 @@ class RequestForwarder:
         raise NoOtherEntry("no node of this room can take requests for this model now")
 
     async def _after_hiccup(self, lost: Collection[NodeId], hope: ReconnectDeadline, digest: str) -> deque[Member]:
-        """Wait, and return the ``lost`` entries that are worth another try.
+        """Wait for ``lost`` entry nodes to come back, and return those that are worth retrying.
 
-        There are none after the timeout, or once this node has loaded the model itself.
+        The result is empty after the timeout, or once this node has loaded the model itself.
         """
         while expected := hope.renew(_lost_entries(self._directory(), lost), trio.current_time()):
             if can_answer_alone(self._directory(), digest):
@@ -198,13 +201,17 @@ class RequestForwarder:
 
 
 def _lost_entries(directory: Directory, lost: Collection[NodeId]) -> list[Member]:
-    """Return those members. A refusal at a far one's outside address may be a router's, and so proves no end."""
+    """Return the members whose ids are in ``lost``.
+
+    A refused connection to a remote member's public address is disregarded. It may come from a router, so it does not
+    prove that the node has exited.
+    """
     members = filter(None, map(directory.get, sorted(lost)))
     return [replace(each, refuses=False) if each.advert.outside and each.far_ms else each for each in members]
 
 
 def _note_failure(hope: ReconnectDeadline, entry: NodeId, error: MeshdError, *, heard_s: float) -> None:
-    """Record the failure of an entry that had been heard at work on the request for ``heard_s``."""
+    """Record an entry node's failure. ``heard_s`` is how long the node stayed responsive during this attempt."""
     if isinstance(error, LinkLost):
         hope.lost(entry, trio.current_time(), anew=heard_s > SILENCE_TIMEOUT_S)
     else:
@@ -212,9 +219,9 @@ def _note_failure(hope: ReconnectDeadline, entry: NodeId, error: MeshdError, *, 
 
 
 def _lacks_parameter(response: Response | None, path: str) -> bool:
-    """Whether an entry's response refuses a parameter that a newer version may accept.
+    """Return whether an entry node rejected a parameter that a newer version may accept.
 
-    Raises NotReady if it lacks the whole route.
+    Raises NotReady if the node does not have the requested path at all.
     """
     refusal = _refusal_untrusted(response)
     if refusal.get("code") == NotFound.code:
@@ -223,14 +230,14 @@ def _lacks_parameter(response: Response | None, path: str) -> bool:
 
 
 def _refusal_untrusted(response: Response | None) -> Json:
-    """Return the error of an entry's 400 or 404, else an empty one. Raises BadFrame."""
+    """Return the error object of a 400 or 404 response, or an empty dict otherwise. Raises BadFrame."""
     if response is None or response.status not in (400, 404):
         return {}
     return json_untrusted(response.body, Completion).error or {}
 
 
 class _ToClient:
-    """Relays a forwarded answer to the client, from entries that are tried in turn. ``kept`` records the parts sent."""
+    """Relays a forwarded response to the client across failovers. ``kept`` records the parts that were sent."""
 
     def __init__(self, writer: Writer, kept: JournalKeeper) -> None:
         self._writer = writer
@@ -250,7 +257,7 @@ class _ToClient:
         await self._writer.send(data)
 
     async def whole(self, response: Response | None) -> Response | None:
-        """Return an entry's whole response, or send it as an event if an earlier entry already sent the status line."""
+        """Return a non-streaming response, or send it as an error event if a previous node already started the stream."""
         if response is None or not self.started:
             return response
         try:
@@ -262,11 +269,11 @@ class _ToClient:
 
 
 def entries(directory: Directory, digest: str) -> list[Member]:
-    """Return the entries that can own a request for the model, nearest first.
+    """Return the entry nodes that can serve the model, nearest first.
 
-    Those at a site without layers of it come later. So do those from before guides: they ignore newer settings
-    and the model's sampling defaults without saying so.
-    An empty ``digest`` means this node's model, if any: a client that names no model expects that one.
+    Nodes at a site with none of the model's layers rank lower. So do older nodes without `Offer.guides`, which silently
+    ignore newer parameters and the model's sampling defaults. An empty ``digest`` means this node's model, if it has
+    one.
     """
     ours = directory.me.advert.offer.digest if directory.me is not None else ""
     digest = digest or ours
@@ -276,7 +283,8 @@ def entries(directory: Directory, digest: str) -> list[Member]:
         if member.advert.entry and member.advert.offer.digest and digest in ("", member.advert.offer.digest)
         if _present(member) and _trusted(member, ours)
     ]
-    if any(member.advert.offer.kv_type != F16 for member in found):  # older entries take no part in such a model
+    # Older nodes cannot serve a model with a quantised KV cache.
+    if any(member.advert.offer.kv_type != F16 for member in found):
         found = [member for member in found if member.advert.offer.has_kv_types]
     sites = {member.advert.site for member in found if member.advert.offer.layers}
 
@@ -298,9 +306,10 @@ def _present(member: Member) -> bool:
 
 
 def _trusted(member: Member, ours: str) -> bool:
-    """Whether requests may be forwarded to this member.
+    """Return whether requests may be forwarded to this member.
 
-    An entry runs what it can itself, so its layers must be proven; those of another model cannot be judged here.
+    An entry node prefers its own layers, so they must be verified. This node can verify only the layers of its own
+    model.
     """
     return member.advert.offer.layers is None or member.proven(judged=member.advert.offer.digest == ours)
 
@@ -324,7 +333,7 @@ async def _hand_over(link: Link, request: Request, way_out: _ToClient, prompts: 
     progress = ProgressReceiver(prompts)
     async with link.watch():
         stream = await link.open(forwarded.message())
-        try:  # keep our side open: cancelling it signals the client's disconnect
+        try:  # Keep this side of the stream open, because cancelling it signals that the client has disconnected.
             if resume:
                 await _send_journal(stream, way_out.kept.journal())
             while (message := await _next(link, stream)) is not None:
@@ -355,7 +364,10 @@ async def _send_journal(stream: Stream, journal: Journal) -> None:
 
 
 async def _next(link: Link, stream: Stream) -> Message | None:
-    """Return a stream's next message, or raise LinkLost when the peer goes silent. A pause of this process does not count."""
+    """Return a stream's next message, or raise LinkLost if the peer goes silent.
+
+    The timeout restarts if this process was suspended.
+    """
     since = trio.current_time()
     while True:
         silent_at = max(since, link.last_heard) + SILENCE_TIMEOUT_S
@@ -368,17 +380,17 @@ async def _next(link: Link, stream: Stream) -> Message | None:
             raise LinkLost(f"{link.peer[:8]} has been silent for {SILENCE_TIMEOUT_S:g} s")
 
 
-# --- the entry's side -------------------------------------------------------------------------------------------------
+# --- The entry node's side ---
 
 
 class _StreamWriter:
-    """A `Writer` whose client is at the other end of a stream."""
+    """A `Writer` that sends the response back to the forwarding node."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._started = False
         self.recorder: Recorder | None = None
-        self.answered = False  # the client has a part of the answer
+        self.answered = False  # This becomes true once part of the response has been sent.
 
     @property
     def started(self) -> bool:
@@ -402,10 +414,13 @@ class _StreamWriter:
 async def take_over(
     app: App, peer: NodeId, message: Message, stream: Stream, prompts: PromptBoard | None = None
 ) -> None:
-    """Answer a request forwarded by ``peer``. Cancelled when the peer leaves; raises MeshdError if a send detects that."""
+    """Handle a request forwarded by ``peer``.
+
+    If the peer disconnects, the request is cancelled, or MeshdError is raised if a send notices first.
+    """
     try:
         await _answer(app, peer, message, stream, prompts or PromptBoard())
-    except ExceptionGroup as group:  # unwrap, so a lost peer is not logged as a local fault
+    except ExceptionGroup as group:  # Unwrap the group, so that a lost peer is not logged as an internal error.
         raise leaf_error(group) or group from None
 
 
@@ -429,11 +444,12 @@ async def _answer(app: App, peer: NodeId, message: Message, stream: Stream, prom
             if known is None:
                 raise
             replaceable = writer.recorder is not None or not writer.answered
-            if isinstance(known, NotReady | Busy) and replaceable:  # let the peer try another entry
+            if isinstance(known, NotReady | Busy) and replaceable:  # Let the forwarding node try another entry node.
                 stream.fail(known)
                 nursery.cancel_scope.cancel()
                 return
-            writer.recorder = None  # the error is new to the client, however far the replay got
+            # Stop the replay, so that the error is not dropped as a part that the client already has.
+            writer.recorder = None
             response = await _report_error(known, writer)
         if response is not None:
             await stream.send(_Whole(response.status, tuple(response.headers), body=response.body).message())

@@ -1,4 +1,4 @@
-"""Carries the progress of a forwarded request's prompt back to the node that its client asked, for that node's status."""
+"""Reports a forwarded request's prefill progress to the forwarding node, which shows it in its status."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class PromptNews(Packed, frozen=True):
 
 
 class ProgressSender:
-    """The entry's side: sends the board's rows about ``sessions``, which grows as the request begins its answers."""
+    """Sends prefill progress from the entry node. ``sessions`` grows as the request starts each generation."""
 
     def __init__(self, board: PromptBoard, sessions: Collection[str], stream: Stream) -> None:
         self._board = board
@@ -44,7 +44,7 @@ class ProgressSender:
             self.send()
 
     def send(self) -> None:
-        """Send what has changed, unless the stream is full: the answer goes first."""
+        """Send any progress changes. Skip them if the stream's buffer is full, because the response has priority."""
         reading = tuple(row for row in self._board.reading() if row.request in self._sessions)[:MAX_FINISHED_PREFILLS]
         read = tuple(row for row in self._board.last_read if row.request in self._sessions and row not in self._told)
         if (read or reading != self._reading) and self._stream.offer(PromptNews(reading, read).message()):
@@ -53,14 +53,14 @@ class ProgressSender:
 
 
 class ProgressReceiver:
-    """The forwarding node's side: shows an entry's news on the board, until `close`."""
+    """Shows an entry node's prefill progress on the forwarding node's `PromptBoard` until `close` is called."""
 
     def __init__(self, board: PromptBoard) -> None:
         self._board = board
         self._reading: Sequence[ReadingRow] = ()
 
     def take_untrusted(self, message: Message) -> None:
-        """Show a `PromptNews`. Raises BadFrame."""
+        """Apply a `PromptNews` progress message. Raises BadFrame."""
         if len(message.body) > _MOST_BYTES:
             raise BadFrame(f"the progress of a prompt exceeds {_MOST_BYTES} bytes")
         news = PromptNews.read_untrusted(message)

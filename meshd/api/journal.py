@@ -1,10 +1,12 @@
-"""The journal of a forwarded stream, from which another entry continues it.
+"""The failover journal of a forwarded stream, which lets another entry node resume the stream.
 
-The owning entry records the chain's events and sends these notes with the parts that they caused. The forwarding node keeps
-them unread. The next entry replays them through the same handler, which brings its detokenizer, stop strings and tool parser to
-the same state, and drops the parts that the client has. Its chain takes the recorded ids as ``forced``, so none is drawn twice.
+The entry node records the pipeline's events, and sends these records ("notes") with the response parts that they
+produced. The forwarding node stores them without parsing them. After a failure, the next entry node replays them
+through the same handler, which restores the detokenizer, stop string and tool parser state, and drops the parts that
+the client already has. The recorded tokens become ``forced`` ids, so no token is sampled twice.
 
-Invariant: the notes that were sent cover every part that was sent. A checksum proves that the dropped parts are the client's.
+Invariant: the records that were sent cover every part that was sent. A checksum verifies that the dropped parts match
+what the client received.
 """
 
 from __future__ import annotations
@@ -26,21 +28,21 @@ from meshd.errors import BadFrame, Busy, NotReady
 from meshd.links.codec import Count, Packed, pack, unpack_untrusted
 from meshd.vocabulary import SessionId
 
-MAX_NOTES_BYTES: Final = 8 << 20  # about 100,000 tokens, or 20,000 with 20 alternatives each
-ALL_NOTES_BYTES: Final = 4 * MAX_NOTES_BYTES  # of all streams that a node forwards
+MAX_NOTES_BYTES: Final = 8 << 20  # This fits about 100,000 tokens, or 20,000 with 20 top logprobs each.
+ALL_NOTES_BYTES: Final = 4 * MAX_NOTES_BYTES  # All streams that a node forwards share this budget.
 
 _Generate = Callable[[GenerationRequest], AbstractAsyncContextManager[Events]]
 
 
 class AnswerOrigin(Struct, frozen=True, array_like=True):
-    """An answer's random seed and creation time, which a replay must reuse. ``created`` is a Unix time."""
+    """A response's random seed and creation time, which a replay must reuse. ``created`` is a Unix time."""
 
     seed: Annotated[int, Meta(ge=0)]
     created: Count
 
 
 class _Note(Struct, frozen=True, omit_defaults=True):
-    """One record of a journal: an answer's seed and creation time, or one of its events."""
+    """One journal record: either a response's seed and creation time, or one of its events."""
 
     origin: AnswerOrigin | None = None
     started: Started | None = None
@@ -61,17 +63,16 @@ class Journal(Packed, frozen=True):
 def _checksum(before: int, part: bytes) -> int:
     """Add a part of the stream to a running checksum.
 
-    Reports of the route do not count: each entry has its own names and timings for it.
+    Route reports are skipped, because their node names and timings differ between entry nodes.
     """
     return before if b'"route":[' in part else zlib.crc32(part, before)
 
 
 class JournalKeeper:
-    """Keeps the journal of a stream on the forwarding node, as its parts go to the client.
+    """Stores a stream's journal on the forwarding node while the response is relayed to the client.
 
-    The notes take their bytes from ``memory``.
-
-    A stream whose notes find no space goes on without them. ``gap`` then says why no entry can continue it.
+    The records count against ``memory``. If they do not fit, the stream continues without a journal, and ``gap``
+    explains why it cannot be resumed.
     """
 
     def __init__(self, memory: Share) -> None:
@@ -82,9 +83,9 @@ class JournalKeeper:
         self._notes: list[bytes] = []
 
     def add(self, part: bytes, notes: bytes | None) -> None:
-        """Record a part of the stream that goes to the client, with its journal notes.
+        """Record a response part that is sent to the client, with its journal records.
 
-        ``notes`` is None if its entry is of a version that records nothing.
+        ``notes`` is None if the entry node's version does not support journals.
         """
         self.parts += 1
         self._checksum = _checksum(self._checksum, part)
@@ -110,7 +111,7 @@ class JournalKeeper:
 
 @dataclass(slots=True)
 class _Recorded:
-    """One answer of the journal. A request has one for each of its choices."""
+    """The recorded events of one generation. A request has one generation per choice."""
 
     origin: AnswerOrigin
     events: deque[Event] = field(default_factory=deque)
@@ -122,16 +123,16 @@ class Recorder:
     def __init__(self, journal: Journal) -> None:
         self._past = _answers_untrusted(journal)
         self._new: list[_Note] = []
-        self.sessions: set[SessionId] = set()  # of the answers that have run here
+        self.sessions: set[SessionId] = set()  # This set holds the request's sessions that ran on this node.
         self._parts_left, self._wanted, self._checksum = journal.parts, journal.checksum, 0
 
     @asynccontextmanager
     async def generate(
         self, generate: _Generate, request: GenerationRequest, origin: AnswerOrigin
     ) -> AsyncIterator[tuple[Events, AnswerOrigin]]:
-        """Replay what the journal has of the request's next answer, then generate and record the rest.
+        """Replay the recorded events of the request's next generation, then generate and record the rest.
 
-        One that had begun keeps its own origin.
+        A resumed generation keeps its original seed and creation time.
         """
         if self._past:
             past = self._past.popleft()
@@ -145,19 +146,20 @@ class Recorder:
         rest = replace(request, forced=(*request.forced, *ids), sampling=sampling)
         async with AsyncExitStack() as stack:
             live = None
-            if ids and rest.over and not isinstance(past.events[-1], Finished):  # only the report was lost
+            # Generation had finished, and only its final report was lost.
+            if ids and rest.over and not isinstance(past.events[-1], Finished):
                 past.events.append(cast(Started, past.events[0]).report(_reason(rest), drawn[0].cached_tokens))
             if not (past.events and isinstance(past.events[-1], Finished)):
                 live = await stack.enter_async_context(generate(rest))
                 if isinstance(started := await anext(live, None), Started):
                     self.sessions.add(started.session)
-                    if not past.events:  # else the recorded start stands for this one
+                    if not past.events:  # A resumed generation reuses its recorded start event instead.
                         past.events.append(started)
                         self._new.append(_Note(started=started))
             yield _Replay(past.events, live, self._new, cached), past.origin
 
     def repeats(self, part: bytes) -> bool:
-        """Return True if the client has this part already. Raises NotReady if it has another in its place."""
+        """Return whether the client already has this part. Raises NotReady if the replay differs from the original."""
         if not self._parts_left:
             return False
         self._parts_left -= 1
@@ -179,7 +181,7 @@ class Recorder:
 
 
 def finished_events(request: GenerationRequest) -> Events:
-    """Return the events of a request whose forced ids are the whole answer."""
+    """Return the events of a request whose forced tokens already form a complete response."""
     started = Started(SessionId(uuid.uuid4().hex))
     return _Replay(deque([started, started.report(_reason(request))]), None, [], None)
 
@@ -189,9 +191,10 @@ def _reason(over: GenerationRequest) -> str:
 
 
 class _Replay:
-    """Yields an answer's recorded `Events`, then the new events of ``live``, which it appends to ``notes``.
+    """Yields recorded `Events`, and then new events from ``live``, which are also appended to ``notes``.
 
-    ``cached``: the cached tokens that the answer began with, if it had begun. ``live`` would count what the lost entry computed.
+    ``cached`` is the original cached token count of a resumed response. It overrides the count from ``live``, which
+    would include tokens computed before the failover.
     """
 
     def __init__(self, past: deque[Event], live: Events | None, notes: list[_Note], cached: int | None) -> None:

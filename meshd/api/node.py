@@ -15,11 +15,11 @@ from meshd.status.documents import ListedEntry
 
 
 class Forwarder(Protocol):
-    """Forwards a request, marked ``passed_on``, to another entry's `App.take_over`.
+    """Forwards a request, marked ``passed_on``, to another entry node's `App.take_over`.
 
-    ``digest`` is the required model ("": this node's). ``deadline_s`` is the client's deadline. Raises NoOtherEntry if there is
-    no such entry, NotReady if none answered or could continue a stream, and DeadlineExceeded if the answer is not complete in
-    time.
+    ``digest`` identifies the model, and an empty string means this node's model. ``deadline_s`` is the client's
+    deadline. Raises NoOtherEntry if no suitable node exists, NotReady if none responded or could resume the stream, and
+    DeadlineExceeded if the response is late.
     """
 
     async def __call__(
@@ -28,14 +28,14 @@ class Forwarder(Protocol):
 
 
 class OnDemand(Protocol):
-    """The models that are on the room's list, or pulled, whether a node serves them now or not."""
+    """Manages the models that are on the model list or downloaded, whether or not they are currently served."""
 
     async def known(self, *, unlisted: bool) -> Sequence[ListEntry]:
-        """Return the listed models, and with ``unlisted`` also those that are only pulled."""
+        """Return the models on the model list. With ``unlisted``, include other downloaded models too."""
         ...
 
     def sees(self) -> bool:
-        """Whether any listed or pulled model accepts pictures."""
+        """Return whether any listed or downloaded model accepts images."""
         ...
 
     def shown_names(self, names: Sequence[str]) -> dict[str, str]:
@@ -43,7 +43,7 @@ class OnDemand(Protocol):
         ...
 
     def hub_names(self, names: Sequence[str]) -> dict[str, str]:
-        """Map the names of the models that a user typed with the hub's host to that spelling, which Ollama's lists have."""
+        """Map model names to the form with the Hugging Face host, if the user typed them so. Ollama's lists use that form."""
         ...
 
     async def preset(self, model: str, digest: str) -> Preset:
@@ -51,11 +51,11 @@ class OnDemand(Protocol):
         ...
 
     def rows(self) -> list[ListedEntry]:
-        """The models of ``GET /mesh/models``."""
+        """Return the entries for ``GET /mesh/models``."""
         ...
 
     def ready_in_s(self) -> dict[str, int]:
-        """Return the estimated seconds until the first answer of each model that is on its way, by name."""
+        """Return the estimated seconds until each pending model is ready, by model name."""
         ...
 
     def served_name(self, name: str) -> str | None:
@@ -66,21 +66,21 @@ class OnDemand(Protocol):
         ...
 
     def unload(self, name: str) -> None:
-        """Have a model of this node unloaded until its next request, even if it is the only one. Raises ModelNotFound."""
+        """Unload a model until its next request, even if it is this node's only model. Raises ModelNotFound."""
         ...
 
     async def until_known(self, name: str) -> None:
-        """Wait while a starting node cannot tell yet whether there is such a model, or what it can do. "": the default."""
+        """Wait until a starting node knows whether the model exists and what it supports. "" means the default model."""
         ...
 
     async def until_reloaded(self, name: str, deadline_s: float | None) -> None:
-        """Wait while the room loads a model again with another KV type. Raises DeadlineExceeded."""
+        """Wait while the room reloads a model with a different KV cache type. Raises DeadlineExceeded."""
         ...
 
     async def ready(self, name: str, deadline_s: float | None, *, may_list: bool) -> str:
-        """Have a listed or pulled model served, wait until it is, and return the name or digest to request it by.
+        """Start serving a listed or downloaded model, wait until it is served, and return its name or digest.
 
-        Any other ``name`` is returned as it is. ``may_list``: the caller may put a pulled model on the room's list.
+        Any other ``name`` is returned unchanged. ``may_list`` allows adding a downloaded model to the model list.
         Raises DeadlineExceeded, NotReady, Conflict, ModelNotFound.
         """
         ...
@@ -90,10 +90,11 @@ class RequestWait(Protocol):
     """Lets a request wait while no node can take it yet."""
 
     async def until_news(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
-        """Wait until another try is worth it. Return False at once if no node is on its way to taking the request.
+        """Wait until a retry is worthwhile. Return False immediately if no node is about to become available.
 
-        ``local``: this node's model that is ``meant``. ``left_s``: until the request's deadline. With an infinite one it waits
-        while there is progress, with None only through a hiccup.
+        ``local`` is this node's instance of the model ``meant``, and ``left_s`` is the time until the deadline. If
+        ``left_s`` is infinite, wait as long as there is progress. If it is None, wait only through a brief network
+        outage.
         """
         ...
 
@@ -102,13 +103,13 @@ class ApiNode(Protocol):
     """The node as the API sees it; `node.status.ThisNode` implements it."""
 
     events: EventLog
-    metrics: Callable[[], Response]  # the answer to a scrape
+    metrics: Callable[[], Response]  # This function returns the response to a Prometheus scrape.
     pass_on: Forwarder | None
 
     def directory(self) -> Directory: ...
 
     def models(self) -> Sequence[HostedModel]:
-        """This node's models, of which there is always at least one. The first is the one that is meant where none is named."""
+        """Return this node's models. There is always at least one, and the first is the default."""
         ...
 
     def start_wait(self) -> RequestWait:
@@ -119,7 +120,7 @@ class ApiNode(Protocol):
         ...
 
     def routing(self, model: str | None) -> Mapping[str, Any]:
-        """The body of ``/v1/routing``."""
+        """Return the response body for ``/v1/routing``."""
         ...
 
     def stop(self) -> None:
@@ -127,7 +128,7 @@ class ApiNode(Protocol):
         ...
 
     async def drain(self) -> None:
-        """Begin to hand this node's running answers to other nodes."""
+        """Start moving this node's running requests to other nodes."""
         ...
 
     async def resume(self) -> None:

@@ -34,6 +34,6 @@ class ResumedWriter:
             await self._writer.start(status, headers)
 
     async def send(self, data: bytes) -> None:
-        self.recorder.take_notes()  # No further entry will need them.
+        self.recorder.take_notes()  # Discard the journal records, because there will be no further failover.
         if is_comment(data) or not self.recorder.repeats(data):
             await self._writer.send(data)

@@ -21,11 +21,12 @@ from meshd.inference.engine import Embedding, Engine, max_logit_rows
 from meshd.models.dtypes import wire_dtype
 from meshd.vocabulary import LayerRange
 
-# --- the tensor format ------------------------------------------------------------------------------------------------
-# Safetensors as a message: a length, a JSON header, raw bytes. Pure, and without numpy, which the daemon never loads.
+# --- The tensor format ---
+# Bodies use the safetensors format: a length, a JSON header and raw bytes. The code avoids numpy, which the daemon
+# never loads.
 #
-# Bytes from the network are checked against caps and against each other before anything is sliced; only `BadTensor` is raised.
-# Element types are safetensors' own names.
+# Sizes from the network are checked against limits and each other before any slicing, and only `BadTensor` is raised.
+# Element types use safetensors' names.
 
 HEADER_CAP_BYTES: Final = 64 * 1024
 TENSORS_CAP: Final = 8
@@ -55,12 +56,12 @@ class Tensor:
 
 
 def residual_dtype(dtype: str) -> str:
-    """The element type of the residual of a model whose weights are ``dtype``."""
+    """Return the element type of the hidden states of a model whose weights are ``dtype``."""
     return _RESIDUAL.get(wire_dtype(dtype), "BF16")
 
 
 def encode(tensors: Mapping[str, Tensor]) -> bytes:
-    """The bytes of a safetensors file."""
+    """Serialise tensors in the safetensors format."""
     header: dict[str, Any] = {}
     offset = 0
     for name, tensor in tensors.items():
@@ -68,12 +69,12 @@ def encode(tensors: Mapping[str, Tensor]) -> bytes:
         header[name] = {"dtype": tensor.dtype, "shape": list(tensor.shape), "data_offsets": [offset, end]}
         offset = end
     text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)  # the format wants the data aligned
+    text += b" " * (-len(text) % 8)  # Safetensors data should be aligned to 8 bytes.
     return b"".join([struct.pack("<Q", len(text)), text, *(tensor.data for tensor in tensors.values())])
 
 
 def decode_untrusted(body: bytes) -> dict[str, Tensor]:
-    """The tensors in a body. Raises BadTensor."""
+    """Parse a safetensors request body. Raises BadTensor."""
     if len(body) < 8:
         raise BadTensor("the body is not safetensors: it has no header length")
     (length,) = struct.unpack_from("<Q", body)
@@ -129,7 +130,8 @@ def from_f32(data: bytes, dtype: str) -> bytes:
     if dtype == "F32":
         return data
     if dtype == "BF16":
-        if not any(data[0::4]) and not any(data[1::4]):  # widened bf16, the usual case: the rest is the value
+        # The input is usually widened bf16, whose low 16 bits are zero, so no rounding is needed.
+        if not any(data[0::4]) and not any(data[1::4]):
             out = bytearray(len(data) // 2)
             out[0::2], out[1::2] = data[2::4], data[3::4]
             return bytes(out)
@@ -153,7 +155,7 @@ _BINARY = (("Content-Type", "application/octet-stream"),)
 
 @dataclass(frozen=True, slots=True)
 class _Rows:
-    """A validated input tensor of ``n`` rows. ``lead`` is its shape without a row's axis, which the answer reuses."""
+    """A validated input tensor of ``n`` rows. ``lead`` holds its leading dimensions, which the output reuses."""
 
     data: bytes
     n: int
@@ -267,7 +269,8 @@ async def _residual(tensor: Tensor, engine: Engine) -> _Rows:
     lead = tensor.shape[:-1]
     n = _counted(lead, engine, "hidden")
     wanted = residual_dtype(engine.info.dtype)
-    taken = list(dict.fromkeys((wanted, "F32"))) if wanted != "U8" else [wanted]  # digests are not numbers
+    # The synthetic test model's U8 states are hashes, so floats cannot be converted to them.
+    taken = list(dict.fromkeys((wanted, "F32"))) if wanted != "U8" else [wanted]
     if tensor.dtype not in taken:
         raise BadTensor(f"hidden must be {' or '.join(taken)}, not {tensor.dtype}", param="hidden")
     await _in_chunks(tensor.data, lambda part: _finite(part, tensor.dtype))

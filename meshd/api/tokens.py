@@ -9,7 +9,9 @@ from meshd.api.parsing.body import EntryModel, chat_prompt
 from meshd.errors import CallerError
 from meshd.hosting.hosted_model import HostedModel
 
-_CONTEXTS = 8  # the tokenizer is serial, so a longer list would hold up running answers
+# /detokenize accepts up to this many context lengths. The tokenizer runs one job at a time, so more would stall other
+# requests.
+_CONTEXTS = 8
 
 
 async def tokenize(fields: Fields, own: EntryModel, _node: HostedModel, _request: Request, _writer: Writer) -> Response:

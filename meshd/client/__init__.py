@@ -1,21 +1,24 @@
-"""The Python client: stream answers from a room, failing over to another entry when one dies.
+"""The Python client, which streams responses from a room and fails over when an entry node fails.
 
-Only the client stores a running answer. With the seed and the token ids received so far, any other entry can continue with the
-same tokens (`resume`).
+The client keeps the state of a running response. With the seed and the token ids received so far, any other entry node
+can resume it and produce the same tokens.
 
     from meshd.client import Client
+
     with Client(["http://n1:8090", "http://n2:8090"]) as client:
         for piece in client.stream("The capital of France is", max_tokens=16):
             print(piece.text, end="")
 
-The same under asyncio or trio:
+With asyncio or trio:
 
     from meshd.client import AsyncClient
+
     async with AsyncClient(["http://n1:8090", "http://n2:8090"]) as client:
         async for piece in client.stream("The capital of France is", max_tokens=16):
             print(piece.text, end="")
 
-`entries` and `answer` decide on entry order, requests, timeouts and retries, without I/O. `sync` and `aio` run them on httpx.
+Start reading at `sync` or `aio`, which do the I/O with httpx. `entries` and `answer` contain the logic for node order,
+requests, timeouts and retries.
 """
 
 from meshd.client.aio import AsyncClient

@@ -1,7 +1,7 @@
-"""The async client for asyncio and trio: runs the decisions of `entries` and `answer` on httpx.AsyncClient.
+"""The async client for asyncio and trio. It drives the state machines in `entries` and `answer` with httpx.
 
-Streams are async generators. An abandoned one is closed on garbage collection. To cancel its request at once, close it:
-``async with contextlib.aclosing(client.stream(…)) as pieces``.
+Streams are async generators. An abandoned stream is closed on garbage collection. To cancel its request immediately,
+close it: ``async with contextlib.aclosing(client.stream(…)) as pieces``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
 
 
 class AsyncClient:
-    """The asynchronous form of `meshd.client.Client`; any number of tasks may use one at a time."""
+    """The asynchronous version of `meshd.client.Client`. Concurrent tasks may share an instance."""
 
     def __init__(
         self,
@@ -50,13 +50,13 @@ class AsyncClient:
         await self._http.aclose()
 
     def prefer(self, url: str) -> None:
-        """Try this entry first next time."""
+        """Try the node at ``url`` first for the next request."""
         self._entries.prefer(url)
 
-    # --- documents ----------------------------------------------------------------------------------------------------
+    # --- Plain requests ---
 
     async def get(self, path: str) -> Any:
-        """The JSON document at ``path`` from the first entry that answers. Raises RequestFailed, NoEntry."""
+        """GET ``path`` from the first node that responds, and return the JSON. Raises RequestFailed, NoEntry."""
         return await self._call("GET", path, None, document)
 
     async def text(self, path: str) -> str:
@@ -64,7 +64,7 @@ class AsyncClient:
         return await self._call("GET", path, None, text)
 
     async def post(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
-        """POST and return the JSON answer."""
+        """POST ``body`` to ``path`` and return the JSON response."""
         return await self._call("POST", path, body or {}, document)
 
     async def _call(
@@ -83,18 +83,24 @@ class AsyncClient:
     # --- embeddings ---------------------------------------------------------------------------------------------------
 
     async def embed(self, texts: Sequence[str], **body: Any) -> list[list[float]]:
-        """Return an embedding vector for each text (model, dimensions …). Long texts are cut, unless ``truncate`` is False."""
+        """Return an embedding vector for each text. Long texts are truncated unless ``truncate`` is False.
+
+        Keyword arguments are request fields, such as ``model`` and ``dimensions``.
+        """
         answers = [await self.post("/v1/embeddings", each) for each in embedding_requests(texts, body)]
         return [vector for answer in answers for vector in vectors_in(answer)]
 
     async def rerank(self, query: str, documents: Sequence[str], **body: Any) -> list[Ranked]:
-        """The documents' positions and scores, the best first (model, top_n …)."""
+        """Return the documents' indexes and scores, best first. Keyword arguments are request fields, such as ``top_n``."""
         return ranking_in(await self.post("/v1/rerank", {**body, "query": query, "documents": list(documents)}))
 
-    # --- answers ------------------------------------------------------------------------------------------------------
+    # --- Generation ---
 
     async def ask(self, prompt: str | None = None, **body: Any) -> Mapping[str, Any]:
-        """Ask the room, and return the whole answer object of ``POST /chain`` (prompt, messages, max_tokens, seed …)."""
+        """Generate a response and return the final JSON object of ``POST /chain``.
+
+        Keyword arguments are request fields, such as ``messages``, ``max_tokens`` and ``seed``.
+        """
         final: Mapping[str, Any] = {}
         async with aclosing(self.stream(prompt, **body)) as pieces:
             async for piece in pieces:
@@ -104,9 +110,10 @@ class AsyncClient:
     async def chat(
         self, messages: MutableSequence[Message], said: Content | None = None, **body: Any
     ) -> AsyncGenerator[Piece, None]:
-        """Send a user message and stream the answer. Without one, the model answers what ``messages`` ends with: tool results.
+        """Send the user message ``said`` and stream the response. Omit ``said`` to continue after tool results.
 
-        Both are appended to ``messages``, even if the answer is partial. An error leaves ``messages`` unchanged.
+        The message and the response are appended to ``messages``, even if the response is partial. An error leaves
+        ``messages`` unchanged.
         """
         with Turn(messages, said) as turn:
             async with aclosing(self.stream(messages=list(messages), **body)) as pieces:
@@ -117,10 +124,10 @@ class AsyncClient:
     async def stream(
         self, prompt: str | None = None, *, patience_s: float = PATIENCE_S, **body: Any
     ) -> AsyncGenerator[Piece, None]:
-        """Stream the pieces of an answer.
+        """Stream a response in pieces.
 
-        If an entry dies, the stream fails over to the next without losing a token. It gives up after ``patience_s`` without
-        progress. Raises RequestFailed, NoEntry.
+        If the entry node fails, the stream fails over to the next one without losing a token. It gives up after
+        ``patience_s`` seconds without progress. Raises RequestFailed, NoEntry.
         """
         request = body if prompt is None else {**body, "prompt": prompt}
         patience = replace(self._patience, patience_s=patience_s)

@@ -1,1 +1,1 @@
-"""The routes that change the room: its models, its devices and its invites."""
+"""Admin routes that manage the room's models, devices and invites. Start with `model_routes.py` or `invites.py`."""

@@ -17,7 +17,8 @@ def proof_headers(request: Request, access: Access) -> Headers:
     digest = key_proof.challenger_untrusted(challenge, (key.digest for key in access.valid_keys()))
     if digest is None:
         return ((key_proof.PROOF_HEADER, key_proof.UNKNOWN_KEY),)
-    # Another node's dashboard reads the proof before it hands over its key. Only a page with that key gets this far.
+    # Another node's dashboard checks the proof before it sends its API key. Allowing any origin is safe, because only a
+    # page that has the key can build a valid challenge.
     return (
         (key_proof.PROOF_HEADER, key_proof.address_proof(digest, challenge)),
         ("Access-Control-Allow-Origin", "*"),
@@ -26,6 +27,6 @@ def proof_headers(request: Request, access: Access) -> Headers:
 
 
 def _challenge(request: Request) -> str:
-    # HTTPS clients need no proof, and a stranger could relay a challenge through a public HTTPS proxy.
+    # HTTPS clients need no proof, and an attacker could relay a challenge through a public HTTPS proxy.
     is_plain = not (request.certificate or request.is_from_https_proxy)
     return request.query.get("challenge", "") if is_plain and request.path == key_proof.ADDRESS_PATH else ""

@@ -24,12 +24,13 @@ _ACTIONS: Final[dict[str, DeviceAction]] = {
 
 
 class DeviceOrders(Protocol):
-    """Gives orders to the room's devices; `node.devices.DeviceControl` implements it."""
+    """Sends commands to the room's devices. `node.devices.DeviceControl` implements this protocol."""
 
     async def order(self, member: Member, action: DeviceAction) -> list[str] | None:
-        """Have a device begin an action. Raises Conflict, NotReady.
+        """Tell a device to start an action. Raises Conflict, NotReady.
 
-        One that should leave and is away is blocked instead. The result then names the devices that do not block it yet.
+        A device that must leave but is unreachable is blocked instead. In that case, return the names of the devices
+        that have not applied the block yet.
         """
         ...
 
@@ -81,7 +82,7 @@ class DeviceRoutes:
 
 
 def _member(directory: Directory, name: str | None) -> Member:
-    """Return the member that a caller names, or this node. Raises NotFound."""
+    """Return the member called ``name``, or this node if ``name`` is None. Raises NotFound."""
     member = directory.me if name is None else directory.find(name)
     if member is None:
         known = ", ".join(map(directory.label, directory.members))

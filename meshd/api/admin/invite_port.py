@@ -1,7 +1,8 @@
-"""Invites on the mesh port, the only one that is open to the internet. Loaded by the first such invite.
+"""Serves invites on the mesh port, which is the only port that is open to the internet.
 
-A newcomer's TLS handshake names its invite (SNI). Only such a connection is taken from the links. It speaks HTTP under the
-invite's own certificate, and reaches nothing but the routes that are given here.
+A joining device identifies its invite by the server name (SNI) in its TLS handshake. Only those connections are
+diverted from the peer listener. They use HTTPS with the invite's own certificate, and can reach only the routes passed
+to `InvitePort`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from meshd.gossip.invites.certificate import InviteCertificate, certificate_of
 from meshd.install.bootstrap import invite_host, pin_of
 from meshd.links.identity.certificates import secret_file
 
-LINGER_S: Final = 3600.0  # a device fetches its engine after it has spent its invite
+# A redeemed invite is served for this long, because the new device still has to download its inference engine.
+LINGER_S: Final = 3600.0
 _HELLO_BYTES: Final = 4096
 _TLS_HANDSHAKE: Final = b"\x16"
 _LIMITS: Final = HttpLimits(connections=16, reserve=1)
@@ -33,14 +35,14 @@ _LIMITS: Final = HttpLimits(connections=16, reserve=1)
 
 @dataclass
 class _Served:
-    """An invite's certificate, and when the invite was last known to be open."""
+    """An invite's certificate, and the last time at which the invite was known to be valid."""
 
     certificate: InviteCertificate
     open_at: float
 
     @cached_property
     def host(self) -> str:
-        """The name (SNI) by which a handshake asks for this invite."""
+        """The TLS server name (SNI) that selects this invite."""
         return invite_host(pin_of(self.certificate.der))
 
     @cached_property
@@ -56,7 +58,7 @@ class InvitePort:
     def __init__(self, routes: Iterable[Route], is_withdrawn: Callable[[bytes], bool] = lambda _key: False) -> None:
         self._is_withdrawn = is_withdrawn
         self._routes = {(route.method, route.path): route for route in routes}
-        self._served: dict[bytes, _Served] = {}  # by invite key
+        self._served: dict[bytes, _Served] = {}  # The dict is indexed by invite key.
         self._server = HttpServer(self, [], _LIMITS, tls=TlsAcceptor(self._certificate))
 
     def pin(self, key: bytes) -> str:
@@ -64,7 +66,7 @@ class InvitePort:
         return pin_of(certificate_of(key).der)
 
     def renew(self, open_keys: Iterable[bytes], now: float) -> bool:
-        """Serve these invites, and those that were open within `LINGER_S`. Return whether there are any."""
+        """Serve the given invites and those that were valid within `LINGER_S`. Return whether any are served."""
         for key in open_keys:
             if key not in self._served:
                 self._served[key] = _Served(certificate_of(key), now)
@@ -77,7 +79,10 @@ class InvitePort:
         return bool(self._served)
 
     async def take(self, stream: trio.SocketStream, nursery: trio.Nursery) -> bool:
-        """Serve a new connection in ``nursery`` if it names an invite, and else leave it unread. Raises OSError."""
+        """Serve a new connection in ``nursery`` if its TLS handshake names an invite.
+
+        Otherwise, return False without consuming any bytes. Raises OSError.
+        """
         hello = await stream.socket.recv(_HELLO_BYTES, socket.MSG_PEEK)
         is_invited = hello.startswith(_TLS_HANDSHAKE) and any(
             each.host.encode() in hello for each in self._served.values()

@@ -1,4 +1,4 @@
-"""The HTTP side of invites: making, revoking and redeeming them, the page behind a link, and this node's software."""
+"""HTTP routes that create, revoke and redeem invites, and that serve the join page and the installation files."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ if TYPE_CHECKING:
     from meshd.api.admin.invite_port import InvitePort
 
 DEFAULT_TTL_S: Final = 3600
-_REDEEM_MARGIN_S: Final = 20.0  # This is enough to stop the compiler, and for the device to redeem its invite.
+# Kernel compilation stops this long before an invite expires, so that the device can still redeem it.
+_REDEEM_MARGIN_S: Final = 20.0
 _LOOK_UP_S: Final = 3.0
 
 _DEVICE_MAY: Final = (
@@ -74,7 +75,7 @@ _OUTSIDE_RECIPES: Final = 'For a VPN or Caddy, see "A phone away from home" in d
 
 
 class GuestHttps(Protocol):
-    """What a guest's invite says of this node's HTTPS at an address."""
+    """Provides the HTTPS URL, certificate warning and CA download details for a guest invite."""
 
     def url(self, http: Endpoint) -> str: ...
 
@@ -84,10 +85,11 @@ class GuestHttps(Protocol):
 
 
 class InviteApi:
-    """The routes that make, revoke and redeem invites, and restart this node. It listens at ``http`` and ``mesh``.
+    """The routes that create, revoke and redeem invites, and that restart this node.
 
-    ``reload`` reads the settings of the daemon's next run. ``restart`` is set when that run should begin.
-    With ``anew`` it begins in a new process, which runs what is installed now.
+    ``http`` and ``mesh`` are the node's listen addresses. ``reload`` reads the settings that will apply after a
+    restart. The ``restart`` event is set to request a restart. If the ``anew`` attribute is true, the daemon restarts
+    in a new process, which runs the currently installed version.
     """
 
     def __init__(
@@ -104,8 +106,8 @@ class InviteApi:
         self._node, self._invites, self._table = node, invites, invites.table
         self._config, self._reload = config, reload
         self.restart, self.anew = trio.Event(), False
-        self.redeemed: Signal[[]] = Signal()  # a device gets the mesh key
-        self._keyless = invites.table.ring is None  # for all of this run
+        self.redeemed: Signal[[]] = Signal()  # This signal fires when a new device is given the mesh key.
+        self._keyless = invites.table.ring is None  # This flag does not change until the daemon restarts.
         self._http = http
         self._https = https
         self._mesh = mesh
@@ -114,7 +116,7 @@ class InviteApi:
         self._building = trio.Lock()
         self._compiling = trio.Lock()
         self._port: InvitePort | None = None
-        self._spent: set[bytes] = set()  # The digests of the invites with which a device has joined.
+        self._spent: set[bytes] = set()  # This set holds the digests of the invites that devices have redeemed.
 
     def routes(self) -> list[Route]:
         """Return the routes for the API's table."""
@@ -135,12 +137,12 @@ class InviteApi:
         ]
 
     def keys(self) -> list[ApiKey]:
-        """Return the ask-only keys that are valid now."""
+        """Return the guest (inference-only) API keys that are currently valid."""
         invites = self._table.open(self._invites.now())
         return [ApiKey(digest, Right.INFER, digest[:8].hex()) for digest, invite in invites.items() if invite.ask_only]
 
     async def take_from_links(self, nursery: trio.Nursery, stream: trio.SocketStream) -> bool:
-        """Serve a new connection to the mesh port in ``nursery`` if it is an invited device's. Raises OSError."""
+        """Serve a new mesh port connection in ``nursery`` if it comes from an invited device. Raises OSError."""
         if self._remote is None and self._config.advertise is None:
             return False
         now = self._invites.now()
@@ -157,23 +159,26 @@ class InviteApi:
         return self._port
 
     def _is_withdrawn(self, key: bytes) -> bool:
-        """Return whether an invite allows no more downloads. A device that has just joined with it still needs its engine."""
+        """Return whether an invite no longer permits downloads.
+
+        A redeemed invite still permits them, because the new device has to download its inference engine.
+        """
         digest = exchange.digest_of(key)
         has_joined = digest in self._spent and digest in self._table
         return not has_joined and digest not in self._table.open(self._invites.now())
 
     @property
     def _remote(self) -> Endpoint | None:
-        """The outside address of `meshd remote on`."""
+        """The public address that `meshd remote on` has set up, if any."""
         me = self._node.directory().me
         return me.advert.outside if me else None
 
-    # --- for members --------------------------------------------------------------------------------------------------
+    # --- Routes for administrators ---
 
     async def _invite(self, request: Request, _writer: Writer) -> Response:
-        callers_key = _callers_key(request, self._table.ring)  # The ring can change during the waits below.
+        callers_key = _callers_key(request, self._table.ring)  # The key ring can change during the awaits below.
         fields = read_json(request.body.strip() or b"{}")
-        # A misspelled ask_only must not yield the invite that allows more.
+        # Reject unknown fields, so that a misspelled ask_only cannot produce a full-access invite.
         if unknown := sorted(fields.document.keys() - {"ask_only", "ttl_s", "vpn"}):
             raise CallerError(f"unknown field {unknown[0][:40]!r}; an invite takes ask_only, ttl_s and vpn")
         ask_only, ttl_s = fields.flag("ask_only"), round(fields.number("ttl_s", DEFAULT_TTL_S, 1, MAX_TTL_S))
@@ -238,7 +243,8 @@ class InviteApi:
             (ask_only and unreached, f"Not yet valid at {', '.join(unreached)}: no answer, or an older meshd."),
         )
         if self._keyless:
-            self.restart.set()  # after the last wait: the daemon does not stay for this request
+            # This must follow the last await, because the restart does not wait for this request to finish.
+            self.restart.set()
         return json_response(
             {
                 "line": line,
@@ -255,19 +261,19 @@ class InviteApi:
         )
 
     def restart_for_key(self) -> bool:
-        """Give a node without a mesh key its first, and begin its restart. Return whether it had none. Raises Conflict."""
+        """Create a mesh key and restart if the node has no key. Return whether it restarts. Raises Conflict."""
         if self._keyless:
             self._make_key()
             self.restart.set()
         return self._keyless
 
     def _trust(self, http: Endpoint) -> dict[str, object]:
-        """Return the field that tells how a phone comes to trust this node, if it must."""
+        """Return the ``trust`` field, which has the link for installing the room's CA on a phone, if that is needed."""
         trust = self._https.trust(http, self._http) if self._https else None
         return {"trust": {**trust, "qr": qr_rows(trust["link"])}} if trust else {}
 
     def _make_key(self) -> KeyRing:
-        """Give a node its first mesh key. The addresses become those that it binds after the restart."""
+        """Create this node's first mesh key, and switch to the addresses that the node will bind after its restart."""
         if addresses_to_remember(self._node.directory().peers):
             raise Conflict(
                 "this room has no key, and a key would cut this node off from the others:"
@@ -301,7 +307,7 @@ class InviteApi:
         answer = {"revoked": count, "unreached": unreached}
         try:
             await self._invites.save()
-        except StateError:  # the revocation holds all the same
+        except StateError:  # The revocation still takes effect, although it could not be saved.
             answer["notice"] = " ".join(self._invites.saver.warnings)
         self._node.events.emit("invite", text=f"{count} revoked")
         return json_response(answer)
@@ -316,7 +322,7 @@ class InviteApi:
         self.anew = anew
         self.restart.set()
 
-    # --- for newcomers ------------------------------------------------------------------------------------------------
+    # --- Routes for joining devices ---
 
     async def _redeem(self, request: Request, _writer: Writer) -> Response:
         try:
@@ -328,7 +334,8 @@ class InviteApi:
             reply = exchange.seal(invite.key, secrets.token_bytes(32), asked, welcome)
         except (ValueError, RecursionError, BadFrame) as error:
             raise CallerError(f"not a request of `meshd join`: {error}") from None
-        # No await lies between the check and the end, and the end is on the disk before the key leaves.
+        # An invite is single-use, so there must be no await between validating and consuming it. The change is saved to
+        # disk before the mesh key is sent.
         self._table.end(asked.digest, self._invites.now())
         self._spent.add(asked.digest)
         await self._invites.save()
@@ -337,7 +344,7 @@ class InviteApi:
         return json_response(msgspec.to_builtins(reply))
 
     def _seeds(self) -> tuple[str, ...]:
-        """Return the mesh addresses for a newcomer: this node's, as bound and as advertised, and those of its peers."""
+        """Return seed addresses for a joining device: this node's bound and advertised addresses, and its peers'."""
         directory = self._node.directory()
         own = directory.me.advert.all_addresses if directory.me else ()
         return tuple(map(str, (self._mesh, *own, *addresses_to_remember(directory.peers))))[:MAX_SEEDS]
@@ -365,7 +372,7 @@ class InviteApi:
         return None
 
     async def _kernels(self, request: Request, _writer: Writer) -> Response:
-        """Answer with a library for an invited device, behind its `exchange.kernels_tag`. It is compiled first if need be."""
+        """Send a kernel library to an invited device, prefixed with its `exchange.kernels_tag`. Compile it if needed."""
         invites = {digest.hex(): invite for digest, invite in self._table.open(self._invites.now()).items()}
         invite = invites.get(request.query.get("invite", ""))
         if invite is None or invite.key is None:
@@ -378,9 +385,10 @@ class InviteApi:
         return Response(200, body, (("Content-Type", "application/octet-stream"),))
 
     async def _compiled(self, target: build.Target, invite_left_s: float) -> Path:
-        """Return a target's library. Only one is compiled at a time, to leave the other cores to the answers.
+        """Return the path of the kernel library for ``target``, compiling it if needed.
 
-        The device redeems its invite after this, so the wait ends before the invite does.
+        Only one library is compiled at a time, which leaves the other cores free for inference. Compilation times out
+        before the invite expires, because the device redeems the invite afterwards.
         """
         limit_s = min(max(invite_left_s - _REDEEM_MARGIN_S, 0.0), on_demand.JOB_TIMEOUT_S)
         why = f"{target.file} is not compiled after {on_demand.JOB_TIMEOUT_S / 60:g} minutes"
@@ -397,7 +405,7 @@ class InviteApi:
         return path
 
     async def _own_wheel(self) -> bytes:
-        """Return meshd's wheel. The first call builds it, and also the offer of this node's llama.cpp build."""
+        """Return meshd's wheel. The first call builds it and lists the llama.cpp files that this node can share."""
         async with self._building:
             if not self._wheel:
                 self._wheel = await trio.to_thread.run_sync(own_wheel)
@@ -424,7 +432,10 @@ def _callers_key(request: Request, ring: KeyRing | None) -> MeshKey | None:
 
 
 async def _is_routers(advertise: Endpoint | None, present: list[Interface]) -> bool:
-    """Whether ``--advertise`` names a public address that is not this device's own. Only the mesh port is forwarded there."""
+    """Return whether ``--advertise`` is a router's address: public, but not assigned to this device.
+
+    The router forwards only the mesh port.
+    """
     if advertise is None:
         return False
     found = [advertise]
@@ -461,7 +472,7 @@ def join_page(line: str) -> Response:
 
 
 def _https_proxy(request: Request) -> str:
-    """Return the URL of the HTTPS reverse proxy that an administrator has called, or ""."""
+    """Return the URL of the HTTPS reverse proxy that the request came through, or "" if there is none."""
     with contextlib.suppress(ValueError):
         called = Endpoint.parse(request.headers.get("host", ""), 443)
         if request.is_from_https_proxy and not (called.is_loopback or called.is_any):

@@ -1,4 +1,4 @@
-"""The route by which ``meshd pull`` reaches the keepers of a download that no single disk holds (`node/keeper.py`)."""
+"""The route that lets ``meshd pull`` spread a download over several nodes' disks (see `node/keeper.py`)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshd.vocabulary import NodeId
 class KeeperRoute:
     """The route that relays the requests of ``meshd pull`` to a keeper, a node that stores part of a download.
 
-    ``ask`` takes a node id and a request, and returns the keeper's packed answer. The id None means this node.
+    ``ask`` takes a node id and a request, and returns the keeper's serialised response. The id None means this node.
     """
 
     def __init__(self, ask: Callable[[NodeId | None, messages.KeeperRequest], Awaitable[bytes]]) -> None:

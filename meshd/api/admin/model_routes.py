@@ -26,10 +26,10 @@ from meshd.models.names import with_tag
 from meshd.status.documents import ModelsDocument, to_json
 from meshd.vocabulary import KV_TYPES
 
-QUICK_S: Final = 2.0  # a model that needs no download is on the list by then
+QUICK_S: Final = 2.0  # A load request waits this long, which is enough to list a model that needs no download.
 PROGRESS_S: Final = 0.5
 _NAME_CHARS: Final = 500
-_STATUS: Final = {  # Ollama's words for the stages of `meshd pull`
+_STATUS: Final = {  # This table maps the phases of `meshd pull` to Ollama's status strings.
     **dict.fromkeys(("", "waiting", "download"), "pulling manifest"),
     **dict.fromkeys(("hash", "check"), "verifying sha256 digest"),
 }
@@ -112,7 +112,7 @@ class ModelRoutes:
         await padded(writer, lambda _writer: addition.done.wait())
         if addition.error is not None:
             if not addition.ask:
-                self._editor.forget(addition)  # its only caller hears of the failure
+                self._editor.forget(addition)  # The error goes to the only client of this pull, so it need not be kept.
             raise _for_ollama(addition.error)
         if not streams:
             return _success(addition.warnings, unread_headers(fields))
@@ -122,7 +122,8 @@ class ModelRoutes:
     async def _delete(self, request: Request, _writer: Writer) -> Response:
         fields = read_ollama_json(request.body)
         typed = _ollama_name(fields)
-        listed = self._models.hub_names(list(self._editor.known()))  # such a name may lack the quantisation
+        # A displayed Hugging Face name may omit the quantisation.
+        listed = self._models.hub_names(list(self._editor.known()))
         name = next((name for name, shown in listed.items() if with_tag(shown) == with_tag(typed)), typed)
         await self._editor.remove(name, delete=True)
         return Response(200, headers=unread_headers(fields))
@@ -146,19 +147,19 @@ class ModelRoutes:
 
 
 def _success(warnings: Sequence[str], headers: Headers) -> Response:
-    """Return the whole answer to a pull or a creation."""
+    """Return the non-streaming response to a successful pull or create request."""
     return json_response({"status": "success", **({"warnings": warnings} if warnings else {})}, headers=headers)
 
 
 def _last_lines(warnings: Sequence[str]) -> bytes:
-    """Return the end of the stream of a pull or a creation."""
+    """Return the final NDJSON lines of a successful pull or create stream."""
     return b"".join(_line({"status": status}) for status in (*warnings, "writing manifest", "success"))
 
 
 async def _stream_progress(addition: Addition, writer: Writer) -> None:
-    """Stream a pull's progress, a line twice a second, which also keeps the connection alive.
+    """Stream a pull's progress twice a second, which also keeps the connection alive.
 
-    The last one of a download shows it complete.
+    The last line of a successful download reports 100%.
     """
     await writer.send(_line({"status": "pulling manifest"}))
     size_bytes = 0
@@ -179,7 +180,8 @@ async def _stream_progress(addition: Addition, writer: Writer) -> None:
 def _progress(state: PullState) -> dict[str, Any]:
     """Return a pull's progress as a line of Ollama's stream.
 
-    Ollama's clients draw one bar for each ``digest``. The real one is known only at the end.
+    Ollama's clients draw one progress bar per ``digest``. The real digest is unknown until the download ends, so a hash
+    of the name is used.
     """
     status = _STATUS.get(state.stage, "preparing the model")
     if not state.size_bytes or state.stage not in ("download", "waiting"):

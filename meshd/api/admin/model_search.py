@@ -30,11 +30,12 @@ from meshd.planning.verdict import Fits, Shortage, judge
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 
-HUB_S: Final = 20.0  # the hub has 5 s; the rest is for a slow device to start Python
+# The Hugging Face Hub gets 5 s to respond. The rest lets a slow device start the Python subprocess.
+HUB_S: Final = 20.0
 
 
 def needs(room: Room, model: Footprint | Estimate | None) -> dict[str, int | str | None]:
-    """Return a search result's fields for the devices that the model needs, and the devices and MB that are missing.
+    """Return the JSON fields that say how many devices a model needs, and how many devices and MB the room lacks.
 
     See `Fits` and `TooLarge`.
     """
@@ -53,7 +54,7 @@ def needs(room: Room, model: Footprint | Estimate | None) -> dict[str, int | str
 
 
 def _omits_own_gpus(directory: Directory) -> bool:
-    """Whether this node's advert has yet to count its GPUs, which it does only with a model."""
+    """Return whether this node's advertised capacity omits its GPUs, as it does until the node serves a model."""
     me = directory.me
     return me is not None and me.advert.capability.capacity_mb > 0 and not me.advert.offer.digest
 
@@ -65,7 +66,7 @@ def _described(hit: search.SearchHit) -> dict[str, object]:
 class ModelSearch:
     """Serves ``POST /admin/search``.
 
-    It needs the admin right, because it lists this device's files and sends words to the hub.
+    The route requires admin rights, because it lists local files and sends the search terms to the Hugging Face Hub.
     """
 
     def __init__(self, directory: Callable[[], Directory], store: ModelStore, *, config: Config) -> None:
@@ -112,7 +113,7 @@ class ModelSearch:
     async def _own_gpu_mb(self) -> int:
         """Return the memory in MB that this device's GPUs will add to its capacity.
 
-        Their driver is asked once, and not for each word that is typed.
+        The result is cached, so that the GPU driver is not queried for every search.
         """
         async with self._listing_gpus:
             if self._gpu_mb is None and ENGINES["llama"].installed:

@@ -18,7 +18,7 @@ from meshd.vocabulary import Endpoint
 
 
 class Remote(Protocol):
-    """This node's access from the internet; `node.remote.service.RemoteService` implements it."""
+    """Controls access to this node from the internet. `node.remote.service.RemoteService` implements this protocol."""
 
     def status(self) -> RemoteStatus: ...
 
@@ -28,7 +28,7 @@ class Remote(Protocol):
 
 
 class Gate(Protocol):
-    """The filter that keeps outside members out; `node.remote.gate.RemoteGate` implements it."""
+    """Blocks or allows connections from remote members. `node.remote.gate.RemoteGate` implements this protocol."""
 
     async def close(self) -> list[str]: ...
 
@@ -38,7 +38,10 @@ class Gate(Protocol):
 
 
 class RemoteRoutes:
-    """Shows and switches remote access. ``restarts_for_key`` gives a node its first mesh key, and says whether it did."""
+    """The routes that show, enable and disable remote access.
+
+    ``restarts_for_key`` creates a mesh key and restarts the node if it has no key, and returns whether it did so.
+    """
 
     def __init__(
         self, remote: Remote, gate: Gate, restarts_for_key: Callable[[], bool], mesh: Endpoint, http: Endpoint
@@ -79,14 +82,15 @@ class RemoteRoutes:
 
     async def _turn_off(self) -> RemoteStatus:
         try:
-            disconnected = await self._gate.close()  # This comes first, because the router may take seconds.
+            # Disconnect remote peers first, because removing the router's port mapping may take seconds.
+            disconnected = await self._gate.close()
         finally:
             await self._remote.turn_off()
         exposed = self._gate.other_ways_in()
         return msgspec.structs.replace(self._remote.status(), disconnected=disconnected, exposed=exposed)
 
     def _address(self, text: str) -> Endpoint:
-        """Parse an outside address. Its port is 0 if the text names none."""
+        """Parse a public address. The returned port is 0 if the text has no port."""
         try:
             address = outside_address(text, self._mesh.port)
         except ValueError as error:
@@ -98,7 +102,7 @@ class RemoteRoutes:
 
 
 class JoinRoute:
-    """Gives a running node the address of a member. ``join`` returns once there is a link to it, or raises."""
+    """The route that connects a running node to a peer's address. ``join`` returns once connected, or raises."""
 
     def __init__(self, join: Callable[[Endpoint], Awaitable[None]]) -> None:
         self._join = join

@@ -1,4 +1,4 @@
-"""The routes by which clients come to trust a node's HTTPS: the room's authority, and the proof by an API key."""
+"""Routes that let clients verify a node's TLS certificate, with the room's CA or with a proof based on an API key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshd.errors import CallerError
 from meshd.links.identity import key_proof
 from meshd.vocabulary import AUTHORITY_PATH
 
-# The type by which an iPhone offers to install it, and a name under which Android's settings find it.
+# This content type makes iOS offer to install the certificate, and the file name lets Android's settings find it.
 _AS_A_FILE = (
     ("Content-Type", "application/x-x509-ca-cert"),
     ("Content-Disposition", 'attachment; filename="meshd-room.crt"'),
@@ -20,7 +20,10 @@ _AS_A_FILE = (
 
 
 class TrustRoutes:
-    """The routes that need no key because they come before it. ``authority`` returns PEM, or raises NotFound."""
+    """The certificate verification routes. They need no API key, because clients call them before sending one.
+
+    ``authority`` returns the CA certificate as PEM, or raises NotFound.
+    """
 
     def __init__(self, authority: Callable[[], bytes], access: Callable[[], Access]) -> None:
         self._authority = authority

@@ -1,1 +1,1 @@
-"""The pictures, PDFs and other files in a conversation."""
+"""Handles the images, PDFs and other files attached to chat messages. Start with `blocks.py`."""

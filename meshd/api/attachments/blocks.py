@@ -1,7 +1,8 @@
-"""Parses the content blocks of a message into texts, pictures and other files. Pure.
+"""Parses a message's content blocks into text, images and other files. This module does no I/O.
 
-Every API and every agent has its own names for the same things, and new ones appear. So a block is judged by what it holds,
-and not by its ``type``. Only one that holds nothing readable becomes a note (`notes.py`).
+APIs and agents use different names for the same content, and new names keep appearing. Blocks are therefore classified
+by their fields instead of their ``type``. A block with no readable content is replaced by a placeholder note (see
+`notes.py`).
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from meshd.api.attachments.notes import MEDIA_KIND, Notes
 from meshd.api.fields import Fields, shown
 from meshd.errors import CallerError
 
-_ORIGIN: Final = "meshd_param"  # in a block that a dialect has passed on: its place as the client spells it
+# In a translated block, this field stores the block's path in the client's original request.
+_ORIGIN: Final = "meshd_param"
 _KIND: Final = re.compile(r"[\w.-]{1,48}", re.ASCII)
 _TEXT_KINDS: Final = ("text", "input_text", "output_text", "refusal")
 
-# The names of fields in OpenAI's, Anthropic's and Google's APIs, in MCP, LangChain and Vercel's AI SDK.
+# These field names come from the OpenAI, Anthropic and Google APIs, MCP, LangChain and Vercel's AI SDK.
 _HOLDERS: Final = ("source", "file", "image_url", "image", "resource", "inline_data", "inlineData")
 _FILES: Final = ("data", "file_data", "blob", "base64", "url", "image_url", "image", "file_url", "document_url")
 _MEDIA_TYPES: Final = ("media_type", "mediaType", "mime_type", "mimeType")
@@ -29,15 +31,16 @@ _LABELS: Final = ("title", "filename", "source", "url", "uri", "context", "stdou
 _BOOKKEEPING: Final = re.compile(
     r"type|(.*_)?id|index|status|signature|encrypted.*|cache_control|citations|annotations|_meta"
 )
-_PICTURE_BEGINNINGS: Final = ("iVBORw0K", "/9j/", "R0lGOD")  # PNG, JPEG and GIF in base64
+_PICTURE_BEGINNINGS: Final = ("iVBORw0K", "/9j/", "R0lGOD")  # These are the PNG, JPEG and GIF signatures in base64.
 _DATA_URL: Final = re.compile(r"\s{0,80}data:([\w/+.-]{0,100})[^,]{0,200},", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """A picture or other file attached to a message, in the content block of type ``kind`` at ``param``.
+    """An image or other file attached to a message.
 
-    ``data`` should be base64 or a ``data:`` URL.
+    ``kind`` is the content block's type, and ``param`` is its path in the request. ``data`` should be base64 or a
+    ``data:`` URL.
     """
 
     kind: str
@@ -46,9 +49,9 @@ class Attachment:
     is_picture: bool
 
     def as_block(self) -> dict[str, Any]:
-        """Return the attachment as a content block that can be forwarded to another entry.
+        """Return the attachment as a content block that can be forwarded to another entry node.
 
-        Pictures are spelled as released entries read them.
+        Images use the field names that older releases understand.
         """
         media_type = "image/*" if self.is_picture else "application/octet-stream"
         holder = "source" if self.kind == "image" or not self.is_picture else "image_url"
@@ -68,7 +71,7 @@ def read_content(fields: Fields, name: str, notes: Notes) -> list[Part]:
 
 
 def read_images(message: Fields) -> list[Part]:
-    """The pictures of a message's ``images``, which is Ollama's spelling. Raises CallerError."""
+    """Return the attachments in a message's Ollama-style ``images`` field. Raises CallerError."""
     images = message.get("images") or []
     param = message.param("images")
     if not isinstance(images, list) or not all(isinstance(image, str | dict) for image in images):
@@ -78,7 +81,10 @@ def read_images(message: Fields) -> list[Part]:
 
 
 def read_block(block: object, param: str, notes: Notes) -> list[Part]:
-    """Parse one content block into texts and attachments. Raises CallerError, unless the block is of an earlier turn."""
+    """Parse one content block into text and attachments.
+
+    A malformed block raises CallerError, unless it belongs to an earlier turn, where it becomes a placeholder.
+    """
     try:
         return _parts(block, param, notes)
     except CallerError:
@@ -93,7 +99,7 @@ def _parts(block: object, param: str, notes: Notes) -> list[Part]:
     if not isinstance(block, dict) or not _is_block(block):
         if not notes.under_way:
             raise CallerError(f"{param} must be a text or an object with a type, not {shown(block)}", param=param)
-        return [_as_json(block)]  # what a tool has returned
+        return [_as_json(block)]  # A tool result can be arbitrary JSON.
     kind = block.get("type") or "block"
     if not isinstance(kind, str) or not _KIND.fullmatch(kind):
         raise CallerError(f"{param}.type must name a type, not {shown(kind)}", param=f"{param}.type")
@@ -144,7 +150,7 @@ def _attachment(flat: Mapping[str, Any], kind: str, param: str) -> Attachment | 
     url = _DATA_URL.match(data)
     media_type = (_first(flat, _MEDIA_TYPES) or (url[1] if url else "")).lower()
     begins_as_picture = data.startswith(_PICTURE_BEGINNINGS, url.end() if url else 0)
-    is_drawing = media_type.startswith("image/svg")  # which is text
+    is_drawing = media_type.startswith("image/svg")  # An SVG file is treated as text.
     if begins_as_picture or "image" in kind or (media_type.startswith("image/") and not is_drawing):
         is_pdf = media_type == "application/pdf"
         return Attachment(kind, param, data, is_picture=not is_pdf)

@@ -23,17 +23,18 @@ from meshd.inference.pictures import MAX_FILE_BYTES
 
 ReadPdf = Callable[[bytes], Awaitable[PdfText]]
 
-_DATA_URL: Final = re.compile(r"(?:\s{0,80}data:[^,]{0,200}base64 ?,){1,2}", re.IGNORECASE)  # some apps add it twice
+# Some apps add the data URL prefix twice.
+_DATA_URL: Final = re.compile(r"(?:\s{0,80}data:[^,]{0,200}base64 ?,){1,2}", re.IGNORECASE)
 _TEXT_URL: Final = re.compile(r"data:text/[^,]{0,200},", re.IGNORECASE)
 _URL: Final = re.compile(r"[A-Za-z][\w+.-]{0,20}:")
-_PIECE_CHARS: Final = 256 << 10  # about a millisecond, for which the interpreter does nothing else
+_PIECE_CHARS: Final = 256 << 10  # Decoding a chunk of this size holds the GIL for about a millisecond.
 _URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
 
 
 async def document_text(document: Attachment, notes: Notes, read_pdf: ReadPdf) -> str:
     """Return the text of a PDF or a text file, or a placeholder note if it is unreadable.
 
-    Raises CallerError, and what ``read_pdf`` raises.
+    Raises CallerError, and propagates other errors from ``read_pdf``.
     """
     try:
         data = await trio.to_thread.run_sync(file_bytes, document.data, "file")
@@ -50,9 +51,9 @@ async def document_text(document: Attachment, notes: Notes, read_pdf: ReadPdf) -
 
 
 def _plain_text(data: bytes) -> str:
-    """Decode a text file.
+    """Decode a text file. Raises UnsupportedParameter for a binary file.
 
-    Raises UnsupportedParameter for a binary file. Windows saves text as UTF-16 with a mark, or in its old encoding.
+    Besides UTF-8, this accepts the encodings that Windows uses: UTF-16 with a byte order mark, and cp1252.
     """
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", "replace")
@@ -65,7 +66,7 @@ def _plain_text(data: bytes) -> str:
 
 
 def file_bytes(text: str, what: str) -> bytes:
-    """The bytes of a ``data:`` URL, or of bare base64. Raises CallerError, which calls the file ``what``."""
+    """Decode a ``data:`` URL or bare base64. Raises CallerError, whose message refers to the file as ``what``."""
     header = _DATA_URL.match(text)
     if header is None and (plain := _TEXT_URL.match(text)):
         return unquote_to_bytes(text[plain.end() :])
@@ -79,7 +80,7 @@ def file_bytes(text: str, what: str) -> bytes:
         for at in range(header.end() if header else 0, len(text), _PIECE_CHARS):
             rest = unquote_to_bytes(rest + text[at : at + _PIECE_CHARS].encode("ascii"))
             rest = rest.translate(_URL_SAFE, b" \t\r\n=")
-            whole = max(len(rest) - 2, 0) // 4 * 4  # the last two may be the beginning of an escape such as %2B
+            whole = max(len(rest) - 2, 0) // 4 * 4  # The last two characters may start an escape such as %2B.
             file.write(binascii.a2b_base64(rest[:whole], strict_mode=True))
             rest = rest[whole:]
         file.write(binascii.a2b_base64(rest + b"=" * (-len(rest) % 4), strict_mode=True))

@@ -1,6 +1,7 @@
-"""Placeholder notes that replace the content blocks which a model cannot read. Pure.
+"""Placeholder notes that replace the content blocks that a model cannot read. This module does no I/O.
 
-A client sends its whole history with every turn, so refusing a block of it would end the session for good.
+Clients resend the whole history with every turn, so rejecting a block in the history would break the conversation
+permanently.
 """
 
 from __future__ import annotations
@@ -14,17 +15,18 @@ from meshd.api.http.message import Headers
 from meshd.errors import UnsupportedParameter
 
 MEDIA_KIND: Final = re.compile(r"image|audio|video|file|document")
-_MAX_NAMES: Final = 16  # in a header
+_MAX_NAMES: Final = 16  # The X-Mesh-Ignored header lists at most this many kinds of content.
 
 _T = TypeVar("_T")
 
 
 class Notes:
-    """Makes placeholder notes for a request's unreadable content, and lists that content for ``X-Mesh-Ignored``.
+    """Creates placeholders for a request's unreadable content, and lists that content for ``X-Mesh-Ignored``.
 
-    A sound or a file that cannot be read is refused unless the conversation is ``under_way``. A first question is about it,
-    and has no history to lose. A malformed block is refused unless it is ``in_history``. Pictures have rules of their own
-    (`pictures.py`). ``strict`` notes refuse everything: they are for a route that cannot name what it has left out.
+    Unreadable audio or files are rejected unless the conversation is ``under_way``, because a first request is about
+    its attachment and has no history to lose. A malformed block is rejected unless ``in_history`` is true. Images have
+    their own rules (see `pictures.py`). With ``strict``, all unreadable content is rejected, for routes that cannot
+    report omissions.
     """
 
     def __init__(self, *, under_way: bool = False, strict: bool = False) -> None:
@@ -57,10 +59,13 @@ class Notes:
 
 
 def ignored_headers(names: Sequence[str]) -> Headers:
-    """Return the header ``X-Mesh-Ignored``, if there is anything to name."""
+    """Return the ``X-Mesh-Ignored`` header, or no headers if ``names`` is empty."""
     return (("X-Mesh-Ignored", ", ".join(names)),) if names else ()
 
 
 def is_under_way(turns: Iterable[Fields]) -> bool:
-    """Whether a model has answered before. Calls and results are items without a role in the Responses API."""
+    """Return whether the conversation already has a model turn.
+
+    Items without a role count too, because they are tool calls and results in the Responses API.
+    """
     return any(turn.get("role") not in ("system", "developer", "user") for turn in turns)

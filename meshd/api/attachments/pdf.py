@@ -1,4 +1,4 @@
-"""``POST /pdf``: the text of a PDF, for a client that puts it into a chat itself."""
+"""``POST /pdf`` extracts a PDF's text, for clients that insert the text into the prompt themselves."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from meshd.api.attachments.pdf_service import READ_S, PdfService
 from meshd.api.http.message import Request, Response, Right, Writer
 from meshd.vocabulary import MB
 
-BODY_BYTES: Final = 27 * MB  # a file of 20 MB in base64
+BODY_BYTES: Final = 27 * MB  # This limit fits a 20 MB file in base64.
 
 
 class PdfRoute:

@@ -1,9 +1,9 @@
 """Lays out the text of a PDF page from its glyphs and their coordinates.
 
-Pure. Lengths are points, and ``baseline`` grows upwards.
+This module does no I/O. Lengths are in points, and ``baseline`` grows upwards.
 
-Lines keep the order in which the page draws them, which is the reading order also where it has several columns. Within a line
-only the places count, since a PDF knows neither spaces, nor cells, nor the direction of a script.
+Lines stay in drawing order, which matches the reading order even on multi-column pages. Within a line, only glyph
+positions are used, because a PDF does not record spaces, table cells or text direction.
 """
 
 from __future__ import annotations
@@ -17,17 +17,19 @@ from operator import itemgetter
 from statistics import median
 from typing import Final
 
-# In units of the font's size:
-_SPACE: Final = 0.15  # the least gap between words
-_CELL_GAP: Final = 1.2  # the least gap that makes a line a row of a table
-_LINE: Final = 0.5  # the most that a baseline moves within a line, as for an index
+# The next three lengths are multiples of the font size.
+_SPACE: Final = 0.15  # A wider gap separates two words.
+_CELL_GAP: Final = 1.2  # A wider gap marks the line as a table row.
+_LINE: Final = 0.5  # The baseline may shift this much within a line, as in a subscript.
 
-_PROSE_GLYPHS: Final = 22  # a column with lines of this length is read by itself, and no part of a table
+_PROSE_GLYPHS: Final = 22  # A column whose median line has this many glyphs is treated as prose instead of table cells.
 _MOST_COLUMNS: Final = 400
-_MOST_LINES: Final = 2000  # that are searched for a glyph's row; a page with more is a map or a chart
+# Cells are not merged into rows on a page with more lines, which is probably a map or a chart.
+_MOST_LINES: Final = 2000
 
 _CLASSES: Final = {"R": "R", "AL": "R", "L": "L", "EN": "D", "AN": "D", "CS": "s", "ES": "s", "ET": "t"}
-_ARABIC_CLASSES: Final = _CLASSES | {"ES": "n", "ET": "n"}  # there, signs are no part of a number
+# In Arabic text, signs such as + and % are not part of a number.
+_ARABIC_CLASSES: Final = _CLASSES | {"ES": "n", "ET": "n"}
 _NUMBER: Final = r"t{0,2}D+(?:sD+)*t{0,2}"
 _LEFT_TO_RIGHT: Final = re.compile(rf"D{{0,20}}L(?:[^R]*[LD])?|{_NUMBER}")
 _RIGHT_TO_LEFT: Final = re.compile(r"R(?:[^L]*R)?")
@@ -57,7 +59,7 @@ class Glyph:
 class TypedText:
     """Text that was typed into a PDF's form field or text box, with its bounding box.
 
-    The ``label`` goes before it unless it stands in a printed line.
+    The text is prefixed with ``label`` unless it is on the same line as printed text.
     """
 
     text: str
@@ -72,7 +74,7 @@ _Line = list[Glyph]
 
 
 def page_text(glyphs: Sequence[Glyph], typed: Iterable[TypedText] = ()) -> str:
-    """The lines of a page. Rows of a table are padded with spaces, so that their cells stand below each other."""
+    """Return a page's text. Table rows are padded with spaces so that their columns line up."""
     lines = _with_late_cells(_drawn_lines(glyphs))
     for each in typed:
         _insert(each, lines)
@@ -138,7 +140,7 @@ def _columns(lines: Sequence[_Line]) -> Iterator[Sequence[_Line]]:
 
 
 def _overlap(row: _Line, line: _Line) -> bool:
-    """Whether ``line`` lies on the words of ``row``. It may lie on the blanks of a form."""
+    """Return whether ``line`` overlaps a letter or digit in ``row``. Overlapping a form's blanks does not count."""
     left = min(glyph.left for glyph in line)
     right = max(glyph.right for glyph in line)
     return any(glyph.text.isalnum() and left < (glyph.left + glyph.right) / 2 < right for glyph in row)
@@ -157,14 +159,15 @@ def _insert(typed: TypedText, lines: list[_Line]) -> None:
         lines.insert(next(below, len(lines)), [glyph])
         return
     line = min(beside, key=lambda line: abs(line[0].baseline - baseline))
-    # A box may begin a little within its label.
+    # A field's box may slightly overlap the end of its label.
     covered = [each.left for each in line if each.text.strip(" _.") and 0 <= each.left - typed.left < size]
     line.append(replace(glyph, left=max(covered, default=typed.left)))
 
 
 def _from_left(line: _Line) -> _Line:
-    """Return a line's glyphs from left to right, without the spaces. Each says whether a space precedes it."""
-    has_both_directions = "R" in _classes([glyph.text for glyph in line])  # then it was not drawn in that order
+    """Return a line's glyphs from left to right, with spaces replaced by the next glyph's ``spaced`` flag."""
+    # A line with right-to-left text was not drawn from left to right.
+    has_both_directions = "R" in _classes([glyph.text for glyph in line])
     ordered: _Line = []
     after_space = False
     reach = 0.0
@@ -184,7 +187,7 @@ def _from_left(line: _Line) -> _Line:
 
 
 def _gaps(line: _Line) -> Iterator[tuple[float, Glyph]]:
-    """Each glyph but the first, with the gap before it."""
+    """Yield each glyph after the first, together with the width of the gap before it."""
     return ((glyph.left - before.right, glyph) for before, glyph in pairwise(line))
 
 
@@ -221,13 +224,13 @@ def _table(rows: Sequence[_Line], step: float, *, is_mirrored: bool) -> Iterator
         yield text.rstrip()
 
 
-# --- the direction of scripts -----------------------------------------------------------------------------------------
+# --- Bidirectional text ---
 
 
 def _words(line: _Line, *, is_mirrored: bool) -> str:
     """Return a line's text in reading order, by reversing Unicode's bidirectional algorithm.
 
-    A line that has another script at each end is read in the direction of its page.
+    If the two ends of a line differ in direction, the page's main direction is used.
     """
     pieces = [piece for glyph in line for piece in ((" ", glyph.text) if glyph.spaced else (glyph.text,))]
     classes = _classes(pieces)
@@ -240,7 +243,7 @@ def _words(line: _Line, *, is_mirrored: bool) -> str:
                 _reverse(pieces, *inner.span())
             _reverse(pieces, start, end)
     text = " ".join("".join(pieces).split())
-    if "R" in classes:  # programs disagree on whether a bracket is stored as it looks or as it is read
+    if "R" in classes:  # PDF producers disagree on whether brackets are stored in visual or logical form.
         for pattern in (_OPENS, _CLOSES):
             text = pattern.sub(lambda bracket: bracket[0].translate(_MIRRORED), text)
     return text

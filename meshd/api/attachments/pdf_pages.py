@@ -1,7 +1,7 @@
-"""The glyphs of a PDF's pages and what was typed onto them, as PDFium finds them. Only `pdf_reader`'s process imports this.
+"""Extracts glyphs and form input from PDF pages with PDFium. Only the `pdf_reader` subprocess imports this module.
 
-PDFium's own text has the words of Hebrew and Arabic in a wrong order, and neither columns nor annotations. So `pdf_layout` makes
-the text.
+PDFium's own text extraction misorders Hebrew and Arabic words and loses columns and annotations, so `pdf_layout`
+assembles the text instead.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ from meshd.api.attachments.pdf_layout import Glyph, TypedText, page_text
 from meshd.errors import CallerError
 
 _UNKNOWN: Final = "\ufffd"
-_HYPHEN: Final = 2  # PDFium's code for one at the end of a line
+_HYPHEN: Final = 2  # PDFium reports this character code for a hyphen at the end of a line.
 _HIDDEN: Final = raw.FPDF_ANNOT_FLAG_HIDDEN | raw.FPDF_ANNOT_FLAG_NOVIEW
 _BUTTONS: Final = (raw.FPDF_FORMFIELD_CHECKBOX, raw.FPDF_FORMFIELD_RADIOBUTTON)
-# Typesetters join letters such as "fi" into one sign, and give Arabic letters a sign for each shape. Models know the letters.
+# These code points are ligatures such as "fi" and the positional forms of Arabic letters. They are normalised to the
+# plain letters that models know.
 _SHAPES: Final = (*range(0xFB00, 0xFDFC), *range(0xFE70, 0xFEFD))
 _LETTERS: Final = {code: unicodedata.normalize("NFKC", chr(code)).strip() for code in _SHAPES}
 _LIGATURES: Final = frozenset(_LETTERS.values())
@@ -52,7 +53,8 @@ class Document:
             if error.err_code in (raw.FPDF_ERR_PASSWORD, raw.FPDF_ERR_SECURITY):
                 raise CallerError("the PDF needs a password: save a copy without one") from None
             raise CallerError("the PDF is cut off or damaged") from None
-        # Fields are found through this. PdfDocument would make it only for a file that lists them, which not all do.
+        # Reading form fields requires a form environment. PdfDocument creates one only if the file declares its fields,
+        # and some files do not.
         self._form_info = raw.FPDF_FORMFILLINFO(version=1)
         self._form = raw.FPDFDOC_InitFormFillEnvironment(self._pdf, self._form_info)
 
@@ -80,7 +82,7 @@ class Document:
         return Page(text, len(shown), sum(_UNKNOWN in each for each in shown))
 
     def _typed(self, page: Any, angle: int) -> Iterator[TypedText]:
-        """Text boxes, and the fields of a form that have a value. Those are no part of the page's own text."""
+        """Yield the text boxes and filled-in form fields, which are not part of the page's own text."""
         for index in range(raw.FPDFPage_GetAnnotCount(page)):
             annotation = raw.FPDFPage_GetAnnot(page, index)
             label, text = self._label_and_text(annotation)
@@ -93,7 +95,7 @@ class Document:
                 yield TypedText(" ".join(text.split()), left, right, bottom, top, label)
 
     def _flatten_drawn_text(self, page: Any) -> bool:
-        """Make stamps, and text boxes that only draw their text, a part of the page. Returns whether there were any."""
+        """Flatten stamps and appearance-only text boxes into the page content. Return whether the page changed."""
         count = raw.FPDFPage_GetAnnotCount(page)
         others = []
         for index in range(count):
@@ -123,14 +125,15 @@ class Document:
         label = of_field(raw.FPDFAnnot_GetFormFieldAlternateName) or of_field(raw.FPDFAnnot_GetFormFieldName)
         label = label or entry(b"TU") or entry(b"T")
         value = entry(b"V") or of_field(raw.FPDFAnnot_GetFormFieldValue)
-        if "Off" in (value, entry(b"AS")):  # each button of a group has the group's value
+        # Every button in a group reports the group's value, so the button's own state (AS) is checked too.
+        if "Off" in (value, entry(b"AS")):
             return "", ""
         if value and raw.FPDFAnnot_GetFormFieldType(self._form, annotation) in _BUTTONS:
             return "", f"{label}: {value}"
         return label, ", ".join(self._chosen(annotation)) or value
 
     def _chosen(self, annotation: Any) -> Iterator[str]:
-        """The selected options of a list."""
+        """Yield the labels of a list field's selected options."""
         for index in range(raw.FPDFAnnot_GetOptionCount(self._form, annotation)):
             if raw.FPDFAnnot_IsOptionSelected(self._form, annotation, index):
                 yield _string(raw.FPDFAnnot_GetOptionLabel, self._form, annotation, index)
@@ -157,15 +160,16 @@ class _Glyphs:
         seen_marks = set[int]()
         for index, text, origin in self._clusters():
             glyph = self._placed(index, text, origin, spaced)
-            if text.isspace() and glyph.right - glyph.left < glyph.size / 100:  # PDFium's guess, and no glyph
+            # Whitespace with no width was inferred by PDFium and is not a real glyph.
+            if text.isspace() and glyph.right - glyph.left < glyph.size / 100:
                 spaced = True if text == " " else None
                 continue
             mark, stated = 0, ""
             if not text.isascii():
                 mark, stated = _actual_text(raw.FPDFText_GetTextObject(self._characters, index))
             if set(text) <= set(stated) and not any(map(str.isascii, stated)):
-                spaced = None  # PDFium's guess goes by the ink of such a glyph
-                if mark not in seen_marks:  # PDFium may scatter its letters
+                spaced = None  # PDFium infers spaces from this glyph's visible outline, which is unreliable.
+                if mark not in seen_marks:  # Emit each ActualText span once, because PDFium may scatter its letters.
                     seen_marks.add(mark)
                     yield self._as_stated(glyph, mark, stated)
             else:
@@ -173,7 +177,7 @@ class _Glyphs:
                 yield glyph if len(text) == 1 else replace(glyph, text=_in_reading_order(text))
 
     def _clusters(self) -> Iterator[tuple[int, str, tuple[float, float]]]:
-        """The first index, the text and the origin of each run of characters that are drawn at one place."""
+        """Yield the first index, the text and the origin of each run of characters drawn at the same position."""
         first, text, origin = 0, "", (0.0, 0.0)
         for index in range(raw.FPDFText_CountChars(self._characters)):
             character = self._character(index)
@@ -224,9 +228,9 @@ class _Glyphs:
 
     @functools.cached_property
     def _stated_widths(self) -> dict[int, tuple[float, float]]:
-        """The left and right edge of each group of text objects that share an ``ActualText`` mark.
+        """The left and right edges of each group of text objects that share an ``ActualText`` mark.
 
-        The tallest of them is the letter.
+        The tallest object in a group is taken to be the base letter.
         """
         parts = defaultdict(list)
         for each in self._page.get_objects([raw.FPDF_PAGEOBJ_TEXT], max_depth=1):
@@ -258,7 +262,7 @@ def _actual_text(page_object: Any) -> tuple[int, str]:
 def _in_reading_order(text: str) -> str:
     """Return a ligature's letters in reading order.
 
-    PDFium reverses the letters of a ligature that is read from the right, unless Unicode has a sign for it.
+    PDFium reverses the letters of a right-to-left ligature, unless the ligature has its own Unicode code point.
     """
     if not any(unicodedata.bidirectional(each) in ("R", "AL") for each in text):
         return text

@@ -1,6 +1,6 @@
-"""The process that reads a PDF: the body of ``POST /pdf`` is its input, and the answer its output.
+"""The subprocess that extracts a PDF's text. It reads the body of ``POST /pdf`` and writes the response body.
 
-A file is untrusted, so this process does nothing else, has little memory, and is killed if it takes too long.
+PDFs are untrusted, so this process does nothing else, has a memory limit, and is killed if it takes too long.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from meshd.errors import CallerError
 if TYPE_CHECKING:
     from meshd.api.attachments.pdf_pages import Page
 
-FAILED: Final = 1  # the exit status of Python after an exception
-REFUSED: Final = 3  # the exit status when the output says what is wrong with the request
+FAILED: Final = 1  # Python exits with this status after an uncaught exception.
+REFUSED: Final = 3  # This exit status means that the request is invalid and stdout has the reason.
 MAX_CHARS: Final = 2_000_000
 _MEMORY_BYTES: Final = 512 << 20
-_NICE: Final = 5  # running answers come first
-_MOST_UNKNOWN: Final = 0.3  # of all glyphs; formulas and bullets stay far below
+_NICE: Final = 5  # The reader runs at a lower CPU priority than inference.
+# A PDF is rejected if a larger fraction of its glyphs has no Unicode mapping. Formulas and bullets stay far below this.
+_MOST_UNKNOWN: Final = 0.3
 _CURE: Final = "run text recognition (OCR) on it, or send images"
 
 
@@ -47,7 +48,7 @@ def is_pdf(data: bytes) -> bool:
 
 
 def read_untrusted(body: bytes) -> dict[str, Any]:
-    """A `PdfText`: the text of each page until ``max_chars`` is reached, and the number of all pages. Raises CallerError."""
+    """Extract page texts up to ``max_chars``, and return them in the shape of a `PdfText`. Raises CallerError."""
     try:
         asked = msgspec.json.decode(body, type=PdfRequest)
     except (ValueError, RecursionError) as error:
@@ -58,7 +59,7 @@ def read_untrusted(body: bytes) -> dict[str, Any]:
         pages, total = _pages(asked)
     except MemoryError:
         raise CallerError("the PDF takes too much memory to read") from None
-    except (ValueError, OverflowError):  # such as a place that is no number
+    except (ValueError, OverflowError):  # For example, a glyph's coordinate may be NaN.
         raise CallerError("the PDF is cut off or damaged") from None
     if not any(page.text for page in pages):
         raise CallerError(f"the PDF has no text, as with a scan: {_CURE}")
@@ -70,7 +71,7 @@ def read_untrusted(body: bytes) -> dict[str, Any]:
 def _pages(asked: PdfRequest) -> tuple[list[Page], int]:
     try:
         from meshd.api.attachments.pdf_pages import Document  # noqa: PLC0415 - not for the daemon
-    except ImportError:  # a few platforms have no wheel
+    except ImportError:  # A few platforms have no pypdfium2 wheel.
         raise CallerError("this device cannot read PDFs without PDFium: pip install pypdfium2") from None
     pages = []
     chars_left = asked.max_chars
@@ -84,7 +85,7 @@ def _pages(asked: PdfRequest) -> tuple[list[Page], int]:
 
 
 def main() -> int:
-    """Read one PDF request from stdin, write the answer to stdout, and return the exit status."""
+    """Read one PDF request from stdin, write the response to stdout, and return the exit status."""
     system.lower_priority(_NICE)
     system.limit_memory(_MEMORY_BYTES)
     try:

@@ -1,6 +1,6 @@
 """Extracts the text of PDFs, for ``POST /pdf`` and for chats.
 
-The daemon never looks at a file: `pdf_reader` does, in its own process.
+The daemon never parses a PDF itself. It runs `pdf_reader` in a subprocess.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ _WAITING: Final = 8
 _KEPT_BYTES: Final = 16 * MB
 _KEPT_FILES: Final = 256
 
-_Outcome = tuple[int, bytes]  # the reader's exit status and output
+_Outcome = tuple[int, bytes]  # The tuple holds the PDF reader's exit status and output.
 
 
 class PdfService:
     """Extracts the text of PDFs, one file at a time.
 
-    A chat sends its files again with every turn, so the latest texts and refusals are kept.
+    Chat clients resend their files with every turn, so recent results and rejections are cached.
     """
 
     def __init__(self) -> None:
         self._queue = FairQueue(_WAITING, "PDFs", owner=OWNER)
-        self._kept: OrderedDict[tuple[str, bytes], _Outcome] = OrderedDict()  # in LRU order
+        self._kept: OrderedDict[tuple[str, bytes], _Outcome] = OrderedDict()  # The cache is in LRU order.
 
     async def answer(self, tenant: str, body: bytes, limit_s: float) -> bytes:
         """Run the PDF reader on a `PdfRequest` in JSON, and return its output. Raises CallerError, Busy, NotReady."""
@@ -75,7 +75,7 @@ def _output(outcome: _Outcome) -> bytes:
 
 
 async def _run_reader(body: bytes, limit_s: float) -> _Outcome:
-    """Run the PDF reader's process, and return its text or refusal. A transient failure is raised instead."""
+    """Run the PDF reader subprocess, and return its exit status and output. Transient failures raise an error."""
     command = module_command(pdf_reader.__name__)
     try:
         done = await run_job(command, stdin=body, limit_s=limit_s)
@@ -85,6 +85,6 @@ async def _run_reader(body: bytes, limit_s: float) -> _Outcome:
         raise NotReady(f"the PDF reader cannot be started: {error.strerror or error}") from None
     if done.status == pdf_reader.FAILED:
         raise NotReady(f"the PDF reader has failed: {done.last_words[:200]}")
-    if done.status not in (0, pdf_reader.REFUSED):  # the library ends the process when its memory is used up
+    if done.status not in (0, pdf_reader.REFUSED):  # PDFium aborts the process when it runs out of memory.
         raise CallerError(f"the PDF is damaged or takes too much memory to read (status {done.status})")
     return done.status, done.output

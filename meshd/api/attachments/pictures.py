@@ -1,7 +1,7 @@
-"""Collects the pictures in a request's messages, and encodes them as embedding rows for its prompt.
+"""Collects the images in a request's messages, and encodes them as embeddings for its prompt.
 
-A picture passes the chat template as a word that nobody can guess, and the tokenizer puts the picture's ids in that word's place.
-Its rows are made last, when the prompt is known to fit.
+Each image goes through the chat template as a random placeholder, which the tokenizer replaces with the image's token
+ids. Embeddings are computed last, once the prompt is known to fit the context.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.pictures import MAX_FILE_BYTES, Picture, PromptPictures, Vision, place_pictures
 from meshd.inference.text.text import Text, encode_piece
 
-PICTURE_BODY_BYTES: Final = MAX_FILE_BYTES * 3 // 2  # base64 takes a third more
+PICTURE_BODY_BYTES: Final = MAX_FILE_BYTES * 3 // 2  # Base64 encoding adds a third to a file's size.
 MAX_PICTURES: Final = 128
 _BLIND: Final = "this model reads only text. Images need a GGUF model with a projector (mmproj), such as SmolVLM"
 _OWN: Final = "an assistant's message cannot hold an image"
@@ -29,14 +29,14 @@ _TOO_MANY: Final = f"a request may have at most {MAX_PICTURES} images"
 
 @dataclass(frozen=True, slots=True)
 class _Given:
-    """A picture as a request gave it. ``fallback`` holds the notes if a note may stand for the picture."""
+    """An image from a request. ``fallback`` is set if a placeholder note may replace the image when it is unreadable."""
 
     picture: Attachment
     fallback: Notes | None
 
 
 class RequestPictures:
-    """Collects the pictures of one request, and has them encoded. ``vision`` is None for a model that sees nothing."""
+    """Collects and encodes the images of one request. ``vision`` is None for a text-only model."""
 
     def __init__(self, vision: Vision | None = None, tenant: str = "") -> None:
         self._vision, self._tenant = vision, tenant
@@ -46,25 +46,29 @@ class RequestPictures:
         self._pictures: list[Picture] = []
 
     def mark(self, picture: Attachment, place: str, notes: Notes, *, role: str, asked: bool, surplus: bool) -> str:
-        """Return the placeholder word that marks a picture in the prompt, or a note that it is left out. Raises CallerError.
+        """Return an image's placeholder in the prompt, or a note that the image was omitted. Raises CallerError.
 
-        A picture that the user has just ``asked`` about is refused if the model cannot see it. One of a tool, or further back,
-        becomes a note: the client would send it again with every turn. A ``surplus`` one has `MAX_PICTURES` behind it.
+        ``asked`` means that the image is in the user's latest turn, and the request is then rejected if the model
+        cannot use it. An unusable image from a tool or an earlier turn becomes a note, because the client resends it
+        with every turn. ``surplus`` means that at least `MAX_PICTURES` newer images follow it.
         """
         may_be_note = notes.under_way and not notes.strict and not asked
         if self._vision is not None and role != "assistant" and not surplus:
-            word = self._word + place  # the next turn is foreseen from the same messages
+            # The placeholder must be stable, because the same messages are rendered again to predict the next turn's
+            # prompt.
+            word = self._word + place
             self._given[word] = _Given(picture, notes if may_be_note else None)
             return word
         if self._vision is None and may_be_note:
             return notes.for_kind(picture.kind, picture.param)
-        why = _OWN if role == "assistant" else _TOO_MANY  # an answer is computed row by row, and a picture cannot be
+        # Assistant turns are computed one token at a time, which is not possible for an image.
+        why = _OWN if role == "assistant" else _TOO_MANY
         if may_be_note:
             return notes.for_kind(picture.kind, picture.param, why)
         raise UnsupportedParameter(f"{picture.param}: {_BLIND if self._vision is None else why}", param=picture.param)
 
     async def ids(self, text: Text) -> dict[str, Sequence[int]]:
-        """Return the token ids that replace each picture's placeholder word. Raises CallerError, and what `Vision` raises."""
+        """Return the token ids that replace each image's placeholder. Raises CallerError or an error from `Vision`."""
         for word, given in self._given.items():
             if word not in self._ids and self._vision is not None:
                 sent = given.picture
@@ -82,7 +86,7 @@ class RequestPictures:
         return self._ids
 
     async def of(self, prompt: Sequence[int]) -> PromptPictures:
-        """Encode those pictures that are in ``prompt``."""
+        """Compute the embeddings of the images that appear in ``prompt``."""
         if self._vision is None or not self._pictures:
             return PromptPictures()
         return await place_pictures(prompt, self._pictures, self._vision.rows)

@@ -1,5 +1,5 @@
-"""Other servers' APIs, each a translation to and from OpenAI's chat completions.
+"""The Anthropic, Ollama and OpenAI Responses APIs, each translated to and from OpenAI's chat completions.
 
-The node that the client asks translates. It may forward the result to any entry, also to one that lacks these routes. `request`
-and `reply` hold what the dialects share. Only `service` waits and sends.
+The node that receives a request translates it, so the result can be forwarded to any entry node, even one without these
+routes. Start with `service.py`, the only module that does I/O. `request.py` and `reply.py` contain the shared helpers.
 """

@@ -1,4 +1,4 @@
-"""Anthropic's Messages API: ``/v1/messages`` and its ``count_tokens``. Pure."""
+"""Translates Anthropic's Messages API: ``/v1/messages`` and its ``count_tokens``. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ _DELTAS: Final = {
 
 def _error(error: Json, status: int) -> Json:
     kind = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
-    # Agents shorten their history when they find Anthropic's wording.
+    # Agents compact their history when an error contains this exact phrase from Anthropic's API.
     prefix = "prompt is too long: " if error.get("code") == "context_length_exceeded" else ""
     return {"type": "error", "error": {"type": kind, "message": f"{prefix}{error.get('message')}"}}
 
@@ -78,15 +78,16 @@ def read_messages(fields: Fields, stamp: ReplyStamp) -> Translation:
             required(parent.object(name), "type", "json_schema")
             body["response_format"] = schema_format(parent.object(name), "schema")
             names["response_format"] = parent.param(name)
-    # Some models cannot be kept from thinking. An agent gets that thought, since it must send it back with a tool's result.
+    # Some models always reason. Requests with tools receive that reasoning, because the client must send it back with
+    # the tool result.
     encoder = MessageEncoder(stamp, shows_reasoning=_wants_thinking(fields) or "tools" in body)
     return Translation(body, encoder, names, ignored)
 
 
 def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
-    """Translate the fields that decide the prompt, which is all that ``count_tokens`` needs, and name what is ignored.
+    """Translate only the fields that determine the prompt, which are all that ``count_tokens`` needs.
 
-    Raises CallerError.
+    Return the translated body and the names of the ignored fields. Raises CallerError.
     """
     refuse(fields, "the client has to run its tools", "mcp_servers", "container")
     given = objects(fields, "messages")
@@ -106,12 +107,13 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
         )
     )
     if not _wants_thinking(fields):
-        body.setdefault("thinking", SWITCH_OFF_ONLY)  # not as a template's variable, which the first release refuses
+        # This is not sent as a chat template variable, because the first meshd release rejects those.
+        body.setdefault("thinking", SWITCH_OFF_ONLY)
     return body, notes.names
 
 
 def _wants_thinking(fields: Fields) -> bool:
-    """Whether the request asks for reasoning. In this dialect a model thinks only if it is asked to."""
+    """Return whether the request enables reasoning, which is off by default in Anthropic's API."""
     if fields.given("thinking"):
         return bool(fields.object("thinking").get("type") != "disabled")
     variables = fields.object("chat_template_kwargs")
@@ -162,7 +164,8 @@ def _result(block: Fields, notes: Notes) -> Json:
 def _tools(fields: Fields, notes: Notes) -> list[Json]:
     tools = []
     for tool in objects(fields, "tools"):
-        if tool.text("type").startswith("tool_search_tool"):  # the model sees deferred tools without a search
+        # Tool search is not needed, because deferred tools are already in the prompt.
+        if tool.text("type").startswith("tool_search_tool"):
             notes.name("tools.tool_search")
         else:
             tools.append(_tool(tool))
@@ -190,11 +193,11 @@ def _tool_choice(fields: Fields) -> Json:
     return {"tool_choice": "required" if kind == "any" else kind, **serial}
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------
+# --- Responses ---
 
 
 class MessageEncoder(ReplyEncoder):
-    """Encodes a ``message``. A stream has its usage in ``message_delta``, since the entry sends it last."""
+    """Encodes an Anthropic ``message``. Streams report usage in ``message_delta``, because it arrives last."""
 
     def __init__(self, stamp: ReplyStamp, *, shows_reasoning: bool = True) -> None:
         super().__init__(stamp)
@@ -246,7 +249,8 @@ class MessageEncoder(ReplyEncoder):
     def _usage(self) -> Json:
         cached = self.usage.prompt_tokens_details.cached_tokens
         return {
-            "input_tokens": self.usage.prompt_tokens - cached,  # Anthropic's three counts add up to the prompt
+            # In Anthropic's API, the three input counts add up to the prompt length.
+            "input_tokens": self.usage.prompt_tokens - cached,
             "cache_creation_input_tokens": 0,
             "cache_read_input_tokens": cached,
             "output_tokens": self.usage.completion_tokens,
@@ -255,7 +259,7 @@ class MessageEncoder(ReplyEncoder):
 
 def _content(block: ReplyBlock) -> Json:
     if block.kind == "call":
-        # Damaged arguments must not look like none. The tool refuses these, and the model tries again.
+        # Malformed arguments must not look like empty arguments. The tool rejects this wrapper, so the model retries.
         arguments = block.arguments()
         given = {"invalid_json": block.text} if arguments is None else arguments
         return {"type": "tool_use", "id": block.call_id, "name": block.name, "input": given}

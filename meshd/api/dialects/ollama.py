@@ -1,4 +1,4 @@
-"""Ollama's ``/api/chat`` and ``/api/generate``. A stream is one JSON object a line (NDJSON). Pure."""
+"""Translates Ollama's ``/api/chat`` and ``/api/generate``, which stream NDJSON. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -47,19 +47,21 @@ from meshd.api.parsing.tools import check_call_count
 from meshd.errors import ModelNotFound
 from meshd.inference.engine import MAX_TOP
 
-API_VERSION: Final = "0.13.4"  # clients compare it: this one has logprobs and the /v1/responses that Codex needs
+# Clients detect features by the Ollama version. This version has logprobs and /v1/responses, which Codex needs.
+API_VERSION: Final = "0.13.4"
 
-_MAX_CALLS: Final = 128  # in one turn; each result searches them
-_OPTIONS: Final = {  # a chat completion's name: Ollama's name
+_MAX_CALLS: Final = 128  # Tool calls per turn are limited, because each tool result is matched by a linear search.
+_OPTIONS: Final = {  # This table maps chat completion parameters to Ollama's option names.
     **{name: name for name in ("temperature", "top_p", "top_k", "min_p", "seed", "stop")},
     **{name: name for name in ("presence_penalty", "frequency_penalty", "repeat_last_n")},
     "repetition_penalty": "repeat_penalty",
     "max_tokens": "num_predict",
 }
-_LEAST: Final = {"num_predict": -1, "top_k": 0, "repeat_last_n": -1}  # the integer options that count tokens
+# These are the minimum values of the options that count tokens.
+_LEAST: Final = {"num_predict": -1, "top_k": 0, "repeat_last_n": -1}
 _NAMES: Final = {ours: f"options.{theirs}" for ours, theirs in _OPTIONS.items()} | {"response_format": "format"}
 _STAND_IN: Final = "{{/* A stand-in: meshd applies the model's own chat template. */}}"
-_SIGNS: Final = {  # a capability, and the variables by which clients recognise it
+_SIGNS: Final = {  # Clients detect each model capability by looking for these variables in the template.
     "tools": "{{ if .Tools }}{{ .Tools }}{{ range .Messages }}{{ .ToolCalls }}{{ end }}{{ end }}",
     "thinking": "{{ if .Think }}{{ range .Messages }}{{ .Thinking }}{{ end }}{{ end }}",
     "completion": "{{ .System }}{{ .Prompt }}",
@@ -69,7 +71,7 @@ _SIGNS: Final = {  # a capability, and the variables by which clients recognise 
 
 def _error(error: Json, _status: int) -> Json:
     message = str(error.get("message"))
-    is_unknown_model = error.get("code") == ModelNotFound.code  # clients look for these words
+    is_unknown_model = error.get("code") == ModelNotFound.code  # Ollama clients look for the phrase "model not found".
     return {"error": f"{message} (model not found)" if is_unknown_model else message}
 
 
@@ -88,12 +90,13 @@ def shown_template(capabilities: Sequence[str]) -> str:
 
 
 def is_own_template(template: str) -> bool:
-    """Whether a client has written this template. An app may also send back the one that it was shown."""
+    """Return whether this is a custom template, as opposed to the placeholder that ``/api/show`` returns."""
     return bool(template) and not template.startswith(_STAND_IN)
 
 
-# --- requests ---------------------------------------------------------------------------------------------------------
-# A request without messages or prompt asks Ollama to load or unload a model. It gets a finished document.
+# --- Requests ---
+# In Ollama, a request without messages or a prompt loads or unloads a model. The functions below return its final
+# response instead of a translation.
 
 
 def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
@@ -112,7 +115,7 @@ def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
 def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     """Translate ``POST /api/generate``. Raises CallerError.
 
-    One that is ``raw``, or has a ``suffix`` or a ``template``, becomes a text completion.
+    A request with ``raw``, ``suffix`` or ``template`` becomes a text completion.
     """
     encoder = LineEncoder(stamp, chat=False)
     body = _settings(fields)
@@ -139,7 +142,7 @@ def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
 
 
 def _text_completion(fields: Fields, settings: Json) -> Json:
-    """Return the settings of a chat completion as those of a text completion. Raises CallerError."""
+    """Convert chat completion settings to text completion settings. Raises CallerError."""
     refuse(fields, "it needs the chat template, so leave out raw, suffix and template", "images", "context")
     body = {"max_tokens": MAX_TOKENS, **settings}
     if not fields.object("options").given("num_predict"):
@@ -152,7 +155,8 @@ def _text_completion(fields: Fields, settings: Json) -> Json:
 def _parameters(function: Fields) -> Json | None:
     """Return a tool's parameters as valid JSON Schema.
 
-    Ollama's Python client writes a union as ``"integer, string"``, and its Go client no type as ``""``.
+    Ollama's Python client sends a union type as ``"integer, string"``, and its Go client sends a missing type as
+    ``""``.
     """
     schema = mapping(function, "parameters")
     if schema is not None and schema.get("type") == "":
@@ -168,7 +172,7 @@ def _parameters(function: Fields) -> Json | None:
 
 
 def _options(fields: Fields) -> Fields:
-    """Return the ``options``. As in Ollama, an integer option loses its fraction, and no count is out of range."""
+    """Return the request's ``options``. As in Ollama, integer options are truncated and token counts are clamped."""
     options = fields.object("options")
     numbers = {name: options.get(name) for name in ("seed", *_LEAST) if type(options.get(name)) in (int, float)}
     integers = {name: int(value) for name, value in numbers.items() if abs(value) != math.inf}
@@ -179,12 +183,13 @@ def _options(fields: Fields) -> Fields:
 def _settings(fields: Fields) -> Json:
     options = _options(fields)
     body = present(**{ours: options.get(theirs) for ours, theirs in _OPTIONS.items()})
-    # The entry lists those of the other options that would have changed the answer.
+    # The remaining options are passed on, so that the entry node can report those that would have changed the output.
     others = {name: value for name, value in options.document.items() if name not in _OPTIONS.values()}
     if options.integer("num_predict", 1, -1, MAX_TOKENS) <= 0:
         del body["max_tokens"]
-        others["num_predict"] = -1  # it overrides the limit of a Modelfile
-    others |= copied(options, *(_OPTIONS[name] for name in PENALTIES))  # there they get Ollama's repeat_last_n
+        others["num_predict"] = -1  # An explicit -1 overrides the Modelfile's token limit.
+    # Penalties that appear in ``options`` get Ollama's default repeat_last_n.
+    others |= copied(options, *(_OPTIONS[name] for name in PENALTIES))
     think = int_if_whole(fields.get("think"))
     if not isinstance(think, int | None) and think not in REASONING_WORDS:
         raise invalid(fields, "think", "true, false, an effort or a number of tokens")
@@ -208,7 +213,7 @@ def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:
     Ollama's calls need no ids. A result belongs to the first unanswered call of its tool, else of any tool.
     """
     messages = []
-    unanswered: dict[str, str] = {}  # id: tool
+    unanswered: dict[str, str] = {}  # This dict maps call ids to tool names.
     turns = [turn.replaced({"role": turn.text("role").lower()}) for turn in turns]
     notes.under_way = is_under_way(turns)
     for number, turn in notes.each_turn(turns):
@@ -236,12 +241,15 @@ def _call(call: Fields, default_id: str) -> Json:
     return tool_call(call.text("id") or default_id, function.text("name"), function.get("arguments") or {})
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------
+# --- Responses ---
 
 
 class LineEncoder(ReplyEncoder):
-    """Encodes Ollama's answers. A tool call is sent whole. One with damaged arguments comes as text, unless the limit of tokens
-    cut it off, which ``done_reason`` tells."""
+    """Encodes responses in Ollama's format.
+
+    Each tool call is sent in one piece. A call with malformed arguments is sent as text, unless the token limit
+    truncated it, which ``done_reason`` reports.
+    """
 
     HEADERS = NDJSON_HEADERS
 
@@ -249,13 +257,13 @@ class LineEncoder(ReplyEncoder):
         super().__init__(stamp)
         self._chat = chat
         self._calls_sent = 0
-        self.conversation: list[Json] = []  # of /api/generate, for its ``context``
+        self.conversation: list[Json] = []  # /api/generate encodes these messages in its ``context`` field.
 
     def frame(self, event: Json) -> bytes:
         return dump_json(event) + b"\n"
 
     def loaded(self) -> Json:
-        """Return the answer to a request without a prompt."""
+        """Return the response to a request that has no prompt and only loads the model."""
         return self._line() | {"done": True, "done_reason": "load"}
 
     def begun(self) -> list[Json]:
@@ -269,7 +277,8 @@ class LineEncoder(ReplyEncoder):
 
     def extended(self, block: ReplyBlock, piece: str) -> list[Json]:
         if block.kind == "call":
-            return [self._line()]  # the entry sends no keep-alives while it streams long arguments
+            # An empty line acts as a keep-alive, because the entry node sends none while it streams long arguments.
+            return [self._line()]
         line = self._line(text=piece) if block.kind == "text" else self._line(thinking=piece)
         return [line | present(logprobs=self.new_logprobs() or None)]
 
@@ -290,7 +299,7 @@ class LineEncoder(ReplyEncoder):
         return self._line(text + self._damaged_calls(), thinking, _calls(self.blocks)) | self._summary(self.logprobs)
 
     def _damaged_calls(self) -> str:
-        """Return the calls with damaged arguments as the model wrote them: this dialect has arguments only as an object."""
+        """Return tool calls with malformed arguments as raw text, because Ollama's ``arguments`` must be an object."""
         ended = self.blocks[:-1] if self.finish_reason == "length" else self.blocks
         return "".join(
             f'{{"name": {dump_json(block.name).decode()}, "arguments": {block.text}}}\n'
@@ -320,9 +329,10 @@ class LineEncoder(ReplyEncoder):
         )
 
     def _phases_s(self) -> tuple[float, float, float]:
-        """Return the seconds before the generation began, those of the prefill, and those of decoding.
+        """Return the load, prefill and decode durations in seconds.
 
-        An older entry reports no times for a stream. All time until its first chunk then counts as prefill.
+        Older entry nodes report no timings for a stream. In that case, all time before the first chunk counts as
+        prefill.
         """
         first_token_s, generation_s = self.generation or (self.first_s, self.total_s)
         load_s = min(max(self.total_s - generation_s, 0.0), self.first_s)
@@ -347,4 +357,4 @@ def _calls(blocks: Sequence[ReplyBlock], first_index: int = 0) -> list[Json]:
 
 
 def _nanoseconds(seconds: float) -> int:
-    return max(1, round(seconds * 1e9))  # clients divide by it
+    return max(1, round(seconds * 1e9))  # Clients divide by this duration, so it must not be zero.

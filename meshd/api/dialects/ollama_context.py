@@ -1,7 +1,7 @@
-"""The ``context`` of Ollama's ``/api/generate``: numbers that a client sends back to go on with a conversation. Pure.
+"""Encodes the ``context`` of Ollama's ``/api/generate``, which a client sends back to continue a conversation.
 
-Ollama's are token ids. Ours spell the messages, three bytes in each number. So they need no tokenizer, and the next turn passes
-the chat template like any other.
+Ollama puts token ids in this list. meshd packs the messages themselves, three bytes per integer, so no tokenizer is
+needed and the next turn goes through the chat template as usual. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from meshd.api.dialects.request import invalid, system_message
 from meshd.api.fields import Fields
 
 _WIDTH: Final = 3
-# The oldest turns go beyond these, so that a request can always hold a context.
+# The oldest turns are dropped above these limits, so that a context always fits in a request.
 _MOST_BYTES: Final = 1 << 20
 _MOST_MESSAGES: Final = 2000
 
@@ -36,7 +36,7 @@ def as_context(messages: Sequence[Json]) -> list[int]:
 
 
 def read_context(fields: Fields) -> list[Json]:
-    """The messages of a request's ``context``. Raises CallerError."""
+    """Decode the messages in a request's ``context``. Raises CallerError."""
     if not fields.get("context"):
         return []
     try:
@@ -47,7 +47,7 @@ def read_context(fields: Fields) -> list[Json]:
 
 
 def with_system(messages: Sequence[Json], system: str) -> list[Json]:
-    """Return a context's messages, with the request's ``system`` in place of their own."""
+    """Return the messages with their system prompt replaced by ``system``, unless ``system`` is empty."""
     if not system:
         return list(messages)
     return [*system_message(system), *(message for message in messages if message["role"] != "system")]

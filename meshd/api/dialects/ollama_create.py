@@ -1,4 +1,4 @@
-"""The request of Ollama's ``POST /api/create``: a Modelfile that its client has parsed. Pure."""
+"""Reads Ollama's ``POST /api/create`` request, a Modelfile that the client has parsed. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshd.errors import CallerError
 from meshd.models.modelfile import OWN_TEMPLATE, Modelfile
 from meshd.models.presets import Preset
 
-BLOBS_PATH: Final = "/api/blobs/"  # where the client first sends a file that a Modelfile names
+BLOBS_PATH: Final = "/api/blobs/"  # Ollama's client uploads the files that a Modelfile references to this path.
 PULL_FIRST: Final = (
     "FROM must name a model of the room: `meshd pull FILE` or `meshd pull NAME` adds one, and prints its name"
 )
@@ -22,14 +22,14 @@ _NOT_KEPT: Final = ("renderer", "parser", "license")
 
 @dataclass(frozen=True, slots=True)
 class Creation:
-    """The settings of a new name for the model ``source``. ``warnings`` name those that meshd leaves out."""
+    """The settings for a new alias of the model ``source``. ``warnings`` lists the settings that meshd ignores."""
 
     source: str
     modelfile: Modelfile
     warnings: list[str]
 
     def preset(self, base: Preset) -> Preset:
-        """Return the new name's preset, where ``base`` is that of its source. Raises CallerError."""
+        """Return the alias's preset by applying the Modelfile to the source model's preset. Raises CallerError."""
         try:
             return self.modelfile.preset(base)
         except ValueError as error:
@@ -37,7 +37,7 @@ class Creation:
 
 
 def read_create(fields: Fields) -> Creation:
-    """Read the request, except for the new name. Raises CallerError."""
+    """Parse all fields of a create request except the new model's name. Raises CallerError."""
     refuse(fields, PULL_FIRST, "files", "remote_host")
     refuse(fields, "merge the LoRA into the weights, and add those with `meshd pull`", "adapters")
     refuse(fields, "`meshd pull --quantize` does that", "quantize", "quantization")

@@ -1,6 +1,6 @@
-"""The ``template`` of Ollama's ``/api/generate``, as far as Go's templates only place a request's texts. Pure.
+"""Renders the ``template`` field of Ollama's ``/api/generate`` with a subset of Go's template syntax.
 
-That covers the variables, ``if`` on one of them, ``else``, comments, and the dashes that trim white space.
+The subset covers variables, ``if`` on a variable, ``else``, comments and whitespace trimming. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from meshd.api.dialects.request import unsupported
 from meshd.api.fields import Fields
 
 _MAX_ACTIONS: Final = 256
-_MAX_CHARS: Final = 1 << 23  # of the prompt, which may repeat a text
+_MAX_CHARS: Final = 1 << 23  # The rendered prompt is limited, because a template can repeat its input many times.
 _VARIABLES: Final = (".System", ".Prompt", ".Suffix", ".Response")
 _ADVICE: Final = f"only {', '.join(_VARIABLES)}, if and else are read. Format the prompt yourself and set raw"
 _COMMENT: Final = re.compile(r"/\*.*\*/", re.DOTALL)
 
 
 def rendered(fields: Fields) -> str:
-    """Return the prompt that a request's ``template`` makes of its texts, up to ``.Response``. Raises CallerError."""
+    """Render the request's ``template`` up to ``.Response``, and return the prompt. Raises CallerError."""
     values = {name: "" if name == ".Response" else fields.text(name[1:].lower()) for name in _VARIABLES}
     try:
         pieces = list(_pieces(fields.text("template"), values))
@@ -33,7 +33,7 @@ def rendered(fields: Fields) -> str:
 
 def _pieces(template: str, values: dict[str, str]) -> Iterator[str]:
     """Yield the prompt's parts. Raises ValueError for an action that is unknown or out of place."""
-    conditions: list[bool] = []  # of the blocks that are open
+    conditions: list[bool] = []  # This stack holds the condition of each open ``if`` block.
     has_ended = False
     for text, action in _split(template):
         is_shown = all(conditions) and not has_ended
@@ -57,7 +57,7 @@ def _pieces(template: str, values: dict[str, str]) -> Iterator[str]:
 
 
 def _split(template: str) -> Iterator[tuple[str, str]]:
-    """Yield each text with the action after it, the last one with "". Raises ValueError."""
+    """Yield pairs of literal text and the template action after it. The last action is empty. Raises ValueError."""
     text, *parts = template.split("{{")
     if len(parts) > _MAX_ACTIONS:
         raise ValueError("too many actions")

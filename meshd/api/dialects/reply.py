@@ -1,6 +1,7 @@
-"""Decoding of a chat completion, whole or streamed, and the base class of the dialects' encoders. Pure.
+"""Decodes chat completion responses, and defines the base class for encoding them in other API formats.
 
-The bytes may come from another node, so they are untrusted. A whole answer is handled as a stream of one chunk.
+The bytes may come from another node, so they are untrusted. A non-streaming response is handled as a stream of one
+chunk. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ BlockKind = Literal["text", "reasoning", "call"]
 _Shape = TypeVar("_Shape")
 _Count = Annotated[int, Meta(ge=0, le=2**32)]
 
-MAX_REPLY_BYTES: Final = 64 * MB  # a stream of about 200,000 tokens
+MAX_REPLY_BYTES: Final = 64 * MB  # This limit fits a stream of about 200,000 tokens.
 
 
 class _Function(Struct, frozen=True):
@@ -45,7 +46,7 @@ class _Delta(Struct, frozen=True):
 
 
 class _Logprobs(Struct, frozen=True):
-    """A chat completion has ``content``, and a text completion the three lists."""
+    """Log probabilities. Chat completions fill ``content``, and text completions fill the other three fields."""
 
     content: list[Json] | None = None
     tokens: tuple[str, ...] = ()
@@ -53,7 +54,7 @@ class _Logprobs(Struct, frozen=True):
     top_logprobs: tuple[dict[str, float] | None, ...] = ()
 
     def entries(self) -> list[Json]:
-        """Return an entry for each token, as a chat completion has them."""
+        """Return one log probability entry per token, in the chat completion format."""
         columns = zip(self.tokens, self.token_logprobs, self.top_logprobs, strict=False)
         return self.content or [
             _logprob(token, logprob) | {"top_logprobs": list(starmap(_logprob, (top or {}).items()))}
@@ -62,7 +63,7 @@ class _Logprobs(Struct, frozen=True):
 
 
 def _logprob(token: str, logprob: float) -> Json:
-    is_whole = "\ufffd" not in token  # a text completion does not tell the bytes of a part of a character
+    is_whole = "\ufffd" not in token  # Text completions do not report the bytes of a partial UTF-8 character.
     return {"token": token, "logprob": logprob, **({"bytes": list(token.encode())} if is_whole else {})}
 
 
@@ -72,7 +73,7 @@ class _Choice(Struct, frozen=True):
     text: str | None = None
     logprobs: _Logprobs | None = None
     finish_reason: str | None = None
-    stop_reason: str | None = None  # the stop string that ended the answer
+    stop_reason: str | None = None  # This is the stop string that ended generation, if any.
 
 
 class _PromptDetails(Struct, frozen=True):
@@ -86,7 +87,7 @@ class _Usage(Struct, frozen=True):
 
 
 class Completion(Struct, frozen=True):
-    """A whole answer, a chunk of a stream, or an error."""
+    """A complete response, a stream chunk, or an error."""
 
     choices: Annotated[tuple[_Choice, ...], Meta(max_length=1)] = ()
     usage: _Usage | None = None
@@ -94,7 +95,7 @@ class Completion(Struct, frozen=True):
 
 
 def json_untrusted(data: bytes, shape: type[_Shape]) -> _Shape:
-    """Decode an entry's document. Raises BadFrame."""
+    """Decode a JSON response from an entry node. Raises BadFrame."""
     if len(data) > MAX_REPLY_BYTES:
         raise BadFrame(f"the entry node's response exceeds {MAX_REPLY_BYTES} bytes")
     try:
@@ -121,7 +122,7 @@ class EventSplitter:
 
 @dataclass(slots=True)
 class ReplyBlock:
-    """A run of text or of reasoning, or one tool call, whose text is its arguments."""
+    """A contiguous block of output: text, reasoning, or one tool call. A tool call's text is its JSON arguments."""
 
     kind: BlockKind
     index: int
@@ -134,7 +135,7 @@ class ReplyBlock:
         return "".join(self.pieces)
 
     def arguments(self) -> Json | None:
-        """Return a call's arguments; None if they are cut off or no object."""
+        """Return a tool call's arguments, or None if they are truncated or are not a JSON object."""
         try:
             return json_untrusted(self.text.encode() or b"{}", dict[str, Any])
         except BadFrame:
@@ -143,7 +144,7 @@ class ReplyBlock:
 
 @dataclass(frozen=True, slots=True)
 class ReplyStamp:
-    """An answer's identity, known before its first token: a random id, the Unix time and the model's name."""
+    """Response metadata that is known before the first token: a random id, the Unix time and the model name."""
 
     id: str
     created: float
@@ -156,7 +157,7 @@ def named_event(event: Json) -> bytes:
 
 
 class ReplyEncoder(ABC):
-    """Collects an answer as blocks. A dialect turns each step into events, and the result into a document."""
+    """Accumulates a response as blocks. Each API's subclass produces the stream events and the final JSON body."""
 
     HEADERS: ClassVar[Headers] = SSE_HEADERS
 
@@ -167,9 +168,9 @@ class ReplyEncoder(ABC):
         self.usage = _Usage()
         self.finish_reason = ""
         self.stop_string: str | None = None
-        self.first_s = 0.0  # from the request to the first chunk
+        self.first_s = 0.0  # This is the time from the start of the request to the first chunk.
         self.total_s = 0.0
-        self.generation: GenerationTime | None = None  # as the entry reports it
+        self.generation: GenerationTime | None = None  # The entry node reports these timings.
         self._sent_logprobs = 0
 
     def feed(self, chunk: Completion, elapsed_s: float) -> list[Json]:
@@ -208,7 +209,7 @@ class ReplyEncoder(ABC):
         yield from self.opened(block)
 
     def finish(self) -> list[Json]:
-        """Return the last events. An answer without any block gets an empty text, since clients index the first block."""
+        """Return the final events. An empty response gets an empty text block, because clients index the first block."""
         empty = [] if self.blocks else list(self._open(ReplyBlock("text", 0)))
         return [*empty, *self.closed(self.blocks[-1]), *self.ended()]
 
@@ -227,7 +228,7 @@ class ReplyEncoder(ABC):
 
     @abstractmethod
     def keep_alive(self) -> Json:
-        """Return an event that adds nothing to the answer."""
+        """Return a keep-alive event, which adds no content to the response."""
 
     @abstractmethod
     def opened(self, block: ReplyBlock) -> list[Json]:
@@ -251,4 +252,4 @@ class ReplyEncoder(ABC):
 
     @abstractmethod
     def document(self) -> Json:
-        """Return the whole answer."""
+        """Return the complete response as a JSON object."""

@@ -1,6 +1,6 @@
-"""Builders for the chat completion request that a dialect's request becomes. Pure.
+"""Helpers that translate other APIs' requests into chat completion requests. This module does no I/O.
 
-Errors are CallerError and name the field as the client spelled it.
+Invalid input raises CallerError, which uses the client's original field name.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
 from meshd.errors import CallerError, UnsupportedParameter
 
 MAX_ITEMS: Final = 4096
-# Fields of a chat completion that clients of other dialects send too, mostly as ``extra_body``.
+# Clients of other APIs also send these chat completion fields, usually through ``extra_body``.
 TEMPLATE_FIELDS: Final = ("chat_template_kwargs", "enable_thinking", *BUDGET_PARAMETERS)
 SAMPLING_FIELDS: Final = (
     *("temperature", "top_p", "top_k", "min_p", "seed", "stop", "logit_bias", "min_tokens", "ignore_eos"),
@@ -31,9 +31,10 @@ SAMPLING_FIELDS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Translation:
-    """A translated request, and the encoder for its answer.
+    """A translated request, and the encoder for its response.
 
-    ``names`` maps fields of ``body`` to the client's names, for error messages. ``ignored`` goes into ``X-Mesh-Ignored``.
+    ``names`` maps fields of ``body`` to the client's names, for error messages. ``ignored`` goes into
+    ``X-Mesh-Ignored``.
     """
 
     body: Json
@@ -48,7 +49,7 @@ def present(**values: Any) -> Json:
 
 
 def copied(fields: Fields, *names: str) -> Json:
-    """Return fields that have the same name and meaning in a chat completion, which validates them."""
+    """Return the named fields unchanged. The chat completion handler validates them later."""
     return {name: fields.get(name) for name in names if fields.given(name)}
 
 
@@ -59,7 +60,7 @@ def invalid(fields: Fields, name: str, expected: str) -> CallerError:
 
 
 def unsupported(fields: Fields, name: str, advice: str) -> UnsupportedParameter:
-    """Return the error for a value that a room cannot honour."""
+    """Return the error for a field value that meshd does not support."""
     param = fields.param(name)
     return UnsupportedParameter(f"{param} = {shown(fields.get(name))} is not supported here: {advice}", param=param)
 
@@ -88,7 +89,7 @@ def mapping(fields: Fields, name: str) -> Json | None:
 
 
 def objects(fields: Fields, name: str, most: int = MAX_ITEMS) -> list[Fields]:
-    """Return a field's list of objects, within the limit that most lists of a dialect have."""
+    """Return a field's list of objects, which may have up to ``most`` items."""
     return fields.objects(name, most)
 
 
@@ -98,7 +99,7 @@ def plain_text(fields: Fields, name: str, notes: Notes) -> str:
 
 
 def paragraphs(parts: Sequence[Part], notes: Notes) -> str:
-    """Join content parts as paragraphs, with a note in place of each file, where the dialect allows only text."""
+    """Join content parts as paragraphs for a text-only field, replacing each file with a placeholder note."""
     return "\n\n".join(part if isinstance(part, str) else notes.for_kind(part.kind, part.param) for part in parts)
 
 
@@ -153,5 +154,5 @@ def schema_format(fields: Fields, name: str, *, strict: bool = False) -> Json:
 
 
 def streaming(stream: bool) -> Json:
-    """Return the fields that request a stream. Every dialect ends its stream with the usage."""
+    """Return the fields that enable streaming. Usage is always requested, because every translated API reports it."""
     return {"stream": True, "stream_options": {"include_usage": True}} if stream else {}

@@ -1,7 +1,8 @@
-"""OpenAI's Responses API, stateless: ``/v1/responses``. Pure.
+"""Translates the stateless subset of OpenAI's Responses API (``/v1/responses``). This module does no I/O.
 
-Every tool becomes a function. A ``custom`` tool takes one string, ``input``. A tool in a namespace is named ``NAMESPACE__NAME``.
-Tools that the input brings (``additional_tools``, ``tool_search_output``) follow those of ``tools``: templates have one list.
+Every tool becomes a function. A ``custom`` tool takes one string, ``input``. A tool in a namespace is named
+``NAMESPACE__NAME``. Tools defined in the input (``additional_tools``, ``tool_search_output``) are appended to
+``tools``, because chat templates take a single list.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _STATELESS: Final = "nothing is stored, so send the whole conversation as input"
 _ONE_STRING: Final = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 _SEARCH: Final = "tool_search"
 _QUERY: Final = {"type": "object", "properties": {"query": {"type": "string"}}, "required": ["query"]}
-_ECHOED: Final[Json] = {  # fields of the request that the response repeats, with their defaults
+_ECHOED: Final[Json] = {  # The response echoes these request fields. The values here are their defaults.
     **dict.fromkeys(("instructions", "max_output_tokens", "reasoning", "temperature", "top_p")),
     "metadata": {},
     "parallel_tool_calls": True,
@@ -122,7 +123,7 @@ def _input(fields: Fields, notes: Notes) -> list[Json]:
 
 
 def _is_only_about_tools(item: Fields) -> bool:
-    """Whether an item adds nothing to the conversation: more tools, or another server's own search for some."""
+    """Return whether an input item only defines tools or records a server-side tool search."""
     kind = item.text("type")
     return kind == "additional_tools" or (kind.startswith(_SEARCH) and item.get("execution") == "server")
 
@@ -138,7 +139,7 @@ def _assistant_turn(items: list[Json]) -> Json:
 
 
 def _search_as_function(item: Fields) -> Fields:
-    """Return a tool search's call or output as that of a function, and any other item as it is."""
+    """Convert a tool search call or output to a function call or output. Return other items unchanged."""
     match item.get("type"):
         case "tool_search_call":
             return item.replaced({"type": "function_call", "name": _SEARCH})
@@ -170,7 +171,7 @@ def _item(item: Fields, notes: Notes) -> Json:
         case "item_reference":
             raise unsupported(item, "type", _STATELESS)
     parts = read_block(item.document, item.param("").removesuffix("."), notes)
-    if kind.endswith("_call"):  # of a tool that the other server has run itself
+    if kind.endswith("_call"):  # This item records a built-in tool call that another provider ran on its server.
         return {"role": "assistant", "content": paragraphs(parts, notes)}
     return {"role": "user", "content": joined_parts(parts)}
 
@@ -184,7 +185,7 @@ def _function_name(fields: Fields) -> str:
 def _tools(fields: Fields) -> tuple[list[tuple[_Tool, Json]], list[str]]:
     """Return each tool with its chat completion function, and the names of the ignored tools.
 
-    A tool that the input brings again keeps its place, with its last definition.
+    A tool that the input redefines keeps its position and uses its latest definition.
     """
     items = [] if isinstance(fields.get("input"), str) else objects(fields, "input")
     holders = [item for item in items if item.get("type") in ("additional_tools", "tool_search_output")]
@@ -197,9 +198,10 @@ def _tools(fields: Fields) -> tuple[list[tuple[_Tool, Json]], list[str]]:
 
 
 def _hosted_search(entry: Fields) -> str:
-    """Return the name of a search that the server should run; "" for any other tool.
+    """Return the name of a server-side web search or tool search, or "" for any other tool.
 
-    Neither is an error: Codex offers web search by default, and the model sees deferred tools without a search.
+    Both are ignored instead of rejected. Codex offers web search by default, and deferred tools are already in the
+    prompt.
     """
     if entry.text("type").startswith("web_search"):
         return "web_search"
@@ -246,7 +248,7 @@ def _format(wanted: Fields) -> Json | None:
     return {"type": kind} if kind == "json_object" else None
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------
+# --- Responses ---
 
 
 class ResponseEncoder(ReplyEncoder):
@@ -281,9 +283,10 @@ class ResponseEncoder(ReplyEncoder):
             return [self._event("output_text.delta", block, delta=piece, logprobs=self.new_logprobs())]
         if block.kind == "reasoning":
             return [self._event("reasoning_text.delta", block, delta=piece)]
-        if self._tool(block).kind == _SEARCH:  # it has no events for its arguments
+        if self._tool(block).kind == _SEARCH:  # The API has no delta events for tool search arguments.
             return []
-        if self._tool(block).kind == "custom":  # its input is known once the JSON around it is complete
+        # A custom tool's input cannot be extracted until the enclosing JSON is complete.
+        if self._tool(block).kind == "custom":
             return [self._event("custom_tool_call_input.delta", block, delta="")]
         return [self._event("function_call_arguments.delta", block, delta=piece)]
 
@@ -340,7 +343,8 @@ class ResponseEncoder(ReplyEncoder):
                 "cache_write_tokens": 0,
             },
             "output_tokens": usage.completion_tokens,
-            "output_tokens_details": {"reasoning_tokens": 0},  # required, but not counted apart
+            # The API requires this field, but reasoning tokens are not counted separately.
+            "output_tokens_details": {"reasoning_tokens": 0},
             "total_tokens": usage.prompt_tokens + usage.completion_tokens,
         }
 

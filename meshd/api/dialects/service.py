@@ -35,7 +35,7 @@ from meshd.errors import BadFrame, leaf_error
 
 _ERRORS: Final = {"/v1/messages": anthropic.ERRORS, "/v1/responses": responses.ERRORS, OLLAMA_PREFIX: ollama.ERRORS}
 _STRING_OR_INFINITY: Final = re.compile(r'("(?:[^"\\]++|\\.)*+")|Infinity')
-_MARKUP: Final = re.compile(r"[<\[]")  # how control tokens begin
+_MARKUP: Final = re.compile(r"[<\[]")  # Special tokens start with one of these characters.
 
 
 class _Tokenized(Struct, frozen=True):
@@ -43,21 +43,22 @@ class _Tokenized(Struct, frozen=True):
 
 
 def error_format(path: str) -> ErrorFormat:
-    """Return the error format of the dialect that a path belongs to."""
+    """Return the error format of the API that ``path`` belongs to."""
     return next((errors for prefix, errors in _ERRORS.items() if path.startswith(prefix)), OPENAI_ERRORS)
 
 
 async def passed_through(core: Handler, request: Request, writer: Writer) -> Response | None:
-    """Serve a route that needs no translation, except for the error of another entry, which comes in OpenAI's shape."""
+    """Serve a route without translation, except that OpenAI-format errors from other nodes are converted."""
     response = await core(request, writer)
     return response if response is None or response.status == 200 else _refusal(response, request.path, {})
 
 
 async def answer(core: Handler, translation: Translation, request: Request, writer: Writer) -> Response | None:
-    """Answer in the client's dialect. ``core`` serves or forwards a request by its path."""
+    """Run a translated request and respond in the client's API format. ``core`` runs or forwards the request."""
     body, encoder, began = translation.body, translation.encoder, trio.current_time()
     ignored = ignored_headers(translation.ignored)
-    # A raw prompt may spell out control tokens, which entries of released versions escape in a text completion.
+    # A raw prompt may contain special tokens. It is tokenized first, because older releases escape them in a text
+    # completion.
     if "suffix" not in body and _MARKUP.search(body.get("prompt", "")):
         wanted = {"model": body.get("model"), "prompt": body["prompt"], "parse_special": True}
         tokens = await _tokenize(core, wanted, request, writer)
@@ -91,7 +92,7 @@ async def count_tokens(core: Handler, request: Request, writer: Writer) -> Respo
 
 
 async def _tokenize(core: Handler, body: Json, request: Request, writer: Writer) -> list[int] | Response:
-    """Return a prompt's ids, or the refusal in the client's dialect."""
+    """Return a prompt's token ids, or an error response in the client's API format."""
     response = await _ask(core, "/tokenize", body, request, writer)
     if response is None:
         raise BadFrame("the entry node answered /tokenize with a stream")
@@ -103,7 +104,7 @@ async def _tokenize(core: Handler, body: Json, request: Request, writer: Writer)
 async def _ask(core: Handler, path: str, body: Json, request: Request, writer: Writer) -> Response | None:
     """Send ``body`` to the OpenAI handler for ``path``, and return its response.
 
-    A local error becomes a response too, like that of another entry.
+    Local errors are returned as responses too, so that they are handled like errors from other nodes.
     """
     try:
         return await core(replace(request, path=path, body=_encoded(body)), writer)
@@ -115,7 +116,7 @@ async def _ask(core: Handler, path: str, body: Json, request: Request, writer: W
 
 
 def _encoded(body: Json) -> bytes:
-    """Return JSON that keeps overflowed numbers, unlike `dump_json`, so the core rejects them by name."""
+    """Encode JSON. Unlike `dump_json`, this preserves infinite numbers, so that validation can name the bad field."""
     text = json.dumps(body, ensure_ascii=False, separators=(",", ":"))
     if "Infinity" in text:
         text = _STRING_OR_INFINITY.sub(lambda found: found[1] or "1e999", text)
@@ -135,7 +136,10 @@ def _error_untrusted(response: Response) -> Json:
 
 
 def _renamed(error: Json, names: Mapping[str, str]) -> Json:
-    """Return the error with the client's name for the field at fault, also in the message: some dialects have no ``param``."""
+    """Return the error with the client's name for the invalid field.
+
+    The name is also put in the message, because some APIs have no ``param`` field.
+    """
     param, message = error.get("param"), str(error.get("message"))
     if not isinstance(param, str):
         return error
@@ -146,7 +150,7 @@ def _renamed(error: Json, names: Mapping[str, str]) -> Json:
 
 
 class _TranslatingWriter:
-    """A `Writer` that takes a chat completion's stream and sends the dialect's."""
+    """A `Writer` that converts a chat completion stream to the client's API format."""
 
     def __init__(self, writer: Writer, translation: Translation, began: float) -> None:
         self._writer = writer
@@ -171,7 +175,7 @@ class _TranslatingWriter:
                 await self._send(self._translate(event))
 
     async def end(self, refusal: Response | None) -> None:
-        """Send the error that ended the stream, if any. Raises BadFrame for a stream that just broke off."""
+        """Send the error that ended the stream, if any. Raises BadFrame if the stream ended early without an error."""
         if self._ended:
             return
         if refusal is None:

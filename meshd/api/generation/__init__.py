@@ -1,1 +1,1 @@
-"""The routes that generate text, ``/chain`` and OpenAI's, and the answer that they stream."""
+"""The text generation routes. Start with `openai.py` or `chain_api.py`, which both stream through `answer.py`."""

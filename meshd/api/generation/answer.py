@@ -1,8 +1,8 @@
-"""A running answer (incremental detokenization, stop strings).
+"""Turns generated tokens into a text stream, with incremental detokenization and stop strings.
 
-Ids are decoded as they arrive. End tokens produce no text. A stop string ends the answer at the token that completes it,
-unless the model is still thinking. So does a result that the model invents after its calls. Held-back text (a partial character
-or a possible stop string) comes with a later piece. Errors of the chain propagate.
+EOS tokens produce no text. A stop string ends the response at the token that completes it, except during reasoning. The
+response also ends if the model starts to invent a tool result after its tool calls. A partial character or a possible
+stop string is held back until a later delta. Pipeline errors propagate to the caller.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.text import Text
 from meshd.vocabulary import SessionId
 
-_REPORT_S = 1.0  # how long a stopped answer waits for its report
+_REPORT_S = 1.0  # After an early stop, wait this long for the pipeline's final report.
 
 
 class TextDelta(Struct, frozen=True):
-    """New tokens of an answer, and the text that can now be sent, which need not be the text of these tokens."""
+    """Newly generated tokens, and the text that is ready to send. The text can lag behind the tokens."""
 
     choices: tuple[Choice, ...]
     text: str
 
 
 class AnswerStream:
-    """One running answer. Iterate it for its pieces; afterwards `finish_reason` and `report` are set."""
+    """An async iterator over one response's text deltas. When it ends, `finish_reason` and `report` are set."""
 
     def __init__(
         self,
@@ -69,12 +69,12 @@ class AnswerStream:
         self.request = request
         self.started = started
         self.origin = origin
-        self.resumed_text = ""  # of the forced ids: what the client has already
+        self.resumed_text = ""  # This is the text of the forced tokens, which a resuming client already has.
         self.choices: list[Choice] = []
-        self.prompt_choices: tuple[Choice, ...] = ()  # `Tokens.prompt`
+        self.prompt_choices: tuple[Choice, ...] = ()  # These are the scored prompt tokens from `Tokens.prompt`.
         self.finish_reason = ""
         self.report: Finished = started.report("")
-        self.waited_ms = 0.0  # until the first piece
+        self.waited_ms = 0.0  # This is the time to the first delta.
 
     @property
     def session(self) -> SessionId:
@@ -82,11 +82,11 @@ class AnswerStream:
 
     @property
     def stop_string(self) -> str | None:
-        """The stop string that ended the answer, if one did."""
+        """The stop string that ended the response, if any."""
         return self._detokenizer.stop
 
     async def prime(self) -> None:
-        """Consume the forced ids, then wait for the first piece. Until it arrives, an error can still set the HTTP status."""
+        """Detokenize the forced tokens and wait for the first delta, so that early errors can still set the HTTP status."""
         if self.request.forced:
             self.resumed_text = await self._read(self.request.forced)
         self._first_piece = await self._next()
@@ -104,8 +104,8 @@ class AnswerStream:
         return piece
 
     async def _next(self) -> TextDelta | None:
-        """Return the next non-empty piece; None at the end."""
-        if self._stopped():  # by forced ids
+        """Return the next non-empty delta, or None at the end of the response."""
+        if self._stopped():  # The forced tokens already met a stop condition.
             await self._stop()
             return None
         async for event in self._events:
@@ -150,7 +150,7 @@ class AnswerStream:
             if spelling := self._text.hidden_text(token, markup=self._markup):
                 text += await self._decode(said[start:end]) + self._detokenizer.feed_control(spelling)
                 start = end
-                await trio.lowlevel.checkpoint()  # a resumed answer may have thousands
+                await trio.lowlevel.checkpoint()  # A resumed response may have thousands of special tokens.
         return text + await self._decode(said[start:])
 
     async def _decode(self, ids: Sequence[int]) -> str:
@@ -163,11 +163,11 @@ class AnswerStream:
         return text
 
     def _stopped(self) -> bool:
-        """True once a stop string was met, or the turn has ended with its calls."""
+        """Return whether a stop string has matched or the model has finished its tool calls."""
         return self._detokenizer.stopped or (self._turn is not None and self._turn.over)
 
     async def _stop(self) -> None:
-        """End the answer early, with the chain's report if it gives one."""
+        """Stop generation early, and use the pipeline's final report if it arrives in time."""
         self.finish_reason = "stop"
         self._events.stop()
         # The text is complete, so a timeout or chain error no longer matters.
@@ -191,7 +191,7 @@ async def answering(
     origin = AnswerOrigin(request.sampling.seed, int(time.time()))
     generate = chain.generate if form.budget is None else partial(generate_within, form.budget, chain, text)
     async with AsyncExitStack() as stack:
-        if request.over:  # no hop is needed, but the client may still lack the text that was held back
+        if request.over:  # Nothing is left to generate, but the client may still be missing text that was held back.
             events = finished_events(request)
         elif recorder is None:
             events = await stack.enter_async_context(generate(request))

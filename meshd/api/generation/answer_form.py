@@ -1,6 +1,6 @@
-"""Derives an answer's grammar, end tokens and parser from the request's tools and schema.
+"""Derives a response's grammar, EOS tokens and output parser from the request's tools and schema.
 
-Every route that generates reads them here. Pure except for tokenizer calls.
+All generation routes use this module. Its only I/O is tokenizer calls.
 """
 
 from __future__ import annotations
@@ -24,22 +24,25 @@ from meshd.inference.text.thoughts import CHANNEL_TAGS, THINK, ThoughtMarks
 from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, HERMES
 from meshd.inference.text.tool_parser import MessageParser
 
-_TAIL_TOKENS: Final = 64  # enough for a reasoning tag and line breaks, in single bytes too
-_FALLBACK_END: Final = frozenset({0})  # ends a grammar for a model without end tokens, such as the rehearsal model
+# This many tokens at the end of a prompt cover a reasoning tag and line breaks, even at one byte per token.
+_TAIL_TOKENS: Final = 64
+# This token ends constrained output for a model without EOS tokens, such as the synthetic test model.
+_FALLBACK_END: Final = frozenset({0})
 
 
 @dataclass(frozen=True, slots=True)
 class AnswerForm:
-    """How an answer is constrained, ended and parsed."""
+    """The grammar, stop conditions and output parser for a response."""
 
     eos_ids: frozenset[int]
     stops: tuple[str, ...]
     grammar: bytes = b""
-    markup: bool = False  # see `Text.decode`
+    markup: bool = False  # This flag is passed to `Text.decode`.
     parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
-    thoughts: ThoughtMarks | None = None  # None: the model does not think here
+    thoughts: ThoughtMarks | None = None  # None means that no reasoning is expected in the text.
     budget: ThinkingBudget | None = None
-    may_call: bool = False  # freely, so the parser tells when the turn is over
+    # If true, the model may call tools without a grammar, so the parser must detect the end of the turn.
+    may_call: bool = False
 
     def constraint(self, bias: tuple[tuple[int, float], ...] = (), min_tokens: int = 0) -> Constraint | None:
         """Return the grammar, logit bias and minimum length that sampling must enforce; None if there are none."""
@@ -49,9 +52,10 @@ class AnswerForm:
 
 
 async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | None) -> tuple[Sequence[int], AnswerForm]:
-    """Return the prompt for ``messages`` (see `chat_prompt`) and the form of the assistant's turn. Raises CallerError."""
+    """Return the prompt tokens for ``messages`` (see `chat_prompt`) and their `AnswerForm`. Raises CallerError."""
     use, structure, template = read_tools(fields), read_structure(fields), owner.text.template
-    if (use.forced or structure) and is_continued(fields):  # a grammar describes an answer from its beginning
+    # A grammar must match from the start of the response, so it cannot continue a prefilled message.
+    if (use.forced or structure) and is_continued(fields):
         if notes is None:
             raise CallerError(
                 "prefill_assistant cannot be combined with a schema or a forced tool call", param="prefill_assistant"
@@ -61,7 +65,7 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
     prompt = await chat_prompt(fields, owner, notes)
     form, think, grammar = template.tools or DESCRIBED, await _think_tags(owner.text, prompt), b""
     skips_thought = bool(use.forced or structure) and not _can_mask(think or (), owner)
-    if skips_thought:  # the model could not close it
+    if skips_thought:  # The grammar would not let the model emit the closing reasoning tag.
         think = None
     if use.forced or structure:
         content = None if use.forced else structure
@@ -77,7 +81,7 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
         opened = think is not None and not think[0]
         made = MessageParser(form, use.schemas, tags, opened=opened, parallel=use.parallel, structured=bool(grammar))
         if form == HARMONY and is_continued(fields):
-            made.push("<|message|>")  # the prompt has the header
+            made.push("<|message|>")  # The message header is already in the prompt.
         return made
 
     ends = _ends(fields, owner.text.eos_ids | (template.call_end_ids if use.tools else frozenset()), grammar)
@@ -90,7 +94,7 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
 
 
 def _markup(owner: EntryModel) -> tuple[tuple[int, str], ...]:
-    """Return the learned control tokens that a grammar may use. Without them, plain tokens spell their text."""
+    """Return the special tokens that a grammar may use. If there are none, tags are generated as ordinary tokens."""
     return owner.text.template.markup if owner.reads_markup else ()
 
 
@@ -100,7 +104,7 @@ def _can_mask(tags: Sequence[str], owner: EntryModel) -> bool:
 
 
 async def with_thoughts(form: AnswerForm, fields: Fields, text: Text, prompt: Sequence[int]) -> AnswerForm:
-    """Return ``form`` with the reasoning tags and the thinking budget for the answer to a chat's ``prompt``."""
+    """Return ``form`` with the reasoning tags and the thinking budget that apply after ``prompt``."""
     marks = await _thought_marks(text, prompt)
     if marks is None:
         return form
@@ -143,7 +147,7 @@ def _ends(fields: Fields, eos_ids: frozenset[int], grammar: bytes) -> frozenset[
 
 
 async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | None:
-    """The reasoning tags that the answer may still write, as `answer_grammar` takes them."""
+    """Return the reasoning tags that the model may still generate, in the form that `answer_grammar` expects."""
     if not text.template.thinks:
         return None
     begin, end = await _tags_after(text, prompt)
@@ -152,7 +156,7 @@ async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | No
 
 
 async def _tags_after(text: Text, prompt: Sequence[int]) -> tuple[str, str]:
-    """The tags of the reasoning that follows this prompt."""
+    """Return the opening and closing reasoning tags that apply after this prompt."""
     tail = await _tail(text, prompt)
     return next((tags for tags in text.template.effort_tags if tail.endswith(tags[0])), text.template.think_tags)
 

@@ -1,4 +1,4 @@
-"""The bound on a response that is built in memory: it grows with choices, tokens and logprobs together. Pure."""
+"""Limits the size of responses built in memory, which grows with the product of choices, tokens and logprobs."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ from typing import Final
 
 from meshd.errors import CallerError
 
-MAX_LOGPROBS: Final = 1 << 19  # each token's own, and those of its alternatives; about 100 bytes each
+# This limit counts sampled tokens and their top alternatives. Each entry takes about 100 bytes.
+MAX_LOGPROBS: Final = 1 << 19
 MAX_PLAIN_TOKENS: Final = 1 << 23
 
 
 def most_answer_tokens(echoed: Sequence[int], n: int, logprobs: int | None, *, stream: bool) -> int | None:
-    """Return how many tokens each choice may have; None for any number. Raises CallerError if the prompts alone are too many.
+    """Return the token limit per choice, or None for no limit. Raises CallerError if the echoed prompts are too long.
 
-    ``echoed`` has for each prompt the tokens that the response repeats. A stream holds only one echoed prompt at a time.
+    ``echoed`` has the number of echoed tokens for each prompt. A stream holds only one echoed prompt in memory at a
+    time.
     """
     most = MAX_PLAIN_TOKENS if logprobs is None else MAX_LOGPROBS // (logprobs + 1)
     choices, fixed = (1, max(echoed)) if stream else (n * len(echoed), n * sum(echoed))

@@ -1,4 +1,4 @@
-"""An assistant's message while it is written: its content, reasoning and tool calls, in OpenAI's shapes. Pure."""
+"""Builds an OpenAI assistant message (content, reasoning and tool calls) incrementally. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from meshd.inference.text.tool_parser import CallDelta, MessageDelta, MessagePar
 
 
 class AssistantMessage:
-    """Parses an answer's text incrementally into content, reasoning and tool calls.
+    """Parses generated text incrementally into content, reasoning and tool calls.
 
-    ``answer_id`` makes the ids of its calls unique.
+    ``answer_id`` makes the tool call ids unique.
     """
 
     def __init__(self, parser: MessageParser, answer_id: str) -> None:
@@ -19,12 +19,12 @@ class AssistantMessage:
         self._said: list[MessageDelta] = []
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
-        """Parse more of the answer, and store and return the new content, reasoning and tool calls."""
+        """Parse more generated text, and store and return the new content, reasoning and tool calls."""
         self._said.append(self._parser.push(text, last=last))
         return self._said[-1]
 
     def finish_reason(self, reason: str) -> str:
-        """Return ``tool_calls`` for an answer that stopped after calls, else ``reason``."""
+        """Return ``tool_calls`` if the model stopped after calling tools, and ``reason`` otherwise."""
         return "tool_calls" if self._parser.calls and reason == "stop" else reason
 
     def delta_json(self, said: MessageDelta) -> dict[str, Any]:
@@ -32,7 +32,7 @@ class AssistantMessage:
         return _parts(said, [{"index": call.index, **self._call(call)} for call in said.calls])
 
     def json(self) -> dict[str, Any]:
-        """Return the whole answer as a chat completion's ``message``."""
+        """Return the complete output as a chat completion's ``message``."""
         said = joined(self._said)
         empty = {"role": "assistant", "content": None if said.calls else "", "refusal": None}
         return empty | _parts(said, [self._call(call) for call in said.calls])

@@ -1,8 +1,8 @@
-"""``POST /chain``: the native inference endpoint, with route and recovery reports and resume on another node.
+"""``POST /chain``: the native inference endpoint. It reports routes and failovers, and can resume a response.
 
-`read` validates the request before any hop is contacted. `answer_chain` runs it. The text comes as the model wrote it, unless
-the request has tools or a schema: then it is parsed as a chat completion is. A resumed answer's ids pass through the same parser
-first, so the stream goes on exactly where it was cut.
+`read` validates the request before any stage is contacted, and `answer_chain` runs it. The output is raw text, unless
+the request has tools or a schema, in which case it is parsed like a chat completion. A resumed response's tokens go
+through the same parser first, so the stream continues exactly where it was interrupted.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ChainRequest:
     request: GenerationRequest
     form: AnswerForm
     stream: bool
-    chat: Fields | None  # the body, if it is a conversation whose answer is parsed
+    chat: Fields | None  # This is the request body for a chat whose output is parsed, and None otherwise.
 
 
 def deadline_s(fields: Fields) -> float | None:
@@ -61,7 +61,8 @@ def deadline_s(fields: Fields) -> float | None:
 def patience_s(fields: Fields) -> float | None:
     """Return the seconds that a request may wait for nodes to start and models to load.
 
-    That is its deadline if it has one, else infinite with ``wait``, as for apps, else None: no wait.
+    This is the request's deadline if it has one. Otherwise it is infinite if ``wait`` is set, as in the other APIs, or
+    None for no waiting.
     """
     waits = fields.flag("wait")
     return deadline_s(fields) or (math.inf if waits else None)
@@ -70,7 +71,8 @@ def patience_s(fields: Fields) -> float | None:
 async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Request) -> ChainRequest:
     """Parse and validate the body. Raises CallerError, ContextLengthExceeded, BadRoute, ModelChanged."""
     parsed = any(map(fields.given, ("tools", *STRUCTURE_PARAMETERS)))
-    max_tokens = supported(fields, "max_tokens", MAX_TOKENS if parsed else 1)  # one token is never a call
+    # The usual default of one token is too short for a tool call.
+    max_tokens = supported(fields, "max_tokens", MAX_TOKENS if parsed else 1)
     sampling = read_sampling(fields, node, temperature=0.0)
     stream = fields.flag("stream")
     drafts = fields.flag("drafts", True)
@@ -133,7 +135,7 @@ async def _prompt(source: str, fields: Fields, owner: EntryModel) -> Sequence[in
 
 
 def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int, ...]:
-    """Return the ids that a resuming client already has. Its digest must match this node's."""
+    """Return the token ids that a resuming client already has. The client's model digest must match this node's."""
     resume = fields.object("resume")
     for given in (fields.text("digest"), resume.text("digest")):
         if given and given != owner.spec.digest:
@@ -149,7 +151,7 @@ def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int,
 
 
 def _check_forced(forced: tuple[int, ...], max_tokens: int, free_tokens: int) -> None:
-    """Reject more resumed ids than the request allows. They would look like a finished answer."""
+    """Reject more resumed tokens than the request allows, because they would look like a finished response."""
     if len(forced) > max_tokens:
         raise CallerError(
             f"resume.tokens has {len(forced)} ids, an answer with max_tokens {max_tokens} has no more than that",
@@ -175,7 +177,7 @@ def _pinned(fields: Fields, directory: Directory) -> tuple[NodeId, ...]:
 async def answer_chain(
     asked: ChainRequest, owner: EntryModel, node: HostedModel, request: Request, writer: Writer
 ) -> Response | None:
-    """Run the request, whole or streamed."""
+    """Run a ``/chain`` request, and return or stream its response."""
     ignored = ignored_headers(dropped_rules(asked.form.grammar))
     async with answering(node.chain, owner.text, asked.request, asked.form, request.recorder) as answer:
         reply = _Reply(answer, asked, owner)
@@ -184,7 +186,7 @@ async def answer_chain(
             await writer.send(frame({**reply.head, "route": route_json(answer.report.route, node.directory())}))
         held_back = ""
         async for piece in answer:
-            if not piece.choices:  # the last one
+            if not piece.choices:  # Only the final delta has no tokens.
                 held_back = piece.text
                 continue
             event = {"tokens": [choice.token for choice in piece.choices], **reply.push(piece.text)}
@@ -192,7 +194,9 @@ async def answer_chain(
                 await writer.send(frame(event))
         rest = {"tokens": [], **reply.push(held_back, last=True)}
         document = reply.whole(node.directory())
-        if asked.stream:  # in one write: a client that got the rest without the end would receive it twice
+        # Send both events in one write. A client that got only the trailing text would receive it again when it
+        # resumes.
+        if asked.stream:
             await writer.send((frame(rest) if any(rest.values()) else b"") + frame(document))
     if asked.chat is not None:
         prepare_next_turn(node.chain, asked.chat, owner, answer, reply.message.json())
@@ -202,7 +206,7 @@ async def answer_chain(
 
 
 class _Reply:
-    """Builds the JSON fields of a ``/chain`` answer and of its stream's events."""
+    """Builds the JSON fields of a ``/chain`` response and of its stream events."""
 
     def __init__(self, answer: AnswerStream, asked: ChainRequest, owner: EntryModel) -> None:
         self._answer = answer
@@ -213,15 +217,15 @@ class _Reply:
         self.message.push(answer.resumed_text)
 
     def push(self, text: str, *, last: bool = False) -> dict[str, Any]:
-        """Parse more of the answer, and return the event fields for its new text, reasoning and tool calls."""
+        """Parse more generated text, and return the event fields for the new text, reasoning and tool calls."""
         delta = self.message.delta_json(self.message.push(text, last=last))
         self._text.append(delta.pop("content", ""))
         return {"text": self._text[-1], **delta}
 
     def whole(self, directory: Directory) -> dict[str, Any]:
-        """Return the whole answer object.
+        """Return the final response object.
 
-        Its calls and its reasoning include what came before a resume: half a call is of no use.
+        Tool calls and reasoning include the output from before a resume, because a partial tool call is unusable.
         """
         answer, report, message = self._answer, self._answer.report, self.message.json()
         first = answer.choices[0] if answer.choices else None
@@ -244,5 +248,5 @@ class _Reply:
 
 
 def _lasting_id(request: GenerationRequest, seed: int) -> str:
-    """Return an id for an answer's tool calls that, unlike the session id, is the same on every entry."""
+    """Return a base id for tool calls that, unlike the session id, is the same on every entry node."""
     return hashlib.sha256(b"%d %b" % (seed, pack_ids(list(request.prompt)))).hexdigest()

@@ -1,6 +1,6 @@
-"""Requests for chat and text completions, validated and tokenized before any hop is contacted.
+"""Validates and tokenizes chat and text completion requests before any stage is contacted.
 
-`parameters` has already normalised the parameter names. Pure except for tokenizer calls.
+`parameters` has already normalised the parameter names. The only I/O is tokenizer calls.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from meshd.inference.text.grammar import dropped_rules
 
 COMPLETION_TOKENS: Final = 16
 MAX_N: Final = 128
-MAX_ANSWERS: Final = 1024  # prompts times n
+MAX_ANSWERS: Final = 1024  # This limits the number of prompts multiplied by ``n``.
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,17 +48,20 @@ class CompletionRequest:
     include_usage: bool
     include_route: bool
     include_timing: bool
-    cut_to: int | None  # what the context or the response's size leaves of ``max_tokens``, if that is less
+    # This is the effective ``max_tokens`` if the context length or the response size limit reduced it.
+    cut_to: int | None
     echo: bool = False
-    prompt_only: bool = False  # ``max_tokens`` is 0
-    ignored: tuple[str, ...] = ()  # dropped rules of a schema, and parts of the chat that the model does not get
-    chat: Fields | None = None  # a chat request with one answer, which a next turn may follow
+    prompt_only: bool = False  # This is true if ``max_tokens`` is 0.
+    # This lists the schema rules that are not enforced and the content that was omitted from the prompt.
+    ignored: tuple[str, ...] = ()
+    # The body of a single-choice chat request is kept to prewarm the cache for the next turn.
+    chat: Fields | None = None
 
 
 async def read_chat(
     fields: Fields, owner: EntryModel, node: HostedModel, tenant: str, agent: str = ""
 ) -> CompletionRequest:
-    """Validate and tokenize the body of ``POST /v1/chat/completions``. ``agent`` names a launched one."""
+    """Validate and tokenize a chat completion request. ``agent`` names the client if `meshd launch` started it."""
     refuse(fields, "echo", "suffix")
     logprobs = fields.flag("logprobs")
     alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
@@ -101,7 +104,8 @@ def _prompts(value: object) -> list[object]:
 async def _encoded(prompt: object, suffix: str, owner: EntryModel) -> Sequence[int]:
     """Return the token ids of a text completion's prompt.
 
-    The client has formatted the prompt, so it may spell out control tokens. Around a gap to fill, text is only text.
+    The client has formatted the prompt, so special tokens in it are parsed. In a fill-in-the-middle request, they are
+    treated as plain text.
     """
     if isinstance(prompt, list):
         if suffix:
@@ -118,7 +122,7 @@ async def _encoded(prompt: object, suffix: str, owner: EntryModel) -> Sequence[i
 class _EndpointFields:
     """The request values that chat and text completions take from different fields.
 
-    ``param`` is where the prompts came from.
+    ``param`` is the name of the field that held the prompts.
     """
 
     param: str

@@ -1,8 +1,8 @@
-"""Finds the token at which a chat's instructions end, and the prompt's marks (`inference/marks.py`).
+"""Finds where a chat's system prompt prefix ends, and places its cache breakpoints (see `inference/marks.py`).
 
-Instructions are all that stands before the first question. Templates move, join and trim texts, so a place is found
-by a probe: the conversation is cut off there and rendered, and its ids are compared with the prompt's. A probe has
-nothing of a question or an answer, so neither has what it shares with the prompt.
+The prefix is everything before the user's first real message. Chat templates move, join and trim text, so a position is
+found with a probe: the conversation is truncated there and rendered, and its tokens are compared with the prompt's. A
+probe contains no user input or model output, so the common prefix contains none either.
 """
 
 from __future__ import annotations
@@ -24,39 +24,47 @@ from meshd.errors import Busy, CallerError
 from meshd.inference.marks import FIRST_MARK, Marks, system_prompt_marks, with_marks
 from meshd.inference.schedule import same_ids
 
-AGENT_HEADER: Final = "x-mesh-agent"  # `meshd launch` has an agent send its name in it
+AGENT_HEADER: Final = "x-mesh-agent"  # Agents started by `meshd launch` send their name in this header.
 
-_LONG_TOKENS: Final = 2 * FIRST_MARK  # a shorter prompt is worth no probe
-_CUT: Final = "\N{REFERENCE MARK}\N{DAGGER}"  # no question begins so
-# What agents write in the user's name. Not any tag will do, because people put questions in tags too.
+_LONG_TOKENS: Final = 2 * FIRST_MARK  # Shorter prompts are not worth probing for cache breakpoints.
+# No real message starts with this text, so a probe diverges from the prompt here.
+_CUT: Final = "\N{REFERENCE MARK}\N{DAGGER}"
+# This pattern matches the context that coding agents insert into user messages. Only known tags match, because users
+# also wrap their own text in tags.
 _CONTEXT: Final = re.compile(
     r"\s*+(?:# AGENTS\.md instructions[^\n]*+\s*+(?=<INSTRUCTIONS>))?"
     r"<(system-reminder|environment_context|user_instructions|(?<=\n<)INSTRUCTIONS)>"
 )
-_GIT_STATUS: Final = "gitStatus"  # Claude Code's heading for what changes most, and may be longer than the ladder
-_MOST_CONTEXTS: Final = 32  # in one message
-_EXAMPLES_END: Final = "I switched to a new code base."  # aider's made-up turns end with this and a reply
-_MOST_EXAMPLES: Final = 8  # messages
-_PROJECT_TURNS: Final = ("Here are summaries of some files", "Don't try and edit any existing code")  # these follow
+# This heading starts the most volatile part of Claude Code's context, which may be longer than the range that the
+# regular cache breakpoints cover.
+_GIT_STATUS: Final = "gitStatus"
+_MOST_CONTEXTS: Final = 32  # This limit applies to each message.
+_EXAMPLES_END: Final = "I switched to a new code base."  # aider's few-shot examples end with this message and a reply.
+_MOST_EXAMPLES: Final = 8  # Only this many messages are searched for the end of the examples.
+# After its examples, aider describes the project in turns that start with these phrases.
+_PROJECT_TURNS: Final = ("Here are summaries of some files", "Don't try and edit any existing code")
 
 _Message = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Instructions:
-    """The first ``tokens`` of a prompt, and their marks."""
+    """The length in tokens of a system prompt prefix, and its cache breakpoints."""
 
     tokens: int = 0
     marks: Marks = ()
 
     def applied_to(self, request: GenerationRequest, agent: str) -> GenerationRequest:
-        """Return the request with these marks. Only a launched ``agent``'s instructions may be kept on the disk."""
+        """Return the request with these cache breakpoints.
+
+        The prefix may be cached on disk only for an ``agent`` that `meshd launch` started.
+        """
         is_kept = bool(agent and self.marks)
         return replace(request, marks=self.marks, instructions=self.tokens if is_kept else 0)
 
 
 async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[int], agent: str) -> Instructions:
-    """Return the instructions of a valid chat request whose ids are ``prompt``; none if they are short."""
+    """Return the system prompt prefix of a valid chat request, or an empty result if the prefix is short."""
     if len(prompt) < _LONG_TOKENS:
         return Instructions()
     messages = fields.get("messages")
@@ -70,23 +78,23 @@ async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[
     async def shared(probe: list[_Message]) -> int:
         try:
             rendered = await chat_prompt(fields.replaced({"messages": probe, "truncate": False}), owner, Notes())
-        except (CallerError, Busy):  # the request itself is sound, and only loses a mark
+        except (CallerError, Busy):  # The request is still valid, and only loses a cache breakpoint.
             return 0
         return same_ids(ids, pack_ids(list(rendered)))
 
     end = await shared([*before, _cut_off("user", context)])
     marks = system_prompt_marks(end)
     is_first_turn = all(message["role"] != "assistant" for message in messages[len(before) :])
-    if is_first_turn and fields.get("tools"):  # later turns inherit its checkpoints
+    if is_first_turn and fields.get("tools"):  # Later turns inherit the first turn's checkpoints.
         for probe in _inner_probes(before, context):
             marks = with_marks(marks, min(end, await shared(probe)))
     return Instructions(end, marks)
 
 
 def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence[_Message], str]:
-    """Return the messages before the first question, and the text before it in its own message.
+    """Return the messages before the user's first real input, and the agent context that starts its message.
 
-    Every chat asks something. So if no question follows what looks like instructions, their last message is one.
+    Every chat has some user input. If all messages look like instructions, the last one is treated as that input.
     """
     first = _after_made_up_turns(messages) if agent == "aider" else 0
     turns = [at for at in range(first, len(messages)) if not is_instruction(messages[at])]
@@ -113,7 +121,7 @@ def _after_made_up_turns(messages: Sequence[_Message]) -> int:
 
 
 def _context_end(text: str) -> int:
-    """Return the length of the context with which an agent has begun a message of the user."""
+    """Return the length of the agent-inserted context at the start of a user message."""
     end = 0
     for _ in range(_MOST_CONTEXTS):
         opening = _CONTEXT.match(text, end)
@@ -128,7 +136,11 @@ def _context_end(text: str) -> int:
 
 
 def _inner_probes(before: Sequence[_Message], context: str) -> list[list[_Message]]:
-    """Return probes for the user's first turn, git's status, and both ends of the system text, where tools stand."""
+    """Return probes for additional cache breakpoints inside the prefix.
+
+    They are at the first user turn, at the git status, and at both ends of the system prompt, where templates insert
+    tools.
+    """
     system = list(takewhile(is_instruction, before))
     question = _cut_off("user")
     probes = [[*system, question]] if context or len(system) < len(before) else []

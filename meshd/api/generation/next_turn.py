@@ -16,13 +16,13 @@ from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.inference.marks import marks_up_to
 from meshd.inference.schedule import Schedule, same_ids
 
-FEW_TOKENS: Final = 8  # not worth a request of their own
+FEW_TOKENS: Final = 8  # Prewarming is skipped unless more than this many tokens are uncached.
 
 
 def prepare_next_turn(
     chain: Chain, fields: Fields, owner: EntryModel, answer: AnswerStream, message: Mapping[str, Any]
 ) -> None:
-    """Warm the prefix cache for a chat's next turn, if the finished answer is cached and is a turn of its own."""
+    """Warm the prefix cache for a chat's next turn, if the response is cached and did not continue an earlier turn."""
     asked = answer.request
     if asked.sticky and asked.answers is not None and answer.report.route and not is_continued(fields):
         tokens = [*asked.forced, *(choice.token for choice in answer.choices)]
@@ -38,9 +38,9 @@ async def _history_request(
     message: Mapping[str, Any],
     report: Finished,
 ) -> GenerationRequest | None:
-    """Return a request that prefills the conversation up to the end of ``message``, on the answer's route.
+    """Return a request that prefills the conversation up to the end of ``message``, on the same nodes.
 
-    ``tokens`` are the ids generated for ``message``. Returns None if the route has cached nearly all of it.
+    ``tokens`` are the ids generated for ``message``. Return None if nearly all of the conversation is already cached.
     """
     results = [{"role": "tool", "tool_call_id": call["id"], "content": "?"} for call in message.get("tool_calls", ())]
     messages = [*cast(list[object], fields.get("messages")), message, *(results or [{"role": "user", "content": "?"}])]

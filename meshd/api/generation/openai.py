@@ -88,11 +88,11 @@ async def answer_openai(
     *,
     recorder: Recorder | None,
 ) -> Response | None:
-    """Run a request and format its answer in ``shape``."""
+    """Run a request, and format its response as a chat or text completion according to ``shape``."""
     cut = () if wanted.cut_to is None else (("X-Mesh-Max-Tokens", str(wanted.cut_to)),)
     notices = (*cut, *ignored_headers(wanted.ignored))
     head: dict[str, Any] = {}
-    choices: list[bytes] = []  # encoded one by one: all at once would hold up the event loop
+    choices: list[bytes] = []  # Choices are serialised one at a time to avoid blocking the event loop.
     prompt_tokens = answer_tokens = cached_tokens = 0
 
     async def send(choice: dict[str, Any]) -> None:
@@ -189,7 +189,7 @@ class _ChoiceWriter:
         await chunk(MessageDelta(), None, self._finish_reason())
 
     async def _echo(self) -> tuple[str, list[Choice]]:
-        """The prompt's text and tokens, if they are wanted. Its first token has no logprob."""
+        """Return the prompt's text and tokens if ``echo`` is set. The first token has no logprob."""
         if not self._wanted.echo:
             return "", []
         prompt = self._request.prompt
@@ -206,13 +206,14 @@ class _ChoiceWriter:
         return self.message.finish_reason("length" if self._wanted.prompt_only else self._answer.finish_reason)
 
     def _common(self, logprobs: dict[str, Any] | None, finish: str | None) -> dict[str, Any]:
-        stop = {"stop_reason": self._answer.stop_string} if finish and self._answer.stop_string else {}  # as in vLLM
+        # The ``stop_reason`` field follows vLLM.
+        stop = {"stop_reason": self._answer.stop_string} if finish and self._answer.stop_string else {}
         return {"index": self._index, "logprobs": logprobs, "finish_reason": finish, **stop}
 
 
 @dataclass(slots=True)
 class _Logprobs:
-    """Log probabilities with each token's own text. Part of a character shows as U+FFFD, and ``bytes`` has its bytes."""
+    """Formats log probabilities. A partial character appears as U+FFFD, with its raw value in ``bytes``."""
 
     text: Text
     chat: bool
@@ -238,7 +239,7 @@ class _Logprobs:
             offsets.append(self._offset)
             self._offset += len(string)
             top: dict[str, float] = {}
-            for token, logprob in choice.top:  # of tokens with the same text, the likeliest counts
+            for token, logprob in choice.top:  # If several tokens have the same text, keep the most likely one.
                 top.setdefault(await self._string(token), logprob)
             tops.append(top if choice.position else None)
         return {

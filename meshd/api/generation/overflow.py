@@ -1,4 +1,4 @@
-"""The log's ``context_exceeded`` event, for a prompt that was refused or shortened. The doctor reads it."""
+"""Logs the ``context_exceeded`` event for rejected or truncated prompts. `meshd doctor` reads these events."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from meshd.hosting.hosted_model import HostedModel
 
 
 def log_refused(log: EventLog, model: HostedModel, context: int, error: ContextLengthExceeded) -> None:
-    """Log a prompt that did not fit. The error's message has its size, and none of its text."""
+    """Log a prompt that exceeded the context. The message includes the prompt's length but none of its text."""
     _log(log, model, context, "refused", error.message.removesuffix(f". {error.cure}"))
 
 

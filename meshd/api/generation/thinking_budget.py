@@ -1,8 +1,8 @@
-"""The thinking budget: a thought that has used up its tokens is closed, and the model goes on with its answer.
+"""Enforces the thinking budget: when reasoning reaches its token limit, it is closed and the model continues.
 
-The entry stops the generation, adds the tokens of the closing tag, and resumes with all of them as ``forced`` ids. So the stages
-need not know of budgets. Where a thought is closed follows from the answer's ids alone, so a replica or another entry closes it
-at the same token.
+The entry node stops generation, appends the closing tag, and resumes with all tokens so far as ``forced`` ids, so
+pipeline stages need not know about budgets. The cutoff depends only on the generated tokens, so it is the same after a
+failover.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.text import Text
 from meshd.inference.text.thoughts import ThoughtMarks, ThoughtSplitter
 
-_TAG_TOKENS: Final = 32  # the most that a tag takes, in single bytes too
+_TAG_TOKENS: Final = 32  # A reasoning tag takes at most this many tokens, even at one byte per token.
 
 
 @dataclass(frozen=True, slots=True)
 class ThinkingBudget:
-    """The limit on an answer's reasoning ``tokens``, and the token ids that end the reasoning."""
+    """The limit on a response's reasoning ``tokens``, and the token ids that end the reasoning."""
 
     tokens: int
     marks: ThoughtMarks
@@ -45,7 +45,7 @@ async def generate_within(
 
 
 class _Meter:
-    """Counts the tokens of reasoning. ``due`` are the ids that must come next."""
+    """Counts reasoning tokens. ``due`` holds the closing tokens that must be emitted next."""
 
     def __init__(self, budget: ThinkingBudget, text: Text) -> None:
         self._budget = budget
@@ -66,7 +66,7 @@ class _Meter:
             self._check()
 
     def _check(self) -> None:
-        """Make the closing ids due once the budget is spent. A character or a tag that has begun is completed first."""
+        """Queue the closing tokens once the budget is spent, but let a partial character or tag finish first."""
         is_spent = self._splitter.thinking and self._left <= 0
         may_end_itself = self._splitter.within_tag and self._left > -_TAG_TOKENS
         can_close = self._detokenizer.complete and not may_end_itself
@@ -74,7 +74,7 @@ class _Meter:
 
 
 class _BudgetedEvents:
-    """Presents several generations, before and after the reasoning is cut off, as the `Events` of one answer."""
+    """Joins the generations before and after the reasoning cutoff into one `Events` stream."""
 
     def __init__(self, meter: _Meter, chain: Chain, request: GenerationRequest) -> None:
         self._meter = meter
@@ -146,9 +146,9 @@ class _BudgetedEvents:
         await self._meter.count(token)
 
     async def _closing(self) -> tuple[Choice, ...]:
-        """Append the tokens that close the reasoning to the answer, and return them.
+        """Append the closing reasoning tokens to the response, and return them.
 
-        Nothing else could have come, so their log probability is 0.
+        These tokens are forced, so their log probability is 0.
         """
         logprob = None if self._request.sampling.logprobs is None else 0.0
         choices = []
@@ -167,7 +167,7 @@ class _BudgetedEvents:
         return tuple(kept)
 
     def _report(self, reports: Sequence[Finished]) -> Finished:
-        """The reports of all generations as one. The last has no route if the closing tag filled the answer."""
+        """Merge the reports of all generations. The last one has no route if the closing tag reached the token limit."""
         first = reports[0]
         last = next((report for report in reversed(reports) if report.route), first)
         reason = reports[-1].reason

@@ -1,1 +1,1 @@
-"""The HTTP server itself: connections, limits, access control and event streams."""
+"""The HTTP server: connections, limits, access control and event streams. Start with `message.py` and `server.py`."""

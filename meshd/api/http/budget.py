@@ -1,7 +1,8 @@
-"""Quotas on resources that API keys share fairly. Pure. Context managers take and release every amount, so none can leak.
+"""Quotas that share resources fairly between API keys. Context managers release every reservation.
 
-The rule is the dynamic threshold of packet switches (Choudhury and Hahne, 1998): a tenant may hold only as much as it leaves
-free. One busy tenant gets half, and the next one still finds room. The owner is exempt, and has a reserve of its own.
+The rule is the dynamic threshold used in packet switches (Choudhury and Hahne, 1998): a tenant may hold only as much as
+it leaves free. One busy tenant gets half, so the next tenant still finds capacity. The room's owner is exempt and has a
+reserve. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from typing import Final
 
 from meshd.errors import Busy
 
-OWNER: Final = ""  # the tenant of the room's own key
-_RESERVE: Final = 8  # one part in so many is the owner's alone
+OWNER: Final = ""  # This is the tenant name of the room's own API key.
+_RESERVE: Final = 8  # One eighth of each budget is reserved for the owner.
 
 
 class Budget:
-    """A limited resource, such as bytes of memory or request slots, that tenants share. ``what`` names it in the refusal."""
+    """A limited resource that tenants share, such as memory or request slots. ``what`` names it in error messages."""
 
     def __init__(self, limit: int, what: str) -> None:
         self._limit = limit
@@ -28,7 +29,7 @@ class Budget:
 
     @contextmanager
     def share(self, tenant: str = OWNER, amount: int = 0) -> Iterator[Share]:
-        """Yield a share of ``amount`` that is released on exit. Raises Busy."""
+        """Reserve ``amount`` for a tenant until the context exits. Raises Busy."""
         share = Share(self, tenant)
         try:
             share.grow(amount)

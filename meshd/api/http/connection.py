@@ -1,13 +1,15 @@
 """One HTTP/1.1 connection, its response writer and the server's resource limits.
 
-Requests are served in sequence. This module handles framing (h11), client timeouts, disconnect detection and the lingering close
-after a rejection. The `Application` picks the body limit and handler from the request head. A failure or shutdown is reported in
-an error document or a stream's last event.
+Requests are served in sequence. This module handles framing (h11), client timeouts, disconnect detection and the
+lingering close after a rejection. The `Application` picks the body limit and handler from the request head. A failure
+or shutdown is reported in an error response or a stream's last event.
 
-Tenants share connections and the memory for bodies by the rule of `budget`. A connection that waits for its client yields its
-slot to a new request, unless it is the owner's answer that waits. An answer ends when its key does.
+Tenants share connections and body memory as described in `budget`. A connection that is waiting for its client can be
+evicted for a new request, unless it is sending a response to the room's owner. A response is aborted when its API key
+expires or is revoked.
 
-A waiting client that half-closes counts as disconnected: no notable HTTP client does that and stays.
+A client that half-closes is treated as disconnected, because no major HTTP client does that while it expects a
+response.
 """
 
 from __future__ import annotations
@@ -52,9 +54,12 @@ if TYPE_CHECKING:
 class HttpLimits:
     """Resource limits and timeouts of the HTTP server.
 
-    ``connections`` are served in full. ``reserve`` more can wait for a slot or get a health check, so a full node still reports
-    liveness. Timeouts: ``header_s`` for a request head, ``body_s`` for a body beyond ``body_rate`` bytes a second, ``idle_s``
-    between requests, ``write_s`` per blocked write, ``linger_s`` for a still-sending client to read a rejection.
+    ``connections`` is the number of regular slots. Another ``reserve`` connections can wait for a slot or run a health
+    check, so a full node still reports liveness.
+
+    ``header_s`` limits reading a request head. A body gets ``body_s`` plus its transfer time at ``body_rate`` bytes per
+    second. ``idle_s`` limits the time between requests, and ``write_s`` limits each blocked write. ``linger_s`` lets a
+    client that is still sending read a rejection.
     """
 
     head_bytes: int = 16 * 1024
@@ -76,12 +81,12 @@ class HttpLimits:
 # Every write has a deadline, so a client that stops reading ends only its own response. Writes raise trio's stream errors after a
 # disconnect, and trio.TooSlowError on a timeout.
 
-_WRITE_BYTES: Final = 256 * 1024  # each slice of a large answer has its own write deadline
+_WRITE_BYTES: Final = 256 * 1024  # A large response is written in slices of this size, each with its own timeout.
 
 
 @dataclass(frozen=True, slots=True)
 class ResponseStyle:
-    """The error format and the additional headers (CORS) of every response to a request, including a refusal."""
+    """The error format and the extra headers (such as CORS) for any response to a request, including errors."""
 
     errors: ErrorFormat = OPENAI_ERRORS
     headers: Headers = ()
@@ -100,10 +105,10 @@ class Outgoing:
         self.close = False
         self._started = False
         self._events = False
-        self._has_content = False  # more than padding was sent
+        self._has_content = False  # This becomes true once data other than keep-alive padding is sent.
         self._headers: Headers = ()
-        self._torn = False  # part of a write was lost
-        self.blocked_since: float | None = None  # while the client does not read
+        self._torn = False  # This is true if a write was interrupted partway.
+        self.blocked_since: float | None = None  # This is set while a write is blocked on a slow client.
         self._writing = trio.CancelScope()
 
     @property
@@ -112,17 +117,17 @@ class Outgoing:
 
     @property
     def unfinished(self) -> bool:
-        """True when the answer was begun and broken off."""
+        """Whether the response has been started but not completed."""
         return self._started and self._h11.our_state is h11.SEND_BODY
 
     @property
     def between_events(self) -> bool:
-        """True when a stream of events was begun and another event may follow."""
+        """Whether an event stream is open and it is safe to send another event."""
         return self._events and self.unfinished and not self._torn
 
     @property
     def can_respond(self) -> bool:
-        """True while a whole document may follow: nothing was sent, or only a head and padding."""
+        """Whether a complete body can still be sent, because at most headers and padding have been sent so far."""
         return not self._started or (self.unfinished and not self._events and not self._has_content)
 
     def begin(self, head_only: bool, name: str) -> None:
@@ -155,10 +160,10 @@ class Outgoing:
         await self.end()
 
     async def _respond_after_padding(self, response: Response) -> None:
-        """Send a document whose status line has gone out as 200. Its further headers become trailers.
+        """Send the body after a 200 status and padding have already been sent. New headers become trailers.
 
-        An error is left unfinished. Clients look for one only under an error's status, and would return it as an empty answer.
-        A broken response makes them raise or ask again.
+        An error response is deliberately left incomplete. Clients would treat an error body with status 200 as an empty
+        result, whereas a truncated response makes them raise an error or retry.
         """
         await self.send(response.body)
         if response.status == 200:
@@ -175,8 +180,8 @@ class Outgoing:
         while view:
             self._transport.write(view[:_WRITE_BYTES])
             view = view[_WRITE_BYTES:]
-            if self._transport.pending:  # rare: a token's event fits into every buffer
-                self._torn = bool(view)  # if it is cancelled here
+            if self._transport.pending:  # This is rare, because a token event fits in any socket buffer.
+                self._torn = bool(view)  # If the drain is cancelled, the remaining data is lost.
                 await self._drain()
         self._torn = False
 
@@ -200,20 +205,23 @@ class Outgoing:
 _log = logging.getLogger(__name__)
 
 _READ_BYTES = 64 * 1024
-_READ_AHEAD_BYTES = 64 * 1024  # what a client may send ahead of its answer before it is cut off
+_READ_AHEAD_BYTES = 64 * 1024  # A client that pipelines more than this many bytes during a response is disconnected.
 _TLS_HANDSHAKE = b"\x16\x03"
-_FIRST_S = 0.25  # a new client should start sending within this time
-_CROWDED_HEADER_S = 2.0  # header timeout for connections on a reserve slot
-_RECHECK_S = 1.0  # how soon an answer notices that its key has ended
-_CHUNKS_A_TURN = 32  # one read may hold thousands of tiny chunks
-ERROR_WRITE_S = 1.0  # write timeout for the error that aborts an answer
+_FIRST_S = 0.25  # A client that stalls for longer than this may lose its connection slot.
+_CROWDED_HEADER_S = 2.0  # Connections on a reserve slot have this shorter header timeout.
+_RECHECK_S = 1.0  # A running request's API key is revalidated at this interval.
+_CHUNKS_A_TURN = 32  # Yield to the event loop this often, because one read may hold thousands of tiny chunks.
+ERROR_WRITE_S = 1.0  # This is the timeout for sending the error that aborts a response.
 
 
 @dataclass(frozen=True, slots=True)
 class RequestPlan:
-    """How to handle a request, decided from its head. ``body_bytes`` None: the server's own limit. ``health``: answered even on a
-    reserve slot. ``live``: never ends by itself, so a shutdown does not wait for it. ``recheck`` raises MeshdError once the
-    caller has lost its right."""
+    """The handler and limits for a request, chosen from its request line and headers.
+
+    If ``body_bytes`` is None, the server's default limit applies. A ``health`` request is served even on a reserve
+    slot. A ``live`` response never ends, so shutdown does not wait for it. ``recheck`` raises MeshdError if the client
+    is no longer authorised.
+    """
 
     body_bytes: int | None
     answer: Handler
@@ -233,20 +241,20 @@ class Application(Protocol):
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
         """Choose a request's handler and limits from its head, before the body is read.
 
-        ``authority`` is that of an absolute target. Raises MeshdError to refuse.
+        ``authority`` is the host part of an absolute-form request target. Raise MeshdError to reject the request.
         """
         ...
 
 
 class TargetTooLong(CallerError):
-    """A request target above its limit."""
+    """The request target exceeds the length limit."""
 
     code = "target_too_long"
     status = 414
 
 
 class HeadTooLarge(CallerError):
-    """A request line and headers above their limit."""
+    """The request line and headers exceed the size limit."""
 
     code = "head_too_large"
     status = 431
@@ -257,7 +265,7 @@ class _InternalError(MeshdError):
 
 
 class _Gone(Exception):
-    """The client left in the middle of its request."""
+    """The client disconnected during its request."""
 
 
 class Connection:
@@ -275,9 +283,11 @@ class Connection:
         tls: TlsAcceptor | None = None,
         is_only_address: bool = False,
     ) -> None:
-        """Wrap an accepted stream. ``place`` is set if all slots are taken. It is called to get one when a request arrives.
+        """Wrap an accepted stream.
 
-        ``is_only_address``: the server has no wildcard address, so its own device cannot call it on loopback.
+        ``place`` is given if all regular slots are taken, and is called to acquire one when a request arrives.
+        ``is_only_address`` means that the server is not bound to a wildcard address, so local clients cannot use
+        loopback.
         """
         self._socket = stream
         self._stream: trio.SocketStream | TlsTransport = stream
@@ -286,7 +296,7 @@ class Connection:
         self._app = app
         self._limits = limits
         self._bodies, self._slots = bodies, slots
-        self._for_owner = False  # the running request is the owner's
+        self._for_owner = False  # This is true while the connection serves the room's owner.
         self._place = place
         self.crowded = place is not None
         self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.head_bytes)
@@ -297,16 +307,17 @@ class Connection:
         self._end_by = math.inf
         self.dropped = False
         self._out: Outgoing | None = None
-        self._running: trio.CancelScope | None = None  # the handler
+        self._running: trio.CancelScope | None = None  # This scope cancels the running handler.
         self._live = False
-        self._first = True  # still waits for its first request
+        self._first = True  # This is true until the first request arrives.
         self.idle_since: float | None = None
-        self._due: float | None = None  # when a well-behaved client would have sent the rest
+        self._due: float | None = None  # A well-behaved client sends its next data by this time.
 
     def finish(self, end_by: float = math.inf) -> None:
-        """Close the connection after the running answer, which has until ``end_by`` (trio's clock); at once if idle.
+        """Close the connection after the current response, or immediately if it is idle.
 
-        A client that has just connected may still send its request: unlike after an idle time, it would not try again.
+        The response must finish by ``end_by`` on trio's clock. A newly connected client may still send its request,
+        because clients retry only when a reused connection closes.
         """
         self._finishing, self._end_by = True, end_by
         if self._out is not None:
@@ -335,7 +346,7 @@ class Connection:
 
     @property
     def waits_since(self) -> float:
-        """When the connection became idle, or its client late."""
+        """The time at which the connection became idle or its client became overdue."""
         return self.idle_since or self._client_due or 0.0
 
     def drop(self) -> None:
@@ -355,12 +366,12 @@ class Connection:
                 self._h11.start_next_cycle()
             self._end_tls()
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, _Gone):
-            pass  # the client is gone or not reading, so no error can be sent
+            pass  # The client has disconnected or is not reading, so no error can be sent.
         finally:
             await trio.aclose_forcefully(self._stream)
 
     async def _accept_tls(self, tls: TlsAcceptor) -> None:
-        """Complete the handshake of a client that begins one. Until then the connection counts as idle."""
+        """Complete the TLS handshake if the client starts one. The connection counts as idle until then."""
         self.idle_since = trio.current_time()
         self._waiting = trio.CancelScope(deadline=self.idle_since + self._head_s)
         with self._waiting:
@@ -377,7 +388,7 @@ class Connection:
 
     @property
     def _is_exposed(self) -> bool:
-        """Whether this connection crosses the network in clear, although the server speaks HTTPS."""
+        """Whether this is an unencrypted connection from another device, although HTTPS is enabled."""
         if self._tls is None or self._certificate:
             return False
         is_own_device = self._is_only_address and self._client == self._local
@@ -388,7 +399,7 @@ class Connection:
         return _CROWDED_HEADER_S if self.crowded or (self._finishing and self._first) else self._limits.header_s
 
     async def _exchange(self) -> bool:
-        """Serve one request and its answer; True if another may follow."""
+        """Serve one request, and return whether the connection can be reused."""
         out = self._out = Outgoing(self._stream, self._h11, self._limits.write_s)
         out.close, self._for_owner = self.crowded or self._finishing, False
         try:
@@ -437,14 +448,14 @@ class Connection:
                 out.close = self._finishing
             limit = self._limits.body_bytes if plan.body_bytes is None else plan.body_bytes
             body = await self._read_body(limit, headers, share.grow)
-            if plan.recheck is not None:  # a body can take minutes
+            if plan.recheck is not None:  # Check the API key again, because uploading a body can take minutes.
                 plan.recheck()
             await self._run_handler(plan, replace(request, body=body), out)
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     async def _read_head(self) -> h11.Request | None:
-        """The next request's head; None when there is none (the client closed, idled too long, or we are finishing)."""
+        """Read the next request head. Return None on disconnect, idle timeout or shutdown."""
         if self._finishing and not self._first and not self._h11.trailing_data[0]:
             return None
         head_s = self._head_s
@@ -508,7 +519,7 @@ class Connection:
 
     @contextlib.contextmanager
     def _expecting(self) -> Iterator[None]:
-        """Enclose a read from the client, and afterwards clear the time at which its data was due (`_due`)."""
+        """Wrap a read from the client, and clear the eviction deadline (`_due`) afterwards."""
         try:
             yield
         finally:
@@ -529,10 +540,10 @@ class Connection:
         with trio.fail_after(self._limits.write_s):
             await self._stream.send_all(data or b"")
 
-    # --- answering ----------------------------------------------------------------------------------------------------
+    # --- Responding ---
 
     async def _run_handler(self, plan: RequestPlan, request: Request, out: Outgoing) -> None:
-        """Run the handler; cancel it if the client leaves or loses its right, or when a shutdown waits no longer."""
+        """Run the handler. Cancel it if the client disconnects or loses access, or the shutdown grace period ends."""
         left = done = usable = False
         ended: MeshdError | None = None
         async with trio.open_nursery() as nursery:
@@ -624,13 +635,13 @@ async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
         if ours is None:
             _log.exception("request %s to %s failed", request.request_id, request.path)
             if not out.can_respond:
-                return False  # abort; a client that can resume does so on another node
+                return False  # Abort the connection, so that a client with failover resumes on another node.
             ours = _InternalError(f"internal error in meshd; see its log under request {request.request_id}")
         return await _send_error(out, ours)
 
 
 async def _send_error(out: Outgoing, error: MeshdError) -> bool:
-    """Answer with an error, or end a stream with it; False if the connection can no longer be used."""
+    """Send an error response or a final error event. Return False if the connection is no longer usable."""
     try:
         if out.can_respond:
             await out.respond_error(error)
@@ -649,7 +660,7 @@ def _target_too_long(limits: HttpLimits) -> TargetTooLong:
 
 
 def _headers(event: h11.Request) -> dict[str, str]:
-    """Header names in lower case; repeated ones joined, as HTTP lets them be."""
+    """Return the headers with lower-case names. Repeated headers are joined with commas, as HTTP allows."""
     table: dict[str, str] = {}
     for raw_name, raw_value in event.headers:
         name, value = raw_name.decode("ascii"), raw_value.decode("latin-1")
@@ -658,7 +669,10 @@ def _headers(event: h11.Request) -> dict[str, str]:
 
 
 def _ends(stream: trio.SocketStream) -> tuple[str, str, int | None]:
-    """The client's and the server's address ("" if the client is gone already), and its user if it is on this device."""
+    """Return the client's address, the server's address, and the OS user of a local client.
+
+    The addresses are empty if the client has already disconnected.
+    """
     try:
         client, server = _unmapped(stream.socket.getpeername()), _unmapped(stream.socket.getsockname())
     except (OSError, ValueError):

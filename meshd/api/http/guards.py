@@ -1,13 +1,15 @@
-"""Access control: the Host allow-list (DNS rebinding), the Origin check (CSRF), CORS and API keys. Pure.
+"""Access control: the Host allow-list (DNS rebinding), the Origin check (CSRF), CORS and API keys.
 
-A page in a local browser can send requests to loopback. Direct requests carry an Origin or are marked cross-site. Requests
-through a name that points here have a foreign Host. Keys keep other people out. Only their hashes are stored, and compared in
+A web page in a local browser can send requests to loopback. Direct requests carry an Origin or are marked cross-site,
+and requests through a rebound DNS name have an unknown Host. API keys are stored only as hashes, and compared in
 constant time.
 
-An address proves little: a proxy on this device lends loopback to strangers. So a caller without a key is admin only if the
-system says that it is the node's own user or root, and it gets nothing if it shows a sign of a proxy.
+A loopback address proves little, because a local proxy makes remote clients look local. A client without a key is
+therefore denied admin rights if the OS identifies it as a user other than the node's own or root, and gets no local
+privileges if its request looks proxied.
 
-Rights: ``read`` views the room, ``infer`` also runs requests, ``admin`` also drains.
+The ``read`` right views the room, ``infer`` also runs requests, and ``admin`` also manages nodes. This module does no
+I/O.
 """
 
 from __future__ import annotations
@@ -30,9 +32,11 @@ from meshd.errors import Forbidden, Unauthorized, UsageError
 from meshd.system.socket_owner import ROOT
 
 _PROXY_SIGNS = ("via", "forwarded", "x-forwarded-", "x-real-ip", "x-client-ip", "true-client-ip", "cf-connecting-ip")
-_OWN_PAGE = "x-mesh-page"  # the dashboard sends it; a page of another site cannot, unless its preflight is allowed
+# The dashboard sends this header. Other sites cannot send it unless their CORS preflight is allowed.
+_OWN_PAGE = "x-mesh-page"
 _HEADER_NAMES = re.compile(r"[\w, -]+", re.ASCII)
-# DEVICE.TAILNET.ts.net, where a second device of one name gets "-1". Only Tailscale sets the addresses of these names.
+# This pattern matches Tailscale's DEVICE.TAILNET.ts.net names, where a duplicate device name gets a suffix such as
+# "-1". Only Tailscale controls what these names resolve to.
 _MAGIC_DNS = re.compile(r"([a-z0-9-]{1,63})\.[a-z0-9-]{1,63}\.ts\.net")
 _ORIGIN = re.compile(r"[!-~]{1,300}")
 
@@ -47,9 +51,10 @@ class KeyRefused(Unauthorized):
 
 
 def check_host(request: Request, authority: str | None, names: frozenset[str]) -> None:
-    """Raise Forbidden unless the Host (or the absolute target's authority) is loopback, an IP literal or one of ``names``.
+    """Raise Forbidden unless the Host (or the target's authority) is loopback, an IP literal or one of ``names``.
 
-    A name may be in Tailscale's long form. A request without any (HTTP/1.0) passes: browsers always send one.
+    The Tailscale MagicDNS form of a name is accepted too. So is a request without a Host (HTTP/1.0), because browsers
+    always send one.
     """
     for host in (authority, request.headers.get("host")):
         if host is not None and not _own_host(host, names):
@@ -103,16 +108,16 @@ def check_origin(request: Request, *, allowed: bool) -> None:
 
 
 def _is_foreign(headers: Mapping[str, str]) -> bool:
-    """True for an Origin that is not the request's Host."""
+    """Return whether the request has an Origin that differs from its Host."""
     host = headers.get("host", "").lower()
     scheme, _, rest = headers.get("origin", "").lower().partition("://")
     return "origin" in headers and (scheme not in ("http", "https") or not host or rest != host)
 
 
 def _is_own_page(headers: Mapping[str, str]) -> bool:
-    """Whether a request comes from this node's own dashboard.
+    """Return whether a request comes from this node's own dashboard.
 
-    The page's scripts are loaded without its header. Browsers vouch for them over HTTPS and on localhost.
+    Script loads lack the dashboard's header, but browsers mark them as same-origin over HTTPS and on localhost.
     """
     return _OWN_PAGE in headers or headers.get("sec-fetch-site") == "same-origin"
 
@@ -127,7 +132,7 @@ def _is_proxied(headers: Mapping[str, str]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ApiKey:
-    """A key's hash and what it may do. ``tenant`` keeps the cached prompts of different keys apart ("": the room's own)."""
+    """An API key's hash and access level. ``tenant`` isolates prompt caches, and is empty for the room's own key."""
 
     digest: bytes
     right: Right
@@ -140,7 +145,7 @@ class ApiKey:
 
 
 def parse_key_file(text: str, source: str) -> list[ApiKey]:
-    """The lines ``infer|read|admin KEY`` of a key file; blank lines and ``#`` comments are skipped. Raises UsageError."""
+    """Parse a key file of ``infer|read|admin KEY`` lines, skipping blank lines and comments. Raises UsageError."""
     return [parse_key_line(line, f"{source} line {number}") for number, line in user_text.entries(text)]
 
 
@@ -157,7 +162,7 @@ def parse_key_line(line: str, where: str) -> ApiKey:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who sent a request. ``proven`` is false if the right rests on the address alone."""
+    """A client's identity and access level. ``proven`` is false if access is based only on its IP address."""
 
     right: Right = Right.NONE
     tenant: str = ""
@@ -167,9 +172,13 @@ class Caller:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Authorisation rules. ``trust_loopback``: callers on this device need no key (unless a key file is given). ``open_read``:
-    reading needs no key. ``open_all``: no key exists and the owner opted in (``--insecure-lan``). ``more_keys`` returns the
-    keys that come and go while the node runs. ``device`` keeps this device's users apart from those of other devices."""
+    """The authorisation rules.
+
+    With ``trust_loopback``, local clients need no key (it is off if a key file is given). With ``open_read``, read
+    access needs no key. ``open_all`` disables authentication, when no key exists and the owner passed
+    ``--insecure-lan``. ``more_keys`` returns the keys that can change at run time. ``device`` distinguishes this
+    device's OS users from those of other devices.
+    """
 
     keys: tuple[ApiKey, ...] = ()
     trust_loopback: bool = True
@@ -179,19 +188,20 @@ class Access:
     device: str = ""
 
     def caller(self, request: Request, needs: Right) -> Caller:
-        """Return who asks. Raises KeyRefused without a known key, Forbidden if the key lacks the right."""
+        """Authenticate and authorise a request. Raises KeyRefused for a bad key, or Forbidden for insufficient rights."""
         key = self.key_of(request)
         if key is not None and key.right >= needs:
             return Caller(key.right, key.tenant, keyed=True)
         keyless, given = self._keyless(request), given_keys(request.headers)
         link_ended = key is None and any(each.startswith("mesh-ask-") for each in given)
-        if link_ended and keyless.right is Right.INFER:  # behind a proxy that adds no header
+        # A guest with an expired key may look local behind a proxy that adds no headers.
+        if link_ended and keyless.right is Right.INFER:
             keyless = self._stranger(request)
         if keyless.right >= needs:
             return keyless
         if key is not None:
             raise Forbidden(f"this key may not do that: it needs the permission {needs.name.lower()!r}")
-        if link_ended:  # a guest cannot run `meshd key show`
+        if link_ended:  # Guests get a different message, because they cannot run `meshd key show`.
             raise KeyRefused(
                 "this ask-only link has ended or is incomplete: ask the room's owner for a new one,"
                 " which 'meshd invite --ask-only' makes"
@@ -202,7 +212,7 @@ class Access:
         raise key_refused(problem)
 
     def confirm(self, caller: Caller, request: Request, needs: Right) -> None:
-        """Raise KeyRefused if the key that a running request came with has ended."""
+        """Raise KeyRefused if a running request's API key has expired or been revoked."""
         if self.caller(request, needs).tenant != caller.tenant:
             raise KeyRefused("the key of this request has expired or was revoked")
 
@@ -233,7 +243,7 @@ class Access:
     def _find(self, given: str) -> ApiKey | None:
         digest = hashlib.sha256(given.encode("utf-8", "surrogateescape")).digest()
         found = None
-        for key in self.valid_keys():  # compare every key, so that timing leaks nothing
+        for key in self.valid_keys():  # Compare every key to avoid a timing side channel.
             if hmac.compare_digest(key.digest, digest):
                 found = key
         return found
@@ -245,7 +255,7 @@ def stranger(request: Request) -> str:
 
 
 def key_refused(problem: str) -> KeyRefused:
-    """Return the 401 that says where the key is."""
+    """Return a 401 error that explains how to find and send the API key."""
     return KeyRefused(
         f"{problem}: send 'Authorization: Bearer KEY'; 'meshd key show --api' on any device of the room prints it"
     )
@@ -287,22 +297,25 @@ class Guards:
     """The Host, Origin and API key checks that run before a request's body is read."""
 
     access: Access = field(default_factory=Access)
-    names: frozenset[str] = frozenset()  # lower-case host names of this node
-    origins: tuple[str, ...] = ()  # --allow-origin, in lower case
+    names: frozenset[str] = frozenset()  # These are this node's host names, in lower case.
+    origins: tuple[str, ...] = ()  # These are the --allow-origin values, in lower case.
 
     def accepting(self, more_keys: Callable[[], Iterable[ApiKey]]) -> Guards:
         """Return a copy of these guards that also accepts the API keys from ``more_keys``."""
         return replace(self, access=replace(self.access, more_keys=more_keys))
 
     def page(self, request: Request, authority: str | None) -> None:
-        """Check Host and Origin against foreign web pages, as on every route. A page that rebinds a name has no key."""
+        """Check Host and Origin to block other web sites. This runs for every route.
+
+        A valid API key skips the Host check, because a DNS rebinding attacker has no key.
+        """
         keyed = self.access.key_of(request) is not None
         # Through a proxy a caller without a key gets only what is public, such as the page that asks for the key.
         harmless = _is_proxied(request.headers) and not (self.access.open_read or self.access.open_all)
         if not (keyed or harmless):
             check_host(request, authority, self.names)
         own_page = _is_own_page(request.headers) and (keyed or harmless)
-        # Without the key, "*" would give every site the trust that callers on this device have.
+        # The "*" origin requires an API key. Otherwise every web site would be trusted like a local client.
         check_origin(request, allowed=own_page or self._names_origin(request) or (keyed and "*" in self.origins))
 
     def cors(self, request: Request) -> Headers:
@@ -313,7 +326,7 @@ class Guards:
         return ("Access-Control-Allow-Origin", origin), ("Access-Control-Expose-Headers", "*"), ("Vary", "Origin")
 
     def preflight(self, request: Request) -> Headers:
-        """Return the answer to an allowed origin's preflight, which carries no key; nothing for other requests."""
+        """Return the headers for an allowed CORS preflight, which needs no API key, or no headers for other requests."""
         if request.method != "OPTIONS" or not self.cors(request):
             return ()
         wanted = request.headers.get("access-control-request-headers", "")
@@ -338,9 +351,9 @@ class Guards:
 
 
 def host_names(names: Iterable[str]) -> frozenset[str]:
-    """The names of this node in the form that `Guards` compares, each also under ``.local``."""
+    """Normalise this node's host names for `Guards`, and add their ``.local`` forms."""
     plain = {name.strip().lower().removesuffix(".") for name in names if name.strip()}
     for name in [name for name in plain if not name.isascii()]:
-        with contextlib.suppress(UnicodeError):  # no client can call it by that name
+        with contextlib.suppress(UnicodeError):  # Clients cannot use a name that IDNA cannot encode.
             plain.add(name.encode("idna").decode())
     return frozenset(plain | {f"{name}.local" for name in plain if "." not in name})

@@ -1,9 +1,9 @@
-"""Admission of JSON bodies to the event loop, which also carries every running answer's tokens.
+"""Throttles JSON parsing, which shares the event loop with all token streams.
 
-`fields` bounds what one body can cost. This module bounds what they cost together. Large bodies are read one at a time, with a
-pause before each in which tokens flow, and tenants take turns. What a body occupies once it is parsed counts against a budget.
-A thread would not help: the parser holds the interpreter's lock. So the megabytes of a photo go round the parser, a piece at
-a time.
+`fields` limits the cost of one body, and this module limits the total. Large bodies are parsed one at a time, with
+tenants taking turns and a pause before each body so that tokens can be sent. Parsed bodies count against a memory
+budget. A thread would not help, because the parser holds the GIL, so large base64 data such as a photo is extracted and
+processed in chunks.
 """
 
 from __future__ import annotations
@@ -27,14 +27,16 @@ from meshd.errors import CallerError
 from meshd.vocabulary import MB
 
 ALL_PARSED_BYTES: Final = 256 * MB
-_SMALL_BYTES: Final = 8 * 1024  # read in under a millisecond, whatever they hold
+_SMALL_BYTES: Final = 8 * 1024  # Bodies up to this size parse in under a millisecond, so they are not throttled.
 _PAUSE_S_PER_MB: Final = 0.1
 _USUAL_PAUSE_S: Final = 0.05
 _LONGEST_PAUSE_S: Final = 1.0
-_PIECE_BYTES: Final = 256 * 1024  # looked at in under a millisecond
-_BASE64: Final = f"{string.ascii_letters}{string.digits}+/=-_\\".encode()  # JSON may escape its line breaks, / and +
-_AFTER_ESCAPES: Final = re.compile(rb"[^\\]{6}")  # no escape reaches beyond so many other characters
-_EDGE_BYTES: Final = 128  # at each end of a piece, in which such a place is looked for
+_PIECE_BYTES: Final = 256 * 1024  # Scanning a chunk of this size takes under a millisecond.
+# The backslash is included, because JSON may escape the line breaks, / and + in base64.
+_BASE64: Final = f"{string.ascii_letters}{string.digits}+/=-_\\".encode()
+# After six characters without a backslash, a string can be split without breaking a JSON escape.
+_AFTER_ESCAPES: Final = re.compile(rb"[^\\]{6}")
+_EDGE_BYTES: Final = 128  # This many bytes at each end of a chunk are searched for a safe split point.
 
 
 class Intake:
@@ -44,11 +46,12 @@ class Intake:
         self._parsed = Budget(ALL_PARSED_BYTES, "memory for requests")
         self._turn = trio.Lock()
         self._released_at = -math.inf
-        self._lines = WeakValueDictionary[str, trio.Lock]()  # only the first of each tenant waits for the turn
+        # These per-tenant locks let only one request of each tenant queue for the shared lock.
+        self._lines = WeakValueDictionary[str, trio.Lock]()
 
     @asynccontextmanager
     async def admitted(self, request: Request) -> AsyncIterator[None]:
-        """Wait until the body may be parsed, and count its memory meanwhile. Raises CallerError, Busy."""
+        """Wait until the body may be parsed, and reserve its memory until the context exits. Raises CallerError, Busy."""
         size = len(request.body)
         if size <= _SMALL_BYTES:
             yield
@@ -56,7 +59,8 @@ class Intake:
         line, came = self._lines.setdefault(request.tenant, trio.Lock()), trio.current_time()
         pause_s = min(size / MB * _PAUSE_S_PER_MB, _USUAL_PAUSE_S)
         async with line, self._turn:
-            # This task resumes when the one before it yields again. On a slow device that is late, and tokens need longer too.
+            # Pause for as long as the previous body blocked the event loop. This gives token streams more time on slow
+            # devices.
             busy_s = trio.current_time() - self._released_at if self._released_at > came else 0.0
             await trio.sleep(min(busy_s, _LONGEST_PAUSE_S))
             try:
@@ -70,7 +74,7 @@ class Intake:
 
 
 async def read_body(body: bytes) -> Fields:
-    """Parse a JSON body that may hold pictures in base64. Raises CallerError."""
+    """Parse a JSON body that may contain large base64 images. Raises CallerError."""
     word = f"base64{secrets.token_hex(8)}"
     rest, runs = await _without_base64(body, word.encode())
     fields, texts = read_json(rest), []
@@ -96,13 +100,12 @@ async def read_body(body: bytes) -> Fields:
 
 
 async def _without_base64(body: bytes, word: bytes) -> tuple[bytes, list[memoryview]]:
-    """Cut long pieces of base64 out of a JSON body, and return the shortened body and the pieces.
+    """Extract long base64 runs from a JSON body, and return the shortened body and the runs.
 
-    Each piece is replaced by ``word`` and its index in eight digits.
-
-    In valid JSON such a piece lies within one string. Anywhere else, the word is as wrong as the piece.
+    Each run is replaced by the placeholder ``word`` and an eight-digit index. In valid JSON, a run is always inside a
+    string. Outside a string, the placeholder is invalid JSON too.
     """
-    if len(body) <= 2 * _PIECE_BYTES or b"\0" in body[:4]:  # the second is UTF-16 or UTF-32
+    if len(body) <= 2 * _PIECE_BYTES or b"\0" in body[:4]:  # A zero byte near the start indicates UTF-16 or UTF-32.
         return body, []
     rest, runs, view = [], list[memoryview](), memoryview(body)
     for at in range(0, len(body), _PIECE_BYTES):

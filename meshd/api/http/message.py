@@ -1,10 +1,8 @@
-"""Requests and responses as the API's handlers see them: plain data, no socket, no HTTP library.
+"""The request and response types for API handlers, independent of sockets and the HTTP library.
 
-A handler takes a `Request` and a `Writer` and either returns a whole `Response`, or streams through the writer and returns None.
-Until the writer has started, any error of `meshd.errors` it raises becomes the error document with its status; afterwards the
-status line is out and it becomes the last event of the stream. The handler's caller does both conversions.
-
-``path`` is percent-decoded exactly once; header names are lower case.
+A handler takes a `Request` and a `Writer`. It either returns a complete `Response`, or streams through the writer and
+returns None. The handler's caller converts a `MeshdError` to an error response or, if the stream has already started,
+to a final error event. ``path`` is percent-decoded exactly once, and header names are lower case.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ SECURITY_HEADERS: Headers = (
     ("Cross-Origin-Resource-Policy", "same-origin"),
     ("Cache-Control", "no-store"),
 )
-"""Defaults for every response that does not set its own."""
+"""These headers are added to every response that does not set them itself."""
 
 
 class Right(IntEnum):
@@ -51,12 +49,17 @@ class Right(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One request. ``client`` is the peer's address, and ``user`` owns its socket if that is on this device (see
-    `meshd.system.socket_owner`). ``tenant`` names the key it came with ("" for the room's own), so that cached prompts are never
-    shared between keys. ``right`` and ``proven`` are the `Caller`'s. ``passed_on`` marks a forwarded request. ``waited_s`` is the
-    time already spent, which counts against its deadline. ``recorder`` lets another entry continue a forwarded answer.
-    ``certificate`` is the one that its connection has shown, in DER, and empty without TLS. ``exposed``: it has crossed the
-    network in clear, although this node speaks HTTPS."""
+    """An HTTP request and its connection details.
+
+    - ``client`` is the client's IP address. ``user`` is the OS user of a local client (see
+      `meshd.system.socket_owner`).
+    - ``tenant`` identifies the API key, so that keys never share cached prompts. It is empty for the room's own key.
+    - ``right`` and ``proven`` are copied from the authenticated `Caller`.
+    - ``passed_on`` marks a forwarded request, and ``recorder`` lets another entry node resume its response.
+    - ``waited_s`` is the time already spent, which counts against the deadline.
+    - ``certificate`` is the server's certificate in DER, or empty without TLS.
+    - ``exposed`` means that the request crossed the network unencrypted although HTTPS is enabled.
+    """
 
     method: str
     path: str
@@ -74,7 +77,7 @@ class Request:
     recorder: Recorder | None = None
     certificate: bytes = b""
     exposed: bool = False
-    local: str = ""  # This node's IP address on the connection.
+    local: str = ""  # This is the node's own IP address on the connection.
 
     @property
     def is_from_https_proxy(self) -> bool:
@@ -83,7 +86,7 @@ class Request:
 
     @property
     def scheme(self) -> str:
-        """The scheme with which its caller is served."""
+        """The URL scheme that this client should use."""
         return "https" if self.certificate or self.exposed else "http"
 
     def later(self, seconds: float) -> Request:
@@ -105,7 +108,7 @@ class Writer(Protocol):
 
     @property
     def started(self) -> bool:
-        """True once the status line is out."""
+        """Whether the status line has been sent."""
         ...
 
     async def start(self, status: int, headers: Headers) -> None: ...
@@ -139,11 +142,12 @@ def with_headers(response: Response | None, headers: Headers) -> Response | None
 Handler = Callable[[Request, Writer], Awaitable[Response | None]]
 
 
-_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)  # reused per token
+# One encoder is shared, because it runs for every streamed token.
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
 
 
 def dump_json(document: Any) -> bytes:
-    """Encode a document as compact JSON; NaN and infinities, which JSON has no spelling for, become null."""
+    """Encode a document as compact JSON. NaN and infinities become null, because JSON cannot represent them."""
     try:
         text = _ENCODER.encode(document)
     except ValueError:
@@ -182,15 +186,15 @@ def with_defaults(headers: Iterable[tuple[str, str]], defaults: Headers = SECURI
 
 
 def request_id(given: str | None) -> str:
-    """The caller's X-Request-Id if it is well-formed, else a new one."""
+    """Return the client's X-Request-Id if it is well-formed, or else a new id."""
     return given if given is not None and _REQUEST_ID.match(given) else uuid.uuid4().hex
 
 
 def split_target(target: str) -> tuple[str | None, str, dict[str, str]]:
-    """``(authority, path, query)`` of a request target in origin or absolute form; the path is decoded once.
+    """Split an origin-form or absolute-form request target into ``(authority, path, query)``.
 
-    Raises NotFound for a target that cannot name anything here: another form, a broken escape, bytes that are not UTF-8,
-    control characters.
+    The path is percent-decoded once. Raises NotFound for other forms, broken escapes, invalid UTF-8 and control
+    characters.
     """
     authority: str | None = None
     rest = target

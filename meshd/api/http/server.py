@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_PLACE_S = 1.0  # how long a request waits for a slot; a silent connection yields its slot in a quarter of that
+# A request waits this long for a connection slot. Stalled connections become evictable in a quarter of this time.
+_PLACE_S = 1.0
 _POLL_S = 0.05
 
 _WHY_NOT = {
@@ -81,7 +82,8 @@ class HttpServer:
         self._is_only_address = tls is not None and not any(endpoint.is_any for endpoint in self.endpoints)
         self._limits = limits or HttpLimits()
         self._bodies = Budget(self._limits.all_bodies_bytes, "request bodies")
-        self._slots = Budget(self._limits.connections, "connections")  # held by requests that are not the owner's
+        # The owner's requests do not count against this budget.
+        self._slots = Budget(self._limits.connections, "connections")
         self._connections: set[Connection] = set()
         self._accepting = trio.CancelScope()
         self._everything = trio.CancelScope()
@@ -99,13 +101,13 @@ class HttpServer:
 
     @property
     def waiting(self) -> int:
-        """The number of connections between two requests, or before their first."""
+        """The number of idle connections."""
         return sum(connection.idle_since is not None for connection in self._connections)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Accept and serve connections.
 
-        Returns when `shutdown` has been called and the last connection is gone or its grace is over.
+        Return after `shutdown` is called, once all connections have closed or the grace period has ended.
         """
         try:
             with self._everything:
@@ -119,9 +121,10 @@ class HttpServer:
                 listener.socket.close()
 
     def shutdown(self, grace_s: float | None = None) -> None:
-        """Stop accepting, close idle connections and give running answers ``grace_s`` (default: `HttpLimits.grace_s`).
+        """Stop accepting connections, close idle ones, and give running requests ``grace_s`` to finish.
 
-        Clients still waiting after that get an error. Idempotent.
+        The default is `HttpLimits.grace_s`. Clients still waiting after that get an error. Repeated calls have no
+        effect.
         """
         if self._accepting.cancel_called:
             return
@@ -178,7 +181,7 @@ class HttpServer:
             is_only_address=self._is_only_address,
         )
         self._connections.add(connection)
-        if self._accepting.cancel_called:  # it was accepted just before the shutdown
+        if self._accepting.cancel_called:  # This connection was accepted just before the shutdown.
             connection.finish(self._everything.deadline - ERROR_WRITE_S)
         try:
             await connection.run()

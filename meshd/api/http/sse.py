@@ -32,12 +32,12 @@ def frame(document: Any) -> bytes:
 
 
 def is_comment(data: bytes) -> bool:
-    """True for a keep-alive comment, which is not part of the answer."""
+    """Return whether the data is an SSE comment, such as a keep-alive."""
     return data.startswith(b":")
 
 
 def are_events(headers: Headers) -> bool:
-    """True for the headers of a stream of events or of JSON lines."""
+    """Return whether the headers describe an SSE or NDJSON stream."""
     return any(name.lower() == "content-type" and value.startswith((_TYPE, _LINES)) for name, value in headers)
 
 
@@ -47,7 +47,7 @@ async def send_error(writer: Writer, error: MeshdError) -> None:
 
 
 def refusal_event(response: Response) -> bytes:
-    """An error document as the event that ends a stream. Raises ValueError for any other document."""
+    """Convert an error response to a final stream event. Raises ValueError if the response is not an error."""
     document = json.loads(response.body)
     if not isinstance(document, dict) or not isinstance(document.get("error"), dict):
         raise ValueError("not an error document")
@@ -60,7 +60,7 @@ def _error_event(error: Mapping[str, Any], status: int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class ErrorFormat:
-    """How a dialect encodes an error object and its status: as a response's ``document``, and as a stream's last ``event``."""
+    """An API's error encoders: ``document`` builds a response body, and ``event`` builds a stream's final event."""
 
     document: Callable[[dict[str, Any], int], dict[str, Any]]
     event: Callable[[dict[str, Any], int], bytes]
@@ -78,7 +78,7 @@ KEEP_ALIVE_S = 15.0
 
 
 class EventQueue:
-    """One client's events. `put` never waits."""
+    """A bounded queue of events for one client. `put` never blocks."""
 
     def __init__(self, size: int = QUEUE_EVENTS) -> None:
         self._events: deque[Mapping[str, Any]] = deque(maxlen=size)
@@ -132,24 +132,25 @@ def _last(request: Request) -> int:
     return min(int(text), QUEUE_EVENTS)
 
 
-# --- keep-alive -------------------------------------------------------------------------------------------------------
-# A prefill can take minutes. Clients and proxies drop idle connections, and only a write detects a disconnect. So a silent stream
-# sends the status line, then comments:
-# 1. By default, after every `QUIET_S` of silence.
-# 2. With ``X-Mesh-Beat``, every `BEAT_S`: a client that can fail over must detect a hung entry within a second.
-# 3. Those pause while this entry hears no other node: it cannot produce an answer, so the client should fail over. Any other
-#    client is kept waiting for the hiccup's end.
+# --- Keep-alives ---
+# A prefill can take minutes. Clients and proxies drop idle connections, and only a write detects a disconnect. An idle
+# stream therefore sends its status line and then SSE comments:
+# 1. By default, it sends one after every `QUIET_S` of silence.
+# 2. With ``X-Mesh-Beat``, it sends one every `BEAT_S`, so that a client with failover detects a hung node within a
+#    second.
+# 3. These fast heartbeats pause while this node is isolated from its peers, so that the client fails over. Other
+#    clients keep waiting for the outage to end.
 # A failure after the status line becomes the stream's last event.
 #
-# A JSON document is *padded* instead: spaces go before it. That gives up its status, so it begins only after `PAD_AFTER_S`.
-# `Outgoing.respond` completes it.
+# A non-streaming response is padded with leading spaces instead. That commits it to status 200, so padding starts only
+# after `PAD_AFTER_S`. `Outgoing.respond` then completes the response.
 
 HEADER: Final = "x-mesh-beat"
 BEAT_S: Final = 0.25
 QUIET_S: Final = 10.0
 LISTEN_S: Final = 0.1
-PAD_AFTER_S: Final = 45.0  # most proxies wait for 60
-PADDING: Final = b" "  # no line break: Ollama's Go client parses each line
+PAD_AFTER_S: Final = 45.0  # Most proxies time out after 60 s.
+PADDING: Final = b" "  # A newline would break Ollama's Go client, which parses each line as JSON.
 _PADDED_HEADERS: Final = (("Content-Type", "application/json"), ("X-Accel-Buffering", "no"))
 
 
@@ -175,7 +176,7 @@ class _Beating:
 
     async def send(self, data: bytes) -> None:
         try:
-            self._lock.acquire_nowait()  # saves a turn of the scheduler for each token
+            self._lock.acquire_nowait()  # This avoids a scheduler round trip for each token.
         except trio.WouldBlock:
             await self._lock.acquire()
         try:
@@ -205,7 +206,7 @@ class _Beating:
 
 
 class _Padding:
-    """A `Writer` that sends spaces until the handler begins its document. The handler does not notice them."""
+    """A `Writer` that transparently sends spaces as keep-alives until the handler starts its response."""
 
     def __init__(self, writer: Writer) -> None:
         self._writer = writer
@@ -246,15 +247,15 @@ def every_s(headers: Mapping[str, str]) -> float:
 async def beating(
     writer: Writer, run: Callable[[Writer], Awaitable[Response | None]], *, every_s: float, deaf: Callable[[], bool]
 ) -> Response | None:
-    """Run a streamed answer with keep-alives, of which the frequent ones pause while this node is ``deaf``.
+    """Run a streaming handler with keep-alives. Fast heartbeats pause while ``deaf`` reports the node as isolated.
 
-    Errors of ``run`` propagate. A disconnect cancels the answer and raises the writer's error.
+    Errors from ``run`` propagate. A disconnect cancels the handler and raises the writer's error.
     """
     return await _kept_alive(_Beating(writer, every_s, deaf), run)
 
 
 async def padded(writer: Writer, run: Callable[[Writer], Awaitable[Response | None]]) -> Response | None:
-    """Run an answer that is one JSON document, with spaces before it if it takes long. Errors are as in `beating`."""
+    """Run a non-streaming handler, sending spaces as keep-alives if it is slow. Errors behave as in `beating`."""
     return await _kept_alive(_Padding(writer), run)
 
 

@@ -1,4 +1,4 @@
-"""HTTPS on the port of plain HTTP. A connection's first byte tells which it speaks. Only a node with HTTPS loads this."""
+"""Serves HTTPS and plain HTTP on the same port. A connection's first byte identifies its protocol."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ import trio
 from meshd.errors import MeshdError
 from meshd.links.transport import TlsTransport
 
-_HANDSHAKE: Final = b"\x16"  # the type of TLS's first record; no HTTP method begins so
+_HANDSHAKE: Final = b"\x16"  # A TLS handshake starts with this byte, and no HTTP method does.
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class ServerCertificate:
-    """A certificate in DER, and the TLS context that shows it."""
+    """A certificate in DER, and the TLS context that presents it."""
 
     der: bytes
     context: ssl.SSLContext
@@ -31,15 +31,16 @@ class ServerCertificate:
     def load(cls, der: bytes, chain: Path, key: Path) -> ServerCertificate:
         """Load a chain that begins with ``der``, and its key. Raises OSError, which includes ssl's errors."""
         context = _context()
-        context.load_cert_chain(chain, key, password="")  # without one, OpenSSL would ask at the terminal
+        # Without a password argument, OpenSSL would prompt on the terminal.
+        context.load_cert_chain(chain, key, password="")
         return cls(der, context)
 
 
 @dataclass(frozen=True, slots=True)
 class TlsCall:
-    """What a handshake shows of the host that a client has called.
+    """The details of a TLS handshake that are used to select a certificate.
 
-    ``name`` is its SNI, which is "" for an IP address. ``client`` and ``local`` are the addresses of the connection's two ends.
+    ``name`` is the SNI, which is empty for an IP address. ``client`` and ``local`` are the connection's two addresses.
     """
 
     name: str
@@ -48,7 +49,7 @@ class TlsCall:
 
 
 class TlsAcceptor:
-    """Begins TLS with the clients that ask for it. ``choose`` returns the certificate to show, or raises MeshdError."""
+    """Accepts TLS handshakes. ``choose`` returns the certificate to present, or raises MeshdError."""
 
     def __init__(self, choose: Callable[[TlsCall], ServerCertificate]) -> None:
         self._choose = choose
@@ -74,7 +75,8 @@ class TlsAcceptor:
             shown = certificate.der
             return None
 
-        context = _context()  # a new one, so that no session is resumed under an older certificate, and none is kept
+        # A new context per connection ensures that no TLS session is cached or resumed with an old certificate.
+        context = _context()
         context.sni_callback = on_hello
         transport = TlsTransport(stream, context, server_side=True)
         await transport.do_handshake()

@@ -27,7 +27,7 @@ from meshd.vocabulary import MB, NodeStatus
 
 
 def scrape(instruments: Instruments, *collectors: Collector) -> Response:
-    """Return the answer to ``GET /metrics``."""
+    """Return the response to ``GET /metrics``."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     for collector in (_SeriesCollector(instruments), *collectors):

@@ -1,7 +1,7 @@
 """Event-driven Prometheus counters and histograms.
 
-Buckets cover each quantity's range: a hop on the same host takes a tenth of a millisecond, a prefill on an old laptop seconds; a
-stall at failover lies between the 0.1 s of a reset and the seconds of a silent device.
+The buckets cover each quantity's range. A hop on the same host takes 0.1 ms, while a prefill on an old laptop takes
+seconds. A failover stalls for 0.1 s after a connection reset, or for seconds if a device goes silent.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Instruments:
         self.layer_tokens = CounterSeries(
             "meshd_layer_tokens", "Work done by this node's engine: layers x tokens.", "phase"
         )
-        for phase in ("prefill", "decode"):  # a rate needs a series that starts at 0
+        for phase in ("prefill", "decode"):  # Prometheus needs an initial zero to compute a rate.
             self.layer_tokens.add(phase, amount=0)
         self.hop_compute_s = HistogramSeries(
             "meshd_hop_compute_seconds", "One step of this node's engine.", bounds=_SHORT_S
@@ -152,7 +152,7 @@ class _RequestTimer:
             case Tokens(choices) if choices:
                 if self._first:
                     instruments.first_token_s.observe(now - self._began)
-                for _ in choices[self._first :]:  # tokens that came together share the wait
+                for _ in choices[self._first :]:  # Tokens that arrive together divide the latency equally.
                     instruments.inter_token_s.observe((now - self._last) / len(choices))
                 instruments.answer_tokens.add(amount=len(choices))
                 self._last, self._first = now, False

@@ -1,7 +1,6 @@
 """Lightweight counters and histograms that do not import the Prometheus library.
 
-`collector` hands them to Prometheus' library when a scrape comes. The library brings an HTTP client and a server with it, 3 MB
-that a node which nobody scrapes need not hold.
+`collector` converts them at scrape time. The library loads an HTTP client and server, which take 3 MB of memory.
 """
 
 from __future__ import annotations

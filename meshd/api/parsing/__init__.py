@@ -1,1 +1,1 @@
-"""Reads what a request to generate asks for: its messages, parameters, tools and schema."""
+"""Parses the messages, parameters, tools and schemas of generation requests. Start with `body.py`."""

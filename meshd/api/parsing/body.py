@@ -1,6 +1,6 @@
 """Request body parsing shared by `/chain` and `/v1/*`, for building a `GenerationRequest`.
 
-Pure except for tokenizer calls. All validation happens here, before any hop.
+All validation happens here, before any stage is contacted. The only I/O is tokenizer calls.
 """
 
 from __future__ import annotations
@@ -41,8 +41,9 @@ from meshd.models.presets import NO_PRESET, Preset
 from meshd.user_text import parse_keep_alive
 from meshd.vocabulary import ModelSpec
 
-_CHARS_PER_TOKEN = 8  # twice what usual text has
-_PDF_CHARS_PER_TOKEN = 16  # so much of a PDF overfills the context, even if it is all tables
+_CHARS_PER_TOKEN = 8  # This is a generous estimate, twice the ratio of typical text.
+# PDF extraction stops at this many characters per context token, which overflows the context even for padded tables.
+_PDF_CHARS_PER_TOKEN = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +57,12 @@ class EntryModel:
     tenant: str = ""
     pdfs: PdfService = field(default_factory=PdfService)
     preset: Preset = NO_PRESET
-    reads_markup: bool = True  # `Offer.reads_markup` of every node that may take an answer over
+    # This is true if `Offer.reads_markup` is set on every node that the request could fail over to.
+    reads_markup: bool = True
 
 
 def owner(node: HostedModel, tenant: str = "") -> EntryModel | None:
-    """This node's tokenizer and model, if it can own requests now."""
+    """Return this node's tokenizer and model details, or None if it cannot currently act as an entry node."""
     text, spec = node.text(), announced(node)
     if text is None or spec is None:
         return None
@@ -70,7 +72,7 @@ def owner(node: HostedModel, tenant: str = "") -> EntryModel | None:
 
 
 def sees(node: HostedModel) -> bool:
-    """Whether the model takes pictures."""
+    """Return whether the model accepts images."""
     return node.vision is not None and node.vision.sees
 
 
@@ -88,7 +90,7 @@ def not_ready(node: HostedModel) -> NoOtherEntry:
 
 
 def read_sampling(fields: Fields, node: HostedModel, *, temperature: float, logprobs: int | None = None) -> Sampling:
-    """Return the sampling parameters. A missing seed is drawn here, so it can be reported and reused."""
+    """Return the sampling parameters. A missing seed is generated here, so that it can be reported and reused."""
     seed = supported(fields, "seed", None)
     plain = Sampling(
         temperature=supported(fields, "temperature", temperature),
@@ -110,9 +112,9 @@ def read_sampling(fields: Fields, node: HostedModel, *, temperature: float, logp
 
 
 def read_keep_alive(fields: Fields, *, strict: bool) -> float | None:
-    """Seconds for which the model should stay loaded after this request; None: as the nodes are set.
+    """Return the seconds to keep the model loaded after this request, or None to use the nodes' settings.
 
-    The field is Ollama's, so only its routes are ``strict``. Others ignore a wrong value.
+    ``keep_alive`` is an Ollama field, so only Ollama's routes are ``strict``. Other routes ignore an invalid value.
     """
     given = fields.get("keep_alive")
     try:
@@ -130,7 +132,7 @@ def read_stops(fields: Fields) -> tuple[str, ...]:
 
 
 def free_tokens_after(prompt: Sequence[int], spec: ModelSpec, param: str) -> int:
-    """How many tokens an answer to ``prompt`` may have. Raises ContextLengthExceeded, or CallerError for no prompt."""
+    """Return the context space left after ``prompt``. Raises ContextLengthExceeded, or CallerError if it is empty."""
     if not prompt:
         raise CallerError(f"{param} is empty: there is nothing to continue", param=param)
     if len(prompt) >= spec.context:
@@ -143,9 +145,10 @@ def free_tokens_after(prompt: Sequence[int], spec: ModelSpec, param: str) -> int
 
 
 async def chat_prompt(fields: Fields, owner: EntryModel, notes: Notes | None = None) -> Sequence[int]:
-    """Token ids of ``messages`` and ``tools`` through the chat template. Raises CallerError, ContextLengthExceeded.
+    """Apply the chat template to ``messages`` and ``tools``, and return the token ids.
 
-    ``notes`` collects what is left out. With ``truncate``, the oldest turns go until the answer fits.
+    ``notes`` records omitted content. With ``truncate``, the oldest turns are dropped until the response fits. Raises
+    CallerError, ContextLengthExceeded.
     """
     context = owner.spec.context
     read_pdf = partial(owner.pdfs.text, owner.tenant, _PDF_CHARS_PER_TOKEN * context)
@@ -209,19 +212,20 @@ async def _prompt(
         try:
             return await render(native_turns(messages, form), {**variables, "tools": tools or None})
         except CallerError as error:
-            # Hermes' own template fails on nested schemas, and SmolLM3's may drop tools. Described ones lead to the same calls.
+            # The Hermes template fails on nested schemas, and SmolLM3's may drop tools. meshd's generic tool prompt is
+            # a safe fallback for both, because it produces the same tool-call format.
             if form.sign not in (HERMES.sign, SMOLLM3.sign) or isinstance(error, ContextLengthExceeded):
                 raise
     return await render(described_turns(messages, tools), variables)
 
 
 def _is_plain(fields: Fields, owner: EntryModel) -> bool:
-    """Whether the model gets the bare text of the turns, which may spell out control tokens, as a base model does from Ollama."""
+    """Return whether to use the raw message text, with special tokens parsed, as Ollama does for a base model."""
     return owner.text.template.is_missing and fields.get("metadata") == PLAIN_IF_BASE
 
 
 def is_continued(fields: Fields) -> bool:
-    """Whether the answer goes on where a last turn by the assistant ends."""
+    """Return whether the response should continue the final assistant message."""
     match fields.get("messages"):
         case [*_, {"role": "assistant"} as last]:
             return fields.flag("prefill_assistant") and not last.get("tool_calls")
@@ -229,5 +233,5 @@ def is_continued(fields: Fields) -> bool:
 
 
 def capped(max_tokens: int | None, free_tokens: int) -> int:
-    """Return an answer's token limit: ``max_tokens``, capped at the free tokens of the context."""
+    """Return ``max_tokens`` capped at the space left in the context."""
     return free_tokens if max_tokens is None else min(max_tokens, free_tokens)

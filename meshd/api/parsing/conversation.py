@@ -1,4 +1,4 @@
-"""The ``messages`` of a chat request, as a chat template takes them: each with one text."""
+"""Converts a chat request's ``messages`` into the form that chat templates expect, with one string per message."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from meshd.errors import CallerError, ContextLengthExceeded, UnsupportedParamete
 from meshd.inference.text.tool_formats import ChatMessage
 
 MAX_MESSAGES: Final = 4096
-MAX_DOCUMENT_CHARS: Final = 16 << 20  # a small PDF may unpack to megabytes, and a request may repeat it
+# Total extracted text is limited, because a small PDF can expand to megabytes and a request can repeat it.
+MAX_DOCUMENT_CHARS: Final = 16 << 20
 ROLES: Final = ("system", "user", "assistant", "developer", "tool")
 _THOUGHT_KINDS: Final = ("thinking", "reasoning")
 _BILLING: Final = "x-anthropic-billing-header:"
@@ -35,7 +36,7 @@ class _Turn:
 
 
 async def read_messages(value: object, notes: Notes, pictures: RequestPictures, read_pdf: ReadPdf) -> list[ChatMessage]:
-    """Chat messages with their content as plain text. Raises CallerError, and what ``read_pdf`` raises."""
+    """Return the messages with their content as plain text. Raises CallerError or an error from ``read_pdf``."""
     if not isinstance(value, list) or not 0 < len(value) <= MAX_MESSAGES:
         raise CallerError(f"messages must be a list of 1 to {MAX_MESSAGES} messages", param="messages")
     check_call_count(value)
@@ -44,7 +45,8 @@ async def read_messages(value: object, notes: Notes, pictures: RequestPictures, 
     turns = [_turn(item, f"messages[{at}]", names, notes) for at, item in notes.each_turn(value)]
     turns = [kept for turn in turns if (kept := _unbilled(turn))] or turns
     roles = [turn.message["role"] for turn in turns]
-    # Some agents show a tool's picture in a message of the user, right behind the result.
+    # A user message directly after a tool result is not treated as new input, because some agents put the tool's image
+    # there.
     question = len(turns) - 1 if roles[-1] == "user" and roles[-2:-1] != ["tool"] else None
     pictures_left = sum(_is_picture(part) for turn in turns for part in turn.parts)
     document_chars = 0
@@ -52,7 +54,7 @@ async def read_messages(value: object, notes: Notes, pictures: RequestPictures, 
     for at, turn in enumerate(turns):
         texts = []
         for index, part in enumerate(turn.parts):
-            # Texts stand on lines of their own. A picture adjoins its neighbours, as in llama-server.
+            # Text parts are separated by newlines. Images get no separator, as in llama-server.
             if index and not _is_picture(part) and not _is_picture(turn.parts[index - 1]):
                 texts.append("\n")
             if isinstance(part, str):
@@ -81,7 +83,7 @@ def without_billing_line(instructions: str) -> str:
 
 
 def _unbilled(turn: _Turn) -> _Turn | None:
-    """Return a message without the billing line, and without a part that held nothing else; None if no part is left."""
+    """Remove the billing line from a system message, and drop parts that become empty. Return None if none remain."""
     if not is_instruction(turn.message) or not turn.parts:
         return turn
     rests = (without_billing_line(part) if isinstance(part, str) else part for part in turn.parts)
@@ -96,7 +98,7 @@ def _is_picture(part: Part) -> bool:
 def _turn(item: object, param: str, names: dict[str, str], notes: Notes) -> _Turn:
     """Validate one message, and return it with the parts of its content.
 
-    ``names`` collects the tool of each call id, for templates that name it beside its result.
+    ``names`` maps call ids to tool names, for templates that print the name next to the tool's result.
     """
     if not isinstance(item, dict):
         raise CallerError(f"{param} must be an object with role and content, not {shown(item)}", param=param)
@@ -124,9 +126,9 @@ def _turn(item: object, param: str, names: dict[str, str], notes: Notes) -> _Tur
 
 
 def _assistant_turn(fields: Fields, message: dict[str, Any], notes: Notes) -> _Turn:
-    """Read an assistant's message with its reasoning.
+    """Parse an assistant message, including its reasoning.
 
-    Its reasoning is a field, or blocks of its content. Some templates repeat it.
+    Reasoning can be a separate field or content blocks. It is kept because some templates include it in the prompt.
     """
     content = fields.get("content")
     reasoning = fields.get("reasoning_content") or fields.get("reasoning")

@@ -1,8 +1,8 @@
-"""Request parameters of OpenAI, llama.cpp's server, Ollama, vLLM and LM Studio: one table of what each of them means here.
+"""Defines how meshd handles each request parameter of OpenAI, llama-server, Ollama, vLLM and LM Studio.
 
-A parameter is supported, an alias of a supported one, a reasoning option for the chat template, refused by name because it would
-change the answer, or ignored. Ignored parameters that would have changed the answer are returned, so that the answer can name
-them (``X-Mesh-Ignored``). So are unknown ones, whose effect nobody here can judge. Pure.
+A parameter is either supported, an alias, a reasoning option for the chat template, rejected because it would change
+the output, or ignored. ``X-Mesh-Ignored`` reports unknown parameters, and ignored ones that would have changed the
+output. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,18 +21,20 @@ from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.text import EFFORTS, TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
 
-MAX_TOKENS: Final = 1_000_000  # exceeds any context
-MAX_COUNT: Final = 2**32 - 1  # clients write "no limit" as their largest integer
+MAX_TOKENS: Final = 1_000_000  # This is larger than any context, so it also stands for "no limit".
+MAX_COUNT: Final = 2**32 - 1  # Some clients send their largest integer to mean "no limit".
 MAX_STOPS: Final = 1024
 MAX_STOP_CHARS: Final = 1024
 PENALTIES: Final = ("presence_penalty", "frequency_penalty", "repetition_penalty")
-LLAMA_LAST_N: Final = 64  # ``repeat_last_n`` in llama-server and Ollama
-THINKING_BUDGET: Final = "thinking_budget"  # where `read_parameters` puts it, however it was spelled
-# With this ``metadata``, a base model gets a chat's bare text. Released entries would report a new parameter as ignored.
+LLAMA_LAST_N: Final = 64  # This is the default ``repeat_last_n`` in llama-server and Ollama.
+THINKING_BUDGET: Final = "thinking_budget"  # `read_parameters` normalises all thinking budget aliases to this field.
+# This ``metadata`` value skips the chat template for a base model. It is not a separate parameter, because older nodes
+# would report that as ignored.
 PLAIN_IF_BASE: Final = {"meshd_translated_from": "/api/generate"}
-# With this ``metadata``, ``max_tokens`` is only a dialect's default, which the model's preset overrides.
+# This ``metadata`` value marks ``max_tokens`` as an API default, which the model's preset may override.
 DEFAULT_LIMIT: Final = {"meshd_max_tokens": "default"}
-# This ``thinking`` turns off the template's switch, but does not cut off the reasoning of a model that has none.
+# This ``thinking`` value disables reasoning if the chat template supports that. Other models' reasoning is not
+# truncated.
 SWITCH_OFF_ONLY: Final = {"type": "disabled", "budget_tokens": -1}
 BUDGET_PARAMETERS: Final = (
     THINKING_BUDGET,
@@ -41,17 +43,18 @@ BUDGET_PARAMETERS: Final = (
     "reasoning_budget",
     "reasoning_budget_tokens",
 )
-_MAX_UNKNOWN: Final = 24  # names in the header; a proxy takes about 4 kB of headers
+# At most this many unknown fields are reported, because proxies accept only about 4 kB of headers.
+_MAX_UNKNOWN: Final = 24
 _NOT_IN_HEADER: Final = re.compile(r"[^\w.-]", re.ASCII)
-_FORMS: Final = frozenset({"tools", "tool_choice", *STRUCTURE_PARAMETERS})  # see `answer_form`
+_FORMS: Final = frozenset({"tools", "tool_choice", *STRUCTURE_PARAMETERS})  # The `answer_form` module handles these.
 
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
     """The parameter conventions of one API route.
 
-    They are its default temperature (None: the model's), the seed that means "any", as on other servers, and the parameters
-    of the table that it reads itself.
+    ``temperature`` is the default temperature, or None to use the model's. ``any_seed`` is the value that requests a
+    random seed, as on other servers. ``reads`` lists the parameters that the route handles itself.
     """
 
     temperature: float | None = None
@@ -87,14 +90,14 @@ def _clamped(low: float, high: float) -> Callable[[Fields, str], Any]:
 
 
 def token_count(fields: Fields, name: str, least: int = 1) -> int:
-    """Return a given number of tokens, cut to `MAX_TOKENS`. Raises CallerError."""
+    """Return a token count parameter, capped at `MAX_TOKENS`. Raises CallerError."""
     return min(fields.integer(name, 0, least, MAX_COUNT), MAX_TOKENS)
 
 
 def read_max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
-    """Return the request's limit of tokens; -1 is as many as fit. Raises CallerError.
+    """Return the request's token limit, where -1 means as many as fit. Raises CallerError.
 
-    Of its ``names`` the first that is given counts, and all are checked.
+    All fields in ``names`` are validated, and the first one that is set is used.
     """
     given = [
         MAX_TOKENS if fields.get(name) == -1 else token_count(fields, name, least)
@@ -105,7 +108,7 @@ def read_max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
 
 
 def _stops(fields: Fields, name: str) -> tuple[str, ...]:
-    stops = tuple(filter(None, fields.strings(name, MAX_STOPS)))  # an empty one is a form's blank field
+    stops = tuple(filter(None, fields.strings(name, MAX_STOPS)))  # Empty strings come from blank form fields.
     if any(len(stop) > MAX_STOP_CHARS for stop in stops):
         raise CallerError(f"a stop string may have at most {MAX_STOP_CHARS} characters", param=fields.param(name))
     return stops
@@ -129,7 +132,7 @@ SUPPORTED_PARAMETERS: Final = tuple(_SUPPORTED)
 
 
 def supported(fields: Fields, name: str, default: Any) -> Any:
-    """The checked value of a supported parameter, or the default where it is not given. Raises CallerError."""
+    """Return a supported parameter's validated value, or ``default`` if it is absent. Raises CallerError."""
     return _SUPPORTED[name](fields, name) if fields.given(name) else default
 
 
@@ -144,7 +147,7 @@ def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> 
     return fields.replaced(changes)
 
 
-# --- the other rows of the table --------------------------------------------------------------------------------------
+# --- Aliases, reasoning options, and rejected or ignored parameters ---
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,14 +159,12 @@ class _Spelling:
 
 @dataclass(frozen=True, slots=True)
 class _Reasoning:
-    """How much the model thinks before it answers: a switch, an effort or a budget of tokens, see `_reasoning`."""
+    """A parameter that controls reasoning: an on/off flag, an effort level or a token budget (see `_reasoning`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Refused:
-    """A parameter that is answered with a 400, except for values that change nothing, and on routes that read it
-    (`Dialect.reads`).
-    """
+    """A parameter that is rejected with a 400, unless its value has no effect or it is in `Dialect.reads`."""
 
     harmless: Callable[[Any], bool]
 
@@ -180,7 +181,7 @@ class _Ignored:
 
 
 def _off(value: object) -> bool:
-    """Whether a value is empty or false. So are 0 and 0.0, which equal False."""
+    """Return whether a value is empty, false or zero."""
     return value in ([], {}, "", False)
 
 
@@ -227,46 +228,46 @@ _ROWS: Final[Mapping[str, _Row]] = {
     **dict.fromkeys(("random_seed", "sampler_seed"), _Spelling("seed")),
     **dict.fromkeys(("enable_thinking", "thinking", "think", "reasoning", "reasoning_effort"), _Reasoning()),
     **dict.fromkeys(BUDGET_PARAMETERS, _Reasoning()),
-    # refused: OpenAI's own
+    # These OpenAI parameters are rejected.
     **dict.fromkeys(("tools", "functions", "logit_bias", "audio", "echo", "suffix"), _Refused(_off)),
     **dict.fromkeys(("tool_choice", "function_call"), _Refused(_among("none", "auto"))),
     **dict.fromkeys(("n", "best_of"), _Refused(_one)),
     "response_format": _Refused(lambda value: isinstance(value, dict) and value.get("type") == "text"),
     "modalities": _Refused(_among(["text"])),
     "web_search_options": _Refused(lambda _value: False),
-    # refused: token constraints and stop conditions
+    # These token constraints and stop conditions are rejected.
     **dict.fromkeys(("stop_token_ids", "bad_words", "allowed_token_ids", "logits_processors"), _Refused(_off)),
     **dict.fromkeys(("min_tokens", "ignore_eos", "include_stop_str_in_output", "use_beam_search"), _Refused(_off)),
     **dict.fromkeys(("grammar", "json_schema", "guided_json", "guided_regex"), _Refused(_off)),
     **dict.fromkeys(("guided_choice", "guided_grammar", "structured_outputs"), _Refused(_off)),
-    # refused: how the prompt is made
+    # These prompt formatting options are rejected.
     **dict.fromkeys(("chat_template", "continue_final_message", "documents"), _Refused(_off)),
     "add_generation_prompt": _Refused(_on),
-    # refused: other samplers
+    # These unsupported samplers are rejected.
     **dict.fromkeys(("mirostat", "dry_multiplier", "xtc_probability"), _Refused(_off)),
     "typical_p": _Refused(_one),
-    # ignored: other samplers
+    # These unsupported samplers are ignored.
     **dict.fromkeys(("dynatemp_range", "top_n_sigma"), _Ignored(_at_most(0), _draws)),
     "adaptive_target": _Ignored(lambda value: _at_most(0)(value) and value != 0, _draws),
     "tfs_z": _Ignored(_one, _draws),
     "min_keep": _Ignored(_at_most(1), _draws),
     "samplers": _Ignored(_off, _draws),
-    # ignored: token constraints and stop conditions
+    # These token constraints and stop conditions are ignored.
     **dict.fromkeys(("guided_json_object", "structural_tag", "format"), _Ignored(_off)),
     **dict.fromkeys(("n_indent", "t_max_predict_ms"), _Ignored(_at_most(0))),
     "n_cmpl": _Ignored(_one),
     "skip_special_tokens": _Ignored(_on),
-    # ignored: how the prompt is made, and which weights answer it
+    # These prompt formatting and adapter options are ignored.
     "truncate_prompt_tokens": _Ignored(_at_most(-1)),
     "add_special_tokens": _Ignored(_off, _chats),
     **dict.fromkeys(("system", "images", "lora"), _Ignored(_off)),
-    # ignored: where reasoning is returned
+    # These options for how reasoning is returned are ignored.
     "include_reasoning": _Ignored(_on, _thinks),
     "reasoning_format": _Ignored(_among("auto", "deepseek"), _thinks),
 }
 
 
-_INERT: Final = frozenset(  # bookkeeping, caches and hardware
+_INERT: Final = frozenset(  # These metadata, caching and hardware options are ignored without being reported.
     {"user", "metadata", "store", "service_tier", "safety_identifier", "prediction", "ttl", "draft_model"}
     | {"prompt_cache_key", "prompt_cache_retention", "cache_prompt", "id_slot", "timings_per_token"}
     | {"num_ctx", "num_gpu", "num_thread", "num_batch", "num_keep", "main_gpu", "use_mmap", "use_mlock", "numa"}
@@ -274,7 +275,7 @@ _INERT: Final = frozenset(  # bookkeeping, caches and hardware
 )
 _KNOWN: Final = frozenset(
     {*_SUPPORTED, *_ROWS}
-    # read by the routes
+    # The route handlers read these fields.
     | {"model", "messages", "prompt", "stream", "stream_options", "logprobs", "top_logprobs", "parallel_tool_calls"}
     | {
         "truncate",
@@ -288,7 +289,7 @@ _KNOWN: Final = frozenset(
     }
     | {"tokens", "route", "kv", "drafts", "deadline_ms", "wait", "digest", "resume"}
     | _INERT
-    # settings of samplers that are refused or named when they are switched on
+    # These options only tune unsupported samplers, which are already rejected or reported when enabled.
     | {"mirostat_tau", "mirostat_eta", "xtc_threshold", "dynatemp_exponent", "adaptive_decay", "length_penalty"}
     | {"dry_base", "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers"}
 )
@@ -300,14 +301,15 @@ _KNOWN: Final = frozenset(
 def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -> tuple[Fields, tuple[str, ...]]:
     """Return a request's fields with aliases resolved, and the names of its ignored parameters.
 
-    The template's variables become ``chat_template_kwargs``. An ignored parameter is named only if it is unknown or would
-    have changed the answer. Raises UnsupportedParameter for what is refused.
+    Template variables are collected in ``chat_template_kwargs``. An ignored parameter is listed only if it is unknown
+    or would have changed the output. Raises UnsupportedParameter for a rejected parameter.
     """
     if not fields.given("messages"):
-        template = TemplateFacts()  # it is not used
+        template = TemplateFacts()  # A raw prompt does not use the chat template.
     rows = list(_given(fields, dialect))
     refuse(fields, *(name for name, row, _ in rows if isinstance(row, _Refused)))
-    # A value that changes nothing counts as not given, whatever its type. With tools, every tool_choice matters.
+    # A value with no effect is treated as absent. tool_choice is exempt, because all its values matter when there are
+    # tools.
     changes: dict[str, Any] = {name: None for name in OPENAI.reads - {"tool_choice"} if _is_harmless(fields, name)}
     variables = _asked_variables(fields, template)
     lost = [
@@ -335,7 +337,7 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
 
 
 def has_llama_penalty(fields: Fields) -> bool:
-    """Whether a request spells a penalty as llama-server or Ollama do."""
+    """Return whether a request sets a penalty with llama-server's or Ollama's field names."""
     options = fields.get("options")
     in_options = isinstance(options, dict) and any(map(Fields(options).given, ("repeat_penalty", *PENALTIES)))
     return in_options or fields.given("repeat_penalty")
@@ -348,7 +350,7 @@ def has_unlimited_num_predict(fields: Fields) -> bool:
 
 
 def unread(fields: Fields) -> tuple[str, ...]:
-    """The fields that a dialect's translation has not looked at, and that might have changed the answer."""
+    """Return the fields that an API translation did not read and that might have changed the output."""
     return _others(fields.document, fields.asked | _INERT)
 
 
@@ -364,7 +366,7 @@ def _others(document: Mapping[str, Any], known: Container[str], prefix: str = ""
 
 
 def refuse(fields: Fields, *names: str) -> None:
-    """Raise UnsupportedParameter if one of these parameters would change the answer."""
+    """Raise UnsupportedParameter if one of these parameters would change the output."""
     for name in names:
         if fields.given(name) and not _is_harmless(fields, name):
             raise UnsupportedParameter(f"{name} = {shown(fields.get(name))} is not supported here", param=name)
@@ -375,7 +377,7 @@ def _is_harmless(fields: Fields, name: str) -> bool:
 
 
 def _is_strict_unforced(fields: Fields) -> bool:
-    """True for strict tools in an answer without a grammar."""
+    """Return whether the request has ``strict`` tools whose schemas no grammar will enforce."""
     if (
         not fields.get("tools")
         or fields.get("tool_choice") not in (None, "auto")
@@ -390,7 +392,8 @@ def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:
     for name, row in _ROWS.items():
         if fields.given(name) and name not in dialect.reads:
             yield name, row, int_if_whole(fields.get(name))
-    options = fields.get("options")  # Ollama's clients send its own parameters in there, and nothing in it is refused
+    # Ollama clients nest parameters in ``options``. Unsupported ones are ignored there instead of rejected.
+    options = fields.get("options")
     for name, value in options.items() if isinstance(options, dict) else ():
         found = _Spelling(name) if name in _SUPPORTED else _ROWS.get(name)
         if value is not None and found is not None:
@@ -400,10 +403,11 @@ def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:
 
 def _take(name: str, value: Any, fields: Fields, changes: dict[str, Any]) -> bool:
     """Set a supported parameter from an alias. Return False for a conflicting or invalid value."""
-    if name == "max_tokens" and value in (-1, -2):  # llama.cpp's and Ollama's "as many as fit"
+    if name == "max_tokens" and value in (-1, -2):  # In llama.cpp and Ollama, these mean "as many as fit".
         value = MAX_TOKENS
     known = changes.get(name, fields.get(name))
-    if name == "stop" and known is not None:  # front ends send several spellings at once; all of them stop
+    # Some front ends send several stop aliases at once, so their lists are merged.
+    if name == "stop" and known is not None:
         with suppress(CallerError):
             both = (stop for stops in (known, value) for stop in _stops(Fields({name: stops}), name))
             known, value = None, list(dict.fromkeys(both))
@@ -431,12 +435,12 @@ def reasons(template: TemplateFacts) -> bool:
 
 
 def will_think(fields: Fields, template: TemplateFacts) -> bool:
-    """Whether the model may reason before it answers a request that `read_parameters` has read."""
+    """Return whether the model may reason for this request. ``fields`` must come from `read_parameters`."""
     return reasons(template) and not is_switched_off(fields) and fields.get(THINKING_BUDGET) != 0
 
 
 def is_switched_off(fields: Fields) -> bool:
-    """Whether a request that `read_parameters` has read turns off the template's reasoning switch."""
+    """Return whether the request disables reasoning in the chat template. ``fields`` must come from `read_parameters`."""
     variables = fields.object("chat_template_kwargs")
     return any(variables.get(name) is False for name in _SWITCHES)
 
@@ -449,13 +453,13 @@ def _reasoning_options(fields: Fields, rows: Sequence[tuple[str, _Row, Any]]) ->
 
 
 def _turns_reasoning_off(options: Mapping[str, Any]) -> bool:
-    """Whether the first option that turns reasoning on or off turns it off."""
+    """Return whether the highest-priority reasoning on/off option is set to off."""
     settings = (_reasoning(value) for value in options.values() if value != SWITCH_OFF_ONLY)
     return next((not each["thinking"] for each in settings if "thinking" in each), False)
 
 
 def _off_without_switch(template: TemplateFacts) -> dict[str, Any]:
-    """Return the variables that tell a template without a switch that the model will not reason."""
+    """Return the variables that disable reasoning in a chat template that has no on/off flag."""
     budget = {THINKING_BUDGET: 0} if THINKING_BUDGET in template.variables else {}
     # Harmony's template prints any effort, but its models were not trained on "none".
     knows_none = "none" in template.efforts and template.tools != HARMONY
@@ -480,10 +484,11 @@ def _is_count(value: Any) -> bool:
 
 
 def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, Any], *, is_off: bool) -> bool:
-    """Pass a reasoning option to the template, under each name that it reads.
+    """Set the chat template variables for a reasoning option.
 
-    Return False if it would change the answer but cannot be applied, such as an effort that the template rejects. A budget
-    of tokens needs no template. ``is_off``: the request turns reasoning off, if necessary with a budget of 0.
+    Return False if the option would change the output but cannot be applied, such as an effort that the template
+    rejects. A token budget works with any template. ``is_off`` means that the request disables reasoning, with a budget
+    of 0 if necessary.
     """
     settings = _reasoning(value)
     effort = settings.pop(_EFFORT, "")
@@ -521,4 +526,5 @@ _SWITCH_WORDS: Final = ("enabled", "disabled")
 _DEFAULT_WORDS: Final = ("", "auto", "adaptive", "default")
 REASONING_WORDS: Final = (*EFFORTS, *_SWITCH_WORDS, *_DEFAULT_WORDS)
 _SWITCHES: Final = ("enable_thinking", "thinking")
-_NESTED_BUDGETS: Final = ("budget_tokens", "max_tokens")  # Anthropic's, and OpenRouter's
+# Anthropic uses the first name, and OpenRouter uses the second.
+_NESTED_BUDGETS: Final = ("budget_tokens", "max_tokens")

@@ -1,4 +1,4 @@
-"""Applies a model's preset (`models/presets.py`) to a request. What the request says itself comes first. Pure."""
+"""Applies a model's preset (`models/presets.py`) to a request. Values in the request take precedence."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from meshd.models.presets import Preset
 
 
 def parameters_of(preset: Preset) -> dict[str, Any]:
-    """The parameters that the preset sets, as a chat completion spells them."""
+    """Return the preset's parameters under their chat completion names."""
     parameters: dict[str, Any] = msgspec.to_builtins(preset.parameters)
     return parameters
 
@@ -36,7 +36,8 @@ def read_with_preset(
     defaults = parameters_of(preset)
     if "temperature" in defaults:
         dialect = replace(dialect, temperature=defaults["temperature"])
-    if has_llama_penalty(fields) or not defaults.keys().isdisjoint(PENALTIES):  # a preset is Ollama's too
+    # Presets follow Ollama's conventions, so their penalties also get its default window.
+    if has_llama_penalty(fields) or not defaults.keys().isdisjoint(PENALTIES):
         defaults.setdefault("repeat_last_n", LLAMA_LAST_N)
     if "max_tokens" in defaults and fields.get("metadata") == DEFAULT_LIMIT:
         fields = fields.replaced({"max_tokens": None})
@@ -48,7 +49,7 @@ def read_with_preset(
 
 
 def is_instruction(message: Mapping[str, Any]) -> bool:
-    """Whether a message is a system prompt, under either of its names."""
+    """Return whether a message has the system or developer role."""
     return message["role"] in ("system", "developer")
 
 
@@ -65,7 +66,7 @@ def with_opening(messages: Sequence[Mapping[str, Any]], preset: Preset) -> list[
 
 
 def shown_by_ollama(preset: Preset) -> dict[str, Any]:
-    """The preset's fields in ``POST /api/show``."""
+    """Return the preset's fields for Ollama's ``POST /api/show``."""
     lines = [f"{key:<30} {json.dumps(value, ensure_ascii=False)}" for key, value in parameter_lines(preset)]
     texts = {"system": preset.system, "messages": msgspec.to_builtins(preset.messages)}
     return {"parameters": "\n".join(lines), **{name: text for name, text in texts.items() if text}}

@@ -1,4 +1,4 @@
-"""Constraints on tokens: structured output in OpenAI's, vLLM's and llama.cpp's spellings, and ``logit_bias``. Pure."""
+"""Parses ``logit_bias`` and the structured output options of OpenAI, vLLM and llama.cpp. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _structures(fields: Fields) -> Iterator[Subgrammar]:
 def _response_format(fields: Fields) -> Subgrammar:
     wanted = fields.object("response_format")
     match wanted.choice("type", ("text", "json_object", "json_schema")):
-        case "json_schema" | "json_object" if wanted.given("schema"):  # llama.cpp's spelling
+        case "json_schema" | "json_object" if wanted.given("schema"):  # This is llama.cpp's format.
             return _schema(wanted, "schema")
         case "json_schema":
             return _schema(wanted.object("json_schema"), "schema")
@@ -93,7 +93,7 @@ STRUCTURE_PARAMETERS: Final = ("response_format", "structured_outputs", *_TOP_LE
 
 
 def read_bias(fields: Fields, vocab_size: int) -> tuple[tuple[int, float], ...]:
-    """``logit_bias`` as pairs of id and bias. llama-server's clients send pairs too. Raises CallerError."""
+    """Return ``logit_bias`` as (token id, bias) pairs. llama-server's list format is accepted too. Raises CallerError."""
     given = fields.get("logit_bias")
     if isinstance(given, list) and all(isinstance(pair, list) and len(pair) == 2 for pair in given):
         fields = fields.replaced({"logit_bias": {str(token): bias for token, bias in given}})

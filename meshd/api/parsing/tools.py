@@ -1,4 +1,4 @@
-"""The tools of a chat request: ``tools``, ``tool_choice``, ``parallel_tool_calls``, and calls in earlier turns. Pure."""
+"""Parses a chat request's ``tools``, ``tool_choice``, ``parallel_tool_calls`` and earlier tool calls."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ from meshd.inference.text.tool_formats import TOOL_NAME
 from meshd.links.codec import pack
 
 MAX_TOOLS: Final = 512
-MAX_CALLS: Final = 4096  # in a conversation, which has no space for more results
+MAX_CALLS: Final = 4096  # This limit applies per conversation. More tool results would exceed the message limit anyway.
 _PLAIN_OBJECT: Final = {"type", "properties", "required", "title", "description", "$defs", "$schema"}
 
 
 @dataclass(frozen=True, slots=True)
 class ToolUse:
-    """The ``tools`` that the model sees, as templates read them. An answer must call one of ``forced``, if there are any.
+    """A request's tool settings, with ``tools`` in the format that chat templates expect.
 
-    ``strict`` names those whose schema must be enforced in full.
+    If ``forced`` is not empty, the model must call one of those tools. ``strict`` lists the tools whose schemas must be
+    fully enforced.
     """
 
     tools: tuple[Mapping[str, Any], ...] = ()
@@ -47,7 +48,7 @@ class ToolUse:
 
 
 def _closed(schema: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Rule out invented arguments, which JSON Schema allows by default and functions do not."""
+    """Forbid undeclared arguments, which JSON Schema allows by default but functions do not accept."""
     plain = schema.keys() <= _PLAIN_OBJECT and all(name in schema["properties"] for name in schema.get("required", ()))
     return {**schema, "additionalProperties": False} if plain else schema
 
@@ -90,7 +91,8 @@ def _tool(tool: Fields) -> Mapping[str, Any]:
     parameters.object("properties")
     given = {key: value for key, value in (function.get("parameters") or {}).items() if value is not None}
     schema = {"type": "object", "properties": {}, **given}
-    if given == {"type": "object"}:  # any arguments; a function without any has no schema, or empty properties
+    # A bare object schema accepts any arguments. A function without arguments has no schema or empty properties.
+    if given == {"type": "object"}:
         schema["additionalProperties"] = True
     if "required" in given:
         schema["required"] = list(parameters.strings("required", 1 << 16))
@@ -100,14 +102,14 @@ def _tool(tool: Fields) -> Mapping[str, Any]:
 
 
 def check_call_count(messages: object) -> None:
-    """Raise CallerError for more calls than `MAX_CALLS`, before any is read: that takes long for each."""
+    """Raise CallerError for more than `MAX_CALLS` tool calls. This runs first, because parsing each call is slow."""
     turns = (turn for turn in messages if isinstance(turn, dict)) if isinstance(messages, list) else ()
     if sum(len(calls) for turn in turns if isinstance(calls := turn.get("tool_calls"), list)) > MAX_CALLS:
         raise CallerError(f"messages may hold at most {MAX_CALLS} tool calls", param="messages")
 
 
 def read_calls(message: Fields) -> list[Mapping[str, Any]]:
-    """The calls of an assistant's turn, with their arguments as objects. Raises CallerError."""
+    """Return an assistant message's tool calls, with their arguments parsed. Raises CallerError."""
     return [
         {"id": call.text("id"), "type": "function", "function": _call(_function(call))}
         for call in message.objects("tool_calls", MAX_TOOLS)
@@ -117,7 +119,7 @@ def read_calls(message: Fields) -> list[Mapping[str, Any]]:
 def _call(function: Fields) -> Mapping[str, Any]:
     """Return the name and arguments of a tool call in an earlier turn.
 
-    Agents send a model's damaged call back with the error, for another try. So no call is refused.
+    Malformed calls are accepted, because agents send them back with an error so that the model can retry.
     """
     given = function.get("arguments") or {}
     text = given if isinstance(given, str) else json.dumps(given, ensure_ascii=False)

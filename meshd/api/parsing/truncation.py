@@ -1,8 +1,9 @@
-"""Dropping the oldest turns of a conversation that is too long, as Ollama does. Pure.
+"""Drops the oldest turns of a conversation that is too long, as Ollama does. This module does no I/O.
 
-Instructions and the last question always stay, and a tool's result goes with its call. Dropping a turn changes the start of the
-prompt, so the whole prompt needs a new prefill. Turns are therefore dropped in large steps, whose positions depend only on the
-dropped turns. The following requests cut at the same position on any node, and hit the prefix cache.
+System prompts and the last user message are always kept, and a tool result is dropped together with its call. Dropping
+a turn changes the start of the prompt, which forces a full prefill. Turns are therefore dropped in large steps, whose
+positions depend only on the dropped turns. Later requests are truncated at the same position on any node, and hit the
+prefix cache.
 """
 
 from __future__ import annotations
@@ -17,18 +18,19 @@ from meshd.api.parsing.presets import is_instruction
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import ChatMessage
 
-OLDEST_TURNS: Final = "messages.oldest"  # their name in ``X-Mesh-Ignored``
+OLDEST_TURNS: Final = "messages.oldest"  # ``X-Mesh-Ignored`` reports dropped turns under this name.
 
-# Steps restart after this many turns, which bounds the number of turns that a request has to tokenize.
+# Truncation points are computed within groups of this many turns, which bounds how much a request must tokenize.
 _GROUP_TURNS: Final = 64
-# A step of long turns grows until it has this many, because only the first of its requests misses the cache.
+# Each truncation step tries to drop at least this many turns, because every step causes one prefix cache miss.
 _STEP_TURNS: Final = 6
 
 
 def answer_space(fields: Fields, template: TemplateFacts, context: int) -> int:
-    """Return the tokens that a shortened conversation leaves free for its answer: at most half of the context.
+    """Return the number of tokens to reserve for the response when truncating, at most half of the context.
 
-    That is the request's limit. Without one it is an eighth, and for reasoning its budget or else a quarter more.
+    This is the request's token limit if it has one. The default is an eighth of the context. A reasoning model also
+    gets its thinking budget, or else another quarter.
     """
     wanted = read_max_tokens(fields, "max_completion_tokens", "max_tokens")
     if wanted is None or wanted == MAX_TOKENS:

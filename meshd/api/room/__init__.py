@@ -1,1 +1,1 @@
-"""The routes that show the room and its models, and change nothing."""
+"""Read-only routes that describe the room and its models. Start with `room_routes.py`."""

@@ -1,4 +1,4 @@
-"""A served model as the model lists of OpenAI, Anthropic and Ollama describe it. Pure."""
+"""Describes models for the model lists of the OpenAI, Anthropic and Ollama APIs. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -17,16 +17,19 @@ from meshd.models.names import HUB_NAMES, quantisation_in, with_tag
 from meshd.vocabulary import LayerRange, ModelSpec
 
 _FAMILY: Final = (
-    "mesh"  # clients use the architecture's name as a key into model_info; a spec does not have the real one
+    # Clients use the architecture name as a key into model_info. This placeholder is used because `ModelSpec` lacks the
+    # real name.
+    "mesh"
 )
-_NEVER: Final = 7_258_118_400  # the year 2200
+_NEVER: Final = 7_258_118_400  # This timestamp is in the year 2200.
 
 
 @dataclass(frozen=True, slots=True)
 class ModelCard:
-    """One model as the lists of the APIs describe it.
+    """The metadata of one model for the APIs' model lists.
 
-    ``created``: this node's start, in Unix seconds. ``known`` stands in for the facts of this node's own models.
+    ``created`` is this node's start time in Unix seconds. ``known`` supplies the details if this node has no ``spec``
+    for the model.
     """
 
     hive: Hive
@@ -34,12 +37,13 @@ class ModelCard:
     spec: ModelSpec | None = None
     quantisation: str | None = None
     template: TemplateFacts = field(default_factory=TemplateFacts)
-    expires: float = math.inf  # in Unix seconds
+    expires: float = math.inf  # This is a Unix time in seconds.
     known: ListEntry | None = None
-    held_context: int = 0  # what other nodes say that they hold
-    sees: bool = False  # it takes pictures
-    generic_tools: bool = False  # its template is known to have no tools, so meshd describes them
-    typed: str = ""  # the name that a user gave it
+    held_context: int = 0  # This is the context length that other nodes advertise.
+    sees: bool = False  # This is true if the model accepts images.
+    # This is true if the chat template lacks tool support, so that meshd uses its generic tool prompt.
+    generic_tools: bool = False
+    typed: str = ""  # This is the model name as the user typed it.
 
     @property
     def name(self) -> str:
@@ -68,7 +72,7 @@ class ModelCard:
         }
 
     def tag(self) -> dict[str, Any]:
-        """An entry of ``/api/tags``."""
+        """Return the model's entry for ``/api/tags``."""
         return {
             "name": with_tag(self.name),
             "model": with_tag(self.name),
@@ -83,7 +87,7 @@ class ModelCard:
         }
 
     def running(self) -> dict[str, Any]:
-        """An entry of ``/api/ps``."""
+        """Return the model's entry for ``/api/ps``."""
         return self.tag() | {
             "expires_at": timestamp(min(self.expires, _NEVER)),
             "size_vram": 0,
@@ -91,7 +95,7 @@ class ModelCard:
         }
 
     def shown(self) -> dict[str, Any]:
-        """Return the answer to ``POST /api/show``, except for the preset."""
+        """Return the response to ``POST /api/show``, without the preset's fields."""
         sizes = {"block_count": self.hive.num_layers}
         if self._context:
             sizes["context_length"] = self._context
@@ -130,12 +134,12 @@ class ModelCard:
 
 
 def under_both_names(cards: Sequence[ModelCard]) -> list[ModelCard]:
-    """Return the model cards, plus a copy under the full name of each that has a short name: apps may seek either."""
+    """Return the cards, listing each model under both its short and full names, because apps may look for either."""
     return [*cards, *(replace(card, typed="") for card in cards if card.name != card.hive.model)]
 
 
 def with_known(served: Sequence[ModelCard], known: Sequence[ListEntry], created: int) -> list[ModelCard]:
-    """The cards of the served models, and one for each further name that a request would load."""
+    """Return the cards of the served models, plus cards for the models and aliases that can be loaded on demand."""
     cards = {card.hive.digest: card for card in served}
     meanings = {each.name: each.digest for each in known}
     found = {

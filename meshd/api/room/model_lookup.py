@@ -1,4 +1,4 @@
-"""Which model a request means, and which models apps may ask for."""
+"""Resolves the model names in requests, and lists the models that clients can use."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from meshd.models.presets import NO_PRESET, Preset
 
 
 class ModelLookup:
-    """Resolves names, short names and digests. ``on_demand`` has the models that no node serves until they are asked for."""
+    """Resolves model names, short names and digests. ``on_demand`` manages the models that load on first request."""
 
     def __init__(self, node: ApiNode, on_demand: OnDemand | None) -> None:
         self._node, self._on_demand = node, on_demand
@@ -31,11 +31,11 @@ class ModelLookup:
 
     @property
     def first(self) -> HostedModel:
-        """The model of this node that answers a request which names none."""
+        """This node's default model, used when a request does not name one."""
         return self._node.models()[0]
 
     def local(self, model: str) -> HostedModel | None:
-        """Return this node's model of that name or digest; its first for ""."""
+        """Return the local model with this name or digest. An empty string selects the default model."""
         for each in self._node.models():
             if model in ("", each.name) or ((spec := each.spec()) and spec.digest == model):
                 return each
@@ -53,19 +53,19 @@ class ModelLookup:
         return self._on_demand.served_name(model) if self._on_demand and not self.local(model) else model
 
     async def until_known(self, model: str) -> None:
-        """Wait while a starting node cannot tell yet whether there is such a model."""
+        """Wait until a starting node knows whether the model exists."""
         if self._on_demand:
             await self._on_demand.until_known(model)
 
     def hives(self) -> list[Hive]:
-        """Return the coverage of every model that a member advertises."""
+        """Return the layer coverage of every model that a member advertises."""
         return known_models(self._node.models())
 
     def names(self) -> list[str]:
         return [hive.model for hive in self.hives()]
 
     def named(self, model: str) -> list[Hive]:
-        """Return the models of that name or digest. Raises NoOtherEntry while it is being fetched, else ModelNotFound."""
+        """Return the models with this name or digest. Raises NoOtherEntry during a download, or ModelNotFound."""
         if meant := [hive for hive in self.hives() if model in (hive.model, hive.digest)]:
             return meant
         if model and (local := self.local(model)):
@@ -74,22 +74,22 @@ class ModelLookup:
         raise NotServed(model, hint)
 
     def digest_of(self, model: str) -> str:
-        """Return the model's digest. Raises StageUnavailable if it lacks layers that no request would load."""
+        """Return the model's digest. Raises StageUnavailable if layers are missing and cannot be loaded on demand."""
         meant = self.named(model)
         for hive in meant:
             if hive.answers or hive.on_demand:
                 return hive.digest
         if (local := self.local(model)) and owner(local) is None and (spec := local.spec()):
-            return spec.digest  # the owning entry decides which layers are worth waiting for
+            return spec.digest  # The entry node decides whether to wait for the missing layers.
         raise explained(StageUnavailable(list(meant[0].missing)), self.first.directory(), meant[0].digest)
 
     def queried(self, request: Request) -> str:
-        """Return the digest that ``?model=`` means; "" without it."""
+        """Return the digest of the model in the ``?model=`` query parameter, or "" if the parameter is absent."""
         model = request.query.get("model")
         return self.named(self.meant(model))[0].digest if model else ""
 
     def queried_here(self, request: Request) -> HostedModel:
-        """Return this node's model that ``?model=`` means. Raises ModelNotFound."""
+        """Return the local model that the ``?model=`` query parameter selects. Raises ModelNotFound."""
         if (local := self.local(self.queried(request))) is None:
             raise ModelNotFound("only other nodes serve that model; GET /mesh/peers lists them", param="model")
         return local
@@ -98,20 +98,21 @@ class ModelLookup:
         return view_of(self._node.models(), digest)
 
     async def default_for(self, task: str, request: Request) -> str:
-        """Return the model for a request that names none; "" for this node's first, or if no model has that task."""
+        """Return the default model for ``task``. Return "" to use this node's first model, or if no model supports it."""
         if not task and self.first.embedder() is None:
             return ""
         return next((card.hive.model for card in await self.cards(request, coming=True) if card.hive.task == task), "")
 
     async def default_name(self, request: Request) -> str:
-        """Return the name of the default chat model. This node's own counts before it is offered."""
+        """Return the name of the default chat model, which may be a local model that is still loading."""
         starting = self.first.name if self.first.facts().state.is_on_its_way else ""
         return await self.default_for("", request) or starting or next(iter(self.names()), "")
 
     def served_cards(self, *, coming: bool = False) -> list[ModelCard]:
-        """Return the models that nodes offer, and that are loaded or that a request would load.
+        """Return the advertised models that are loaded or can be loaded on demand.
 
-        ``coming``: also those that are still loading. Lists leave them out, since scripts wait for a model to appear there.
+        ``coming`` also includes models that are still loading. Model lists omit those, because scripts poll the lists
+        for readiness.
         """
         held = partial(advertised_context, self._node.models()[0].directory())
         cards = {
@@ -148,9 +149,9 @@ class ModelLookup:
         return arriving(directory, hive.digest, hive.missing) is not None
 
     async def cards(self, request: Request | None = None, *, coming: bool = False) -> list[ModelCard]:
-        """Return the cards of all models that apps may request, the loaded ones first.
+        """Return the cards of all models that clients may request, the loaded ones first.
 
-        A guest is offered only what its request would load.
+        Guests see only the models that they are allowed to load.
         """
         is_guest = request is not None and request.right is Right.INFER
         known = await self._on_demand.known(unlisted=not is_guest) if self._on_demand else ()
@@ -163,7 +164,7 @@ class ModelLookup:
         return [replace(card, typed=shown.get(card.hive.model, "")) for card in cards]
 
     def as_in_ollama(self, cards: list[ModelCard]) -> list[ModelCard]:
-        """Return labelled cards with the hub's host in their names, where users typed it."""
+        """Return the cards with the Hugging Face host in their names, where the user originally included it."""
         spelled = self._on_demand.hub_names([card.hive.model for card in cards]) if self._on_demand else {}
         return [replace(card, typed=spelled.get(card.hive.model, card.typed)) for card in cards]
 

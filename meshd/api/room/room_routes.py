@@ -1,4 +1,4 @@
-"""The handlers that only read: health, status, the room and its models. `app.py` has their paths and rights."""
+"""Read-only handlers for health, status, the room and its models. `app.py` defines their paths and rights."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _MAX_AGENT_CHARS: Final = 32
 class RoomRoutes:
     """The handlers that show health, status, the room and its models.
 
-    ``in_flight`` returns how many requests this node owns or forwards now.
+    ``in_flight`` returns the number of requests that this node is running or forwarding.
     """
 
     def __init__(
@@ -44,10 +44,10 @@ class RoomRoutes:
         self._node, self._lookup, self._in_flight = node, lookup, in_flight
         self._on_demand = on_demand
         self._room = RoomDocumentCache(node, self._status, on_demand)
-        self._agent_requests: dict[str, int] = {}  # the agent that asked last stands last
+        self._agent_requests: dict[str, int] = {}  # The most recently active agent is last.
 
     def count_request(self, agent: str) -> None:
-        """Count a request of a launched agent, for ``/status``."""
+        """Count a request from an agent that `meshd launch` started, for ``/status``."""
         name = agent[:_MAX_AGENT_CHARS]
         self._agent_requests[name] = self._agent_requests.pop(name, 0) + 1
         if len(self._agent_requests) > _MAX_AGENTS:
@@ -65,17 +65,19 @@ class RoomRoutes:
         except ModelNotFound:
             if request.right >= Right.READ:
                 raise
-            raise ModelNotFound("that model is not served here", param="model") from None  # hints name other models
+            # The original error's hint would reveal other model names to an unauthorised client.
+            raise ModelNotFound("that model is not served here", param="model") from None
         directory, facts, spec = self._lookup.view(digest)
         hive = hive_of(directory, facts, digest or room_digest(directory, spec), spec)
-        if not (hive.answers or hive.idle):  # only a request loads an idle model, so a load balancer must send it
+        # An idle model counts as ready, because it only loads if the load balancer sends it a request.
+        if not (hive.answers or hive.idle):
             gone = StageUnavailable(list(hive.missing)) if hive.missing else NotReady("this room has no model yet")
             gaps = [gap.json() for gap in hive.missing]
             return error_response(gone, beside={"status": hive.status, "missing": gaps})
         return json_response({"status": "ready", "model": hive.model, "min_replicas": hive.min_replicas, "missing": []})
 
     async def health(self, request: Request, writer: Writer) -> Response:
-        """Readiness, as llama.cpp's server and vLLM report it."""
+        """Report readiness in the same way as llama-server and vLLM."""
         ready = await self.readyz(request, writer)
         return json_response({"status": "ok"}) if ready.status == 200 else ready
 
