@@ -137,10 +137,10 @@ class LocalRoom:
             *node.flags,
         ]
         variables = {
-            "MESHD_YIELD": "false",
+            "MESHD_YIELD": "false",  # Otherwise, the nodes would yield the CPU to their own clients.
             **os.environ,
             "PYTHONUNBUFFERED": "1",
-        }  # MESHD_YIELD is off, or the nodes would yield the CPU to their own clients.
+        }
         with node.log.open("ab") as out:
             node.process = subprocess.Popen(  # noqa: S603  # our own interpreter with our own arguments
                 command, stdout=out, stderr=out, stdin=subprocess.DEVNULL, env=variables

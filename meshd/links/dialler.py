@@ -156,7 +156,7 @@ class Dialler:
         for backoff in self._backoffs.values():
             backoff.heard(node_id)
 
-    # --- dialling a node ---
+    # --- dialling a node ----------------------------------------------------------------------------------------------
 
     def _begin(self, node_id: NodeId, role: str) -> _Dial:
         dial = self._dials.get((node_id, role))
@@ -238,7 +238,7 @@ class Dialler:
             for gateway in gateways
         ]
 
-    # --- connection attempts ---
+    # --- connection attempts ------------------------------------------------------------------------------------------
 
     async def _call_best(self, endpoint: Endpoint, node_id: NodeId, role: str) -> PeerLink:
         try:

@@ -39,9 +39,8 @@ SMALL_BYTES: Final = MAX_HEAD_BYTES + HEAD_COST_BYTES
 BULK_EVERY: Final = 8
 QUEUE_S: Final = 0.04
 """The maximum queueing delay that a download should cause for other traffic."""
-LEAST_IN_FLIGHT_BYTES: Final = (
-    2 * MAX_DATA_BYTES + SMALL_BYTES
-)  # This allows one frame to be in flight while the credit for the previous frame returns.
+# This allows one frame to be in flight while the credit for the previous frame returns.
+LEAST_IN_FLIGHT_BYTES: Final = 2 * MAX_DATA_BYTES + SMALL_BYTES
 MOST_IN_FLIGHT_BYTES: Final = 2 * STREAM_WINDOW_BYTES
 _SAMPLE_S: Final = 0.25
 

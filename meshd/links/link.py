@@ -126,7 +126,7 @@ class PeerLink:
         self.senders = trio.lowlevel.ParkingLot()  # Senders wait here while their stream's queue is full.
         self._hurry = trio.lowlevel.ParkingLot()  # The ping task waits here, and can be woken to ping early.
 
-    # --- public interface ---
+    # --- public interface ---------------------------------------------------------------------------------------------
 
     @property
     def peer(self) -> NodeId:

@@ -42,7 +42,7 @@ from meshd.links.frame import (
 )
 from meshd.links.interface import Message
 
-# --- reassembly ---
+# --- reassembly -------------------------------------------------------------------------------------------------------
 # The assembler enforces the frame order within a stream: a HEAD, exactly the declared amount of DATA, and then the next
 # HEAD or END. Part of a message's credit is returned immediately, and the rest when the message is read. Memory for a
 # body is allocated as data arrives, never from its declared size.
@@ -201,7 +201,7 @@ class Multiplexer:
         self._leaving = False
         self._peer_leaving: str | None = None
 
-    # --- sending ---
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def widen(self) -> None:
         """Switch to larger DATA frames, which use less CPU time per byte."""
@@ -326,7 +326,7 @@ class Multiplexer:
         state = self._streams.get(stream)
         return state is not None and state.sending
 
-    # --- receiving ---
+    # --- receiving ----------------------------------------------------------------------------------------------------
 
     def receive_untrusted(self, data: bytes | bytearray | memoryview) -> list[Event]:
         """Decode ``data`` into events. Raises only BadFrame; the caller then closes the link."""

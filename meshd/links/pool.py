@@ -134,7 +134,7 @@ class LinkPool:
     def inbound(self) -> _Inbound:
         return _Inbound(self._streams)
 
-    # --- pool management ---
+    # --- pool management ----------------------------------------------------------------------------------------------
 
     @property
     def security(self) -> handshake.LinkTls | None:
@@ -387,7 +387,7 @@ class LinkPool:
             return False
         return True
 
-    # --- connection lifecycle ---
+    # --- connection lifecycle -----------------------------------------------------------------------------------------
 
     def _link(self, guest: Guest) -> PeerLink:
         if guest.takes_wide_frames:

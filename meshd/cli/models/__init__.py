@@ -1,1 +1,1 @@
-"""The commands that find, run, list and remove models. Start with `run`, which implements `meshd run`."""
+"""The commands that find, run, list and remove models. Start with `run_model`, which implements `meshd run`."""

@@ -17,11 +17,10 @@ from meshd.vocabulary import MB, ModelSpec, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """The engines installed on this device (``own_id``) and its room, which decide whether a model can run.
+    """The installed engines and the room's devices, which together determine whether a model can run.
 
-    ``left_out`` maps the name of each node that takes no part to the reason.
-
-    ``room_for`` returns the room for a stored model or for none, and for an engine or for any.
+    `own_id` identifies this device. `left_out` maps the name of each excluded node to the reason. `room_for` returns
+    the planner's `Room`, given a stored model (or None) and an engine name ("" for any).
     """
 
     engines: Set[str]
@@ -57,12 +56,12 @@ class ModelChoice:
 
 
 def size_text(mb: float) -> str:
-    """Spell a size for people: ``257 MB``, ``2.3 GB``."""
+    """Format a size for display, as in `257 MB` or `2.3 GB`."""
     return f"{mb:.0f} MB" if mb < 1000 else f"{mb / 1024:.1f} GB"
 
 
 def weight_mb(spec: ModelSpec) -> int:
-    """A model's size as the commands show it: the memory for its weights. Its folder has more, such as the tokenizer."""
+    """Return the model size that commands display: its weights in MB, excluding files such as the tokenizer."""
     return -(-spec.weight_bytes(spec.whole) // MB)
 
 
@@ -73,11 +72,10 @@ def choices(
     broken: Mapping[str, int | None] | None = None,
     offers: Iterable[CatalogEntry] = MENU,
 ) -> list[ModelChoice]:
-    """Return the menu of ``meshd run``: the room's models, this device's, then the catalog's ``offers``.
+    """Return the menu of `meshd run`: the room's models, this device's models, and then the catalog's `offers`.
 
-    Of those, the ones that fit come first, from the best down, and then the others, from the smallest up.
-
-    ``broken``: those of the room's models that cannot answer, with their MB if known.
+    Catalog models that fit are listed from best to worst, followed by the rest from smallest to largest. `broken` maps
+    each of the room's unavailable models to its size in MB, if known.
     """
     here = {name: choice(resources, name, model, "downloaded") for name, model in stored.items()}
     found = {
@@ -96,21 +94,21 @@ def choices(
 
 
 def fitting(resources: Resources, rows: Iterable[CatalogEntry]) -> list[CatalogEntry]:
-    """Return the rows that fit the room, in their order. Those whose engine is not installed come last."""
+    """Return the catalog entries that fit the room, with those whose engine is not installed moved to the end."""
     found = [row for row in rows if isinstance(resources.verdict(_sized(resources, row)), Fits)]
     return sorted(found, key=lambda row: _sized(resources, row).engine not in resources.engines)
 
 
 def short_text(verdict: TooLarge) -> str:
-    """A shortage as the commands show it: ``2.3 GB short of disk space``."""
+    """Format a resource shortage for display, as in `2.3 GB short of disk space`."""
     return verdict.words(size_text(verdict.short_mb))
 
 
 def _broken_choice(resources: Resources, name: str, model: SizedModel) -> ModelChoice:
-    """Return the menu entry for a model of the room that cannot answer.
+    """Return the menu entry for a model that the room currently cannot serve.
 
-    Disk space is ignored unless the model is stored here: without its digest, the parts already on the disks would not
-    count.
+    Disk space is checked only if the model is stored here, because its digest is needed to count the layers that peers
+    already store.
     """
     room = resources.room(model)
     verdict = judge(room if model.local else room.with_ample_disks(), model.sizes)
@@ -144,7 +142,7 @@ def choice(resources: Resources, name: str, model: SizedModel, note: str = "") -
 
 
 def require_engine(resources: Resources, name: str, engine: str) -> None:
-    """Raise LocalError, with the cure, unless ``engine`` is installed."""
+    """Raise LocalError with installation instructions unless `engine` is installed."""
     if engine in resources.engines:
         return
     instead = f", or take a GGUF model: `meshd run {CATALOG[0].name}`" if "llama" in resources.engines else ""
@@ -158,7 +156,7 @@ def engine_for_download(resources: Resources, *, gguf: bool) -> str:
 
 
 def refusal_of(resources: Resources, name: str, model: SizedModel, verdict: TooLarge) -> DoesNotFit:
-    """The error for a download that is larger than the room's memory."""
+    """Return the error for a model that is too large for the room's memory to be worth downloading."""
     room = resources.room(model)
     where = "this device" if room.weights_mb == room.only(resources.own_id).weights_mb else "the room"
     cause = f"{where} holds {size_text(room.weights_mb)} of weights besides the KV cache, so it"

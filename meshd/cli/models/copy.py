@@ -54,7 +54,7 @@ def _digests_in(client: Client) -> dict[str, str]:
 
 
 def _free_name(name: str, source: str, digests: Mapping[str, str]) -> str:
-    """Return the name that the copy gets. Raises LocalError if it is taken."""
+    """Return the name to use for the alias. Raises LocalError if it is already taken."""
     meant = find_model(source, digests)
     taken = {digest for known, digest in digests.items() if known.lower() == name.lower()}
     if meant is not None and taken - {digests[meant]}:

@@ -1,4 +1,4 @@
-"""The draft head of a model that was stored without one, which ``meshd run`` fetches before the model is loaded."""
+"""Downloads a stored model's missing draft head (for speculative decoding) before `meshd run` loads the model."""
 
 from __future__ import annotations
 

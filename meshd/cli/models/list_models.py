@@ -1,4 +1,4 @@
-"""``meshd list | models``: the models of this device and its room, or only those in this device's store."""
+"""`meshd list`, which lists the models of this device and its room, and `meshd models`, which lists the local store."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, ListedEn
 
 
 def _readable(store: ModelStore) -> list[StoredModel]:
-    """The store's models. Those that cannot be read, such as another user's, are named in a warning."""
+    """Return the store's readable models, and warn about the others, such as those owned by another user."""
     names = store.names()
     try:
         store.name_strays()

@@ -1,4 +1,4 @@
-"""``meshd ps``: the models that are loaded, here and in the room."""
+"""`meshd ps`, which lists the models that are loaded on this device and in the room."""
 
 from __future__ import annotations
 
@@ -27,9 +27,10 @@ _STATE_WORDS: Final = {ModelState.PROVING: "checking", ModelState.OBSERVER: "no 
 
 @dataclass(frozen=True, slots=True)
 class LoadedModel:
-    """One model's row in ``meshd ps``. ``here``, ``layers``, ``device`` and ``placement`` are the asked node's.
+    """One model's row in `meshd ps`.
 
-    ``room``: its coverage in words.
+    `here`, `layers`, `device` and `placement` describe the queried node. `room` summarises the model's layer coverage
+    across the room.
     """
 
     model: str
@@ -61,7 +62,7 @@ class LoadedModel:
 
 
 def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[LoadedModel]:
-    """The models of the room, the asked node's first."""
+    """Return the room's models, starting with those of the queried node."""
     client = reach(foreign_urls(url, state), state_dir(state))
     if client is None:
         return []

@@ -63,7 +63,7 @@ def remove(
 
 
 def _erase_prompts(digest: str, state: Path) -> None:
-    """Erase what the disk cache has of a deleted model. Other devices' nodes do so by themselves."""
+    """Erase a deleted model's entries from the local on-disk prompt cache. Other nodes erase their own."""
     from meshd.chain.reuse import disk
 
     with naming_the_folder(state / disk.FOLDER):
@@ -71,11 +71,11 @@ def _erase_prompts(digest: str, state: Path) -> None:
 
 
 def _names_in_room(meant: str, store: ModelStore, state: Path) -> list[str]:
-    """The names under which a model is or was on the room's list, one for each dtype."""
+    """Return the names under which a model is or was on the model list, one per dtype."""
     from meshd.gossip.room_list import service as room_list
     from meshd.gossip.room_list.messages import Listing
 
-    with suppress(StateError):  # the node takes the list from the others
+    with suppress(StateError):  # If the saved list is unreadable, the node recovers it from its peers.
         records = room_list.read(state).records
         names = [each.model.name for each in records if each.listing is not Listing.DELETED]
         stored = exact_model(meant, [*store.names(), *(each.model.stored_name for each in records)])
@@ -92,7 +92,7 @@ def _agrees(meant: str, state: Path) -> bool:
 
 
 def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, state: Path) -> None:
-    """Delete a model from all devices of the room. The node goes first, because it would fetch a listed model again."""
+    """Delete a model from all devices. It is unlisted first, because the node would download a listed model again."""
     model = store.find(meant)
     size_bytes, weights_mb = (model.disk_bytes, held_mb(model)) if model else (0, 0)
     downloads = store.downloads_of(meant)
@@ -101,7 +101,7 @@ def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, stat
         for name in served_as or [meant]:
             try:
                 unlist(client, name, delete=True)
-            except RequestFailed as error:  # the room knows nothing of a damaged model that it never ran
+            except RequestFailed as error:  # The node returns "not found" for a damaged model that the room never ran.
                 if error.http_status != ModelNotFound.status or not is_here:
                     raise
     if store.exact_names(meant) == [meant]:
@@ -115,9 +115,9 @@ def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, stat
 
 
 def _node_to_delete(meant: str, store: ModelStore, state: Path) -> background.RunningNode:
-    """Return this device's node, started if need be, to order a deletion.
+    """Return this device's node for a delete request, starting it if necessary.
 
-    If the disk is too full for its first start, the model's files go first.
+    If the disk is too full for the node to start, the model's files are deleted first.
     """
     try:
         return own_node.ensure(state)
@@ -148,7 +148,7 @@ def _remove_here(meant: str, store: ModelStore, state: Path) -> None:
 
 
 def _delete(meant: str, store: ModelStore, state: Path) -> int:
-    """Delete a model from the store, and say so in the node's log. Return the bytes that are freed."""
+    """Delete a model from the store, record that in the node's log, and return the number of bytes freed."""
     from meshd.node.log_file import log_deletion
 
     freed_bytes = store.remove(meant)
@@ -163,7 +163,7 @@ def _freed(size_bytes: int, weights_mb: int) -> str:
 
 
 def _neighbours(state: Path) -> list[str]:
-    """The names of the room's other nodes, if this device's node runs."""
+    """Return the names of the room's other nodes, or an empty list if this device's node is not running."""
     peers = background.peers(state)
     return [peer.name for peer in peers.peers if peer.is_present] if peers else []
 
@@ -174,6 +174,6 @@ def _server_of(model: StoredModel, state: Path) -> str | None:
     digests = {as_dtype(model.spec, dtype).digest for dtype in dtypes}
     if (status := background.status(state)) is not None:
         held = any(each.digest in digests for each in status.models)
-    else:  # the saved range is only a guess: it outlasts an unload
+    else:  # The saved layer range is only a hint, because it remains after the model is unloaded.
         held = any(read_last_range(state, digest) for digest in digests)
     return holder_of(state) if held else None

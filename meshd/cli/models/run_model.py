@@ -1,6 +1,6 @@
-"""``meshd run``: from a model's name to an answer. It finds or starts this device's node, fetches, loads, waits and chats.
+"""`meshd run`, which finds or starts this device's node, downloads and loads a model, and starts a chat.
 
-Everything but answers and offers goes to stderr.
+Responses and the model menu go to stdout. Everything else goes to stderr.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ from meshd.vocabulary import MB, Capability, is_model_name, stored_name
 
 _POLL_S: Final = 0.2
 _PIPE_S: Final = 1.0
-_MAX_TOKENS: Final = 2048  # enough for reasoning too
+_MAX_TOKENS: Final = 2048  # The default limit is large enough to include reasoning tokens.
 
 
 def run(
@@ -149,7 +149,7 @@ def run(
         if task := embedders.tasks_in(client).get(name):
             embedders.use(client, launch.url, shown, task, "\n\n".join(filter(None, [piped, said])), keep_alive)
             return
-        # The rehearsal model never ends an answer.
+        # The synthetic test model never stops by itself, so it gets a lower limit.
         limit = max_tokens or (ask.ASK_TOKENS if is_hash_model(name) else _MAX_TOKENS)
         if temperature is None and not asked:
             temperature = ask.chat_temperature(client, name)
@@ -191,7 +191,7 @@ def _order_keep_alive(client: Client, name: str, keep_alive: str) -> None:
     """
     try:
         client.post("/admin/keep-alive", {"model": name, "keep_alive": keep_alive})
-    except RequestFailed as error:  # an older node, or a key that may only ask
+    except RequestFailed as error:  # The node is too old for this endpoint, or the API key has no admin rights.
         warn(f"--keepalive may have no effect: {error.message}")
 
 
@@ -204,7 +204,7 @@ def _at_terminal() -> bool:
 
 
 def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str, str]:
-    """Return the model's name (None if not given), the text piped to stdin, and the question."""
+    """Return the model's name (None if not given), the text piped to stdin, and the prompt."""
     if model is not None:
         model = user_text.unquoted(text_of(model, "MODEL").strip())
         if not words and (model == "-" or (len(model.split()) > 1 and not _is_path(model))):
@@ -225,8 +225,8 @@ def _is_path(text: str) -> bool:
 
 
 def _has_input() -> bool:
-    """Whether reading stdin would return. ssh and process managers leave it open and send nothing."""
-    with suppress(OSError, ValueError):  # Windows cannot test a pipe, so it is read
+    """Return whether stdin has data or is at EOF. ssh and process managers leave it open without sending anything."""
+    with suppress(OSError, ValueError):  # `select` does not support pipes on Windows, so input is assumed there.
         if not select.select([sys.stdin], [], [], _PIPE_S)[0]:
             _note(f"standard input is ignored: no data arrived within {_PIPE_S:g} s")
             return False
@@ -275,12 +275,12 @@ def _first(found: Sequence[ModelChoice]) -> str:
 
 
 class Launch:
-    """Gets a model fetched and served by the node at the ``foreign`` URLs, or else by the state folder's node."""
+    """Downloads and loads a model on the node at the `foreign` URLs, or by default on the state folder's node."""
 
     def __init__(self, stack: ExitStack, folder: Path, foreign: Sequence[str], flags: Sequence[str]) -> None:
         self._stack, self._folder, self._foreign, self._flags = stack, folder, foreign, flags
         self._settings, self._store = background.settings(folder, flags), background.store(folder)
-        self._from_disk = False  # the user has agreed to that
+        self._from_disk = False  # This is true once the user has agreed to run the model partly from disk.
         self._may_offer_disk = False
         self._kv_type = ""
         found = reach(foreign, folder)
@@ -294,9 +294,9 @@ class Launch:
         return self._foreign[0] if self._foreign else background.own_url(self._folder)
 
     def _own_memories(self, seen: SeenRoom, engine: str) -> Capability | None:
-        """Estimate the memory that this device's node will advertise for a model of ``engine``.
+        """Estimate the memory that this device's node will advertise for a model that uses `engine`.
 
-        Return None if the node's current advert can be used.
+        Return None if the node's current advertisement can be used.
         """
         from meshd.hosting.replica.placement import on_processor
 
@@ -340,7 +340,10 @@ class Launch:
         return {hive.model: sizes.get(hive.model) for hive in hives if hive.model and hive.absent and not hive.idle}
 
     def serve(self, given: str | None, *, here: bool, from_disk: bool = False, kv_type: str = "") -> tuple[Client, str]:
-        """Return a client and the room's name of the model, once it answers. None: the room's model, else a tiny one."""
+        """Wait until the model `given` is served, and return a client and the room's name for the model.
+
+        If `given` is None, use the room's model, or a tiny model if the room has none.
+        """
         if here and (from_disk or kv_type):
             flag = "--from-disk" if from_disk else "--kv-type"
             raise UsageError(f"{flag} is for a model of the whole room: leave out --here")
@@ -349,7 +352,7 @@ class Launch:
         self._kv_type = kv_type
         self._may_offer_disk = not (here or self._foreign) and settings.spare_disk_mb != 0
         if not running and (settings.join or settings.next or settings.insecure_lan or settings.mesh_key_path.exists()):
-            self._start()  # first, because the room may have the model
+            self._start()  # Start the node before downloading, because the room may already have the model.
         try:
             self._meet_room()
             wanted, digest = self._obtain(self._default() if given is None else given)
@@ -366,7 +369,7 @@ class Launch:
             _note(f"its log: {self._folder / LOG_FILE}")
         try:
             stored = None if self._foreign else self._store.find(wanted)
-        except StoreMissing as error:  # the room's other devices may still answer
+        except StoreMissing as error:  # The room's other devices may still be able to serve the model.
             stored = None
             _note(error.message)
         if stored and (note := cut_note(stored.planned_spec, stored.stride)):
@@ -382,14 +385,15 @@ class Launch:
         return client, name
 
     def _check_kv_type(self, wanted: str) -> None:
-        """Refuse a KV type that a stored model cannot have, before a node is started for it."""
+        """Reject a KV cache type that the stored model does not support, before starting a node for it."""
         if self._kv_type and not self._foreign and (stored := self._store.find(wanted)):
             LocalModel.stored(stored).check_kv_type(self._kv_type)
 
     def _bring_up(self, client: Client, wanted: str, digest: str, *, here: bool, named: bool) -> str:
-        """Have the model served, and return the room's name for it.
+        """Load the model, and return the room's name for it.
 
-        Only the room knows for certain that a model is too large, so the disk is offered after its refusal.
+        Only the room knows for certain whether a model fits, so running from disk is offered only after the room
+        rejects the model.
         """
         if not self._from_disk:
             try:
@@ -416,7 +420,7 @@ class Launch:
         return peers_of(self._client) if self._client else PeersDocument(None, [])
 
     def _meet_room(self) -> None:
-        """Give a node that has just started the time to find its neighbours."""
+        """Wait for a newly started node to discover its peers."""
         while self._client and not self._peers().models and status_of(self._client).uptime_s < DISCOVERY_S:
             time.sleep(_POLL_S)
 
@@ -429,7 +433,7 @@ class Launch:
         own = [model.model for model in peers.me.models] if peers.me else []
         ran = ran_here(self._folder)
         known = [
-            *own,  # in the order in which they answer a request that names none
+            *own,  # These are in the node's order of preference for requests that name no model.
             *(name for name in listed if name in served),
             *served,
             *self._settings.models,
@@ -437,7 +441,8 @@ class Launch:
             *listed,
         ]
         mute = embedders.tasks_in(self._client) if self._client else self._stored_embedders()
-        smallest = [row for row in MENU if row.name == BUILT_IN]  # nobody has agreed to a long download
+        # Default to the smallest model, because the user has not agreed to a long download.
+        smallest = [row for row in MENU if row.name == BUILT_IN]
         name = next((each for each in known if each not in mute), None) or _first(self.choices(smallest))
         _note(f"using {name}")
         return name
@@ -446,7 +451,7 @@ class Launch:
         return set() if self._foreign else {model.name for model in self._store.models() if model.embedder}
 
     def _pulled_elsewhere(self, name: str) -> str | None:
-        """The room's name for a model that no node serves, but one has on its disk."""
+        """Return the room's name for a model that some node stores but no node serves, or None."""
         if self._client is None or (listed := listed_in(self._client)) is None:
             return None
         known = [model.get("full_name", model["id"]) for model in self._client.get("/v1/models")["data"]]
@@ -478,8 +483,9 @@ class Launch:
             return without_host(base) + suffix, ""
         model = self._store.find(self._store.name_of(base)) if named else None
         if model and suffix and listed(base) and model.spec.dtype not in SAFETENSORS:
-            model = None  # a dtype selects the checkpoint of a short name
-        yields = model is None or is_imported(model.name)  # another program's file gives way to the room's model
+            model = None  # A short name with a dtype suffix refers to the safetensors checkpoint.
+        # The room's model takes precedence over a file imported from another program.
+        yields = model is None or is_imported(model.name)
         if yields and named and (name := self._pulled_elsewhere(base + suffix)) and not (model and model.name == name):
             return name, ""
         pulled = model is None
@@ -501,23 +507,24 @@ class Launch:
         twins = [name for name, its in served.items() if its.digest == model.spec.digest]
         if suffix:
             return model.name + suffix, ""
-        if has_presets(self._store, model.spec.digest):  # then its names are not interchangeable
+        # Each name may have its own presets, so the names are not interchangeable.
+        if has_presets(self._store, model.spec.digest):
             twins = []
         return next(iter(twins), model.name), model.spec.digest if pulled and self._settings.dtype == "auto" else ""
 
     def _fetch_head(self, model: StoredModel) -> None:
-        """Fetch a missing draft head, if the node wants one. The flags of a running node are in no file."""
+        """Download a missing draft head if the node would use it. A running node is queried, as its flags are not saved."""
         node = status_of(self._client) if self._client else self._settings
         if node.draft == "auto" and not node.offline:
             draft_head.fetch_if_missing(model, self._store)
 
     def _time_left(self) -> TimeLeft:
-        """Return what estimates the time until the first answer during a pull."""
+        """Return a function that estimates, during a pull, the time until the model can serve requests."""
         estimator = Estimator()
 
         @cache
         def own_mb() -> float:
-            resources = self.resources()  # late, as the pull may install the engine
+            resources = self.resources()  # This is evaluated lazily, because the pull may install the engine.
             return resources.room().only(resources.own_id).weights_mb
 
         def left_s(stage: WaitPhase) -> float | None:
@@ -526,7 +533,7 @@ class Launch:
         return left_s
 
     def _check_source(self, given: str, resources: Resources, known: Sequence[str]) -> None:
-        """Refuse, without a network, a model that has no source or cannot run here."""
+        """Reject a model that has no source or cannot run here. This check does not contact the model's source."""
         from meshd.models.download.other_stores import find_elsewhere
         from meshd.models.sources.paths import is_on_disk
         from meshd.models.sources.table import recognise
@@ -534,7 +541,8 @@ class Launch:
         base = stored_name(given)
         found = None if is_on_disk(given) else find_elsewhere(given, quantised=resources.engines != {"torch"})
         local = found.gguf if found else recognise(given, known=known, room_mb=resources.room().weights_mb).local
-        resources = resources if resources.engines else self._with_engine(resources, "auto")  # it decides the format
+        # An engine must be installed first, because it determines which format to download.
+        resources = resources if resources.engines else self._with_engine(resources, "auto")
         if found is not None and found.gguf:
             self._accept(base, True, found.size_bytes)
         elif (row := listed(base)) is not None:
@@ -560,14 +568,14 @@ class Launch:
         require_engine(self._with_engine(resources, engine), name, engine)
 
     def _takes_from_disk(self, name: str, verdict: TooLarge, refusal: DoesNotFit) -> bool:
-        """Return whether the user agrees to run a model partly from disk, asking if need be. A no raises ``refusal``."""
+        """Return whether to run a model partly from disk, asking the user if needed. Raises `refusal` if they decline."""
         if self._may_offer_disk and not self._from_disk:
             too_large.require_consent(name, too_large.of_download(verdict, self._store.root), refusal)
             self._from_disk = True
         return self._from_disk
 
     def _accept_file(self, name: str, gguf: bool, size_bytes: int) -> None:
-        """Take a local file even if it is too large: it costs no download, and answers once a device has joined."""
+        """Accept a local file even if it is too large, since it needs no download and can run once another device joins."""
         resources = self.resources()
         engine = engine_for_download(resources, gguf=gguf)
         verdict = _shortage_of_memory(resources, name, SizedModel.estimated(name, size_bytes, engine))
@@ -577,7 +585,7 @@ class Launch:
         require_engine(self._with_engine(resources, engine), name, engine)
 
     def _with_engine(self, resources: Resources, engine: str) -> Resources:
-        """Install a missing engine, unless this device may not do so by itself."""
+        """Install a missing engine, unless automatic installation is not allowed on this device."""
         from meshd.hosting.engine_supply import forbidden
 
         if engine in resources.engines or forbidden(self._settings):

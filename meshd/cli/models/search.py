@@ -1,4 +1,4 @@
-"""``meshd search``: models of this device, of the catalog and of the hub, and whether the room can hold them."""
+"""`meshd search`, which searches this device, the catalog and the Hugging Face Hub, and shows which models fit."""
 
 from __future__ import annotations
 

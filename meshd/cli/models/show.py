@@ -1,4 +1,4 @@
-"""``meshd show``: a model's size, context, capabilities and licence, from the nearest place that knows the model."""
+"""`meshd show`, which prints a model's size, context, capabilities and licence, preferring local sources."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ModelFacts:
-    """The details of a model that ``meshd show`` prints, such as its size, context length and licence.
+    """The details of a model that `meshd show` prints, such as its size, context length and licence.
 
-    ``full_name`` is the name in the store or on the hub. What is not known is None.
+    `full_name` is the name in the store or on the Hugging Face Hub. Unknown values are None.
     """
 
     name: str
@@ -47,9 +47,11 @@ class ModelFacts:
     digest: str | None = None
     draft: str | None = None
     fits: str | None = None
-    tried: bool | None = None  # of the catalog's models
-    room_context_length: int | None = None  # of a stored model, while this device's node runs
-    generic_tools: bool = False  # its template has no tools, so meshd describes them
+    tried: bool | None = None  # For a catalog model, this says whether its files were tested with meshd.
+    # This is known only for a stored model, while this device's node is running.
+    room_context_length: int | None = None
+    # This is true if the chat template lacks tool support, so meshd describes the tools in the prompt.
+    generic_tools: bool = False
 
 
 def show(
@@ -106,7 +108,7 @@ def _stored(model: StoredModel) -> ModelFacts:
 
 
 def _in_room(client: Client, typed: str) -> ModelFacts | None:
-    with suppress(RequestFailed):  # the room has no such model
+    with suppress(RequestFailed):  # The request fails if the room has no such model.
         shown = client.post("/api/show", {"model": typed})
         name, context = shown["model_info"]["general.basename"], shown["model_info"].get("mesh.context_length")
         tags = {tag["name"].removesuffix(":latest"): tag for tag in client.get("/api/tags")["models"]}

@@ -1,4 +1,7 @@
-"""A model's small sibling, which a node finds and uses as its draft model: ``meshd run`` fetches it, ``meshd plan`` counts it."""
+"""Handles a model's *sibling*: a small model of the same family that nodes use as its draft model.
+
+`meshd run` downloads the sibling, and `meshd plan` accounts for its memory.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,11 @@ from meshd.status.documents import PeersDocument, StatusDocument
 
 
 def fetch_where_it_pays(name: str, peers: PeersDocument, status: StatusDocument, store: ModelStore) -> None:
-    """Download a model's draft model, if that would make answers faster here.
+    """Download the draft model for the model `name`, if speculative decoding would speed up generation here.
 
-    ``name`` is the room's name of the large model. It answers without its sibling too, so a failure is only a warning.
-
-    The running node's ``status`` decides, since its flags are in no file. An earlier version names no draft, and uses none.
+    The model also works without a draft model, so a failure is only a warning. Settings are taken from the running
+    node's `status`, because its flags are not saved in a file. Older versions report no draft setting and use no draft
+    model.
     """
     if status.draft != "auto" or status.offline or not ENGINES["llama"].installed:
         return
@@ -74,9 +77,9 @@ def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices:
 
 
 def _has_idle_time(name: str, peers: PeersDocument) -> bool:
-    """Whether the model's devices have idle time in which to draft.
+    """Return whether the model's devices have idle time for drafting.
 
-    Several devices have, and so has a GPU. One processor has none.
+    This is the case with several devices or with a GPU, but not with a single CPU.
     """
     serving = [peer for peer in peers.present if any(model.model == name for model in peer.models)]
     return len(serving) > 1 or any(not peer.device.startswith("cpu") for peer in serving)

@@ -1,4 +1,4 @@
-"""``meshd stop``: unload a model here or in the whole room, or end this device's node."""
+"""`meshd stop`, which unloads a model on one node or on all nodes, or stops this device's node."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def stop(
 
 
 def _unload(client: Client, model: str, *, asks: bool) -> None:
-    """Unload a model on one node. With ``asks``, offer to take a listed model off the other devices too."""
+    """Unload a model on one node. If `asks` is set, offer to unload a listed model on the other devices too."""
     status, peers, name = status_of(client), peers_of(client), model.partition(",")[0]
     own, listed = model_among(status.models, name), find_model(name, listed_in(client) or ())
     others = [peer for peer in peers.present if peer is not peers.me]
@@ -127,7 +127,7 @@ def _end_node(folder: Path) -> str:
             f"only this device holds layers {layers}. Unless others have the memory to take them over, the room cannot"
             " serve requests until `meshd restart` is run here"
         )
-    if service is not None:  # it would start the node again
+    if service is not None:  # The service is stopped first, because it would restart the node.
         with reported():
             service.stop()
     if not (background.stop(folder) or runs):

@@ -1,4 +1,4 @@
-"""The offer of ``meshd run`` to run a model that exceeds the room's memory slowly, with the rest on a disk."""
+"""Lets `meshd run` offer to run a model partly from disk if it exceeds the room's memory."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""``meshd verify``: hash what this device has stored, and repair what is damaged.
+"""`meshd verify`, which checks the hashes of this device's stored models and repairs any damage.
 
-Only a node can reach the neighbours. So the command puts what it finds into the model's repair log, and waits for a node that
-serves the model to take it up. If none does, it asks the model's source itself.
+Only a running node can fetch from peers. The command therefore records damage in the model's repair log, and waits for
+a node that serves the model to repair it. If no node does, the command repairs the model from its original source.
 """
 
 from __future__ import annotations
@@ -32,14 +32,17 @@ from meshd.models.unfinished.stored import searching, why_unfinished
 from meshd.system.state_folder import holder_of
 from meshd.vocabulary import MB, stored_name
 
-TAKE_UP_S: Final = 10.0  # a node looks at the log every second
+TAKE_UP_S: Final = 10.0  # The node has this long to start a repair. It checks the repair log every second.
 REPAIR_S: Final = 3600.0
 _POLL_S: Final = 0.1
 
 
 @dataclass(slots=True)
 class ModelCheck:
-    """One model in ``meshd verify --json``. ``repaired`` and ``damaged`` name its parts; ``reason``: why damage is left."""
+    """One model's result in `meshd verify --json`.
+
+    `repaired` and `damaged` list the affected tensors and files. `reason` explains why any damage remains.
+    """
 
     name: str
     digest: str
@@ -67,7 +70,7 @@ def verify(
     store = background.store(folder, models_dir)
     names = store.names() if model is None else [stored_name(store.name_of(model_name(model)))]
     if model is not None and names[0] not in store.names():
-        store.get(names[0])  # raises, with the nearest name
+        store.get(names[0])  # This raises an error that suggests the closest name.
     reports = []
     for name in names:
         report, path, began = ModelCheck(name, store.digests()[name]), store.folder_of(name), time.time()

@@ -1,1 +1,1 @@
-"""The commands that bring a model into the store: ``pull`` and ``qspec``."""
+"""The commands that add a model to the store: `pull` and `qspec`. Start with the module `pull`."""

@@ -47,7 +47,7 @@ def _command_for_gguf(source: Source, folder: Path) -> str:
     if str(read_json(folder / "config.json").get("model_type")) in ARCHITECTURES:
         place = f"{source.place}@{source.origin.revision}" if source.origin.revision else source.place
         return f"meshd pull {shlex.quote(place)} --quantize Q4_K_M"
-    with suppress(MeshdError):  # a mirror may have no search
+    with suppress(MeshdError):  # A mirror of the Hugging Face Hub may not support search.
         for model in () if source.local else search_hub([title]):
             if title_of(model.id) == title:
                 return f"meshd pull {model.id}"

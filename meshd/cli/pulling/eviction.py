@@ -1,4 +1,4 @@
-"""Frees space for a pull: through this device's node, which can ask its neighbours, or else in this process."""
+"""Frees disk space for a pull, through this device's node (which can consult its peers) or else in this process."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from meshd.vocabulary import LayerRange
 
 
 def evict_for(state: Path, store: ModelStore, room: OwnRoom, needed_bytes: int) -> None:
-    """Free ``needed_bytes`` for a download, as `Evictor.for_download` decides.
+    """Free `needed_bytes` for a download, using the policy of `Evictor.for_download`.
 
-    Each deletion is told on stderr, and in the log of ``state``.
+    Each deletion is reported on stderr and in the state folder's log.
     """
     if not room.nodes():
         trio.run(_evictor(state, store).for_download, needed_bytes)
@@ -39,13 +39,13 @@ def evict_for(state: Path, store: ModelStore, room: OwnRoom, needed_bytes: int) 
 
 def _evictor(state: Path, store: ModelStore) -> Evictor:
     def log(eviction: Eviction) -> None:
-        from meshd.node.log_file import log_deletion  # brings the whole API
+        from meshd.node.log_file import log_deletion  # This is imported late because it loads the whole API package.
 
         warn(eviction.text)
         log_deletion(state, "pull", eviction.text)
 
     def in_use(folder: Path) -> Sequence[LayerRange]:
-        """All layers of a model that the node of another state folder serves."""
+        """Return all of a model's layers if a node with another state folder is serving it, and none otherwise."""
         return [read_manifest(folder).spec.whole] if store.is_retained(folder) else []
 
     return Evictor(store, log, neighbours=None, in_use=in_use, offline=background.settings(state).offline)

@@ -27,7 +27,8 @@ from meshd.planning.settings import ElectionSettings
 from meshd.planning.storage import StoringDevice, shares_of
 from meshd.vocabulary import MB, NodeId
 
-_TIMEOUT_S: Final = 330.0  # the node's own deadline for a keeper comes first
+# This is longer than the node's own timeout for a peer that stores layers, so that the node times out first.
+_TIMEOUT_S: Final = 330.0
 
 
 class OwnRoom:
@@ -60,9 +61,9 @@ class OwnRoom:
         return self._post(request, answer, {"node": node}, _TIMEOUT_S)
 
     def evict(self, needed_bytes: int) -> Evicted:
-        """Have this device's node free ``needed_bytes`` of disk space.
+        """Ask this device's node to free `needed_bytes` of disk space.
 
-        The timeout grows with that size, because its neighbours may have to hash as much first.
+        The timeout grows with the size, because the node's peers may first have to hash that much data.
         """
         return self._post(Evict(needed_bytes), Evicted, {}, _TIMEOUT_S + needed_bytes / MB)
 

@@ -71,8 +71,10 @@ def pull(
     allow_zeros: Annotated[
         bool, typer.Option("--allow-zeros", help="Accept a complete file whose zeros look like an unfinished download.")
     ] = False,
-    if_newer: Annotated[bool, typer.Option("--if-newer", hidden=True)] = False,  # how a node updates a model
-    for_answer: Annotated[bool, typer.Option("--for-answer", hidden=True)] = False,  # how it fetches one to serve
+    # A node passes this hidden flag when it updates a model.
+    if_newer: Annotated[bool, typer.Option("--if-newer", hidden=True)] = False,
+    # A node passes this hidden flag when it downloads a model in order to serve it.
+    for_answer: Annotated[bool, typer.Option("--for-answer", hidden=True)] = False,
     state: StateDir = None,
     models_dir: ModelsDir = None,
     as_json: Json = False,
@@ -117,7 +119,7 @@ def pull(
 
 
 def _room_digests(state: Path) -> dict[str, str]:
-    """The digests of the room's models by name. Without a running node, only the room's list is known."""
+    """Return the digests of the room's models by name. If no node is running, use the saved model list."""
     with suppress(MeshdError):
         if (node := background.find(state)) is not None:
             with node.client() as room:
@@ -135,7 +137,7 @@ def _leave_trial_to_node(spec: ModelSpec, folder: Path, store: ModelStore, state
 
 
 def _name_to_replace(spec: ModelSpec, store: ModelStore, state: Path | None) -> str | None:
-    """Return a name of this model that means another model in the store or in the room, if there is one."""
+    """Return one of this model's names that currently refers to a different model in the store or the room, if any."""
     stored = store.digests()
     names = {spec.name, *(name for name, digest in stored.items() if digest == spec.digest)}
     in_room = _room_digests(state) if state is not None else {}
@@ -178,11 +180,13 @@ def fetch(
     for_answer: bool = False,
     time_left: TimeLeft | None = None,
 ) -> StoredModel:
-    """Pull a model with progress and warnings on stderr.
+    """Pull a model, printing progress and warnings on stderr.
 
-    If this disk is too small, the spares of the node in ``state`` give way, and the model ``may_spread`` over that node's room.
-    ``for_answer``: that node is to serve it next, so a long trial run is left to the node, unless the model
-    replaces another or has failed one before.
+    If the disk is too small, the spare layers of the node in `state` are evicted. If `may_spread` is set, layers can
+    also be stored on that node's peers.
+
+    `for_answer` means that the node is about to serve the model. A long trial run is then left to the node, unless the
+    model replaces another model or has failed a trial run before.
     """
     from meshd.cli.pulling.engine_advice import engine_advice
     from meshd.cli.pulling.eviction import evict_for
@@ -196,7 +200,7 @@ def fetch(
     trust_pips_certificates()
     before = store.digests()
     with bars(time_left=time_left) as shown, ExitStack() as stack:
-        progress = SharedProgress(shown)  # that of the trial run too
+        progress = SharedProgress(shown)  # This also reports the progress of the trial run.
 
         def prove(folder: Path) -> None:
             spec = read_manifest(folder).spec
@@ -257,7 +261,7 @@ def fetch(
 
 
 def trust_pips_certificates() -> None:
-    """Pass the certificates of pip's settings on to the hub's client, which reads only variables."""
+    """Export pip's configured CA bundle for the Hugging Face Hub client, which reads only environment variables."""
     from meshd.install.bootstrap import InstallFailed, pip_settings
 
     with suppress(InstallFailed, KeyError):
@@ -265,14 +269,14 @@ def trust_pips_certificates() -> None:
 
 
 def _log_deletion(state: Path | None, text: str) -> None:
-    from meshd.node.log_file import log_deletion  # brings the whole API
+    from meshd.node.log_file import log_deletion  # This is imported late because it loads the whole API package.
 
     if state is not None:
         log_deletion(state, "pull", text)
 
 
 def document_of(model: StoredModel) -> dict[str, object]:
-    """A row of ``meshd models --json``."""
+    """Return a model's entry in the output of `meshd models --json`."""
     return {
         "name": model.name,
         "digest": model.spec.digest,

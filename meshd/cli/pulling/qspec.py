@@ -56,16 +56,17 @@ def can_record(dtype: str) -> bool:
 def record(
     folder: Path, out: Path | None = None, progress: Progress = lambda *_: None, *, draft: Path | None = None
 ) -> Path:
-    """Record the qspec (a correct node's results for the golden prompts) and return its path.
+    """Record the qspec (the reference outputs for a fixed set of prompts) and return its path.
 
-    A child process runs the model's engine. ``progress`` counts model bytes. An interrupted recording resumes from ``draft``.
-    Raises LocalError with the child's last line of stderr: ModelRefused if the model is at fault.
+    A child process runs the model's engine. `progress` is reported in bytes of the model. An interrupted recording
+    resumes from the temporary file `draft`. A failure raises LocalError, or ModelRefused if the model is at fault, with
+    the last line of the child's stderr.
     """
     size = sum(file.stat().st_size for file in folder.glob("*.safetensors") if file.name != QSPEC_FILE)
     command = module_command("meshd.inference.worker.record_qspec", folder)
     if out is not None:
         command += ["--out", str(out)]
-    elif draft is not None:  # on the store's disk, so that it can be renamed into place
+    elif draft is not None:  # The temporary file is on the store's disk, so that it can be renamed into place.
         command += ["--draft", str(draft)]
     environment = {**os.environ, JSON_LINES: "1"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, text=True) as child:  # noqa: S603  no shell, our own module
@@ -75,7 +76,8 @@ def record(
             if line.stage:
                 progress("qspec", line.percent * size // 100, size)
         said = child.stderr.read().strip().splitlines()
-    if draft is not None and child.returncode in (0, REFUSED):  # finished, or refused as a retry would be
+    # There is nothing to resume after a success, or after a rejection that a retry would repeat.
+    if draft is not None and child.returncode in (0, REFUSED):
         with contextlib.suppress(OSError):
             downloads.discard(draft.parent)
     if child.returncode != 0:

@@ -1,1 +1,4 @@
-"""The commands that show and look after the whole room: its state, its members, its key and its version."""
+"""The commands that inspect and manage the whole room: its state, members, key and software version.
+
+Start with `tables`, which has the read-only commands, and `invite`, which adds members.
+"""

@@ -1,4 +1,4 @@
-"""``meshd dashboard``: the node's page in a browser, with the key if it needs one."""
+"""`meshd dashboard`, which opens the node's dashboard in a browser, with the API key if one is needed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def dashboard(
     verified = _verified_https_url(base, state_dir(state))
     right = "some" if verified else _keyless_right(base)
     base = verified or base
-    # The address is an argument of the browser, which other users can see. So it carries the key only where that adds a right.
+    # Other users can see the URL in the browser's command line, so it includes the key only if that grants more access.
     key = "" if right == "all" else api_key(state_dir(state))
     if key is None and right == "none":
         raise Unauthorized(
@@ -69,5 +69,5 @@ def _keyless_right(base: str) -> Literal["all", "some", "none"]:
         except RequestFailed as error:
             if error.http_status != NotFound.status:
                 raise
-            return "all"  # an older node trusts every caller on its device
+            return "all"  # Older nodes trust every local caller.
     return "all" if caller["right"] == "admin" and caller["proven"] else "some"

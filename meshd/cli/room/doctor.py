@@ -73,13 +73,14 @@ def doctor(
 
 
 def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
-    """Render the findings, then the layers that would be lost with each node, then what one more device would bring."""
+    """Render the findings, the effect of each node's failure, and the benefit of one more device."""
     hives = [documents.hive, *documents.others]
     lines: list[RenderableType] = [headline(hive) for hive in hives]
     for finding in found:
         lines.append(Text(f"\n{finding.severity}: {finding.text}", style=_STYLE[finding.severity]))
         lines.append(Text(f"  {finding.remedy}"))
-        if f"`{finding.command}`" not in finding.remedy:  # else the remedy says on which device to run it
+        # A remedy that includes the command also says on which device to run it.
+        if f"`{finding.command}`" not in finding.remedy:
             lines.append(Text(f"  $ {finding.command}", style="bold"))
     if not found:
         lines.append(Text("nothing is wrong", style="green"))
@@ -121,7 +122,7 @@ def _probe(peer: PeerEntry, off_host: bool) -> Probe:
     mesh = peer.mesh or ""
     http = _http_base(peer)
     outcome, offset = ("", None)
-    # HTTP bound to loopback is a choice, not a fault.
+    # A peer that binds HTTP to loopback does so deliberately, so it is not probed from another host.
     if http and not (off_host and _loopback(http.removeprefix("http://"))):
         outcome, offset = _try_http(http)
     is_expired = peer.has_https and outcome == "ok" and _has_expired_certificate(http)
@@ -153,7 +154,8 @@ def _try_http(base: str) -> tuple[str, float | None]:
         return "timeout", None
     except httpx.ConnectError as error:
         return "refused" if "refused" in str(error) else str(error), None
-    except (httpx.HTTPError, httpx.InvalidURL, ValueError, OverflowError) as error:  # bad address, response or date
+    except (httpx.HTTPError, httpx.InvalidURL, ValueError, OverflowError) as error:
+        # The address, the response or its Date header is invalid.
         return str(error) or type(error).__name__, None
 
 

@@ -1,4 +1,4 @@
-"""``meshd invite | join``: let another device or a browser in, and follow such an invite."""
+"""`meshd invite` and `meshd join`, which create and redeem invites to the room."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ from meshd.system.state_folder import StateFolder, require_writable
 from meshd.vocabulary import Endpoint
 
 ANSWER_S: Final = 15.0
-PACK_S: Final = 600.0  # a node packs its own build for its first invite, which takes a slow device a minute
+PACK_S: Final = 600.0  # A node packages its own build for its first invite, which takes a minute on a slow device.
 MEET_S: Final = 30.0
 DOING_S: Final = 5.0
 _JSON_FIELDS: Final = ("line", "link", "short_link", "ask_only", "expires_s")
 _MAX_REPLY: Final = 1 << 14
-_QUIET_ZONE: Final = 4  # modules, as the QR standard asks
+_QUIET_ZONE: Final = 4  # The QR standard requires a margin of this many modules.
 
 
 def invite(
@@ -111,8 +111,8 @@ def _post(client: Client, path: str, body: Mapping[str, Any]) -> Any:
 
 
 def _await_key(client: Client, *, was_ready: bool) -> None:
-    """Wait until the invite can be used. A model that loads for long does not hold it back."""
-    with suppress(RequestFailed):  # it is back, and now asks this caller for the key
+    """Wait for the node to restart with its new key, but wait only briefly for its model to reload."""
+    with suppress(RequestFailed):  # A rejected request means that the node has restarted and now requires the key.
         if not wait_for(lambda: status_of(client).mesh_ids):
             raise LocalError("the node did not restart with its new key; see its log, or start it: meshd start")
         if was_ready and not wait_for(lambda: status_of(client).state == ModelState.READY, MEET_S):
@@ -150,10 +150,10 @@ def _show_ways_to_join(made: Mapping[str, Any], *, in_full: bool) -> None:
 
 def _show_code(rows: Sequence[str]) -> None:
     code = qr_text(rows)
-    with suppress(UnicodeEncodeError):  # a terminal without block characters
+    with suppress(UnicodeEncodeError):  # Skip the QR code if the terminal cannot encode block characters.
         code.encode(sys.stdout.encoding or "utf-8")
         for row in code.splitlines():
-            styled(row, fg=231, bg=16)  # white on black in every theme
+            styled(row, fg=231, bg=16)  # These colours are white on black in every terminal theme.
 
 
 def _show_revoked(answer: Mapping[str, Any], *, as_json: bool) -> None:
@@ -211,7 +211,7 @@ def join(
     invited = JoinLink.parse(text)
     node = background.find(folder)
     with StateFolder(folder) if node is None else nullcontext():
-        require_writable(folder)  # before the invite is spent
+        require_writable(folder)  # Check this before the invite is used up.
         invited = inviting_node.found(invited)
         take_kernels(invited)
         mesh_id = _take_key(invited, folder)
@@ -286,7 +286,7 @@ def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool |
 def _agrees(question: str, *, default: bool) -> bool:
     """Ask the user a yes-or-no question.
 
-    The key is here already, so the end of the input means no, and the device joins all the same.
+    End of input counts as "no" instead of aborting the join, because the invite has already been redeemed.
     """
     with suppress(typer.Abort):
         return typer.confirm(question, default=default, err=True)
@@ -332,19 +332,20 @@ def _doing(model: OwnModel) -> str:
 
 
 def _peer_names(client: Client, mesh_id: str) -> list[str]:
-    """Return the node's live peers, once it uses this key."""
+    """Return the names of the node's live peers, or an empty list until the node has loaded the key `mesh_id`."""
     if mesh_id not in status_of(client).mesh_ids:
         return []
     return [peer.name for peer in peers_of(client).peers if peer.is_alive]
 
 
 def _take_key(link: JoinLink, state: Path) -> str:
-    """Spend the invite, store the key and the room's addresses, and return the mesh id."""
+    """Redeem the invite, store the mesh key and the room's addresses, and return the mesh id."""
     from meshd.gossip.room_list.service import note_join
     from meshd.gossip.seeds import write_peers
     from meshd.node.leaving import forget_conversations
 
-    path = background.settings(state, ["--insecure-lan"]).mesh_key_path  # the flag stands in for the coming key
+    # --insecure-lan lets the settings pass validation before the mesh key exists.
+    path = background.settings(state, ["--insecure-lan"]).mesh_key_path
     ring = mesh_key.load(path) if path.exists() else None
     held = next((key for key in (ring.keys if ring else ()) if key.key_id() == link.key_id), None)
     try:
@@ -355,7 +356,7 @@ def _take_key(link: JoinLink, state: Path) -> str:
         typer.echo("the invite is no longer valid, but this device has its mesh key already", err=True)
         return held.mesh_id()
     if ring is None or key not in ring.keys:
-        consent.record(state, allowed=False)  # it was given to another room
+        consent.record(state, allowed=False)  # Any earlier consent to upgrades applied to a different room.
         note_join(state)
         if ring is not None:
             former = path.with_name(f"{path.name}.{ring.mesh_id()}")
@@ -368,7 +369,10 @@ def _take_key(link: JoinLink, state: Path) -> str:
 
 
 def redeem(link: JoinLink) -> tuple[MeshKey, list[Endpoint]]:
-    """Return the mesh key and the room's mesh addresses. Raises Forbidden for an invite that has ended, else LocalError."""
+    """Exchange an invite for the mesh key and the room's mesh addresses.
+
+    Raises Forbidden if the invite was used, has expired or was revoked, and LocalError for other failures.
+    """
     key, ephemeral = exchange.invite_key(link.secret), secrets.token_bytes(32)
     try:
         body = _post_join(link, msgspec.json.encode(exchange.join_request(key, ephemeral)))

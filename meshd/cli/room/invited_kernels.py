@@ -1,4 +1,8 @@
-"""Gives a joining device its kernels. The inviting node may have been installed from source, with only its own."""
+"""Fetches CPU kernels for a joining device.
+
+An inviting node that was installed from source may have only the kernels for its own CPU, and compiles others on
+demand.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ _TAG_BYTES: Final = 32
 
 
 def take_kernels(link: JoinLink) -> None:
-    """Fetch all kernels that this device runs, unless it has its best ones. A failure is a warning: it joins all the same."""
+    """Fetch the CPU kernels that this device supports, unless it already has the best. A failure is only a warning."""
     from meshd.install import kernels
 
     if all(map(build.find, build.best_targets())):
@@ -62,7 +66,7 @@ def _waiting_for(target: build.Target) -> Iterator[None]:
 
 
 def _fetch_untrusted(link: JoinLink, target: build.Target) -> bytes:
-    """Return a library for which the maker of the invite vouches. Raises LocalError."""
+    """Download a kernel library, and verify that it comes from the inviting node. Raises LocalError."""
     key = exchange.invite_key(link.secret)
     query = {"invite": exchange.digest_of(key).hex(), "file": target.file, "source": build.source_mark()}
     patience_s = on_demand.JOB_TIMEOUT_S + _CONNECT_S

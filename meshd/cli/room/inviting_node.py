@@ -1,4 +1,4 @@
-"""How a joining device calls the node that has invited it: on its HTTP port, or with TLS on its mesh port."""
+"""Sends a joining device's requests to the inviting node, on its HTTP port or over TLS on its mesh port."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _FIND_S: Final = 15.0
 
 
 def found(link: JoinLink) -> JoinLink:
-    """Return the link with only that one of its mesh addresses at which the inviting node answers first. Raises LocalError."""
+    """Probe the invite's mesh addresses, and return the link with only the first that responds. Raises LocalError."""
     if not link.mesh:
         return link
     pin = _pin(link)
@@ -49,7 +49,7 @@ def found(link: JoinLink) -> JoinLink:
 
 
 def call(link: JoinLink, method: str, path: str, **options: Any) -> AbstractContextManager[httpx.Response]:
-    """Begin a request to the inviting node, past any proxy. ``options`` and errors are httpx's."""
+    """Start a request to the inviting node, bypassing proxies. `options` are passed to httpx, whose errors propagate."""
     if not link.mesh:
         return httpx.stream(method, f"http://{link.http}{path}", trust_env=False, **options)
     context = pinned_context(_pin(link))

@@ -1,4 +1,4 @@
-"""What ``meshd key use`` tells its user about the members and clients that a new mesh key would lock out."""
+"""The instructions that `meshd key use` prints for members and clients that a new mesh key would lock out."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``meshd key``: the mesh key of this device."""
+"""`meshd key`, which manages this device's mesh keys."""
 
 from __future__ import annotations
 
@@ -107,7 +107,10 @@ def show(
 
 
 def _show_authority(key: MeshKey, state: Path, *, as_json: bool) -> None:
-    """Print the authority of this key. A running node knows the room's hosts, but may not have read a new key yet."""
+    """Print the HTTPS CA certificate for this key.
+
+    Only the list of hosts is taken from the running node, because the node may not have loaded a new key yet.
+    """
     from meshd.links.identity import https_authority
 
     served = background.authority(state)

@@ -21,13 +21,14 @@ _STATE_WORDS: Final = {
     ModelState.FAILED: "in a failed state",
     ModelState.PROVING: "checking its layers",
 }
-_NO_ANSWER: Final = ("listed_model", "missing_layers")  # the doctor's codes for a model that cannot answer
+# `meshd doctor` uses these finding codes for a model that cannot serve requests.
+_NO_ANSWER: Final = ("listed_model", "missing_layers")
 
 
 def status_summary(
     status: StatusDocument, findings: Sequence[Finding] = (), capacity_mb: float = 0, peers: Sequence[PeerEntry] = ()
 ) -> RenderableType:
-    """Render ``/status`` for a person, with the doctor's ``findings``."""
+    """Render a human-readable summary of `/status`, including the `findings` from `meshd doctor`."""
     stops = [finding for finding in findings if finding.code in _NO_ANSWER]
     models = [_model(model, status) for model in status.models] or ["none yet; `meshd run smollm2-135m` loads one"]
     rows = [
@@ -59,7 +60,7 @@ def status_summary(
 
 
 def behind_gateways(peers: Sequence[PeerEntry]) -> dict[str, list[str]]:
-    """Return the names of the peers that are reached through another member, by that member's name."""
+    """Map each gateway's name to the names of the peers that are reached through it."""
     behind: dict[str, list[str]] = {}
     for peer in peers:
         if peer.reached_through:
@@ -118,7 +119,8 @@ def _memory(status: StatusDocument, capacity_mb: float) -> str:
 
 
 def _work(status: StatusDocument) -> str:
-    answers = max(status.in_flight, status.kv_sessions)  # a later stage owns no request
+    # A downstream pipeline stage has KV sessions, but no client requests of its own.
+    answers = max(status.in_flight, status.kv_sessions)
     return _listed(
         _count(answers, "request") + " in progress" if answers else "idle",
         answers and status.tokens_per_s and f"{status.tokens_per_s:.1f} tokens/s",
@@ -131,7 +133,7 @@ def _work(status: StatusDocument) -> str:
 
 
 def _of_model(model: str, status: StatusDocument) -> str:
-    """Return the model's name to begin a line with; "" if it is the node's only one."""
+    """Return the model's name as a line prefix, or "" if the node has no other model."""
     return "" if [each.model for each in status.models] == [model] else f"{model}: "
 
 

@@ -1,4 +1,4 @@
-"""``meshd peers | hive | routes | status``: the read-only endpoints as tables."""
+"""`meshd peers | hive | routes | status`, which show a node's read-only endpoints as tables."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ from meshd.status.reader import read
 from meshd.vocabulary import LayerRange
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
-_FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # status fields shown first
-_PARTS: Final = {"lane": "all", "entry": "first", "tail": "last", "observer": "none"}  # by `PeerEntry.role`
+_FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # These status fields are shown first.
+# This maps each `PeerEntry.role` to its label in the "stage" column.
+_PARTS: Final = {"lane": "all", "entry": "first", "tail": "last", "observer": "none"}
 _OPTIONAL: Final = ("free", "capacity", "tok/s", "queue", "rtt", "seen")
 _ROUTE_STATES: Final = {"proven": "measured", "unsampled": "not measured", "stale": "outdated", "decayed": "outdated"}
 _UNBOUNDED: Final = 10_000
@@ -110,7 +111,7 @@ def hive_verdict(document: HiveDocument) -> int:
 
 
 def peers_table(document: PeersDocument) -> RenderableType:
-    """Render one row per node. A room in one place has no column of sites."""
+    """Render one row per node. The site column is omitted if no node has a site."""
     rows = [_peer_row(peer, is_asked=peer is document.me) for peer in document.everybody]
     if not any(row["site"] for row in rows):
         for row in rows:
@@ -119,7 +120,7 @@ def peers_table(document: PeersDocument) -> RenderableType:
 
 
 def _peer_row(peer: PeerEntry, *, is_asked: bool) -> dict[str, str | Text]:
-    """Return a node's cells by heading."""
+    """Return a node's table cells, keyed by column heading."""
     health = peer.status
     verified = {True: "yes", False: f"no: {peer.admission}", None: "not yet"}[peer.admitted]
     load = ", yielding" if health.yielding else ", overloaded" if health.jammed else ""
@@ -142,7 +143,7 @@ def _peer_row(peer: PeerEntry, *, is_asked: bool) -> dict[str, str | Text]:
 
 
 def _address(peer: PeerEntry) -> str:
-    """Return where a node is reached, and what is wrong with that way."""
+    """Return a node's address or gateway, followed by any connectivity problem."""
     if peer.reached_through:
         return f"through {peer.reached_through}"
     if peer.beacon_only:
@@ -217,7 +218,7 @@ def hive_table(document: HiveDocument) -> RenderableType:
 
 
 def _without_each(hive: HiveDocument) -> list[str]:
-    """Return lines that say how losing each device would affect answers; none if the model cannot answer now."""
+    """Return lines that describe the effect of each device's failure, or no lines if the model is already unavailable."""
     if not hive.stages or not (hive.is_whole or hive.runs_from_disk):
         return []
     lines = [f"without {name}: {hive.loss_words(name) or 'the model would be unavailable'}" for name in hive.slowdowns]
@@ -254,7 +255,7 @@ def status_table(document: Mapping[str, Any]) -> RenderableType:
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column()
     table.add_column(overflow="fold")
-    for key in sorted(document, key=lambda key: key not in _FIRST):  # the rest in the document's order
+    for key in sorted(document, key=lambda key: key not in _FIRST):  # The other fields keep their original order.
         if shown := _fact(key, document[key]):
             table.add_row(key, shown)
     return table

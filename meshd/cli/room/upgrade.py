@@ -1,7 +1,7 @@
-"""``meshd upgrade``: bring this device's node, or one by one all nodes of the room, to one build.
+"""`meshd upgrade`, which upgrades this device's node, or performs a rolling upgrade of the whole room.
 
-The command drives and judges; each node installs, tries and goes back by itself (`meshd.install.upgrade`). So an
-interrupted command leaves no device half upgraded.
+The command coordinates the upgrade and checks the results. Each node installs, tests and rolls back by itself (see
+`meshd.install.upgrade`), so an interrupted command leaves no device half upgraded.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ from meshd.status.model import ModelState
 from meshd.system.state_folder import StateFolder
 from meshd.vocabulary import NodeStatus
 
-TAKE_OVER_S: Final = 30.0  # for other nodes to take layers up, unless one is loading
+# Other nodes have this long to take over a node's layers. The timer restarts while any of them is loading.
+TAKE_OVER_S: Final = 30.0
 _ASK_S, _WHEEL_S, _POLL_S = 6.0, 130.0, 0.2
-_AWAY_S: Final = 30.0  # a node that is silent for so long while it installs is given up
+_AWAY_S: Final = 30.0  # An installation counts as failed if the node does not respond for this long.
 
 
 def upgrade(
@@ -75,7 +76,8 @@ def upgrade(
             raise LocalError("another `meshd upgrade` runs on this device, or its disk cannot be written") from None
         if status_of(client).version == UNNUMBERED:
             restart_own(folder)
-        while status_of(client).uptime_s < own_node.DISCOVERY_S:  # it has yet to meet its room
+        # A newly started node needs time to discover its peers.
+        while status_of(client).uptime_s < own_node.DISCOVERY_S:
             time.sleep(_POLL_S)
         rollout = Rollout(client, box, timeout_s=min(max(timeout, 1.0), MAX_TRIAL_S), accept_gap=accept_gap)
         me, *others = rollout.nodes()
@@ -88,7 +90,8 @@ def upgrade(
 def _own_build(rollout: Rollout, me: PeerEntry, folder: Path) -> BuildWheel:
     """Return this device's build of meshd, with its wheel.
 
-    It is this command's, unless the node has a later one that the command may not run (`overlay.for_commands`).
+    This is the running command's build, unless the node has a later build that the command may not run (see
+    `overlay.for_commands`).
     """
     place = overlay.current(folder)
     if place is not None and overlay.has_build(place) and not overlay.is_entered():
@@ -108,7 +111,7 @@ def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> Bui
 
 
 def _with_kernels_for(name: str, runs: NodeBuild, build: BuildWheel) -> BuildWheel:
-    """Return the build with the kernels of a node, which are compiled if need be. Only this command's own build can be."""
+    """Add a node's CPU kernels to the build, compiling them if needed. This works only for this command's own build."""
     from meshd.install import kernels
 
     if build.build != own_build():
@@ -134,7 +137,11 @@ def _named(build: BuildWheel | NodeBuild) -> str:
 
 
 class Rollout:
-    """Upgrades nodes through this device's node: ``client`` shows what it sees, and ``box`` takes orders. Raises LocalError."""
+    """A rolling upgrade, carried out through this device's node.
+
+    `client` reads the node's view of the room, and `box` is the mailbox folder for sending commands. Methods raise
+    LocalError.
+    """
 
     def __init__(self, client: Client, box: StateFolder, *, timeout_s: float, accept_gap: bool) -> None:
         self._client, self._box, self._timeout_s, self._accept_gap = client, box, timeout_s, accept_gap
@@ -160,7 +167,7 @@ class Rollout:
         if len(nodes) > 1:
             typer.echo(f"{len(nodes) - left} of {len(nodes)} devices run {build.version}; {upgraded} upgraded now")
 
-    # --- one node -----------------------------------------------------------------------------------------------------
+    # --- upgrading one node -------------------------------------------------------------------------------------------
 
     def _upgrade(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> None:
         name, stops = node.name, "the upgrade stops here"
@@ -195,7 +202,7 @@ class Rollout:
             raise LocalError(f"{name} {cause}; {stops}")
 
     def _install(self, node: PeerEntry, build: BuildWheel) -> str:
-        """Return why a node could not install the build, or ""."""
+        """Install the build on a node. Return the reason for a failure, or "" on success."""
         self._order(node, build)
         give_up, heard = time.monotonic() + PIP_S, time.monotonic()
         while (now := time.monotonic()) < min(give_up, heard + _AWAY_S):
@@ -207,7 +214,7 @@ class Rollout:
         return "it does not respond, or the installation timed out"
 
     def _try(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> str:
-        """Wait until the build on trial serves. Return why it does not, or ""."""
+        """Wait until the node serves requests with the new build. Return the reason for a failure, or "" on success."""
         failure, give_up = "it does not come up", time.monotonic() + HAND_OVER_S + self._timeout_s
         while time.monotonic() < give_up:
             time.sleep(_POLL_S)
@@ -216,7 +223,7 @@ class Rollout:
             if runs.phase != "trial":
                 return failure
             if runs.build != build.build or (runs.trouble and not before.trouble):
-                with suppress(LocalError):  # without a verdict it goes back too, only later
+                with suppress(LocalError):  # If this command is lost, the node still rolls back after its timeout.
                     self._order(node, BuildVerdict(runs.build, keep=False))
                 return runs.trouble or f"build {runs.build[:12]} came up in its place"
             if self._serves(node):
@@ -230,7 +237,7 @@ class Rollout:
         return wait_for(served, HAND_OVER_S + self._timeout_s)
 
     def _serves(self, before: PeerEntry) -> bool:
-        """Whether a node is in the room again, with proven layers if it had any."""
+        """Return whether a node has rejoined the room, with verified layers if it had layers before."""
         if (now := self._view(before)) is None or not now.is_alive or now.epoch == before.epoch:
             return False
         stages, had = now.models, {stage.digest for stage in before.models if stage.layers}
@@ -240,7 +247,7 @@ class Rollout:
         return not had or any(stage.digest in had for stage in working)
 
     def _wait_until_redundant(self, node: PeerEntry) -> list[str]:
-        """Wait until other nodes serve all layers of a node. Return those that they do not."""
+        """Wait until other nodes serve all of a node's layers, and return the ranges that still have no other replica."""
         began = progress = time.monotonic()
         while not self._accept_gap:
             nodes = {each.node_id: each for each in self.nodes()}
@@ -258,7 +265,7 @@ class Rollout:
             time.sleep(_POLL_S)
         return []
 
-    # --- through this device's node -----------------------------------------------------------------------------------
+    # --- requests to this device's node -------------------------------------------------------------------------------
 
     def nodes(self) -> list[PeerEntry]:
         """Return the room's nodes, this one first, with the admission status of each of their models."""
@@ -273,7 +280,8 @@ class Rollout:
                 return None
             refused: set[tuple[str, str]] = set()
             judged = {stage.model for stage in peers.me.models} & peers.models.keys()
-            for name in judged:  # of other models this node knows only what their holders say
+            # This node verifies peers only for its own models, and relies on their reports for the others.
+            for name in judged:
                 with suppress(RequestFailed):
                     view = peers_of(self._client, name).everybody
                     refused |= {(peer.node_id, name) for peer in view if peer.admitted is not True}
@@ -313,7 +321,8 @@ def _why_left_alone(node: PeerEntry, runs: NodeBuild | None, build: BuildWheel, 
         return "it does not answer; run this again when it is back"
     if _is_older(build.version, runs.version) and not downgrade:
         return f"it runs the newer version {runs.version}; --downgrade replaces that"
-    if node.state == NodeStatus.DRAINING and node.status.on_ac is False:  # a new build could not show that it serves
+    # A drained node cannot demonstrate that the new build serves requests.
+    if node.state == NodeStatus.DRAINING and node.status.on_ac is False:
         return runs.refusal or "it is drained and on battery; plug it in, and run this again"
     return runs.refusal
 

@@ -1,1 +1,4 @@
-"""What the commands share: finding or starting a node, asking it, waiting for it, and printing."""
+"""Helpers that the commands share to find, start, query and wait for a node, and to print output.
+
+Start with `common` for options and output, and `reach` for choosing the node to talk to.
+"""

@@ -1,6 +1,7 @@
-"""Finds, starts and stops the node of a state folder. A node started here is detached, and logs into that folder.
+"""Finds, starts and stops the node that belongs to a state folder.
 
-The folder's lock shows whether a node runs, and `ADDRESS_FILE` where it answers. Errors: LocalError, UsageError.
+A node started here runs detached and logs to that folder. The folder's lock shows whether a node is running, and
+`ADDRESS_FILE` holds its address. Functions raise LocalError or UsageError.
 """
 
 from __future__ import annotations
@@ -33,18 +34,18 @@ from meshd.system.state_folder import ADDRESS_FILE, LOG_FILE, STORE_FILE, holder
 from meshd.system.work_limit import WorkLimit
 from meshd.vocabulary import HTTP_PORT, Endpoint
 
-START_S: Final = (
-    60.0  # of computing, or of standing still: a Raspberry Pi compiles the daemon's modules at its first start
-)
+# Startup may use this much CPU time, or stall for this long. A Raspberry Pi is slow on its first start, when Python
+# compiles the daemon's modules.
+START_S: Final = 60.0
 STOP_S: Final = 45.0
 _POLL_S: Final = 0.1
 _Document = TypeVar("_Document")
-_PLAIN_FILE: Final = "background"  # the process of a node that was started here without flags
+_PLAIN_FILE: Final = "background"  # This file holds the pid of a node that was started in the background without flags.
 
 
 @dataclass(frozen=True, slots=True)
 class RunningNode:
-    """The running node of the folder ``state``."""
+    """A running node, identified by its state folder, URL and pid."""
 
     state: Path
     url: str
@@ -60,29 +61,29 @@ def settings(state: Path, flags: Sequence[str] = ()) -> config.Config:
 
 
 def store(state: Path, models_dir: Path | None = None) -> ModelStore:
-    """The store in ``models_dir``, else that of the folder's running node, else that of its settings."""
+    """Return the model store in `models_dir` if given, otherwise the running node's, otherwise the configured one."""
     note_former_store(state)
     if models_dir is not None:
         return ModelStore(config.as_given(["--state-dir", str(state), "--models-dir", str(models_dir)]).store, state)
-    with suppress(OSError):  # older versions write no such file
+    with suppress(OSError):  # Older versions do not write this file.
         if holder_of(state):
             return ModelStore(Path(os.fsdecode((state / STORE_FILE).read_bytes())), state)
     return ModelStore(config.as_given(["--state-dir", str(state)]).store, state)
 
 
 def url_of(http: Endpoint | None) -> str:
-    """The URL at which this device reaches a listening address."""
+    """Return the URL at which a local client can reach a server bound to `http`."""
     http = http or Endpoint("", HTTP_PORT)
     return f"http://{http.reached_at([Endpoint('::1' if ':' in http.host else '127.0.0.1', 0)])}"
 
 
 def own_url(state: Path) -> str:
-    """Where the folder's node answers, or would."""
+    """Return the URL of the state folder's node, or the configured URL if it is not running."""
     return _node(state, holder_of(state) or "").url
 
 
 def find(state: Path) -> RunningNode | None:
-    """The folder's node, or None. Waits for one that is starting or leaving."""
+    """Return the state folder's running node, or None. If the node is starting or stopping, wait for it to finish."""
     give_up = time.monotonic() + START_S
     while (pid := holder_of(state)) is not None:
         node = _node(state, pid)
@@ -95,22 +96,22 @@ def find(state: Path) -> RunningNode | None:
 
 
 def status(state: Path) -> StatusDocument | None:
-    """Return ``/status`` of the folder's node; None if it does not answer."""
+    """Return `/status` from the state folder's node, or None if it does not respond."""
     return _get(state, status_of)
 
 
 def peers(state: Path) -> PeersDocument | None:
-    """Return ``/mesh/peers`` of the folder's node; None if it does not answer."""
+    """Return `/mesh/peers` from the state folder's node, or None if it does not respond."""
     return _get(state, peers_of)
 
 
 def authority(state: Path) -> str | None:
-    """Return the authority that the folder's node serves, as `authority_of` does; None if it does not answer."""
+    """Return the CA certificate of the state folder's node (see `authority_of`), or None if it does not respond."""
     return _get(state, authority_of)
 
 
 def _get(state: Path, ask: Callable[[Client], _Document]) -> _Document | None:
-    """Ask the folder's node, without waiting for it. None if it has written no address or does not answer."""
+    """Query the state folder's node once. Return None if it has not written its address yet or does not respond."""
     pid = holder_of(state)
     if pid is None or _address(state).split()[:1] != [pid]:
         return None
@@ -120,25 +121,27 @@ def _get(state: Path, ask: Callable[[Client], _Document]) -> _Document | None:
 
 
 def start(state: Path, flags: Sequence[str] = ()) -> RunningNode:
-    """Run ``meshd start FLAGS`` detached, and return when the node answers."""
-    settings(state, flags)  # report a wrong setting as wrong usage
+    """Run `meshd start FLAGS` as a detached process, and return once the node responds."""
+    settings(state, flags)  # Validate the settings here, so that a mistake is reported as a usage error.
     before = _address(state)
     child = _spawn(state, flags)
     limit = WorkLimit(START_S, partial(system.processor_s, child.pid), time.monotonic())
-    # Testing the lock takes it for a moment, which could turn the child away. So wait for its address first.
+    # Testing the lock acquires it briefly, which could make the child fail to get it. Wait for the child's address file
+    # first.
     while child.poll() is None and _address(state) == before:
         if limit.is_over(time.monotonic()):
             child.kill()
             child.wait()
             raise LocalError(f"the node did not start within {START_S:g} s: see {state / LOG_FILE}")
         time.sleep(_POLL_S)
-    node = find(state)  # a concurrent command may have started it instead
+    node = find(state)  # A concurrent command may have started the node instead.
     if node is None:
         child.wait()
         raise LocalError(f"the node did not start: {last_error(state)}")
-    with suppress(OSError):  # on a full disk the node runs all the same, and counts as one with flags
+    # If the disk is full, the node still runs, but is treated as if it had been started with flags.
+    with suppress(OSError):
         (state / _PLAIN_FILE).write_text("" if flags else node.pid, encoding="ascii")
-    child.returncode = 0  # it outlives this process on purpose; Popen would warn of that
+    child.returncode = 0  # The child is meant to outlive this process, so suppress Popen's warning.
     if warning := logout_warning(platform.system(), os.environ):
         print(f"meshd: warning: {warning}", file=sys.stderr)
     return node
@@ -160,8 +163,9 @@ def logout_warning(system_name: str, environ: Mapping[str, str]) -> str:
 
 
 def stop(state: Path) -> bool:
-    """End the folder's node gracefully and wait for that. Returns False if none runs."""
-    watcher = trial.watcher_of(state)  # of an upgrade: it ends the node on trial, and then itself
+    """Stop the state folder's node gracefully and wait for it to exit. Return False if no node is running."""
+    # During an upgrade, signal the supervising process, which stops the node under test and then exits.
+    watcher = trial.watcher_of(state)
     pid = watcher or holder_of(state)
     if pid is None:
         return False
@@ -176,7 +180,7 @@ def stop(state: Path) -> bool:
 
 
 def last_error(state: Path) -> str:
-    """Why a detached node ended: the error in the last line of its log, else where the log is."""
+    """Return the error in the last line of an exited node's log, or otherwise a message with the log's path."""
     with suppress(OSError), (state / LOG_FILE).open("rb") as log:
         log.seek(max(log.seek(0, os.SEEK_END) - 4096, 0))
         line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
@@ -204,9 +208,9 @@ def _address(state: Path) -> str:
 
 
 def _node(state: Path, pid: str) -> RunningNode:
-    """Return the folder's node with its address.
+    """Return the state folder's node with its address.
 
-    Older versions write no address: their node is expected where the settings put it.
+    Older versions write no address file, so the configured address is used for them.
     """
     match _address(state).split():
         case [writer, _epoch, address] if writer == pid:
@@ -215,7 +219,7 @@ def _node(state: Path, pid: str) -> RunningNode:
 
 
 def _answers(node: RunningNode) -> bool:
-    """Whether the folder's own node answers at that address, and not another one."""
+    """Return whether the node responds at its URL with the node id that is stored in its state folder."""
     try:
         with node.client(timeout_s=5.0) as client:
             answered = status_of(client).node_id
@@ -228,7 +232,7 @@ def _answers(node: RunningNode) -> bool:
 def _asked_to_stop(state: Path, pid: str) -> bool:
     """Ask the node over HTTP to stop, and return whether it accepted.
 
-    False for a node that is older than the endpoint, does not answer, or wants another key.
+    The result is False if the node predates the endpoint, does not respond, or rejects the API key.
     """
     with suppress(MeshdError):
         node = _node(state, pid)

@@ -1,4 +1,4 @@
-"""Has a node load a model for ``meshd run``, and shows progress on stderr until the model can answer."""
+"""Asks a node to load a model for `meshd run`, and shows progress on stderr until the model is ready."""
 
 from __future__ import annotations
 
@@ -27,25 +27,27 @@ from meshd.status.model import ModelState
 from meshd.vocabulary import F16
 
 _POLL_S: Final = 0.2
-_IDLE_S: Final = 3.0  # a model is idle for a moment before the room plans its memory
+# A model must stay idle this long to count as idle, because it is briefly idle before the room plans its memory.
+_IDLE_S: Final = 3.0
 _NO_KV_TYPES: Final = "this node is an older meshd, which has no --kv-type: upgrade it, or ask another node"
 
 _Model = TypeVar("_Model", OwnModel, ListedEntry)
 Poll = Callable[[], tuple[_Model, Waiting | None, bool]]
-"""Returns a model's document, what it waits for, and whether it is idle."""
+"""A function that returns a model's status, what the model is waiting for, and whether it is idle."""
 
 
 def bring_up(
     client: Client, wanted: str, digest: str, *, here: bool, named: bool, from_disk: bool = False, kv_type: str = ""
 ) -> str:
-    """Have a model served, wait until it answers, and return the room's name for it.
+    """Load a model, wait until it can serve requests, and return the room's name for it.
 
-    ``digest``: what the name is to mean, if that is known. ``named``: the user named it, so it is to stay.
-    ``from_disk``: what no memory holds runs from disks. ``kv_type``: its KV type from now on.
-    Raises DoesNotFit if the room has too little memory.
+    `digest` identifies the exact model, if known. `named` is true if the user asked for the model by name, which makes
+    the choice persistent. `from_disk` lets layers that do not fit in memory run from disk. `kv_type` changes the
+    model's KV cache type. Raises DoesNotFit if the room has too little memory.
     """
     name, listed = wanted.partition(",")[0], listed_in(client)
-    own = model_among(status_of(client).models, name)  # a node that has just started offers its models only later
+    # A newly started node lists a model in its status before it advertises the model.
+    own = model_among(status_of(client).models, name)
     offered = find_model(name, peers_of(client).models) or (own.model if own else None)
     in_list = find_model(name, listed or ())
     if kv_type and listed is None:
@@ -90,11 +92,11 @@ def _in_room(client: Client, name: str, kv_type: str) -> str:
 
 
 def _on_node(client: Client, wanted: str, *, here: bool, keep: bool) -> str:
-    """Have one node serve a model beside its others, and return the model's name once it answers.
+    """Load an additional model on one node, and return the model's name once it is ready.
 
-    With ``keep``, even a model that the node adopted from its room is loaded again at the node's next start.
+    If `keep` is set, the node reloads the model at its next start, even if it had adopted the model from its room.
     """
-    name = wanted.partition(",")[0]  # without the rehearsal model's options
+    name = wanted.partition(",")[0]  # This strips the options of a synthetic test model.
     status = status_of(client)
     own = model_among(status.models, name)
     others = [model.model for model in status.models if model is not own]
@@ -102,7 +104,8 @@ def _on_node(client: Client, wanted: str, *, here: bool, keep: bool) -> str:
     if own is None or own.state == ModelState.FAILED:
         order(client, "load", **body)
     elif keep:
-        with suppress(MeshdError):  # an older node, or a key that may only ask, still gets its answer
+        # The model is already loaded, so an older node or a key without admin rights can still use it.
+        with suppress(MeshdError):
             order(client, "load", **body)
     if own is None and others:
         _note(f"this node serves {', '.join(others)}; {name} is added")
@@ -147,9 +150,9 @@ def _until_it_answers(client: Client, name: str, poll: Poll[_Model]) -> _Model:
 
 
 def _wake(client: Client, name: str) -> None:
-    """Load an idle model by sending it a tiny request, since nothing else does.
+    """Send a minimal request to an idle model, which is the only way to make it load.
 
-    If this one fails, the user's question reports the same error.
+    Errors are ignored, because the user's own request will report them.
     """
     with suppress(MeshdError):
         if name in embedders.tasks_in(client):
@@ -159,7 +162,7 @@ def _wake(client: Client, name: str) -> None:
 
 
 def _wait(poll: Poll[_Model], time_left: TimeLeft, waking: Callable[[], bool] = lambda: False) -> tuple[_Model, bool]:
-    """Show progress until the model answers or stays idle. Returns its document, and whether it is idle."""
+    """Show progress until the model is ready or stays idle. Return its status, and whether it is idle."""
     before, since, loaded = None, 0.0, False
     with bars(of_bytes=False, time_left=time_left) as progress:
         while True:
@@ -168,7 +171,8 @@ def _wait(poll: Poll[_Model], time_left: TimeLeft, waking: Callable[[], bool] = 
                 if loaded:
                     progress("loading", 100, 100)
                 return model, False
-            state = replace(waiting, error=""), idle  # an error may count the seconds since a device has gone
+            # The error text may include the time since a device went offline, which must not count as progress.
+            state = replace(waiting, error=""), idle
             if (idle and waking()) or before != state:
                 before, since = state, now
             waited_s = now - since

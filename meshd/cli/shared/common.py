@@ -61,7 +61,7 @@ ModelsDir = Annotated[
 
 
 def _unless_state_flag(context: typer.Context, urls: list[str] | None) -> list[str] | None:
-    """Let ``--state-dir`` win over MESHD_URL. Flags are processed before variables, so its source is known by now."""
+    """Ignore MESHD_URL if `--state-dir` was given. This works because flags are processed before environment variables."""
     sources = [source.name for name in ("url", "state") if (source := context.get_parameter_source(name))]
     return None if sources == ["ENVIRONMENT", "COMMANDLINE"] else urls
 
@@ -83,12 +83,13 @@ def _seconds(given: object) -> float:
         found = user_text.parse_seconds(str(given))
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
-    if not 0 <= found <= MAX_SECONDS:  # false for nan too
+    if not 0 <= found <= MAX_SECONDS:  # This also rejects NaN.
         raise typer.BadParameter(f"{given} is not between 0 and {MAX_SECONDS:g} seconds")
     return found
 
 
-_PEERS_S: Final = 1.0  # a node that lists its peers no sooner is asked without fallbacks
+# If the node does not list its peers within this time, the request is sent without fallback nodes.
+_PEERS_S: Final = 1.0
 MAX_SECONDS: Final = 1e9
 Timeout = Annotated[
     float, typer.Option("--timeout", parser=_seconds, metavar="SECONDS", help="How long to wait; 90, 90s or 15m.")
@@ -98,7 +99,8 @@ Timeout = Annotated[
 class _PlainConsole(Console):
     """A console that prints text literally.
 
-    Printed text comes from outside: rich would read [fd00::2]:8091 as markup and :100: as an emoji, and pass escapes on.
+    The text is untrusted. By default, rich would treat [fd00::2]:8091 as markup and :100: as an emoji, and would pass
+    terminal escape sequences through.
     """
 
     def __init__(self, *, stderr: bool) -> None:
@@ -122,7 +124,7 @@ console, notes = _PlainConsole(stderr=False), _PlainConsole(stderr=True)
 
 
 def styled(text: str, *, err: bool = False, **style: Any) -> None:
-    """Print styled text like `typer.secho`, past the output filter that would replace the style's escape sequences."""
+    """Print styled text like `typer.secho`, bypassing the output filter that would replace its escape sequences."""
     stream = sys.stderr if err else sys.stdout
     typer.secho(printable(text) if stream.isatty() else text, file=unfiltered(stream), **style)
 
@@ -137,35 +139,38 @@ def warn(text: str) -> None:
 
 
 def state_dir(given: Path | None) -> Path:
-    """The folder a command works on: the given one, MESHD_STATE_DIR, else the platform's."""
+    """Return the state folder: `given` if set, otherwise MESHD_STATE_DIR, otherwise the platform's default."""
     named = given or os.environ.get("MESHD_STATE_DIR")
     try:
         return Path(named).expanduser() if named else default_state_dir()
-    except RuntimeError as error:  # ~nobody/x
+    except RuntimeError as error:  # The path starts with an unknown ~user.
         raise UsageError(f"--state-dir: '{named}': {error}") from None
 
 
 def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | None]:
-    """Return a client that starts at this device's node and fails over to the peers that this node reports.
+    """Return a client that uses this device's node and fails over to the node's peers.
 
-    Also returns the node's first model if there are such peers. Requests should name it: a peer's first may be another.
+    If there are such peers, also return the node's default model. Requests should name it, because a peer may have a
+    different default.
     """
     key = api_key(state)
     peers = PeersDocument(None, [])
-    with suppress(MeshdError), Client(own_url, key=key, timeout_s=_PEERS_S) as own:  # the request reports the error
+    # The actual request will report any error.
+    with suppress(MeshdError), Client(own_url, key=key, timeout_s=_PEERS_S) as own:
         peers = peers_of(own)
     me = peers.me
-    scheme = "https:" if me and (me.http or "").startswith("https:") else "http"  # HTTPS never fails over to plain HTTP
+    # HTTPS never fails over to plain HTTP.
+    scheme = "https:" if me and (me.http or "").startswith("https:") else "http"
     others = [peer.direct_url for peer in peers.peers if peer.direct_url.startswith(scheme) and _is_fallback(peer)]
     chats = me and me.digest and not any(each.task for each in me.models[:1])
     return Client([own_url, *others], key=key), me.model if me and others and chats else None
 
 
 def _is_fallback(peer: PeerEntry) -> bool:
-    """Whether a client may fail over to this peer's HTTP address.
+    """Return whether a client may fail over to this peer's HTTP address.
 
-    A loopback address of another device would lead to some program on this one, which must not get the key.
-    Nor must the stranger who has, on this network, the address of a peer in another place.
+    The API key must never go to the wrong server. Another device's loopback address would reach some program on this
+    device, and a remote peer's private address may belong to an unrelated host on this network.
     """
     if peer.reached_through or peer.behind_nat or peer.is_unreached:
         return False
@@ -181,9 +186,10 @@ def _is_fallback(peer: PeerEntry) -> bool:
 def urls_of(given: Iterable[str], flag: str = "--url") -> list[str]:
     """Return a flag's addresses as URLs. Raises UsageError naming the flag."""
     found = [part for url in given for part in url.replace(",", " ").split()]
-    if not found:  # probably an empty variable in a script, so do not default to the local node
+    if not found:  # This is probably an empty variable in a script, so do not default to the local node.
         raise UsageError(f"{flag}: no address given")
-    found = [re.sub(r"^(https?)(:/+|//+)", r"\1://", url, flags=re.IGNORECASE) for url in found]  # http:/n1, http//n1
+    # Correct typos such as http:/n1 and http//n1.
+    found = [re.sub(r"^(https?)(:/+|//+)", r"\1://", url, flags=re.IGNORECASE) for url in found]
     urls = [base_of(url if "://" in url else f"http://{url}") for url in found]
     for url in urls:
         if wrong := not_an_address(url):
@@ -206,7 +212,7 @@ def api_key(state: Path) -> str | None:
     try:
         found = file_exists(path, "MESHD_MESH_KEY" if named else "--state-dir (MESHD_STATE_DIR)")
         return mesh_key.load(path).api_key() if found else local_key.load(state)
-    except StateError as error:  # drop the error's flag, which this command lacks
+    except StateError as error:  # The original error names a flag that this command does not have.
         raise StateError(f"{error.message}; or give an API key in MESHD_API_KEY") from None
 
 
@@ -240,12 +246,12 @@ def typed(read: Callable[[TextIO], str]) -> str:
 
 
 def can_ask() -> bool:
-    """Whether somebody at a terminal would see a question and could answer it."""
+    """Return whether the command runs in an interactive terminal, so that it can prompt the user."""
     return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
 
 
 def stdin_text() -> str:
-    """All of standard input, which may be a file that Windows saved as UTF-16."""
+    """Read all of standard input as UTF-8, or as UTF-16 if it has a byte order mark, as Windows files may."""
 
     def read(stdin: TextIO) -> str:
         if not isinstance(stdin, io.TextIOWrapper) or stdin.isatty():
@@ -283,7 +289,7 @@ def show(
     if not watch:
         console.print(draw(document))
         return document
-    if not console.is_terminal:  # a pipe or file cannot be redrawn, so append each table
+    if not console.is_terminal:  # A pipe or file cannot be redrawn, so each table is appended.
         with suppress(KeyboardInterrupt):
             while True:
                 console.print(draw(document))
@@ -292,7 +298,7 @@ def show(
         return document
     with (
         Live(draw(document), console=console, screen=False, refresh_per_second=4) as live,
-        suppress(KeyboardInterrupt),  # the normal way to stop
+        suppress(KeyboardInterrupt),  # Ctrl-C is the normal way to stop watching.
     ):
         while True:
             time.sleep(every_s)
@@ -304,12 +310,12 @@ def show(
 # --- progress bars ----------------------------------------------------------------------------------------------------
 
 LINE_EVERY_S: Final = 5.0
-# For stages whose names mean nothing to a new user.
+# These labels replace internal stage names that a new user would not understand.
 _LABELS: Final = {"qspec": TRIAL_RUN, "waiting": "waiting for another pull"}
 _WORTH_TELLING_S: Final = 5.0
 
 TimeLeft = Callable[[WaitPhase], float | None]
-"""Returns the seconds until the first answer, given the stage that is under way; None if they are not known."""
+"""A function that estimates the seconds until the model is ready from the current stage, or returns None if unknown."""
 
 
 class _IfCounted(ProgressColumn):
@@ -325,10 +331,11 @@ class _IfCounted(ProgressColumn):
 
 @contextmanager
 def bars(*, of_bytes: bool = True, time_left: TimeLeft | None = None) -> Iterator[Progress]:
-    """Show progress for each stage of work on a model: bars on a terminal, otherwise occasional lines.
+    """Show progress for each stage of work on a model: bars on a terminal, and periodic lines otherwise.
 
-    Writes to stderr, so ``--json`` stays one document. Output starts with the first progress, so an early error stays one line.
-    With ``time_left``, the time shown is that until the first answer, and not that of a stage.
+    Progress goes to stderr, so that `--json` output stays valid. Nothing is printed before the first update, so an
+    early error is a single line. If `time_left` is given, the display shows the time until the model is ready instead
+    of the time for each stage.
     """
     if not notes.is_terminal:
         yield lines(_say, of_bytes=of_bytes, time_left=time_left)
@@ -349,7 +356,8 @@ def bars(*, of_bytes: bool = True, time_left: TimeLeft | None = None) -> Iterato
         left = _left_words(time_left, stage, done_bytes, total_bytes)
         for task in shown.tasks:
             is_current = task.id == tasks[stage]
-            is_visible = is_current or task.total is not None  # a stage without a total would pulse for ever
+            # A finished stage without a total is hidden, because its bar would pulse indefinitely.
+            is_visible = is_current or task.total is not None
             shown.update(task.id, visible=is_visible, left=left if is_current else "")
 
     try:
@@ -360,7 +368,7 @@ def bars(*, of_bytes: bool = True, time_left: TimeLeft | None = None) -> Iterato
 
 
 def _left_words(time_left: TimeLeft | None, stage: str, done_bytes: int, total_bytes: int) -> str:
-    """Return ``ready in about 3 min``; "" if that is unknown or at hand."""
+    """Return text such as `ready in about 3 min`, or "" if the remaining time is unknown or very short."""
     phase = WaitPhase(_LABELS.get(stage, stage), total_bytes, done_bytes / max(total_bytes, 1))
     left_s = time_left(phase) if time_left else None
     return f"ready in about {duration_words(left_s)}" if left_s and left_s >= _WORTH_TELLING_S else ""
@@ -373,8 +381,9 @@ def lines(
     of_bytes: bool = True,
     time_left: TimeLeft | None = None,
 ) -> Progress:
-    """Progress as text: a line when a stage begins, when it is done, and every few seconds between if it has a total."""
-    shown: dict[str, tuple[float, bool]] = {}  # stage -> when its last line was written, and whether it was done then
+    """Return a progress callback that prints a line when a stage starts and ends, and periodically if it has a total."""
+    # This maps each stage to the time of its last line, and whether the stage had finished by then.
+    shown: dict[str, tuple[float, bool]] = {}
 
     def progress(stage: str, done_bytes: int, total_bytes: int) -> None:
         now, done = clock(), 0 < total_bytes <= done_bytes

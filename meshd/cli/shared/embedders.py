@@ -1,4 +1,4 @@
-"""What ``meshd run`` does with an embedding model or a reranker, which cannot chat."""
+"""Handles embedding models and rerankers, which cannot chat, for `meshd run`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _EXAMPLES: Final[Mapping[str, tuple[str, str, Mapping[str, object]]]] = {
 
 
 def tasks_in(client: Client) -> dict[str, str]:
-    """The room's models that do not chat, under all their names, each with its task."""
+    """Map every name and alias of the room's non-chat models to the model's task ("embedding" or "rerank")."""
     models = (model for model in client.get("/v1/models")["data"] if model.get("task"))
     return {name: model["task"] for model in models for name in (model["id"], *model.get("aliases", ()))}
 

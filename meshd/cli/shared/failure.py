@@ -38,7 +38,7 @@ def of_system(error: OSError) -> str:
 
 
 def of_ours(error: BaseException) -> str:
-    """Format an unexpected exception (of a group, the first) as type, message and location."""
+    """Format an unexpected exception as its type, message and location. For an exception group, use the first one."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     places = traceback.extract_tb(error.__traceback__)

@@ -1,4 +1,4 @@
-"""What a browser or an agent must be told of a node's HTTPS, which meshd's own client finds out by itself."""
+"""Finds a node's HTTPS URL and CA certificate for browsers and agents. meshd's own client discovers these itself."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ _ANSWER_S: Final = 5.0
 
 
 def served_url(url: str) -> str:
-    """Return a node's URL, with https if the node requires that of this device. No key is sent."""
+    """Return a node's URL, switched to https if the node requires it for this device. No API key is sent."""
     if not url.lower().startswith("http://"):
         return url
     try:
         answer = httpx.head(f"{url}/healthz", timeout=_ANSWER_S, trust_env=False, verify=False)  # noqa: S501 - no TLS
-    except httpx.HTTPError:  # the request that follows reports it
+    except httpx.HTTPError:  # The next request will report the error.
         return url
     return str(https_url(httpx.URL(url))) if HTTPS_HEADER in answer.headers else url
 
@@ -39,7 +39,7 @@ def certified_url(client: Client, url: str) -> str:
 
 
 def authority_of(client: Client) -> str:
-    """Return the certificate of the authority behind a node's HTTPS, in PEM; "" if it has none."""
+    """Return the CA certificate for a node's HTTPS in PEM format, or "" if it has none."""
     try:
         text = client.text(AUTHORITY_PATH)
     except RequestFailed as error:

@@ -1,4 +1,4 @@
-"""This device's node for the commands that need one: it is started if none runs. Errors: LocalError, UsageError."""
+"""Provides this device's node to commands, starting it if necessary. Functions raise LocalError or UsageError."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from meshd.system.state_folder import holder_of
 from meshd.system.work_limit import WorkLimit
 
 MEET_S: Final = 15.0
-DISCOVERY_S: Final = 4.0  # a node that has just started finds its neighbours within this time
+DISCOVERY_S: Final = 4.0  # A newly started node discovers its peers within this time.
 
 
 def ensure(folder: Path) -> RunningNode:
@@ -42,7 +42,7 @@ def ensure(folder: Path) -> RunningNode:
 
 def explained(error: NoEntry) -> NoEntry:
     """Reword a refused connection to say that this device's node is stopped, if that is the cause."""
-    with suppress(MeshdError):  # with wrong settings the node has no address
+    with suppress(MeshdError):  # The node's address cannot be determined if its settings are invalid.
         folder = state_dir(None)
         own = background.own_url(folder)
         is_meant = error.refused_at.replace("//localhost:", "//127.0.0.1:") == own
@@ -96,9 +96,9 @@ def url(folder: Path, state: Path | None = None) -> str:
 
 
 def url_for_asking(folder: Path) -> str | None:
-    """Return the address of this device's node, once the room's model answers.
+    """Return the URL of this device's node. If the node is stopped, start it and wait for the room's model.
 
-    None if no node has run here that could have a model.
+    Return None if no node that could have a model has run on this device.
     """
     if holder_of(folder):
         return background.own_url(folder)

@@ -1,4 +1,4 @@
-"""The progress messages and timeouts of a command that waits for a model to load. Pure."""
+"""Progress messages and timeouts for commands that wait for a model to load. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -14,30 +14,32 @@ from meshd.status.coverage import in_words
 from meshd.status.documents import HiveDocument, ListedEntry, OwnModel
 from meshd.status.model import ModelState, ReasonCode
 
-REPORTS_S: Final = 8.0  # until all nodes have said whether they take part
-STALL_S: Final = 900.0  # one layer of a large model from a memory card
-DOWNLOAD_S: Final = 24 * 3600.0  # the node's own download fails by itself when it stalls
+REPORTS_S: Final = 8.0  # This allows time for all nodes to report whether they can host the model.
+STALL_S: Final = 900.0  # This is long enough to load one layer of a large model from a memory card.
+DOWNLOAD_S: Final = 24 * 3600.0  # This can be long because the node detects a stalled download itself.
 
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The stage and progress of a model that cannot answer yet.
+    """The stage and progress of a model that is not ready yet.
 
-    ``percent`` is None if unknown. If nothing changes for ``patience_s``, ``error`` applies.
+    `percent` is None if unknown. If nothing changes for `patience_s` seconds, the command fails with `error`.
     """
 
     stage: str
     percent: int | None
     patience_s: float
     error: str
-    lacks_memory: bool = False  # although no device is away
-    share: float = 0.0  # finer than the percent, of which a large model's may outlast the patience
+    lacks_memory: bool = False  # This is true if the room has too little memory even though no device is offline.
+    # This fraction shows finer progress than `percent`, because one percent of a large model can take longer than the
+    # timeout.
+    share: float = 0.0
 
 
 def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
-    """Return the stage, progress and timeout of a model that a node is bringing up; None once it answers.
+    """Return the stage, progress and timeout of a model that a node is loading, or None once it is ready.
 
-    ``hive``: its coverage, once the node knows the model.
+    `hive` is the model's layer coverage, or None until the node knows the model.
     """
     if hive is not None and (hive.is_whole or hive.runs_from_disk):
         return None
@@ -57,7 +59,7 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
 
 
 def _on_trial(name: str, hive: HiveDocument | None) -> Waiting | None:
-    """Return the wait of a model whose layers are loaded, and lack only the trial run's result."""
+    """Return the progress of a model whose layers are loaded but whose trial run has not finished, or None."""
     if hive is None or not hive.arriving or hive.absent:
         return None
     if any(arrival.progress < LOADED for arrival in hive.arriving):
@@ -71,7 +73,7 @@ def _on_trial(name: str, hive: HiveDocument | None) -> Waiting | None:
 
 
 def _untaken(own: OwnModel, hive: HiveDocument) -> str:
-    """The error for layers that no node takes."""
+    """Return the error message for layers that no node can load."""
     missing = f"no node can load layers {in_words(hive.absent)} of {own.model}"
     if own.reason:
         missing += f" ({own.reason})"
@@ -84,9 +86,9 @@ def _untaken(own: OwnModel, hive: HiveDocument) -> str:
 
 
 def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocument | None) -> Waiting | None:
-    """Return the stage, progress and timeout of a model on the room's list; None once it answers.
+    """Return the stage, progress and timeout of a model on the model list, or None once it is ready.
 
-    This node may take no part in it, or still serve its predecessor.
+    This node may hold none of the model's layers, or may still be serving its previous version.
     """
     if row.state == ModelState.READY:
         return None
@@ -110,7 +112,7 @@ def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocumen
 
 def _halted(row: ListedEntry) -> Waiting:
     error = f"{row.name} cannot be loaded: {row.reason}"
-    if row.digest is None:  # its download has failed, so it never came onto the list
+    if row.digest is None:  # The download failed, so the model was never added to the model list.
         return Waiting("starting", None, 0.0, error)
     stays = f"It loads automatically once that is fixed, unless you run `meshd stop {row.name} --room`"
     lacks_memory = row.reason_code == ReasonCode.ROOM_TOO_SMALL and not row.gone
@@ -118,7 +120,7 @@ def _halted(row: ListedEntry) -> Waiting:
 
 
 def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> str:
-    """Return in words why a request for a model is delayed, or ""."""
+    """Return a message that explains why a request for a model is delayed, or "" if no reason is known."""
     if hive is None or not hive.missing:
         starts = row is not None and row.state.is_on_its_way
         return f"the devices are starting {name}" if starts else ""
@@ -135,7 +137,7 @@ def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> st
 
 
 def _percent(share: float) -> int:
-    """Return a share in percent, at most 99: 100 is for a model that answers."""
+    """Convert a fraction to a percentage, capped at 99 because 100 is reserved for a model that is ready."""
     return min(round(100 * share), 99)
 
 

@@ -1,4 +1,4 @@
-"""Finds the node that a command addresses and asks it about its models. If none runs, reads the state folder."""
+"""Finds the node that a command targets and queries its models, or reads the state folder if no node is running."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ REMOVING_A_DEVICE: Final = (
 
 
 def default_url(state: Path | None) -> str:
-    """Where the state folder's node answers, or would. With settings that give no address, the usual port.
+    """Return the actual or configured URL of the state folder's node, falling back to the default port.
 
-    Raises NoEntry if ``--state-dir`` names a folder in which no node runs: another node may have that address.
+    Raises NoEntry if `--state-dir` names a folder without a running node, because another node may be using that
+    address.
     """
     folder = state_dir(state)
     is_flag = state is not None and state != Path(os.environ.get("MESHD_STATE_DIR", ""))
@@ -95,7 +96,7 @@ def order(client: Client, action: str, **body: str | bool) -> dict[str, Any]:
 
 
 def unlist(client: Client, model: str, *, delete: bool = False) -> str:
-    """Take a model off the room's list, and return its name. ``delete``: all devices delete its files too."""
+    """Remove a model from the model list and return its name. If `delete` is set, all devices also delete its files."""
     if listed_in(client) is None:
         raise LocalError("this node is an older meshd, which has no shared model list: leave out --room, or upgrade it")
     done = order(client, "unload", model=model, room=True, delete=delete)
@@ -116,7 +117,7 @@ def held_only_here(folder: Path) -> str:
 
 
 def is_device(name: str, folder: Path) -> bool:
-    """Whether the folder's node knows a device of that name, present or not."""
+    """Return whether the state folder's node knows a device with this name, online or offline."""
     peers = background.peers(folder)
     return peers is not None and any(peer.name.lower() == node_names.spelled(name).lower() for peer in peers.everybody)
 
@@ -127,24 +128,24 @@ def kept(folder: Path) -> dict[str, bool]:
 
     try:
         return kept_models.read(background.settings(folder))
-    except MeshdError:  # with wrong settings no node starts
+    except MeshdError:  # A node with invalid settings cannot start, so it would load no models.
         return {}
 
 
 def saved_list(folder: Path) -> SavedList:
-    """Read the room's model list, and the node's own choices about it, as last saved in the state folder."""
+    """Read the model list and this node's local overrides, as last saved in the state folder."""
     from meshd.gossip.room_list import service
 
     try:
         return service.read(folder)
-    except StateError:  # the node begins with an empty one too, and takes the list from the others
+    except StateError:  # The node also starts with an empty list in this case, and recovers it from its peers.
         return service.SavedList()
 
 
 def returning(folder: Path) -> list[str]:
-    """Return the names of the models that the node will load at its next start, by its saved copy of the room's list.
+    """Return the models that the node will load at its next start, according to its saved model list.
 
-    The one that was run last comes first.
+    The most recently run model comes first.
     """
     saved = saved_list(folder)
     asked = [record for record in saved.records if record.listed and record.asked]
@@ -158,7 +159,7 @@ def ran_here(folder: Path) -> dict[str, int]:
 
 
 def no_node_hint(folder: Path) -> str:
-    """Say that no node runs, how to start one, and which models return with it."""
+    """Return a message that says how to start the stopped node, and which models it will reload."""
     names = ", ".join([*kept(folder), *returning(folder)])
     return f"{NO_NODE}: `meshd restart` or `meshd run MODEL` starts one" + (f", and reloads {names}" if names else "")
 

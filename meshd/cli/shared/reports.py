@@ -42,7 +42,7 @@ def first_hive(client: Client) -> HiveDocument:
 
 
 def hive_of(client: Client, name: str) -> HiveDocument | None:
-    """A model's coverage; None while the node does not know the model. Older nodes show only their own."""
+    """Fetch a model's layer coverage, or None if the node does not know it. Older nodes report only their own model."""
     try:
         hive = read(HiveDocument, client.get(f"/mesh/hive?model={quote(name, safe='')}"))
     except RequestFailed as error:
@@ -63,7 +63,7 @@ def listed_in(client: Client) -> dict[str, ListedEntry] | None:
 
 
 def room_of(client: Client, *, events: bool = False) -> RoomDocument:
-    """Fetch ``/mesh/room``: all of the node's documents, of one moment."""
+    """Fetch `/mesh/room`, a consistent snapshot of all the node's reports."""
     return read(RoomDocument, client.get("/mesh/room?events=1" if events else "/mesh/room"))
 
 
@@ -74,7 +74,7 @@ def model_among(models: Sequence[_Entry], name: str) -> _Entry | None:
 
 
 def held_alone(node: PeerEntry, others: Sequence[PeerEntry]) -> list[str]:
-    """The ranges of a node's layers that none of the others serves, by the rule of `mass-equip`."""
+    """Return the layer ranges that only `node` serves, using the same rule as `mass-equip`."""
     from meshd.fleet.actions.rolling import alone_with
     from meshd.fleet.documents.node import SeenPeer
 

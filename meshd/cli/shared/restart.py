@@ -1,4 +1,4 @@
-"""Restarts a running node in place, so that it takes up a first mesh key or a new engine. It keeps its flags and its process."""
+"""Restarts a node in place, keeping its flags and process, so that it loads its first mesh key or a new engine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 
 
 def wait_for(condition: Callable[[], _T], timeout_s: float = RESTART_S) -> _T | None:
-    """Poll a node that may be away until ``condition`` is true, and return its value; None after the timeout."""
+    """Poll `condition` until it is truthy and return its value, or None on timeout. An unreachable node is retried."""
     give_up = time.monotonic() + timeout_s
     while time.monotonic() < give_up:
         with suppress(NoEntry):
@@ -31,7 +31,10 @@ def wait_for(condition: Callable[[], _T], timeout_s: float = RESTART_S) -> _T | 
 
 
 def restart(node: Client, *, anew: bool = False) -> None:
-    """Restart a node, and wait until it answers again. ``anew``: it is to run what is installed now. Raises LocalError."""
+    """Restart a node and wait until it responds again. Raises LocalError.
+
+    If `anew` is set, the node restarts with the software that is currently installed.
+    """
     before = wait_for(lambda: _epoch(node))
     try:
         node.post("/admin/restart", {"anew": anew})

@@ -24,9 +24,10 @@ _WITHOUT_NODE: Final = NodeId("0" * 32)
 
 @dataclass(frozen=True, slots=True)
 class SeenRoom:
-    """A command's view of the room: the peers and the model list that a node reports, empty if no node runs.
+    """A command's view of the room: the peers and the model list that a node reports.
 
-    ``config`` and the folder of the ``store`` are this device's. ``is_here``: so is the node.
+    Both are empty if no node is running. `config` and `store` belong to this device. `is_here` is true if the queried
+    node is also on this device.
     """
 
     peers: PeersDocument
@@ -37,14 +38,14 @@ class SeenRoom:
 
     @classmethod
     def ask(cls, client: Client | None, config: Config, store: Path, *, is_here: bool) -> SeenRoom:
-        """Read the documents of the node behind ``client``."""
+        """Fetch the peers and the model list from the node that `client` connects to."""
         if client is None:
             return cls(PeersDocument(None, []), {}, config, store, is_here)
         return cls(peers_of(client), listed_in(client) or {}, config, store, is_here)
 
     @property
     def own_id(self) -> NodeId:
-        """The id of the asked node's device."""
+        """The id of the queried node, or a placeholder if no node is running."""
         return self.peers.me.node_id if self.peers.me else _WITHOUT_NODE
 
     @property
@@ -64,14 +65,14 @@ class SeenRoom:
         return peer.name if peer else self.config.name or default_name()
 
     def kv_type(self, local: LocalModel) -> str:
-        """The KV type that a model has in the room, or would get by this device's settings."""
+        """Return the model's KV cache type in the room, or otherwise the type that this device's settings would select."""
         served = (model for peer in self.peers.present for model in peer.models)
         rows: list[ListedEntry | ModelEntry] = [*self.listed.values(), *served]
         known = (row.kv_type for row in rows if row.digest == local.spec.digest and row.kv_type)
         return F16 if local.no_q8 else next(known, self.config.kv_type or F16)
 
     def left_out(self, digest: str = "", kv_type: str = F16) -> dict[str, str]:
-        """Map the name of each node that takes no part in the model ``digest``, or in any model, to the reason."""
+        """Map the name of each node that is excluded from the model `digest`, or from all models, to the reason."""
         rows = [row for row in self.listed.values() if row.digest == digest]
         reasons = {node.name: node.reason for row in rows for node in row.left_out}
         me = self.peers.me
@@ -83,11 +84,10 @@ class SeenRoom:
         return reasons | {peer.name: _why_no_part(peer) for peer in self.peers.present if not takes_part(peer)}
 
     def room(self, local: LocalModel | None, own: Capability | None = None) -> Room:
-        """Build the planner's `Room` for a stored model, or with None for one that is not downloaded yet.
+        """Build the planner's `Room` for the stored model `local`, which is None if it is not downloaded yet.
 
-        ``own`` is the memory that this device has measured itself.
-
-        If the list leaves every node out, all count: the verdict then says whether they are too small.
+        `own` is this device's locally measured memory. If every node is excluded, all are included instead, so that the
+        planner can report whether they are too small.
         """
         digest = local.spec.digest if local else ""
         room = Room.of_peers(self.peers.everybody, ElectionSettings.of(self.config), digest)

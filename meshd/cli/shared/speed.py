@@ -1,4 +1,4 @@
-"""What ``meshd plan`` and ``meshd doctor`` say about the speed that one more device would bring."""
+"""Estimates the speed-up from adding one device, for `meshd plan` and `meshd doctor`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _NOTICED: Final = 1.05
 
 
 def in_room(documents: Documents) -> Speedup | None:
-    """Estimate the speedup from one more device, by the speeds that the nodes claim and their round trips.
+    """Estimate the speed-up from one more device, using the nodes' reported speeds and round-trip times.
 
-    None unless some hold the whole model and can share it.
+    Return None unless some nodes hold the whole model and can split a request between them.
     """
     whole = [peer for peer in documents.serving if peer.can_split and peer.is_alive]
     if not whole:
@@ -27,9 +27,9 @@ def in_room(documents: Documents) -> Speedup | None:
 
 
 def in_plan(model: LocalModel, now: RoomPlan, then: RoomPlan, speeds: Sequence[float]) -> Speedup | None:
-    """Estimate a plan's speedup from one more device, by relative speeds and as if links took no time.
+    """Estimate a plan's speed-up from one more device, using relative speeds and ignoring network latency.
 
-    ``then`` has the further device.
+    `now` is the current plan, and `then` is the plan with the extra device.
     """
     before, after = ([seat for seat in plan.seats if seat.layers == model.spec.whole] for plan in (now, then))
     if now.uses_gpus or not before or len(after) <= len(before) or not is_splittable(model):
@@ -38,7 +38,7 @@ def in_plan(model: LocalModel, now: RoomPlan, then: RoomPlan, speeds: Sequence[f
 
 
 def is_splittable(model: LocalModel) -> bool:
-    """Whether whole replicas of the model can share a request."""
+    """Return whether one request can be pipelined across several full replicas of the model."""
     if model.folder is None:
         return True
     if model.quantisation is None or model.embedder or not model.spec.boundaries(model.stride)[1:-1]:
@@ -48,7 +48,7 @@ def is_splittable(model: LocalModel) -> bool:
 
 
 def words(found: Speedup | None) -> list[str]:
-    """Return the lines that tell the user how much one more device would speed up an answer and a long prompt."""
+    """Return lines that describe how much one more device would speed up decode and the prefill of a long prompt."""
     if found is None:
         return [
             "a single response: no faster; the device would add memory, or a replica",
