@@ -27,7 +27,7 @@ from meshd.cli.chaos import verdict
 from meshd.cli.chaos.box import boxed
 from meshd.cli.chaos.experiment import Experiment, Report, Workload, trace
 from meshd.cli.chaos.netlab import lacking
-from meshd.cli.chaos.schedule import FaultPlan, Strike
+from meshd.cli.chaos.schedule import FaultPlan, InjectedFault
 from meshd.cli.pulling.pull import ensure
 from meshd.vocabulary import LayerRange
 
@@ -144,7 +144,7 @@ def title(name: str, one: Run, seconds: float) -> str:
 
 def _tell(began: float, kind: str, what: Any) -> None:
     """Progress on stderr."""
-    if isinstance(what, Strike):
+    if isinstance(what, InjectedFault):
         print(
             f"{time.monotonic() - began:7.1f} {kind} {what.kind} {', '.join(what.nodes)}", file=sys.stderr, flush=True
         )

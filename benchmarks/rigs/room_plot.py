@@ -7,13 +7,13 @@ from xml.sax.saxutils import escape
 
 from meshd.cli.chaos import verdict
 from meshd.cli.chaos.experiment import Report
-from meshd.cli.chaos.schedule import OUTAGE, Strike
+from meshd.cli.chaos.schedule import OUTAGE, InjectedFault
 
 WIDTH, LEFT, RIGHT = 1100, 70, 16
 TOP, CURVE, ROW = 54, 170, 15
 INK, FAINT = "#24292f", "#8c959f"
 STRIKES = {"reset": "#d1242f", "silence": "#bf8700", OUTAGE: "#8250df"}
-ANSWERS = {verdict.RIGHT: "#1a7f37", verdict.HONEST: "#0969da"}  # the rest is a fault
+ANSWERS = {verdict.RIGHT: "#1a7f37", verdict.EXPECTED_503: "#0969da"}  # the rest is a fault
 FAULT = "#24292f"
 
 
@@ -57,7 +57,7 @@ class _Picture:
         for name, colour in STRIKES.items():
             yield f'<rect x="{x}" y="29" width="10" height="10" fill="{colour}"/><text x="{x + 14}" y="38">{name}</text>'
             x += 74
-        for name, colour in ((verdict.HONEST, ANSWERS[verdict.HONEST]), ("fault", FAULT)):
+        for name, colour in ((verdict.EXPECTED_503, ANSWERS[verdict.EXPECTED_503]), ("fault", FAULT)):
             yield f'<circle cx="{x + 5}" cy="34" r="4" fill="{colour}"/><text x="{x + 14}" y="38">{name}</text>'
             x += 94
 
@@ -87,7 +87,7 @@ class _Picture:
         for one in self.report.done:
             yield from self._strike(one)
 
-    def _strike(self, one: Strike) -> Iterator[str]:
+    def _strike(self, one: InjectedFault) -> Iterator[str]:
         colour = STRIKES[OUTAGE if one.kind == OUTAGE else "silence" if one.silent else "reset"]
         x = self.x(one.at_s)
         width = max(2.0, round(self.x(one.end_s) - x, 1))

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import trio
 
 from benchmarks.rigs.routers import Host
-from meshd.links.handshake import Greeting, LinkTls, prove
+from meshd.links.handshake import HelloExchange, LinkTls, prove
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.identity.node_key import NodeKey
 from meshd.links.transport import Buffer, SocketTransport
@@ -46,7 +46,7 @@ def recorded_handshake(port: tuple[str, int], ring: KeyRing) -> bytes:
         async with LinkTls(key, ring).wrap(Tapped(await trio.open_tcp_stream(*port)), dialler=True) as stream:
             await prove(stream)
             hello = {"node_id": key.node_id, "boot": bytes(8), "wire": WIRE, "mesh": []}
-            await Greeting(stream, dialler=True).ask(hello, keyed=True)
+            await HelloExchange(stream, dialler=True).ask(hello, keyed=True)
 
     trio.run(connect)
     return bytes(sent)

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
-from meshd.cli.shared.failure import of_key, of_ours, of_system, tell, with_its_flag
+from meshd.cli.shared.failure import format_internal_error, format_key_error, format_os_error, tell, with_its_flag
 from meshd.system.imports import lasting_imports
 from meshd.system.python import module_command
 from meshd.system.terminal import filter_terminals
@@ -48,7 +48,7 @@ def run(argv: list[str]) -> int:
         # The node's authentication error is worded for HTTP clients, so it is reworded for the CLI.
         of_the_key = getattr(error, "http_status", 0) == Unauthorized.status
         message = with_its_flag(error.message, error.param)
-        tell(of_key(message, os.environ.get("MESHD_API_KEY", "")) if of_the_key else message)
+        tell(format_key_error(message, os.environ.get("MESHD_API_KEY", "")) if of_the_key else message)
         return 2 if isinstance(error, UsageError) else 1
     except KeyboardInterrupt:
         return 130
@@ -59,13 +59,13 @@ def run(argv: list[str]) -> int:
     except OSError as error:
         if os.environ.get(_TRACEBACK):
             raise
-        tell(of_system(error))
+        tell(format_os_error(error))
         _forget_output()
         return 1
     except (Exception, BaseExceptionGroup) as error:  # Internal errors are also reported in one line.
         if os.environ.get(_TRACEBACK):
             raise
-        tell(f"internal error: {of_ours(error)}; {_TRACEBACK}=1 prints the traceback")
+        tell(f"internal error: {format_internal_error(error)}; {_TRACEBACK}=1 prints the traceback")
         return 1
 
 

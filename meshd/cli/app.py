@@ -22,7 +22,7 @@ from meshd.cli.room import dashboard, doctor, invite, keys, tables, upgrade
 from meshd.cli.shared.reach import REMOVING_A_DEVICE
 from meshd.errors import UsageError
 
-_OTHER_NAMES: Final = {  # This maps other servers' command names to their meshd equivalents.
+_COMMAND_SUGGESTIONS: Final = {  # This maps other servers' command names to their meshd equivalents.
     "serve": "meshd start --model NAME",
     "up": "meshd start",
     "update": "meshd upgrade",
@@ -137,10 +137,10 @@ def _as_flags(argv: Sequence[str]) -> list[str]:
     return [re.sub(r"^-(?=[a-z][a-z_-]+(=|$))", "--", word) for word in words[:end]] + words[end:]
 
 
-def _cure(command: str, message: str, takes: Collection[str]) -> str:
+def _usage_hint(command: str, message: str, takes: Collection[str]) -> str:
     """Return a hint for a usage error. `takes` lists the command's flags and positional arguments."""
     if unknown := re.search(r"^No such command '(.+?)'", message):
-        other = _OTHER_NAMES.get(unknown[1].lower())
+        other = _COMMAND_SUGGESTIONS.get(unknown[1].lower())
         return f": use {other}" if other else ""
     option = re.search(r"^No such option\W+?(-+\w*)", message)
     if option and command == "meshd launch":
@@ -148,10 +148,10 @@ def _cure(command: str, message: str, takes: Collection[str]) -> str:
     if option and option[1] == "--url" and "--state-dir" in takes:
         return ": it works on the files of this device, so run it there; a node is given as --state-dir DIR"
     found = re.search(r"unexpected extra argument.*? \((.+)\)$", message)
-    return _cure_for_argument(command, found[1], takes) if found else ""
+    return _extra_argument_hint(command, found[1], takes) if found else ""
 
 
-def _cure_for_argument(command: str, extra: str, takes: Collection[str]) -> str:
+def _extra_argument_hint(command: str, extra: str, takes: Collection[str]) -> str:
     if command == "meshd leave":
         return f": it takes this device out of its room. {REMOVING_A_DEVICE}"
     if re.search(r"://|^\S+:\d+$", extra):
@@ -179,7 +179,7 @@ def run_app(argv: list[str]) -> int:
             return 2
         context = getattr(wrong, "ctx", None)
         command = context.command_path if context else "meshd"
-        cure = _cure(
+        cure = _usage_hint(
             command, message, [name for param in context.command.params for name in param.opts] if context else []
         )
         message, _, near = message.rstrip(".").partition(". Did you mean ")

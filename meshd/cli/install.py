@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from meshd.install.engines import Added
 
 # At most this many peers are asked for an engine, because one behind a firewall takes almost a minute to time out.
-_MOST_ASKED: Final = 4
+_MAX_PEER_SOURCES: Final = 4
 _SYNONYMS: Final = {"llama": "gguf", "llama.cpp": "gguf", "llama-cpp": "gguf"}
 
 
@@ -89,7 +89,7 @@ def _neighbours(state: Path) -> tuple[str, ...]:
     room = background.peers(state)
     alive = [peer for peer in (room.peers if room else ()) if peer.is_alive]
     alive.sort(key=lambda peer: peer.engine != "llama")
-    return tuple(f"http://{peer.http_address}" for peer in alive if peer.http)[:_MOST_ASKED]
+    return tuple(f"http://{peer.http_address}" for peer in alive if peer.http)[:_MAX_PEER_SOURCES]
 
 
 @contextmanager

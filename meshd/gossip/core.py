@@ -47,7 +47,7 @@ from meshd.gossip.sightings import Sightings
 from meshd.gossip.sites import Sites
 from meshd.gossip.state import Changed, Effect, Event, Exchange, GossipState
 from meshd.gossip.window_detector import WindowDetector
-from meshd.links.interface import Way
+from meshd.links.interface import LinkPath
 from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus, is_compatible_wire
 
 
@@ -200,7 +200,7 @@ class GossipCore:
             self._answered(record, now)
         return self._done(now)
 
-    def linked(self, ways: Mapping[NodeId, Way], now: float) -> list[Effect]:
+    def linked(self, ways: Mapping[NodeId, LinkPath], now: float) -> list[Effect]:
         """Record the network path (direct or relayed) of every open link."""
         self._enter(now)
         self._reach.follow(ways, now)

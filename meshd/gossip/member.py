@@ -19,7 +19,7 @@ from meshd.gossip.messages.datagrams import SuspicionReport
 from meshd.gossip.messages.encoding import MAX_JUMP
 from meshd.gossip.messages.statements import Statement, short_hash
 from meshd.gossip.settings import GossipSettings
-from meshd.links.interface import Way
+from meshd.links.interface import LinkPath
 from meshd.vocabulary import WIRE, Advert, Endpoint, Health, NodeId, NodeStatus, is_compatible_wire
 
 # A belief is this node's view of a member's state. Beliefs form a lattice, ordered by epoch, then incarnation, then
@@ -193,7 +193,7 @@ class Record:
     answered: bool = False  # The member has replied since this node started, so its datagrams are not replays.
     via: str = "gossip"
     direct_failures: int = 0
-    way: Way | None = None  # This is the network path of the member's latest link.
+    way: LinkPath | None = None  # This is the network path of the member's latest link.
     is_linked: bool = False  # The member's latest link is still open.
     dialled: Endpoint | None = None  # This node last connected to the member at this address.
     carried: bool = False  # The member's datagrams are tunnelled over its link instead of UDP.

@@ -18,7 +18,7 @@ from meshd.gossip.member import LinkAddress, Rank, Record
 from meshd.gossip.messages.datagrams import Kind
 from meshd.gossip.refutation import Refutation
 from meshd.gossip.state import Changed, GossipState
-from meshd.links.interface import Way
+from meshd.links.interface import LinkPath
 from meshd.vocabulary import Endpoint, NodeId
 
 _GATEWAYS_PER_GROUP: Final = 2  # Each dial tries this many likely gateways, and as many others.
@@ -32,7 +32,7 @@ class PathTracker:
         self._room = room
         self._refutation = refutation
 
-    def follow(self, ways: Mapping[NodeId, Way], now: float) -> None:
+    def follow(self, ways: Mapping[NodeId, LinkPath], now: float) -> None:
         """Update the member records from the network paths of all open links."""
         linked = set()
         for record in self._room.records.values():
@@ -45,7 +45,7 @@ class PathTracker:
             if record.gateway in linked:
                 self._refutation.tell(record, now)
 
-    def _relink(self, record: Record, way: Way | None) -> None:
+    def _relink(self, record: Record, way: LinkPath | None) -> None:
         was_indirect = record.is_indirect
         record.is_linked = way is not None
         if way is not None:

@@ -11,8 +11,8 @@ from typing import Final
 
 from meshd.vocabulary import Endpoint, NodeId
 
-FIRST_S: Final = 0.25
-LONGEST_S: Final = 8.0
+INITIAL_BACKOFF_S: Final = 0.25
+MAX_BACKOFF_S: Final = 8.0
 MAX_NODES: Final = 4096
 
 
@@ -43,7 +43,7 @@ class Backoff:
         """Record a failed dial, and double the wait before the next."""
         last = self._failures.pop(node_id, None)
         times = last.times + 1 if last is not None and last.addresses == tuple(addresses) else 1
-        wait_s = min(FIRST_S * 2 ** min(times - 1, 16), LONGEST_S)
+        wait_s = min(INITIAL_BACKOFF_S * 2 ** min(times - 1, 16), MAX_BACKOFF_S)
         self._failures[node_id] = Failure(tuple(addresses), times, now + wait_s, reason)
         if len(self._failures) > MAX_NODES:
             del self._failures[next(iter(self._failures))]

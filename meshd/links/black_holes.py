@@ -19,7 +19,7 @@ FULL_SEGMENT_BYTES: Final = 1500  # A write of this size fills at least one Ethe
 MIN_STALLS: Final = 3
 MIN_STALLED_CHECKS: Final = 10  # Checks are counted instead of seconds, so that a pause of this process adds nothing.
 RESPONSIVE_S: Final = 3.0  # A reachable peer answers a ping at least this often.
-FORGET_S: Final = 600.0
+STALL_EXPIRY_S: Final = 600.0
 
 
 @dataclass(slots=True)
@@ -76,5 +76,5 @@ class BlackHoleDetector:
             self._stalls.pop(peer, None)
 
     def expire(self, now: float) -> None:
-        """Forget the peers whose last stall is older than `FORGET_S`."""
-        self._stalls = {peer: stalls for peer, stalls in self._stalls.items() if now < stalls.last_at + FORGET_S}
+        """Forget the peers whose last stall is older than `STALL_EXPIRY_S`."""
+        self._stalls = {peer: stalls for peer, stalls in self._stalls.items() if now < stalls.last_at + STALL_EXPIRY_S}

@@ -19,8 +19,8 @@ from meshd.errors import LinkLost, MeshdError, WrongPeer
 from meshd.links.backoff import Backoff
 from meshd.links.circuit import CALL_BACK, Circuit, Connect
 from meshd.links.dialling import PortClosed, connect
-from meshd.links.handshake import BULK, MAIN, ClosedWithoutKey, Guest, LinkHandshake
-from meshd.links.interface import Message, Way
+from meshd.links.handshake import BULK, MAIN, ClosedWithoutKey, EstablishedConnection, LinkHandshake
+from meshd.links.interface import LinkPath, Message
 from meshd.links.link import PeerLink
 from meshd.links.settings import PoolSettings
 from meshd.vocabulary import Endpoint, NodeId
@@ -36,9 +36,9 @@ class Connections(Protocol):
 
     def newest(self, node_id: NodeId, role: str) -> PeerLink | None: ...
 
-    def last_way(self, node_id: NodeId) -> Way | None: ...
+    def last_way(self, node_id: NodeId) -> LinkPath | None: ...
 
-    def adopt(self, guest: Guest, circuit: Circuit | None = None) -> PeerLink: ...
+    def adopt(self, guest: EstablishedConnection, circuit: Circuit | None = None) -> PeerLink: ...
 
     def running(self) -> trio.Nursery: ...
 
@@ -251,7 +251,7 @@ class Dialler:
         self._pool.running()
         transport = await connect(endpoint)
         try:
-            return self._pool.adopt(await self._door.call(transport, Way(endpoint.host, endpoint), expect, role))
+            return self._pool.adopt(await self._door.call(transport, LinkPath(endpoint.host, endpoint), expect, role))
         except BaseException:
             await trio.aclose_forcefully(transport)
             raise
@@ -263,7 +263,9 @@ class Dialler:
         circuit = Circuit(await carrier.open(Connect(node_id, is_bulk).message(), bulk=is_bulk))
         try:
             async with carrier.watch():
-                return self._pool.adopt(await self._door.call(circuit, Way(gateway=gateway), node_id, role), circuit)
+                return self._pool.adopt(
+                    await self._door.call(circuit, LinkPath(gateway=gateway), node_id, role), circuit
+                )
         except BaseException as error:
             await trio.aclose_forcefully(circuit)
             if circuit.error is None or not isinstance(error, MeshdError):

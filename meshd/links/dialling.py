@@ -9,7 +9,7 @@ import trio
 from meshd.errors import LinkLost
 from meshd.vocabulary import Endpoint
 
-AGAIN_S: Final = 0.4  # TCP itself retransmits a lost SYN only after 1 s, then 2 s, then 4 s.
+RETRY_INTERVAL_S: Final = 0.4  # TCP itself retransmits a lost SYN only after 1 s, then 2 s, then 4 s.
 
 
 class PortClosed(LinkLost):
@@ -17,7 +17,7 @@ class PortClosed(LinkLost):
 
 
 async def connect(endpoint: Endpoint) -> trio.SocketStream:
-    """Open a TCP connection, starting another parallel attempt every `AGAIN_S` seconds until one finishes.
+    """Open a TCP connection, starting another parallel attempt every `RETRY_INTERVAL_S` seconds until one finishes.
 
     The caller sets the deadline. Raises LinkLost or PortClosed.
     """
@@ -35,7 +35,7 @@ async def connect(endpoint: Endpoint) -> trio.SocketStream:
         async with trio.open_nursery() as nursery:
             while not (opened or errors):
                 nursery.start_soon(try_once)
-                await trio.sleep(AGAIN_S)
+                await trio.sleep(RETRY_INTERVAL_S)
         if opened:
             return opened.pop(0)
     finally:

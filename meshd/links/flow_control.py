@@ -37,12 +37,12 @@ STREAM_WINDOW_BYTES: Final = 1 << 20
 SMALL_BYTES: Final = MAX_HEAD_BYTES + HEAD_COST_BYTES
 """The size limit for high-priority frames. Every HEAD frame fits, so streams reach the peer in opening order."""
 BULK_EVERY: Final = 8
-QUEUE_S: Final = 0.04
+MAX_QUEUE_DELAY_S: Final = 0.04
 """The maximum queueing delay that a download should cause for other traffic."""
 # This allows one frame to be in flight while the credit for the previous frame returns.
-LEAST_IN_FLIGHT_BYTES: Final = 2 * MAX_DATA_BYTES + SMALL_BYTES
-MOST_IN_FLIGHT_BYTES: Final = 2 * STREAM_WINDOW_BYTES
-_SAMPLE_S: Final = 0.25
+MIN_IN_FLIGHT_BYTES: Final = 2 * MAX_DATA_BYTES + SMALL_BYTES
+MAX_IN_FLIGHT_BYTES: Final = 2 * STREAM_WINDOW_BYTES
+_RATE_SAMPLE_INTERVAL_S: Final = 0.25
 
 
 class SendWindow:
@@ -122,12 +122,12 @@ class DownloadPace:
     def note(self, size_bytes: int, now: float, rtt_s: float) -> None:
         """Record received bytes and update the limit. `rtt_s` is the round-trip time of the idle path."""
         self._came_bytes += size_bytes
-        if now - self._since < _SAMPLE_S:
+        if now - self._since < _RATE_SAMPLE_INTERVAL_S:
             return
         bytes_per_s = self._came_bytes / (now - self._since)
         # The limit exceeds the bandwidth-delay product, so that the rate can grow.
-        wanted_bytes = int(bytes_per_s * (3 * rtt_s + QUEUE_S))
-        self.limit_bytes = min(max(wanted_bytes, LEAST_IN_FLIGHT_BYTES), MOST_IN_FLIGHT_BYTES)
+        wanted_bytes = int(bytes_per_s * (3 * rtt_s + MAX_QUEUE_DELAY_S))
+        self.limit_bytes = min(max(wanted_bytes, MIN_IN_FLIGHT_BYTES), MAX_IN_FLIGHT_BYTES)
         self._since = now
         self._came_bytes = 0
 

@@ -122,7 +122,7 @@ Frame = Head | Data | Fin | Window | Cancel | Err | Ping | Pong | Goaway
 
 _HEAD, _DATA, _END, _WINDOW, _CANCEL, _ERR, _PING, _PONG, _GOAWAY = range(1, 10)
 
-_LONGEST: Final = {
+_MAX_PAYLOAD_BYTES: Final = {
     _HEAD: MAX_HEAD_BYTES,
     _DATA: MAX_WIDE_BYTES,
     _END: 0,
@@ -133,7 +133,7 @@ _LONGEST: Final = {
     _PONG: _U64.size + MAX_HEAD_BYTES,
     _GOAWAY: MAX_STR_BYTES,
 }
-_LINK_WIDE: Final = frozenset({_PING, _PONG, _GOAWAY})
+_LINK_LEVEL_TYPES: Final = frozenset({_PING, _PONG, _GOAWAY})
 _SCALARS: Final = frozenset({int, float, bool, bytes, type(None)})
 _HeadFields = tuple[str, dict[str, Any], int]
 _ErrFields = tuple[str, str, dict[str, Any]]
@@ -291,12 +291,12 @@ class FrameDecoder:
 
 
 def _check_prefix(length: int, kind: int, stream: int) -> None:
-    longest = _LONGEST.get(kind)
+    longest = _MAX_PAYLOAD_BYTES.get(kind)
     if longest is None:
         raise BadFrame(f"frame type {kind}")
     if length > longest:
         raise BadFrame(f"a frame of type {kind} with {length} bytes is above {longest}")
-    if (stream == 0) != (kind in _LINK_WIDE):
+    if (stream == 0) != (kind in _LINK_LEVEL_TYPES):
         raise BadFrame(f"a frame of type {kind} on stream {stream}")
 
 

@@ -27,7 +27,7 @@ from msgspec import structs
 from meshd.errors import BadFrame, LinkLost, MeshdError, WrongPeer
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.links.identity.node_key import NodeKey
-from meshd.links.interface import Message, Way
+from meshd.links.interface import LinkPath, Message
 from meshd.links.multiplex import Arrived, Event, Multiplexer, StreamFailed, StreamOpened
 from meshd.links.transport import TlsTransport, http_refusal
 from meshd.status.translator import ITSELF, refuses_own_id
@@ -136,10 +136,10 @@ KIND: Final = "hello"
 READ_BYTES: Final = 64 << 10
 
 
-_NO_KEY = "it may use a mesh key, and this node has none: take the room's with `meshd key add LINE`"
+_MISSING_KEY_HINT = "it may use a mesh key, and this node has none: take the room's with `meshd key add LINE`"
 
 
-class Greeting:
+class HelloExchange:
     """One end of the hello exchange. The dialler calls `ask`. The acceptor calls `listen`, then `answer` or `refuse`."""
 
     def __init__(self, stream: trio.abc.Stream, *, dialler: bool) -> None:
@@ -166,10 +166,10 @@ class Greeting:
         except LinkLost as error:
             if keyed:
                 raise LinkLost("closed before its hello; it is stopping or full, or has another mesh key") from error
-            raise ClosedWithoutKey(f"closed before its hello; {_NO_KEY}") from error
+            raise ClosedWithoutKey(f"closed before its hello; {_MISSING_KEY_HINT}") from error
         except BadFrame as error:
             raise NoPlainLink(
-                f"the other end does not speak the unencrypted mesh protocol ({error.message}); {_NO_KEY}"
+                f"the other end does not speak the unencrypted mesh protocol ({error.message}); {_MISSING_KEY_HINT}"
             ) from error
 
     async def listen(self) -> Mapping[str, Any]:
@@ -251,15 +251,17 @@ def claimed_id_untrusted(hello: Mapping[str, Any]) -> NodeId:
 Hello = Mapping[str, Any]
 MAIN: Final = "main"
 BULK: Final = "bulk"
-_WIDE: Final = "wide"  # This hello field announces that the sender accepts DATA frames above the normal size limit.
-_CIRCUITS: Final = "circuits"  # This hello field announces support for relayed connections.
+_WIDE_FRAMES_FIELD: Final = (
+    "wide"  # This hello field announces that the sender accepts DATA frames above the normal size limit.
+)
+_CIRCUITS_FIELD: Final = "circuits"  # This hello field announces support for relayed connections.
 # This hello field means that the sender is reconnecting because its main connections to the peer were lost or stalled.
-_ANEW: Final = "anew"
+_RECONNECT_FIELD: Final = "anew"
 _RUN_TOKEN: Final = "run_token"  # noqa: S105 - the name of a field
 
 
 @dataclass(frozen=True, slots=True)
-class Guest:
+class EstablishedConnection:
     """A connection that has completed the handshake, with the state needed to start its link.
 
     `mesh_key` is the key that the peer authenticated with, or None on an unencrypted connection.
@@ -269,8 +271,8 @@ class Guest:
     hello: Hello
     role: str
     stream: trio.abc.Stream
-    greeting: Greeting
-    way: Way
+    greeting: HelloExchange
+    way: LinkPath
     mesh_key: MeshKey | None
 
     @property
@@ -284,12 +286,12 @@ class Guest:
     @property
     def has_lost_links(self) -> bool:
         """Whether the peer has abandoned its earlier connections, which it could not report on those connections."""
-        return self.hello.get(_ANEW) is True
+        return self.hello.get(_RECONNECT_FIELD) is True
 
     @property
     def takes_wide_frames(self) -> bool:
         """Whether to send wide (oversized) frames. Main connections never use them, because they would delay tokens."""
-        return self.role == BULK and self.hello.get(_WIDE) is True
+        return self.role == BULK and self.hello.get(_WIDE_FRAMES_FIELD) is True
 
 
 class LinkHandshake:
@@ -313,11 +315,11 @@ class LinkHandshake:
         self._barred = barred
         self._run_secret = secrets.token_bytes(32) if security else b""
 
-    async def welcome(self, transport: trio.abc.Stream, way: Way) -> Guest:
+    async def welcome(self, transport: trio.abc.Stream, way: LinkPath) -> EstablishedConnection:
         """Handshake on an inbound connection. Raises LinkLost, WrongPeer, BadFrame, or the error of ``on_hello``."""
         source = None if way.gateway else Endpoint(way.host, 0)
         stream, proven = await self._secure(transport, dialler=False)
-        greeting = Greeting(stream, dialler=False)
+        greeting = HelloExchange(stream, dialler=False)
         theirs = await greeting.listen()
         try:
             node_id = self._check(theirs, proven, None, source)
@@ -329,15 +331,19 @@ class LinkHandshake:
             raise
         await greeting.answer({**self._mine(MAIN), **self._run_token(proven)})
         role = BULK if theirs.get("role") == BULK else MAIN
-        return Guest(node_id, theirs, role, stream, greeting, _with_abilities(way, theirs), self._peer_key(stream))
+        return EstablishedConnection(
+            node_id, theirs, role, stream, greeting, _with_abilities(way, theirs), self._peer_key(stream)
+        )
 
-    async def call(self, transport: trio.abc.Stream, way: Way, expect: NodeId | None, role: str) -> Guest:
+    async def call(
+        self, transport: trio.abc.Stream, way: LinkPath, expect: NodeId | None, role: str
+    ) -> EstablishedConnection:
         """Handshake on an outbound connection. Raises LinkLost, WrongPeer, or the error of ``on_hello``."""
         stream, proven = await self._secure(transport, dialler=True)
         if proven not in (None, self.node_id):
             self.admit(proven, expect)
-        greeting = Greeting(stream, dialler=True)
-        anew = {_ANEW: True} if expect is not None and role == MAIN and self._is_lost(expect) else {}
+        greeting = HelloExchange(stream, dialler=True)
+        anew = {_RECONNECT_FIELD: True} if expect is not None and role == MAIN and self._is_lost(expect) else {}
         try:
             theirs = await greeting.ask(
                 {**self._mine(role), **self._run_token(proven), **anew}, keyed=proven is not None
@@ -346,7 +352,9 @@ class LinkHandshake:
             # Older versions reject a duplicate node id without sending their own hello.
             theirs = {"node_id": self.node_id}
         node_id = self._check(theirs, proven, expect, way.dialled)
-        return Guest(node_id, theirs, role, stream, greeting, _with_abilities(way, theirs), self._peer_key(stream))
+        return EstablishedConnection(
+            node_id, theirs, role, stream, greeting, _with_abilities(way, theirs), self._peer_key(stream)
+        )
 
     def admit(self, node_id: NodeId, expect: NodeId | None) -> None:
         """Raise WrongPeer if the id is our own, blocked or unexpected."""
@@ -370,10 +378,16 @@ class LinkHandshake:
         return self.security.peer_key(stream)
 
     def _mine(self, role: str) -> Hello:
-        return {**self._say_hello(), "node_id": self.node_id, "role": role, _WIDE: True, _CIRCUITS: True}
+        return {
+            **self._say_hello(),
+            "node_id": self.node_id,
+            "role": role,
+            _WIDE_FRAMES_FIELD: True,
+            _CIRCUITS_FIELD: True,
+        }
 
     def _run_token(self, proven: NodeId | None) -> Hello:
-        """Return the hello's field for `Guest.run_token`, which only an authenticated peer gets."""
+        """Return the hello's field for `EstablishedConnection.run_token`, which only an authenticated peer gets."""
         return {_RUN_TOKEN: hmac.digest(self._run_secret, proven.encode(), "sha256")} if proven else {}
 
     def _check(self, theirs: Hello, proven: NodeId | None, expect: NodeId | None, source: Endpoint | None) -> NodeId:
@@ -388,8 +402,8 @@ class LinkHandshake:
         return claimed
 
 
-def _with_abilities(way: Way, theirs: Hello) -> Way:
-    return structs.replace(way, takes_circuits=theirs.get(_CIRCUITS) is True)
+def _with_abilities(way: LinkPath, theirs: Hello) -> LinkPath:
+    return structs.replace(way, takes_circuits=theirs.get(_CIRCUITS_FIELD) is True)
 
 
 def endpoint_of(name: Any) -> Endpoint:

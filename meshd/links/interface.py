@@ -30,7 +30,7 @@ class LinkReplaced(LinkLost):
     """The stream's link was closed as `REPLACED`. The peer is still alive, but messages in flight may have been lost."""
 
 
-class Way(Struct, frozen=True):
+class LinkPath(Struct, frozen=True):
     """The network path of a link: either direct to the peer's `host`, or relayed by a `gateway`.
 
     `dialled` is the address that this node dialled, if the connection is outbound.

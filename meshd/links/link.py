@@ -31,7 +31,7 @@ from meshd.errors import BadFrame, LinkLost, StreamCancelled
 from meshd.links.black_holes import SAFE_BYTES, LargeWrite
 from meshd.links.cork import CORK
 from meshd.links.identity.mesh_key import MeshKey
-from meshd.links.interface import REPLACED, LinkReplaced, Message, Way
+from meshd.links.interface import REPLACED, LinkPath, LinkReplaced, Message
 from meshd.links.multiplex import (
     Arrived,
     Cancelled,
@@ -48,7 +48,7 @@ from meshd.links.stream import PeerStream
 from meshd.links.transport import ClosedTransport, transport_of
 from meshd.vocabulary import NodeId
 
-PINGS_KEPT: Final = 8
+MAX_TRACKED_PINGS: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +69,8 @@ class LinkTiming:
 
 # A ping is allowed this many extra round trips: one for the ping itself, and the rest because TCP's two retransmission
 # timeouts grow with the round-trip time.
-_OWN_TRIPS: Final = 4
-_LONGEST_TRIP_S: Final = 0.5  # A longer round-trip time indicates a stalled peer, not network latency.
+_PING_ALLOWANCE_RTTS: Final = 4
+_MAX_RTT_S: Final = 0.5  # A longer round-trip time indicates a stalled peer, not network latency.
 
 
 class PeerLink:
@@ -84,16 +84,16 @@ class PeerLink:
         *,
         run_id: object = None,
         run_token: object = None,
-        way: Way | None = None,
+        way: LinkPath | None = None,
         accept: Callable[[PeerStream], None],
         early: Iterable[Event] = (),
         timing: LinkTiming | None = None,
     ) -> None:
         self.run_id = run_id  # This identifies the peer's process, so that a restart can be detected.
-        self.run_token = run_token  # See `meshd.links.handshake.Guest.run_token`.
+        self.run_token = run_token  # See `meshd.links.handshake.EstablishedConnection.run_token`.
         # The peer's process authenticated with these keys, on this or a later connection.
         self.mesh_keys: set[MeshKey] = set()
-        self.way = way or Way()
+        self.way = way or LinkPath()
         self.bypassed = False  # This is set once the pool has tried to replace the link with one to a better address.
         # This callback returns the separate connection for large transfers, dialling it if needed.
         self.bulk_link: Callable[[], Awaitable[PeerLink]] | None = None
@@ -162,7 +162,7 @@ class PeerLink:
     def _overdue_s(self, now: float) -> float:
         """Return the seconds of silence since the oldest unanswered ping, less an allowance for the round-trip time."""
         waited_s = now - max(min(self._sent_at.values(), default=now), self._last_heard)
-        return waited_s - _OWN_TRIPS * min(self.least_rtt_s or 0.0, _LONGEST_TRIP_S)
+        return waited_s - _PING_ALLOWANCE_RTTS * min(self.least_rtt_s or 0.0, _MAX_RTT_S)
 
     @property
     def streams(self) -> int:
@@ -334,7 +334,7 @@ class PeerLink:
     def _ping(self) -> None:
         self._nonce += 1
         self._sent_at[self._nonce] = trio.current_time()
-        if len(self._sent_at) > PINGS_KEPT:
+        if len(self._sent_at) > MAX_TRACKED_PINGS:
             # The oldest pings are kept, because `stuck` measures from the oldest one.
             del self._sent_at[self._nonce - 1]
         self.mux.ping(self._nonce)

@@ -25,14 +25,14 @@ from meshd.errors import MeshdError
 from meshd.links.handshake import endpoint_of
 from meshd.links.settings import PoolSettings
 
-_TURN_S: Final = 0.02
-_DOUBTED_S: Final = 10.0
-_MAX_DOUBTED: Final = 1024
+_THROTTLED_HANDSHAKE_INTERVAL_S: Final = 0.02
+_THROTTLE_DURATION_S: Final = 10.0
+_MAX_THROTTLED_HOSTS: Final = 1024
 
 _log = logging.getLogger(__name__)
 
 
-class _Places:
+class _ConnectionSlots:
     """A bounded set of connection slots, shared fairly among hosts."""
 
     def __init__(self, most: int) -> None:
@@ -60,8 +60,8 @@ class Listener:
     def __init__(self, welcome: Callable[[trio.SocketStream, str], Awaitable[None]], settings: PoolSettings) -> None:
         self._welcome = welcome
         self._settings = settings
-        self._silent = _Places(settings.max_silent)
-        self._greeting = _Places(settings.max_greeting)
+        self._silent = _ConnectionSlots(settings.max_silent)
+        self._greeting = _ConnectionSlots(settings.max_greeting)
         self._throttled_at: dict[str, float] = {}  # This records when each host was last throttled, oldest first.
         self._turn = trio.Lock()
         self._next_turn = -math.inf
@@ -86,7 +86,7 @@ class Listener:
         """Rate-limit a host's next handshakes, because its last handshake did not authenticate it as a member."""
         self._throttled_at.pop(host, None)
         self._throttled_at[host] = trio.current_time()
-        if len(self._throttled_at) > _MAX_DOUBTED:
+        if len(self._throttled_at) > _MAX_THROTTLED_HOSTS:
             del self._throttled_at[next(iter(self._throttled_at))]
 
     async def _accept(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
@@ -120,10 +120,10 @@ class Listener:
         """Wait for a connection's first bytes, and then apply the rate limit if its host is throttled."""
         if isinstance(stream, trio.SocketStream):
             await trio.lowlevel.wait_readable(stream.socket)
-        if trio.current_time() < self._throttled_at.get(host, -math.inf) + _DOUBTED_S:
+        if trio.current_time() < self._throttled_at.get(host, -math.inf) + _THROTTLE_DURATION_S:
             async with self._turn:
                 await trio.sleep_until(self._next_turn)
-                self._next_turn = trio.current_time() + _TURN_S
+                self._next_turn = trio.current_time() + _THROTTLED_HANDSHAKE_INTERVAL_S
 
     async def _greet(self, stream: trio.SocketStream, host: str) -> None:
         try:

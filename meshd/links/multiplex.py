@@ -110,8 +110,8 @@ class Assembler:
 
 MAX_STREAMS: Final = 512
 MAX_UNREAD_BYTES: Final = 4 * MAX_BODY_BYTES
-MAX_UNFETCHED: Final = 4096
-LAST_STREAM: Final = (1 << 32) - 2
+MAX_QUEUED_CONTROL_FRAMES: Final = 4096
+MAX_STREAM_ID: Final = (1 << 32) - 2
 
 
 class StreamOpened(Struct, frozen=True):
@@ -225,7 +225,7 @@ class Multiplexer:
             raise LinkLost(f"the peer is going away: {self._peer_leaving}")
         if sum(self._is_own(stream) for stream in self._streams) >= MAX_STREAMS:
             raise Busy(f"{MAX_STREAMS} streams are open on one link")
-        if self._next_own > LAST_STREAM:
+        if self._next_own > MAX_STREAM_ID:
             raise LinkLost("this link has used up its stream ids")
         frames = message_frames(self._next_own, first, self._data_bytes)
         stream = self._next_own
@@ -335,7 +335,7 @@ class Multiplexer:
             event = self._take_untrusted(frame)
             if event is not None:
                 events.append(event)
-        if self._outbox.control_waiting > MAX_UNFETCHED:
+        if self._outbox.control_waiting > MAX_QUEUED_CONTROL_FRAMES:
             raise BadFrame("the peer sends requests but does not read the responses")
         return events
 

@@ -38,9 +38,9 @@ from meshd.links.black_holes import BlackHoleDetector
 from meshd.links.circuit import CALL_BACK, INCOMING, PREFIX, Circuit, Connect
 from meshd.links.dialler import DIRECT, Dialler
 from meshd.links.gateway import Gateway
-from meshd.links.handshake import BULK, MAIN, Guest, Hello, LinkHandshake, endpoint_of
+from meshd.links.handshake import BULK, MAIN, EstablishedConnection, Hello, LinkHandshake, endpoint_of
 from meshd.links.identity.mesh_key import KeyRing
-from meshd.links.interface import REPLACED, Message, Way
+from meshd.links.interface import REPLACED, LinkPath, Message
 from meshd.links.link import PeerLink
 from meshd.links.listener import Listener
 from meshd.links.settings import PoolSettings
@@ -114,7 +114,7 @@ class LinkPool:
         self._on_lost = on_lost
         self._links: dict[NodeId, dict[str, list[PeerLink]]] = {}
         # This records the latest path to each peer, even after its link is lost. The oldest entry comes first.
-        self._last_ways: dict[NodeId, Way] = {}
+        self._last_ways: dict[NodeId, LinkPath] = {}
         self._nursery: trio.Nursery | None = None
         self._closing = False
         self._waiting, self._streams = trio.open_memory_channel[PeerStream](self._settings.max_waiting_streams)
@@ -156,7 +156,7 @@ class LinkPool:
         return list(self._links)
 
     @property
-    def ways(self) -> dict[NodeId, Way]:
+    def ways(self) -> dict[NodeId, LinkPath]:
         """The network path to each peer that has a usable link."""
         return {node_id: link.way for node_id in self._links if (link := self.live(node_id)) is not None}
 
@@ -181,7 +181,7 @@ class LinkPool:
             return
         self._dialler.heard(node_id)
         link = self.live(node_id)
-        was_dialled = self._last_ways.get(node_id, Way()).dialled is not None
+        was_dialled = self._last_ways.get(node_id, LinkPath()).dialled is not None
         if was_dialled if link is None else link.stuck(trio.current_time()):
             self._dialler.dial_soon(node_id)
 
@@ -261,7 +261,7 @@ class LinkPool:
         links = [link for link in pair[MAIN] if link.way.gateway is None] if role == DIRECT else pair[role]
         return next((link for link in reversed(links) if link.usable), None)
 
-    def last_way(self, node_id: NodeId) -> Way | None:
+    def last_way(self, node_id: NodeId) -> LinkPath | None:
         """Return the network path of a node's latest main link, even if that link has been lost."""
         return self._last_ways.get(node_id)
 
@@ -271,7 +271,7 @@ class LinkPool:
             raise LinkLost("the links of this node are closed")
         return self._nursery
 
-    def adopt(self, guest: Guest, circuit: Circuit | None = None) -> PeerLink:
+    def adopt(self, guest: EstablishedConnection, circuit: Circuit | None = None) -> PeerLink:
         """Add a connection to the pool after its handshake, and serve it. Raises LinkLost when the pool is stopping."""
         nursery = self.running()
         link = self._link(guest)
@@ -307,7 +307,7 @@ class LinkPool:
             self._listener.throttle(host)  # Anybody can replay the beginning of an invite's handshake.
             return
         self._check_space()
-        self.adopt(await self._door.welcome(stream, Way(host)))
+        self.adopt(await self._door.welcome(stream, LinkPath(host)))
 
     def _check_space(self) -> None:
         if self.connections >= self._settings.max_links:
@@ -348,13 +348,13 @@ class LinkPool:
     async def _welcome_circuit(self, circuit: Circuit, gateway: NodeId) -> None:
         self._check_space()
         with trio.move_on_after(self._settings.greet_s):
-            self.adopt(await self._door.welcome(circuit, Way(gateway=gateway)), circuit)
+            self.adopt(await self._door.welcome(circuit, LinkPath(gateway=gateway)), circuit)
             return
         raise LinkLost("no hello came")
 
     # --- key changes --------------------------------------------------------------------------------------------------
 
-    def _record_key(self, guest: Guest) -> None:
+    def _record_key(self, guest: EstablishedConnection) -> None:
         """Record a new connection's mesh key as verified for all connections to the same peer process."""
         for link in self._links_to(guest.node_id):
             if guest.mesh_key is not None and link.run_token == guest.run_token:
@@ -389,7 +389,7 @@ class LinkPool:
 
     # --- connection lifecycle -----------------------------------------------------------------------------------------
 
-    def _link(self, guest: Guest) -> PeerLink:
+    def _link(self, guest: EstablishedConnection) -> PeerLink:
         if guest.takes_wide_frames:
             guest.greeting.mux.widen()
         return PeerLink(

@@ -25,13 +25,13 @@ _BULK_READ_BYTES: Final = 8 * READ_BYTES
 RECORD_BYTES: Final = 16 << 10  # This is the maximum size of a TLS record, and therefore of one TLS read.
 Buffer = bytes | bytearray | memoryview
 
-_MESH_PORT: Final = (
+_WRONG_PORT_BODY: Final = (
     b'{"error": {"message": "this is the mesh port, which only nodes speak to; HTTP has a port of its own, 8090 by default",'
     b' "type": "invalid_request_error", "param": null, "code": "mesh_port"}}\n'
 )
 _HTTP_REFUSAL: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s"
-    % (len(_MESH_PORT), _MESH_PORT)
+    % (len(_WRONG_PORT_BODY), _WRONG_PORT_BODY)
 )
 
 
@@ -73,7 +73,7 @@ def transport_of(stream: trio.abc.Stream) -> Transport:
     """Wrap any trio stream in a `Transport`, unless it already is one."""
     if isinstance(stream, Transport):
         return stream
-    return SocketTransport(stream) if isinstance(stream, trio.SocketStream) else PatientTransport(stream)
+    return SocketTransport(stream) if isinstance(stream, trio.SocketStream) else BufferedTransport(stream)
 
 
 class SocketTransport(Transport):
@@ -224,7 +224,7 @@ class TlsTransport(Transport):
         await self._carrier.drain()
 
 
-class PatientTransport(Transport):
+class BufferedTransport(Transport):
     """A transport over a trio stream other than a socket. It buffers writes and sends them in `drain`."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:

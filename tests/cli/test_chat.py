@@ -133,7 +133,7 @@ def test_a_peer_is_asked_only_from_the_network_where_the_chat_began(tmp_path, mo
         http = Endpoint.parse(other_url.removeprefix("http://"))
         room = [member(N1, "n1", (0, 30)), member(N2, "n2", (0, 30), http=http, addresses=(http,))]
         own_url = own_node.enter_context(served(Rig(directory=Directory(N1).replace(room))))
-        monkeypatch.setattr("meshd.cli.shared.common._PEERS_S", 30.0)
+        monkeypatch.setattr("meshd.cli.shared.common._PEERS_TIMEOUT_S", 30.0)
         with connect_with_fallbacks(own_url, tmp_path)[0] as client:
             own_node.close()
             assert key_policy._source_addresses(http.host) == {"127.0.0.1"}
@@ -149,7 +149,7 @@ def test_a_peer_is_asked_only_from_the_network_where_the_chat_began(tmp_path, mo
 
 
 def test_a_silent_answer_says_what_it_waits_for(monkeypatch, capsys):
-    monkeypatch.setattr(waiting, "QUIET_S", 0.0)
+    monkeypatch.setattr(waiting, "STALL_NOTICE_DELAY_S", 0.0)
     monkeypatch.setattr(waiting, "LINE_EVERY_S", 0.0)
     monkeypatch.setattr(waiting, "_POLL_S", 0.001)
     hives = [

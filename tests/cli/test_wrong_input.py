@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshd.cli import run
-from meshd.cli.shared.failure import of_key
+from meshd.cli.shared.failure import format_key_error
 from meshd.inference.engines import EngineKind
 from meshd.links.identity.mesh_key import MeshKey
 from tests.models.checkpoints import write_model
@@ -164,4 +164,4 @@ def test_an_unreachable_hub_is_one_error_at_once(tmp_path, monkeypatch, capsys):
 
 
 def test_a_guest_is_not_sent_for_the_owners_key():
-    assert "meshd invite --ask-only" in of_key("see meshd key show", "mesh-ask-0")
+    assert "meshd invite --ask-only" in format_key_error("see meshd key show", "mesh-ask-0")

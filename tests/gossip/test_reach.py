@@ -6,7 +6,7 @@ from itertools import permutations
 import pytest
 
 from meshd.gossip.member import LinkAddress
-from meshd.links.interface import Way
+from meshd.links.interface import LinkPath
 from meshd.vocabulary import Endpoint, NodeStatus
 from tests.gossip.cores import met
 from tests.sim.gossip_net import SimNet, endpoint, node_id
@@ -43,7 +43,7 @@ class Places(SimNet):
             before = self.ways[end].pop(node_id(peer), None)
             if gateway or self.is_direct(one, other):
                 host = "" if gateway else "203.0.113.1" if self.spans(one, other) else endpoint(peer).host
-                self.ways[end][node_id(peer)] = Way(host, None, gateway, takes_circuits=True)
+                self.ways[end][node_id(peer)] = LinkPath(host, None, gateway, takes_circuits=True)
             if self.nodes[end].core and before != self.ways[end].get(node_id(peer)):
                 self.at(0.0, lambda end=end: self.tell(end))
         return node_id(other) in self.ways[one]
@@ -136,6 +136,6 @@ def test_the_refusal_of_a_neighbour_counts_whatever_it_advertises(advertised, se
     core = met(1)
     record = core._room.records[node_id(1)]
     record.advert = replace(record.advert, addresses=(Endpoint(advertised, 8091),))
-    core.linked({node_id(1): Way(seen, takes_circuits=True)}, 1.0)
+    core.linked({node_id(1): LinkPath(seen, takes_circuits=True)}, 1.0)
     core.refused(node_id(1), 1.0)
     assert (record.refuses, record.behind_nat) == (is_neighbour, not is_neighbour)

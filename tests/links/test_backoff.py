@@ -1,6 +1,6 @@
 """Back-off grows, is bounded, and does not outlive the outage."""
 
-from meshd.links.backoff import FIRST_S, LONGEST_S, MAX_NODES, Backoff
+from meshd.links.backoff import INITIAL_BACKOFF_S, MAX_BACKOFF_S, MAX_NODES, Backoff
 from meshd.vocabulary import Endpoint, NodeId
 
 NODE = NodeId("a" * 32)
@@ -17,8 +17,8 @@ def test_waits_double_up_to_a_bound() -> None:
         waits.append(failure.until - now)
         now = failure.until
         assert backoff.blocks(NODE, [HERE], now) is None
-    assert waits[:3] == [FIRST_S, 2 * FIRST_S, 4 * FIRST_S]
-    assert max(waits) == waits[-1] == LONGEST_S
+    assert waits[:3] == [INITIAL_BACKOFF_S, 2 * INITIAL_BACKOFF_S, 4 * INITIAL_BACKOFF_S]
+    assert max(waits) == waits[-1] == MAX_BACKOFF_S
 
 
 def test_a_new_address_or_a_sign_of_life_ends_it() -> None:

@@ -1,6 +1,6 @@
 """Which stalled connections count as an MTU black hole."""
 
-from meshd.links.black_holes import FORGET_S, BlackHoleDetector, LargeWrite
+from meshd.links.black_holes import STALL_EXPIRY_S, BlackHoleDetector, LargeWrite
 
 PEER = "a" * 32
 
@@ -16,7 +16,7 @@ def test_it_takes_three_connections_in_a_row_within_minutes():
     assert after_stalls(0, 1, 2).peers == (PEER,)
     assert after_stalls(0, 1).peers == ()
     assert after_stalls(0, 0.1, 0.2).peers == ()
-    assert after_stalls(0, 1, 2 + FORGET_S).peers == ()
+    assert after_stalls(0, 1, 2 + STALL_EXPIRY_S).peers == ()
 
 
 def test_only_a_full_segment_disproves_it():
@@ -29,7 +29,7 @@ def test_only_a_full_segment_disproves_it():
 
 def test_it_expires_without_further_stalls():
     detector = after_stalls(0, 1, 2)
-    detector.expire(3 + FORGET_S)
+    detector.expire(3 + STALL_EXPIRY_S)
     assert detector.peers == ()
 
 

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from meshd.errors import LinkLost
-from meshd.links.dialling import AGAIN_S, PortClosed, connect
+from meshd.links.dialling import RETRY_INTERVAL_S, PortClosed, connect
 from meshd.vocabulary import Endpoint
 
 
@@ -40,4 +40,4 @@ def test_a_new_try_does_not_wait_for_the_lost_ones(monkeypatch):
     monkeypatch.setattr(trio, "open_tcp_stream", after_a_silence)
     stream, took_s = trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert stream == "stream"
-    assert took_s <= 2.1 + AGAIN_S
+    assert took_s <= 2.1 + RETRY_INTERVAL_S

@@ -6,7 +6,7 @@ import random
 import pytest
 import trio
 
-from meshd.links.flow_control import LEAST_IN_FLIGHT_BYTES, MOST_IN_FLIGHT_BYTES
+from meshd.links.flow_control import MAX_IN_FLIGHT_BYTES, MIN_IN_FLIGHT_BYTES
 from meshd.links.interface import Message
 from meshd.links.multiplex import Multiplexer
 from meshd.links.transport import READ_BYTES
@@ -31,7 +31,7 @@ def test_wide_frames_arrive_whole_however_the_reads_and_the_credit_cut_them(seed
                 came.append(event.inbound.message.body)
                 receiver.consumed(stream, event.inbound)
             wire = wire[size:]
-        receiver.limit(stream, rng.choice([LEAST_IN_FLIGHT_BYTES, 200_001, MOST_IN_FLIGHT_BYTES]))
+        receiver.limit(stream, rng.choice([MIN_IN_FLIGHT_BYTES, 200_001, MAX_IN_FLIGHT_BYTES]))
         sender.receive_untrusted(receiver.next_bytes())
     assert came == bodies
     assert all(type(body) is bytes for body in came)

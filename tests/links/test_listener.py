@@ -33,7 +33,7 @@ def test_a_member_gets_in_while_strangers_hold_every_place(said, monkeypatch):
 
 def test_a_crowd_from_one_host_displaces_only_itself():
     async def test():
-        places = listener._Places(4)
+        places = listener._ConnectionSlots(4)
         member = trio.CancelScope()
         crowd = [trio.CancelScope() for _ in range(10)]
         with contextlib.ExitStack() as stack:
@@ -62,6 +62,6 @@ def test_a_host_that_proves_no_membership_has_to_take_turns(is_invite):
                 stream = await trio.open_tcp_stream("127.0.0.1", desk.endpoint.port)
                 await stream.send_all(bytes(100))
                 await rest_of(stream)
-            assert trio.current_time() - began >= 10 * listener._TURN_S
+            assert trio.current_time() - began >= 10 * listener._THROTTLED_HANDSHAKE_INTERVAL_S
 
     run(test)

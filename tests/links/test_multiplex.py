@@ -11,8 +11,8 @@ from meshd.errors import BadFrame, Busy, LinkLost, NeedRows
 from meshd.links.frame import MAX_BODY_BYTES, Cancel, Data, Err, Fin, FrameDecoder, Goaway, Head, Ping, Pong, encode
 from meshd.links.interface import Message
 from meshd.links.multiplex import (
+    MAX_QUEUED_CONTROL_FRAMES,
     MAX_STREAMS,
-    MAX_UNFETCHED,
     Arrived,
     Cancelled,
     Ended,
@@ -203,7 +203,7 @@ def test_declared_bodies_above_the_links_budget_are_refused() -> None:
 
 def test_a_peer_that_asks_and_never_reads_is_cut() -> None:
     b = Multiplexer(dialler=False)
-    for nonce in range(MAX_UNFETCHED + 1):
+    for nonce in range(MAX_QUEUED_CONTROL_FRAMES + 1):
         b.receive_untrusted(raw(Ping(nonce)))
         b.pong(nonce, {})
     with pytest.raises(BadFrame, match="read"):

@@ -14,7 +14,7 @@ import trio.testing
 from meshd.errors import LinkLost, LocalError, PeerError, WrongPeer
 from meshd.links import multiplex
 from meshd.links.frame import MAX_DATA_BYTES, Data
-from meshd.links.handshake import ClosedWithoutKey, Greeting, LinkTls, NoPlainLink
+from meshd.links.handshake import ClosedWithoutKey, HelloExchange, LinkTls, NoPlainLink
 from meshd.links.identity.block_list import BlockList
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.identity.node_key import NodeKey
@@ -363,7 +363,7 @@ def test_two_devices_with_one_key_hear_of_each_other_and_get_no_link(ring: KeyRi
 
 def test_a_device_with_our_key_that_refuses_us_without_its_hello_is_known_all_the_same() -> None:
     async def refuse(stream: trio.SocketStream) -> None:
-        greeting = Greeting(stream, dialler=False)
+        greeting = HelloExchange(stream, dialler=False)
         await greeting.listen()
         await greeting.refuse(WrongPeer("that is this node itself"))
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from meshd.errors import LinkLost, PeerError
-from meshd.links.handshake import BULK, Greeting, LinkTls, prove
+from meshd.links.handshake import BULK, HelloExchange, LinkTls, prove
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.interface import Message
 from meshd.node.network import watch_bars
@@ -157,7 +157,7 @@ def test_a_handshake_that_began_before_the_drop_is_refused():
             stream = LinkTls(LAPTOP, RING).wrap(connection, dialler=True)
             await prove(stream)
             rekey(DROPPED, mini)
-            await Greeting(stream, dialler=True).ask({"node_id": LAPTOP.node_id}, keyed=True)
+            await HelloExchange(stream, dialler=True).ask({"node_id": LAPTOP.node_id}, keyed=True)
             with pytest.raises(trio.BrokenResourceError):
                 await stream.receive_some()
             assert mini.pool.connections == 0

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from meshd.cli.chaos.netlab import NetLab
-from meshd.cli.chaos.schedule import LASTS_S, OUTAGE, Strike
+from meshd.cli.chaos.schedule import FAULT_DURATIONS_S, OUTAGE, InjectedFault
 from meshd.cli.local_room import LocalRoom
 from meshd.errors import LocalError
 from meshd.links.identity import mesh_key
@@ -24,18 +24,18 @@ from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.vocabulary import MESH_PORT, LayerRange
 
 PROCESS_KINDS: Final = ("kill", "restart", "freeze")
-_CUTS: Final = frozenset({"blackhole", "partition"})
+_NETWORK_FAULTS: Final = frozenset({"blackhole", "partition"})
 
 
-class Struck(Protocol):
+class FaultTarget(Protocol):
     """A room that faults can be injected into."""
 
     room: LocalRoom
     kinds: Sequence[str]
 
-    def strike(self, one: Strike) -> None: ...
+    def strike(self, one: InjectedFault) -> None: ...
 
-    def release(self, one: Strike) -> None: ...
+    def release(self, one: InjectedFault) -> None: ...
 
     def inside(self) -> AbstractContextManager[None]:
         """Return a context in which the calling thread can reach the nodes."""
@@ -49,7 +49,7 @@ class Loopback:
         self.room = room
         self.kinds: Sequence[str] = PROCESS_KINDS
 
-    def strike(self, one: Strike) -> None:
+    def strike(self, one: InjectedFault) -> None:
         """Inject the fault."""
         for name in one.nodes:
             if one.kind in ("kill", "restart", OUTAGE):
@@ -61,7 +61,7 @@ class Loopback:
             else:
                 raise LocalError(f"the fault {one.kind} cannot be injected without network namespaces")
 
-    def release(self, one: Strike) -> None:
+    def release(self, one: InjectedFault) -> None:
         """Revert the fault."""
         for name in one.nodes:
             self.room.thaw(name)
@@ -77,9 +77,9 @@ class Box(Loopback):
     def __init__(self, room: LocalRoom, net: NetLab) -> None:
         super().__init__(room)
         self.net = net
-        self.kinds = tuple(LASTS_S)
+        self.kinds = tuple(FAULT_DURATIONS_S)
         self._hosts: dict[str, int] = {}
-        self._cut: list[Strike] = []
+        self._cut: list[InjectedFault] = []
 
     def add(self, name: str, *flags: str, through: Sequence[str] = ()) -> None:
         """Start a node on the next host, with all other nodes as seeds. ``through`` is a prefix of its command."""
@@ -90,17 +90,17 @@ class Box(Loopback):
         within = *through, *self.net.words(host, ())
         self.room.add(name, *flags, *known, host=self.net.address(host), join=False, within=within)
 
-    def strike(self, one: Strike) -> None:
+    def strike(self, one: InjectedFault) -> None:
         """Inject the fault."""
-        if one.kind in _CUTS:
+        if one.kind in _NETWORK_FAULTS:
             self._cut.append(one)
             self._cut_all()
         else:
             super().strike(one)
 
-    def release(self, one: Strike) -> None:
+    def release(self, one: InjectedFault) -> None:
         """Revert this fault only."""
-        if one.kind in _CUTS:
+        if one.kind in _NETWORK_FAULTS:
             self._cut.remove(one)
             self._cut_all()
         else:
@@ -109,7 +109,7 @@ class Box(Loopback):
     def _cut_all(self) -> None:
         self.net.only_cut(pair for one in self._cut for pair in self._pairs(one))
 
-    def _pairs(self, one: Strike) -> Iterator[tuple[int, int]]:
+    def _pairs(self, one: InjectedFault) -> Iterator[tuple[int, int]]:
         for host in (self._hosts[name] for name in one.nodes):
             for other in (other for other in range(self.net.hosts) if other != host):
                 yield other, host

@@ -12,13 +12,13 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from meshd.cli.chaos.box import Struck
+from meshd.cli.chaos.box import FaultTarget
 from meshd.cli.chaos.verdict import ObservedRequest
 from meshd.client import Client, Piece, RequestFailed
 from meshd.errors import MeshdError
 from meshd.vocabulary import LayerRange
 
-REFUSED_S: Final = 0.5  # A client waits this long after a failed request.
+FAILURE_BACKOFF_S: Final = 0.5  # A client waits this long after a failed request.
 
 
 class Clients:
@@ -29,7 +29,7 @@ class Clients:
 
     def __init__(
         self,
-        struck: Struck,
+        struck: FaultTarget,
         prompts: Sequence[str],
         *,
         count: int,
@@ -71,14 +71,14 @@ class Clients:
                     client.prefer(rng.choice(list(self._names)))
                     asked = self.ask(client, rng.randrange(len(self._prompts)))
                     self._heard(asked)
-                    self._over.wait(REFUSED_S if asked.code else 0.0)
+                    self._over.wait(FAILURE_BACKOFF_S if asked.code else 0.0)
         except BaseException as error:  # noqa: BLE001  # raised again where the clients are stopped
             self._failed.append(error)
 
     def ask(self, client: Client, prompt: int) -> ObservedRequest:
         """Run one request to completion."""
         began_s = self._clock()
-        seen = _Seen(self._names)
+        seen = _PartialResponse(self._names)
         code = message = ""
         missing: tuple[LayerRange, ...] = ()
         waited_s = 0.0
@@ -106,7 +106,7 @@ class Clients:
         )
 
 
-class _Seen:
+class _PartialResponse:
     """The results of one request so far."""
 
     def __init__(self, names: dict[str, str]) -> None:

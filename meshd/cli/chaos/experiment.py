@@ -17,14 +17,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from meshd.cli.chaos import verdict
-from meshd.cli.chaos.box import Struck
+from meshd.cli.chaos.box import FaultTarget
 from meshd.cli.chaos.clients import Clients
-from meshd.cli.chaos.schedule import OUTAGE, FaultPlan, Strike, strikes
+from meshd.cli.chaos.schedule import OUTAGE, FaultPlan, InjectedFault, strikes
 from meshd.cli.chaos.verdict import ObservedRequest, Outage, Stall, lost_layers
 from meshd.errors import LocalError, MeshdError
 from meshd.vocabulary import LayerRange
 
-PROVEN_S: Final = 2.0  # Once one entry node has admitted a recovered node, the others do so within this time.
+ADMISSION_LAG_S: Final = 2.0  # Once one entry node has admitted a recovered node, the others do so within this time.
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Report:
     unix: float
     expected: list[tuple[int, ...]] = field(default_factory=list)
     answers: list[ObservedRequest] = field(default_factory=list)
-    done: list[Strike] = field(default_factory=list)
+    done: list[InjectedFault] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
     calm_from_s: float = 0.0
     calm_until_s: float = 0.0
@@ -71,7 +71,7 @@ class Report:
     def faults(self) -> list[tuple[str, ObservedRequest]]:
         """Return (outcome, request) for requests that got neither the correct response nor a 503 during a real outage."""
         judged = [(self.judge(asked), asked) for asked in self.answers]
-        return [(outcome, asked) for outcome, asked in judged if outcome not in (verdict.RIGHT, verdict.HONEST)]
+        return [(outcome, asked) for outcome, asked in judged if outcome not in (verdict.RIGHT, verdict.EXPECTED_503)]
 
     def slow(self, over_s: float, outage_over_s: float) -> list[tuple[Stall, ObservedRequest]]:
         """Return stalls over ``over_s``, longest first. Stalls caused by an outage must exceed ``outage_over_s``."""
@@ -87,7 +87,9 @@ class Report:
         outcomes = [self.judge(asked) for asked in self.answers]
         before = verdict.tokens_per_s(self.answers, self.calm_from_s, self.calm_until_s)
         after = verdict.tokens_per_s(self.answers, self.whole_s, self.end_s)
-        honest = [asked for asked, outcome in zip(self.answers, outcomes, strict=True) if outcome == verdict.HONEST]
+        honest = [
+            asked for asked, outcome in zip(self.answers, outcomes, strict=True) if outcome == verdict.EXPECTED_503
+        ]
         return {
             "requests": len(self.answers),
             "outcomes": verdict.tally(outcomes),
@@ -107,12 +109,13 @@ def _layers(one: LayerRange) -> range:
 class Experiment:
     """One chaos run.
 
-    ``heard(kind, what)`` receives ("strike" | "release" | "skip", Strike), ("answer", ObservedRequest) or ("phase", str).
+    ``heard(kind, what)`` receives ("strike" | "release" | "skip", InjectedFault),
+    ("answer", ObservedRequest) or ("phase", str).
     """
 
     def __init__(
         self,
-        struck: Struck,
+        struck: FaultTarget,
         places: Mapping[str, LayerRange | None],
         plan: FaultPlan,
         load: Workload,
@@ -124,7 +127,7 @@ class Experiment:
         self._strikes = strikes(places, plan, seed)
         self._heard = heard
         self._lock = threading.Lock()
-        self._ended: set[Strike] = set()
+        self._ended: set[InjectedFault] = set()
         self._over = threading.Event()
         self._watching: list[threading.Thread] = []
         self.report = Report(places, load, time.monotonic(), time.time())
@@ -191,9 +194,9 @@ class Experiment:
 
     def _strike_all(self) -> None:
         """Inject and revert each fault at its scheduled time."""
-        zero, skipped = self._now(), set[Strike]()
+        zero, skipped = self._now(), set[InjectedFault]()
         moments = [(one.at_s, False, one) for one in self._strikes] + [(one.end_s, True, one) for one in self._strikes]
-        begun: dict[Strike, float] = {}
+        begun: dict[InjectedFault, float] = {}
         for at_s, ends, one in sorted(moments, key=lambda moment: (moment[0], moment[1])):
             self._sleep_until(zero + at_s)
             if one in skipped:
@@ -205,7 +208,7 @@ class Experiment:
                 self._struck.release(one)
                 started_s = begun[one]
                 self._ended.add(one)
-                self.report.done.append(Strike(started_s, one.kind, one.nodes, self._now() - started_s))
+                self.report.done.append(InjectedFault(started_s, one.kind, one.nodes, self._now() - started_s))
                 self._heard("release", one)
                 if one.kind == OUTAGE:
                     self._watch_return()
@@ -217,7 +220,7 @@ class Experiment:
                 self._heard("strike", one)
         self._sleep_until(zero + self._plan.seconds)
 
-    def _bearable(self, one: Strike, begun: Mapping[Strike, float]) -> bool:
+    def _bearable(self, one: InjectedFault, begun: Mapping[InjectedFault, float]) -> bool:
         """Return whether each layer would keep a live replica if the fault were injected now.
 
         A busy device may recover later than scheduled.
@@ -239,7 +242,7 @@ class Experiment:
             while not (self._over.wait(0.2) or self._seen(set()) >= set(_layers(outage.layers))):
                 pass
             # Each entry node admits the recovered nodes independently, so some do it later.
-            self.report.outages[at] = replace(outage, until_s=self._now() + PROVEN_S)
+            self.report.outages[at] = replace(outage, until_s=self._now() + ADMISSION_LAG_S)
 
         self._watching.append(threading.Thread(target=watch))
         self._watching[-1].start()
@@ -273,7 +276,7 @@ class Experiment:
         time.sleep(max(0.0, at_s - self._now()))
 
 
-def trace(report: Report, asked: ObservedRequest, struck: Struck) -> str:
+def trace(report: Report, asked: ObservedRequest, struck: FaultTarget) -> str:
     """Format a request's log events together with the faults injected around that time."""
     lines = [
         f"asked at {asked.began_s:.2f} s, ended {asked.ended_s:.2f} s, {len(asked.tokens)} tokens, {asked.message}"
@@ -287,17 +290,19 @@ def trace(report: Report, asked: ObservedRequest, struck: Struck) -> str:
         for event in node:
             at_s = event.get("t", 0.0) - report.unix
             mine = event.get("session") in asked.sessions
-            room = event["ev"] in _ROOM and asked.began_s - 5.0 <= at_s <= asked.ended_s + 0.5
+            room = event["ev"] in _MEMBERSHIP_EVENTS and asked.began_s - 5.0 <= at_s <= asked.ended_s + 0.5
             if mine or room:
                 details = {key: value for key, value in event.items() if key not in ("ev", "t", "node", "name")}
                 lines.append(f"  {at_s:8.2f} {name} {event['ev']} {details}")
     return "\n".join([lines[0], *sorted(lines[1:], key=_time)])
 
 
-_ROOM = frozenset({"failed", "suspect", "refute", "join", "left", "ready", "admit", "quarantine", "listening"})
+_MEMBERSHIP_EVENTS = frozenset(
+    {"failed", "suspect", "refute", "join", "left", "ready", "admit", "quarantine", "listening"}
+)
 
 
-def report_nodes(struck: Struck) -> dict[str, list[dict[str, Any]]]:
+def report_nodes(struck: FaultTarget) -> dict[str, list[dict[str, Any]]]:
     """Return every node's event log, keyed by node name."""
     return {name: node.events() for name, node in struck.room.nodes.items()}
 

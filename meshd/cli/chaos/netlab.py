@@ -22,7 +22,7 @@ from typing import Any, Final
 from meshd import system
 from meshd.errors import LocalError
 
-_NEW_NET: Final = 0x40000000  # This is the value of CLONE_NEWNET in Linux's sched.h.
+_CLONE_NEWNET: Final = 0x40000000  # This is the value of CLONE_NEWNET in Linux's sched.h.
 _SWITCH_RULES = """
 table bridge netlab {
     set cut { type ifname . ifname; }
@@ -201,12 +201,12 @@ def entered(namespace: str) -> Iterator[None]:
     """Move the calling thread into a network namespace. Sockets created in the context keep that namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     with open("/proc/thread-self/ns/net", "rb") as here, open(f"/run/netns/{namespace}", "rb") as there:  # noqa: PTH123  # kept open for their descriptors
-        if libc.setns(there.fileno(), _NEW_NET):
+        if libc.setns(there.fileno(), _CLONE_NEWNET):
             raise LocalError(f"{namespace}: {os.strerror(ctypes.get_errno())}")
         try:
             yield
         finally:
-            libc.setns(here.fileno(), _NEW_NET)
+            libc.setns(here.fileno(), _CLONE_NEWNET)
 
 
 def _pairs(pairs: Iterable[tuple[int, int]]) -> str:

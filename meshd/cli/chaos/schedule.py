@@ -17,7 +17,7 @@ from typing import Final
 from meshd.vocabulary import LayerRange
 
 # Each kind of fault has a minimum and a maximum duration. After a restart or wipe, the node starts again immediately.
-LASTS_S: Final[Mapping[str, tuple[float, float]]] = {
+FAULT_DURATIONS_S: Final[Mapping[str, tuple[float, float]]] = {
     "kill": (3.0, 8.0),
     "restart": (0.0, 0.0),
     "wipe": (0.0, 0.0),
@@ -32,7 +32,7 @@ RESETS: Final = frozenset({"kill", "restart", "wipe", OUTAGE})
 
 
 @dataclass(frozen=True, slots=True)
-class Strike:
+class InjectedFault:
     """One fault, which is injected into ``nodes`` at ``at_s`` and reverted ``for_s`` seconds later."""
 
     at_s: float
@@ -59,13 +59,13 @@ class FaultPlan:
 
     seconds: float
     every_s: float = 2.0
-    kinds: Sequence[str] = tuple(LASTS_S)
+    kinds: Sequence[str] = tuple(FAULT_DURATIONS_S)
     settle_s: float = 6.0
     outage_every_s: float | None = None
     safe: frozenset[str] = frozenset()
 
 
-def strikes(places: Mapping[str, LayerRange | None], plan: FaultPlan, seed: int) -> tuple[Strike, ...]:
+def strikes(places: Mapping[str, LayerRange | None], plan: FaultPlan, seed: int) -> tuple[InjectedFault, ...]:
     """Return the faults in time order, skipping time slots in which the room needs every node.
 
     `places` maps each node name to its layers, or to None for an entry node without layers.
@@ -82,7 +82,7 @@ def strikes(places: Mapping[str, LayerRange | None], plan: FaultPlan, seed: int)
     return tuple(sorted(found, key=lambda strike: strike.at_s))
 
 
-def _outages(places: Mapping[str, LayerRange | None], plan: FaultPlan, rng: random.Random) -> list[Strike]:
+def _outages(places: Mapping[str, LayerRange | None], plan: FaultPlan, rng: random.Random) -> list[InjectedFault]:
     if plan.outage_every_s is None:
         return []
     ranges = sorted({layers for layers in places.values() if layers is not None})
@@ -91,17 +91,21 @@ def _outages(places: Mapping[str, LayerRange | None], plan: FaultPlan, rng: rand
         middle = (i - 0.5) * plan.outage_every_s
         at_s = round(middle / plan.every_s) * plan.every_s
         lost = rng.choice(ranges)
-        holders = tuple(name for name, layers in places.items() if layers is not None and _meet(layers, lost))
-        found.append(Strike(at_s, OUTAGE, holders, rng.uniform(*OUTAGE_S)))
+        holders = tuple(name for name, layers in places.items() if layers is not None and _overlaps(layers, lost))
+        found.append(InjectedFault(at_s, OUTAGE, holders, rng.uniform(*OUTAGE_S)))
     return found
 
 
 def _one(
-    places: Mapping[str, LayerRange | None], plan: FaultPlan, at_s: float, before: Sequence[Strike], rng: random.Random
-) -> Strike | None:
+    places: Mapping[str, LayerRange | None],
+    plan: FaultPlan,
+    at_s: float,
+    before: Sequence[InjectedFault],
+    rng: random.Random,
+) -> InjectedFault | None:
     """Return a random fault for a node whose layers have other replicas, or None if there is no such node."""
     kind = rng.choice(list(plan.kinds))
-    for_s = rng.uniform(*LASTS_S[kind])
+    for_s = rng.uniform(*FAULT_DURATIONS_S[kind])
     until_s = at_s + for_s + plan.settle_s
     others = [one for one in before if one.at_s < until_s and at_s < one.end_s + plan.settle_s]
     away = {node for one in others for node in one.nodes}
@@ -113,7 +117,7 @@ def _one(
         if name not in away | plan.safe
         and _covered([r for n, r in places.items() if n not in away - lost | {name}], last)
     ]
-    return Strike(at_s, kind, (rng.choice(dispensable),), for_s) if dispensable else None
+    return InjectedFault(at_s, kind, (rng.choice(dispensable),), for_s) if dispensable else None
 
 
 def _covered(held: Sequence[LayerRange | None], last: int) -> bool:
@@ -122,5 +126,5 @@ def _covered(held: Sequence[LayerRange | None], last: int) -> bool:
     return len(layers) >= last
 
 
-def _meet(one: LayerRange, other: LayerRange) -> bool:
+def _overlaps(one: LayerRange, other: LayerRange) -> bool:
     return one.start < other.end and other.start < one.end

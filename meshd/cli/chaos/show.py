@@ -15,15 +15,15 @@ from rich.text import Text
 
 from meshd.cli.chaos import verdict
 from meshd.cli.chaos.experiment import Report
-from meshd.cli.chaos.schedule import Strike
+from meshd.cli.chaos.schedule import InjectedFault
 from meshd.cli.chaos.verdict import ObservedRequest
 from meshd.vocabulary import LayerRange
 
-_LINES = 8
-_WINDOW_S = 5.0
+_MAX_LOG_LINES = 8
+_THROUGHPUT_WINDOW_S = 5.0
 
 
-class Show:
+class ChaosDisplay:
     """A live display of a chaos run. If the output is not a terminal, it prints one line per fault."""
 
     def __init__(self, console: Console, places: Mapping[str, LayerRange | None]) -> None:
@@ -31,14 +31,14 @@ class Show:
         self._places = places
         self._lock = threading.Lock()
         self._struck: dict[str, str] = {}
-        self._said: deque[str] = deque(maxlen=_LINES)
+        self._said: deque[str] = deque(maxlen=_MAX_LOG_LINES)
         self._tally: Counter[str] = Counter()
         self._recent: deque[tuple[float, int]] = deque()
         self._phase = ""
         self._began = time.monotonic()
         self._live = Live(self._picture(), console=console, auto_refresh=False, transient=True)
 
-    def __enter__(self) -> Show:
+    def __enter__(self) -> ChaosDisplay:
         if self._console.is_terminal:
             self._live.start()
         return self
@@ -50,7 +50,7 @@ class Show:
         """Display a fault, a finished request or a new phase. `Experiment` calls this from several threads."""
         with self._lock:
             match what:
-                case Strike():
+                case InjectedFault():
                     self._strike(kind, what)
                 case ObservedRequest():
                     self._asked(what)
@@ -60,7 +60,7 @@ class Show:
             if self._live.is_started:
                 self._live.update(self._picture(), refresh=True)
 
-    def _strike(self, kind: str, one: Strike) -> None:
+    def _strike(self, kind: str, one: InjectedFault) -> None:
         for name in one.nodes:
             if kind == "strike":
                 self._struck[name] = one.kind
@@ -74,7 +74,7 @@ class Show:
         now = time.monotonic()
         self._tally["answers" if not one.code else one.code] += 1
         self._recent.append((now, len(one.tokens)))
-        while self._recent and self._recent[0][0] < now - _WINDOW_S:
+        while self._recent and self._recent[0][0] < now - _THROUGHPUT_WINDOW_S:
             self._recent.popleft()
 
     def _say(self, text: str) -> None:
@@ -90,7 +90,7 @@ class Show:
         for name, layers in self._places.items():
             by = self._struck.get(name, "")
             nodes.add_row(name, str(layers or "entry"), Text(by or "·", style="red" if by else "green"))
-        rate = sum(n for _, n in self._recent) / _WINDOW_S
+        rate = sum(n for _, n in self._recent) / _THROUGHPUT_WINDOW_S
         counts = ", ".join(f"{count} {name}" for name, count in self._tally.most_common())
         return Group(
             Text(self._phase, style="bold"), nodes, Text(f"{rate:.0f} tokens/s   {counts}"), Text("\n".join(self._said))

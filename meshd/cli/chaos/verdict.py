@@ -17,18 +17,20 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from meshd.cli.chaos.schedule import OUTAGE, Strike
+from meshd.cli.chaos.schedule import OUTAGE, InjectedFault
 from meshd.vocabulary import LayerRange
 
 RIGHT = "right"
-HONEST = "honest 503"
+EXPECTED_503 = "honest 503"
 WRONG = "wrong tokens"
 FALSE_503 = "503 although held"
 LATE = "late"
 LOST = "lost"
 
 STALL_S = 0.15  # Shorter gaps between tokens do not count as stalls.
-LINGERS_S = 2.0  # A fault can cause stalls for this long after it ends, while the node is readmitted or catches up.
+RECOVERY_WINDOW_S = (
+    2.0  # A fault can cause stalls for this long after it ends, while the node is readmitted or catches up.
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,16 +77,16 @@ class Stall:
     kind: str
 
 
-def lost_layers(one: Strike, places: Mapping[str, LayerRange | None]) -> LayerRange:
+def lost_layers(one: InjectedFault, places: Mapping[str, LayerRange | None]) -> LayerRange:
     """Return the layers that an outage removes."""
     held = [layers for name in one.nodes if (layers := places[name]) is not None]
     return LayerRange(min(r.start for r in held), max(r.end for r in held))
 
 
 def judge(asked: ObservedRequest, expected: Sequence[int], known: Sequence[Outage], deadline_s: float) -> str:
-    """Classify a request as RIGHT, HONEST, WRONG, FALSE_503, LATE or LOST."""
+    """Classify a request as RIGHT, EXPECTED_503, WRONG, FALSE_503, LATE or LOST."""
     if asked.code == "stage_unavailable":
-        return HONEST if _outage(asked, known) else FALSE_503
+        return EXPECTED_503 if _outage(asked, known) else FALSE_503
     if tuple(asked.tokens) != tuple(expected)[: len(asked.tokens)]:
         return WRONG
     if asked.code:
@@ -108,7 +110,7 @@ def _outage(asked: ObservedRequest, known: Sequence[Outage]) -> Outage | None:
     return None
 
 
-def stalls(asked: ObservedRequest, strikes: Sequence[Strike], known: Sequence[Outage] = ()) -> list[Stall]:
+def stalls(asked: ObservedRequest, strikes: Sequence[InjectedFault], known: Sequence[Outage] = ()) -> list[Stall]:
     """Return the stalls in one response."""
     times = [at_s for at_s, _ in asked.times]
     gaps = list(itertools.pairwise(times))
@@ -122,10 +124,14 @@ def stalls(asked: ObservedRequest, strikes: Sequence[Strike], known: Sequence[Ou
     ]
 
 
-def _cause(asked: ObservedRequest, strikes: Sequence[Strike], known: Sequence[Outage], a: float, b: float) -> str:
+def _cause(
+    asked: ObservedRequest, strikes: Sequence[InjectedFault], known: Sequence[Outage], a: float, b: float
+) -> str:
     if any(one.from_s <= b <= one.until_s for one in known):
         return OUTAGE
-    felt = [one for one in strikes if asked.nodes & set(one.nodes) and one.at_s <= b and a <= one.end_s + LINGERS_S]
+    felt = [
+        one for one in strikes if asked.nodes & set(one.nodes) and one.at_s <= b and a <= one.end_s + RECOVERY_WINDOW_S
+    ]
     if not felt:
         return ""
     return "silence" if any(one.silent for one in felt) else "reset"
@@ -148,7 +154,7 @@ def each_second(answers: Iterable[ObservedRequest], until_s: float) -> list[int]
 
 
 def by_kind(
-    answers: Iterable[ObservedRequest], strikes: Sequence[Strike], known: Sequence[Outage] = ()
+    answers: Iterable[ObservedRequest], strikes: Sequence[InjectedFault], known: Sequence[Outage] = ()
 ) -> dict[str, list[float]]:
     """Return stall lengths in seconds, by cause."""
     found: dict[str, list[float]] = defaultdict(list)
@@ -161,4 +167,4 @@ def by_kind(
 def tally(outcomes: Iterable[str]) -> dict[str, int]:
     """Count each outcome, including failures."""
     counted = Counter(outcomes)
-    return {name: counted[name] for name in (RIGHT, HONEST, WRONG, FALSE_503, LATE, LOST)}
+    return {name: counted[name] for name in (RIGHT, EXPECTED_503, WRONG, FALSE_503, LATE, LOST)}

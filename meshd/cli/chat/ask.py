@@ -16,7 +16,7 @@ import typer
 
 from meshd.cli.chat import waiting
 from meshd.cli.chat.conversation import COMMANDS, MAX_SEED, MAX_TEMPERATURE, MAX_TOKENS, Conversation
-from meshd.cli.chat.pictures import sees, with_pictures
+from meshd.cli.chat.pictures import accepts_images, with_images
 from meshd.cli.chat.wrapping import WordWrapper, terminal_width
 from meshd.cli.shared import own_node
 from meshd.cli.shared.common import (
@@ -70,11 +70,14 @@ ShowRoute = Annotated[
 
 # This matches an argument that was quoted, is "-" for standard input, or looks like an address.
 _NO_PLAIN_WORD: Final = re.compile(r"\s|^-$|://|[a-z.]\S*:\d+$")
-_AFRESH: Final = "/new starts a new conversation"
-_BLOCK: Final = '"""'
+_NEW_CHAT_HINT: Final = "/new starts a new conversation"
+_MULTILINE_DELIMITER: Final = '"""'
 # Only Ollama's slash commands may have arguments, so that input such as "/tmp is full" is treated as a prompt.
 _COMMAND: Final = re.compile(r"/([a-z]+|\?|(set|show|load|save|help|\?) .*)", re.DOTALL)
-_HELP: Final = f"{_AFRESH}, /quit exits, Ctrl-C stops a response; several lines go between {_BLOCK} and {_BLOCK}"
+_HELP: Final = (
+    f"{_NEW_CHAT_HINT}, /quit exits, Ctrl-C stops a response;"
+    f" several lines go between {_MULTILINE_DELIMITER} and {_MULTILINE_DELIMITER}"
+)
 
 
 def ask(
@@ -107,7 +110,7 @@ def ask(
         if raw:
             body["prompt"] = text
         else:
-            content = text if prompt == "-" else with_pictures(text, partial(sees, client, model))
+            content = text if prompt == "-" else with_images(text, partial(accepts_images, client, model))
             body["messages"] = [*start, {"role": "user", "content": content}]
         final = _print_stream(_explained(client.stream(**body, model=model, wait=True), client, model), wraps=not raw)
     if show_route and final is not None:
@@ -175,7 +178,7 @@ def converse(client: Client, start: Sequence[Message], body: Mapping[str, Any], 
             elif _COMMAND.fullmatch(said):
                 typer.echo(talk.obey(said) or _help_for(said), err=True)
             elif said:
-                asked = with_pictures(said, partial(sees, client, talk.body.get("model")))
+                asked = with_images(said, partial(accepts_images, client, talk.body.get("model")))
                 reply(client, talk.messages, asked, talk.body, show_route=talk.show_route, inline=sys.stdin.isatty())
         except KeyboardInterrupt:
             typer.echo(" [stopped]")
@@ -183,7 +186,7 @@ def converse(client: Client, start: Sequence[Message], body: Mapping[str, Any], 
             if not sys.stdin.isatty():  # A script needs a non-zero exit status to detect the failure.
                 raise
             full = isinstance(error, RequestFailed) and error.error.get("code") == ContextLengthExceeded.code
-            tell(f"{error.message}; {_AFRESH}" if full else error.message)
+            tell(f"{error.message}; {_NEW_CHAT_HINT}" if full else error.message)
 
 
 def _help_for(command: str) -> str:
@@ -196,14 +199,14 @@ def _help_for(command: str) -> str:
 def _next_message() -> str:
     try:
         said = typed(lambda _: input("> ")).strip()
-        if not said.removeprefix("/set system ").startswith(_BLOCK):
+        if not said.removeprefix("/set system ").startswith(_MULTILINE_DELIMITER):
             return said
-        while said.count(_BLOCK) < 2:
+        while said.count(_MULTILINE_DELIMITER) < 2:
             said += "\n" + typed(lambda _: input(". "))
     except (EOFError, KeyboardInterrupt):
         typer.echo()
         return "/quit"
-    return said.replace(_BLOCK, "", 2).strip()
+    return said.replace(_MULTILINE_DELIMITER, "", 2).strip()
 
 
 def reply(
@@ -220,7 +223,7 @@ def reply(
     pieces = _without_reasoning(_explained(answer, client, body.get("model")))
     final = _print_stream(pieces, wraps=not body.get("response_format"))
     if final is not None and final["finish_reason"] == "length":
-        typer.echo(_why_cut(final, body["max_tokens"]), err=not inline)
+        typer.echo(_truncation_notice(final, body["max_tokens"]), err=not inline)
     if final is not None and show_route:
         typer.echo(route_line(final), err=True)
 
@@ -245,10 +248,10 @@ def _without_reasoning(answer: Generator[Piece, None, None]) -> Generator[Piece,
             yield replace(piece, text=said.content)
 
 
-def _why_cut(answer: Mapping[str, Any], max_tokens: int) -> str:
+def _truncation_notice(answer: Mapping[str, Any], max_tokens: int) -> str:
     if answer["usage"]["completion_tokens"] >= max_tokens:
         return f"[the response was truncated after {max_tokens} tokens; --max-tokens allows more]"
-    return f"[the response was truncated: the model's context is full; {_AFRESH}]"
+    return f"[the response was truncated: the model's context is full; {_NEW_CHAT_HINT}]"
 
 
 def _print_stream(answer: Generator[Piece, None, None], *, wraps: bool) -> Mapping[str, Any] | None:

@@ -17,13 +17,15 @@ from meshd.client.answer import Content
 from meshd.errors import UsageError
 from meshd.inference.pictures import MAX_FILE_BYTES
 
-_ENDING: Final = re.compile(r"\.(?:png|jpe?g|jfif|webp|avif|gif|bmp|hei[cf]|tiff?)\b(?!\.?[\w/-])", re.IGNORECASE)
-_BEGINNING: Final = re.compile(r"(?<![^\s'\"(])(?=\S)")
-_MEANT_AS_PATH: Final = re.compile(r"(?<!\S)['\"]?((?:\.{1,2}|~)?/[^\s'\"]*)\Z")
-_LONGEST_PATH: Final = 1024
+_IMAGE_EXTENSION: Final = re.compile(
+    r"\.(?:png|jpe?g|jfif|webp|avif|gif|bmp|hei[cf]|tiff?)\b(?!\.?[\w/-])", re.IGNORECASE
+)
+_PATH_START: Final = re.compile(r"(?<![^\s'\"(])(?=\S)")
+_EXPLICIT_PATH: Final = re.compile(r"(?<!\S)['\"]?((?:\.{1,2}|~)?/[^\s'\"]*)\Z")
+_MAX_PATH_CHARS: Final = 1024
 
 
-def sees(client: Client, model: str | None) -> bool:
+def accepts_images(client: Client, model: str | None) -> bool:
     """Return whether a model (default: the node's first) accepts images. Raises NoEntry."""
     try:
         return "vision" in client.post("/api/show", {"model": model or first_hive(client).model})["capabilities"]
@@ -31,21 +33,21 @@ def sees(client: Client, model: str | None) -> bool:
         return True
 
 
-def with_pictures(text: str, model_sees: Callable[[], bool], before: str = "") -> Content:
+def with_images(text: str, model_sees: Callable[[], bool], before: str = "") -> Content:
     """Build a chat message's content from the images named in `text`, then `before`, then the rest of `text`.
 
     `before` is piped input. It is untrusted, so file names in it are never opened. If the model does not accept images,
     the file names stay in the text. Raises UsageError.
     """
     paths, rest, at = list[Path](), "", 0
-    for ending in _ENDING.finditer(text):
-        start, path = _file_before(text, max(at, ending.end() - _LONGEST_PATH), ending.end())
+    for ending in _IMAGE_EXTENSION.finditer(text):
+        start, path = _file_before(text, max(at, ending.end() - _MAX_PATH_CHARS), ending.end())
         if path is not None:
             quoted = text[start - 1 : start] in ("'", '"') and text[ending.end() :].startswith(text[start - 1])
             paths.append(path)
             rest += text[at : start - quoted].rstrip(" ")
             at = ending.end() + quoted
-        elif meant := _MEANT_AS_PATH.search(text, at, ending.end()):
+        elif meant := _EXPLICIT_PATH.search(text, at, ending.end()):
             typer.echo(f"[there is no file {meant[1]}, so the model gets only its name]", err=True)
     if paths and not model_sees():
         typer.echo(f"[this model reads only text, so it gets only the name of {', '.join(map(str, paths))}]", err=True)
@@ -59,7 +61,7 @@ def _file_before(text: str, first: int, end: int) -> tuple[int, Path | None]:
 
     Return its start and the path, or ``end`` and None. It may have spaces, which a terminal escapes when a file is dropped.
     """
-    for beginning in _BEGINNING.finditer(text, first, end):
+    for beginning in _PATH_START.finditer(text, first, end):
         name = text[beginning.start() : end]
         for spelling in (name, re.sub(r"\\(.)", r"\1", name)):
             try:

@@ -18,7 +18,7 @@ from meshd.errors import MeshdError
 from meshd.models.names import find_model
 from meshd.status.prompts import reading_words
 
-QUIET_S: Final = 2.0
+STALL_NOTICE_DELAY_S: Final = 2.0
 _POLL_S: Final = 0.5
 
 
@@ -27,7 +27,7 @@ def explained(answer: Generator[Piece, None, None], what_lacks: Callable[[], str
 
     `what_lacks` returns the reason for the delay, or "" if none is known.
     """
-    notes = _Notes(what_lacks)
+    notes = _StallReporter(what_lacks)
     threading.Thread(target=notes.run, daemon=True).start()
     with closing(notes), closing(answer) as pieces:
         for piece in pieces:
@@ -53,12 +53,12 @@ def _reading(client: Client, model: str) -> str:
     return f"processing a prompt, {reading_words(rows[-1])}" if rows else ""
 
 
-class _Notes:
+class _StallReporter:
     """Prints why a response is stalled: once when the wait begins, then every few seconds if the reason changes."""
 
     def __init__(self, what_lacks: Callable[[], str]) -> None:
         self._what_lacks = what_lacks
-        self._due = time.monotonic() + QUIET_S
+        self._due = time.monotonic() + STALL_NOTICE_DELAY_S
         self._said = ""
         self._in_line = False  # This is true while the printed response ends in the middle of a line.
         self._closed = threading.Event()
@@ -66,7 +66,7 @@ class _Notes:
 
     def heard(self, piece: Piece) -> None:
         with self._printing:
-            self._due = time.monotonic() + QUIET_S
+            self._due = time.monotonic() + STALL_NOTICE_DELAY_S
             self._said = ""
             if piece.text:
                 self._in_line = not piece.text.endswith("\n")
@@ -90,7 +90,7 @@ class _Notes:
         with self._printing:
             if self._closed.is_set() or self._due != due:
                 return
-            self._due = time.monotonic() + (LINE_EVERY_S if text else QUIET_S)
+            self._due = time.monotonic() + (LINE_EVERY_S if text else STALL_NOTICE_DELAY_S)
             if text and text != self._said:
                 typer.echo(("\n" if self._in_line else "") + f"[waiting: {text}]", err=True)
                 self._said = text

@@ -49,7 +49,7 @@ def resume(url: NodeUrl = None, state: StateDir = None) -> None:
 
 # --- meshd wait -------------------------------------------------------------------------------------------------------
 
-_REFUSED: Final = (Unauthorized.status, Forbidden.status)
+_AUTH_ERROR_STATUSES: Final = (Unauthorized.status, Forbidden.status)
 
 
 def wait(
@@ -69,7 +69,9 @@ def wait(
             with connect(url, state, timeout_s=5) as client:
                 lacking = _lacking(client, ready=ready, nodes=nodes, replicas=replicas)
         except MeshdError as error:
-            if isinstance(error, LocalError) or (isinstance(error, RequestFailed) and error.http_status in _REFUSED):
+            if isinstance(error, LocalError) or (
+                isinstance(error, RequestFailed) and error.http_status in _AUTH_ERROR_STATUSES
+            ):
                 raise  # Waiting cannot fix a local error or an authorisation error.
             lacking = error.message
         if not lacking:

@@ -27,8 +27,8 @@ from meshd.install.services.choice import installed
 from meshd.system.state_folder import LOG_FILE, naming_the_folder
 
 # Releases that predate `meshd upgrade` all report this version. They cannot restart into another installation.
-UNNUMBERED: Final = "0.1.0"
-_FOLLOW_S: Final = 0.5
+LEGACY_VERSION: Final = "0.1.0"
+_POLL_S: Final = 0.5
 
 Node = Annotated[str | None, typer.Option("--node", metavar="NAME", help="Another node of the room.")]
 Tail = Callable[[int | None], tuple[list[str], int]]
@@ -64,7 +64,7 @@ def logs(
                 typer.echo(line)
             if not follow:
                 return
-            time.sleep(_FOLLOW_S)
+            time.sleep(_POLL_S)
             found, cursor = _next_lines(tail, cursor)
 
 
@@ -95,19 +95,19 @@ def _over_http(client: Client, node: str | None, count: int) -> Tail:
         answer = client.get(f"/admin/logs?{urlencode(query)}")
         return answer["lines"], answer["cursor"]
 
-    if status_of(client).version == UNNUMBERED:
+    if status_of(client).version == LEGACY_VERSION:
         raise LocalError("that node runs an older meshd, which cannot serve logs; `meshd upgrade` it first")
     if node is not None:
-        _meet(client, node)
+        _wait_for_peer(client, node)
     return tail
 
 
-def _meet(client: Client, name: str) -> None:
+def _wait_for_peer(client: Client, name: str) -> None:
     """Wait until a newly started node has discovered the peer ``name``, or its discovery time is over."""
     while status_of(client).uptime_s < own_node.DISCOVERY_S:
         if any(peer.name == node_names.spelled(name) for peer in peers_of(client).everybody):
             return
-        time.sleep(_FOLLOW_S)
+        time.sleep(_POLL_S)
 
 
 def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> None:
@@ -119,7 +119,7 @@ def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> N
         raise UsageError("--url: give only one node")
     if node is not None:
         with Client(foreign or own_node.ensure(folder).url, key=api_key(folder)) as client:
-            _meet(client, node)
+            _wait_for_peer(client, node)
             typer.echo(f"{restart_peer(client, node)} is running")
         return
     if foreign:
@@ -136,7 +136,7 @@ def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> N
 def restart_own(folder: Path) -> None:
     """Restart the state folder's node, so that it runs the software that is installed now."""
     with own_node.ensure(folder).client() as client:
-        if status_of(client).version != UNNUMBERED:
+        if status_of(client).version != LEGACY_VERSION:
             restart_node(client, anew=True)
             return
     if (service := installed(folder)) is not None:

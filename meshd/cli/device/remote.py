@@ -23,7 +23,7 @@ from meshd.status.remote import open_port_words
 from meshd.vocabulary import MESH_PORT
 
 _PATH: Final = "/admin/remote"
-_ANSWER_S: Final = 90.0
+_REQUEST_TIMEOUT_S: Final = 90.0
 
 app = typer.Typer(help="Let devices reach the room over the internet.", no_args_is_help=True, rich_markup_mode=None)
 
@@ -50,7 +50,7 @@ def on(
     order = {"on": True, "address": address}
     if (opened := _ask(url, folder, order)) is None:
         typer.echo("The room had no key. This node made one, and restarts to listen on the network.", err=True)
-        with Client([url], key=api_key(folder), timeout_s=_ANSWER_S) as client:
+        with Client([url], key=api_key(folder), timeout_s=_REQUEST_TIMEOUT_S) as client:
             wait_for(lambda: status_of(client).mesh_ids)
         opened = _ask(url, folder, order)
     if opened is None:
@@ -106,7 +106,7 @@ def _while_stopped(folder: Path) -> RemoteStatus:
 
 def _ask(url: str, folder: Path, order: Mapping[str, object] | None = None) -> RemoteStatus | None:
     """Send the command `order`, if any, and return the remote access status. Return None if the node restarts first."""
-    with Client([url], key=api_key(folder), timeout_s=_ANSWER_S) as client:
+    with Client([url], key=api_key(folder), timeout_s=_REQUEST_TIMEOUT_S) as client:
         try:
             answer = client.get(_PATH) if order is None else client.post(_PATH, order)
         except RequestFailed as error:

@@ -13,9 +13,9 @@ _KEY: Final = "MESHD_API_KEY"
 # The agent's timeout can be this long because the node aborts requests that make no progress.
 _TIMEOUT_S: Final = 24 * 3600
 _TIMEOUT_MS: Final = 1000 * _TIMEOUT_S
-_MAX_ANSWER_TOKENS: Final = 32_000
+_MAX_OUTPUT_TOKENS: Final = 32_000
 # With a shorter context than this, Claude Code's token reserve makes it compact the conversation every few calls.
-_CLAUDE_COMPACTS_WELL: Final = 50_000
+_CLAUDE_MIN_AUTO_COMPACT_CONTEXT: Final = 50_000
 _CLAUDE_CLOUDS: Final = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "GATEWAY*", "ANTHROPIC_*")
 _OPENCODE_AGENTS: Final = ("build", "plan", "general", "explore", "compaction")
 
@@ -39,7 +39,7 @@ class AgentTarget:
     @property
     def answer_tokens(self) -> int:
         """The maximum response length in tokens. Agents reserve this much of the context."""
-        return min(self.context // 4, _MAX_ANSWER_TOKENS)
+        return min(self.context // 4, _MAX_OUTPUT_TOKENS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ def _claude(target: AgentTarget) -> AgentSetup:
         "CLAUDE_CODE_ENABLE_PROMPT_SUGGESTION": "false",
         "CLAUDE_CODE_ENABLE_AWAY_SUMMARY": "0",
     }
-    if target.context < _CLAUDE_COMPACTS_WELL:
+    if target.context < _CLAUDE_MIN_AUTO_COMPACT_CONTEXT:
         # With this setting, Claude Code compacts only when the node rejects a prompt as too long.
         variables["CLAUDE_CODE_DISABLE_UNKNOWN_MODEL_WINDOW_ENFORCEMENT"] = "1"
     settings = {

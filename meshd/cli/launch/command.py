@@ -31,8 +31,8 @@ from meshd.errors import LocalError, UsageError
 from meshd.status.documents import StatusDocument
 from meshd.system.foreground import run_in_foreground
 
-_STATUS_S: Final = 5.0
-_TOLD_FILE: Final = "launch.told"
+_STATUS_TIMEOUT_S: Final = 5.0
+_NOTICE_MARKER_FILE: Final = "launch.told"
 
 
 def launch(
@@ -92,9 +92,9 @@ def launch(
         if agent.program == "opencode":
             start = opencode.confined(program, start, key)
         note(f"{agent.program} uses {facts.name} at {address}, with a context of {facts.context} tokens")
-        _tell_of_disk(status, folder)
+        _print_disk_cache_notice(status, folder)
         with (
-            Client(address, key=key, timeout_s=_STATUS_S) as client,
+            Client(address, key=key, timeout_s=_STATUS_TIMEOUT_S) as client,
             showing_progress(client, agent.program, facts.name, status, in_title=draws_screen),
         ):
             exit_status = _run(program, start, key)
@@ -123,7 +123,7 @@ def _address(given: Sequence[str] | None, state: Path | None, key: str | None, *
         return started or default_url(state)
     *others, last = urls_of(given)
     for url in others:
-        with suppress(NoEntry), Client(url, key=key, timeout_s=_STATUS_S) as client:
+        with suppress(NoEntry), Client(url, key=key, timeout_s=_STATUS_TIMEOUT_S) as client:
             client.text("/healthz")
             return url
     return last
@@ -157,9 +157,9 @@ def _draws_screen(agent: Agent, given: Sequence[str]) -> bool:
     return sys.stderr.isatty() and not is_batch
 
 
-def _tell_of_disk(status: StatusDocument, folder: Path) -> None:
+def _print_disk_cache_notice(status: StatusDocument, folder: Path) -> None:
     """Print a one-time notice that system prompts are cached on disk, if the disk cache is enabled."""
-    told = folder / _TOLD_FILE
+    told = folder / _NOTICE_MARKER_FILE
     if not status.cache_disk_mb or told.exists():
         return
     rest = (

@@ -60,7 +60,7 @@ def choose(client: Client, agent: Agent, given: str | None, advice: Advice) -> s
 
 def prepare(client: Client, name: str) -> AgentModel:
     """Wait until the room can serve a model, and return the model's properties."""
-    if not _is_a_neighbours(client, name):
+    if not _is_only_on_peers(client, name):
         name = bring_up(client, name, "", here=False, named=False)
     # Tool support is known only to a node that has applied the chat template, and this request is routed to such a
     # node.
@@ -69,7 +69,7 @@ def prepare(client: Client, name: str) -> AgentModel:
     return replace(model, has_tools=False) if tokenized.get("generic_tools") else model
 
 
-def _is_a_neighbours(client: Client, name: str) -> bool:
+def _is_only_on_peers(client: Client, name: str) -> bool:
     """Return whether the model is configured only on peers, in which case this node forwards requests to them."""
     is_own = model_among(status_of(client).models, name) is not None
     is_listed = find_model(name, listed_in(client) or ()) is not None

@@ -30,7 +30,7 @@ _SERVERS: Final = ("acp", "serve")  # These subcommands already run a private se
 _VERSION: Final = re.compile(r"^(?:opencode )?v?(?!0\.0\.0)([0-9]{1,9})\.[0-9]+\.[0-9]", re.MULTILINE)
 _OLD_VERSIONS: Final = "1.* | 0.[1-9]*"  # These shell `case` patterns match the versions before 2.
 _LIST_START: Final = re.compile(r"^\[", re.MULTILINE)
-_ANSWER_S: Final = 60.0
+_COMMAND_TIMEOUT_S: Final = 60.0
 
 
 class _Policy(Struct, frozen=True):
@@ -158,7 +158,7 @@ def _output(program: str, environment: Mapping[str, str], *arguments: str, folde
             capture_output=True,
             encoding="utf-8",
             errors="replace",
-            timeout=_ANSWER_S,
+            timeout=_COMMAND_TIMEOUT_S,
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:

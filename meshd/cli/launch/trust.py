@@ -14,7 +14,7 @@ from meshd.system.state_folder import naming_the_folder, write_whole
 
 _FOLDER: Final = "trusted"
 # This variable adds to the system's CAs, whereas other agents' variables may replace them.
-_ADDS: Final = "NODE_EXTRA_CA_CERTS"
+_EXTRA_CA_VARIABLE: Final = "NODE_EXTRA_CA_CERTS"
 
 
 def trusting(agent: Agent, authority: str, state: Path, inherited: Mapping[str, str]) -> dict[str, str]:
@@ -23,12 +23,12 @@ def trusting(agent: Agent, authority: str, state: Path, inherited: Mapping[str, 
     The bundle is kept in the state folder, so that the script from `--print` can refer to it. Raises LocalError.
     """
     name = agent.trust_variable
-    usual = None if name == _ADDS else ssl.get_default_verify_paths().cafile
+    usual = None if name == _EXTRA_CA_VARIABLE else ssl.get_default_verify_paths().cafile
     try:
         if former := inherited.get(name) or usual:
             trusted = Path(former).read_bytes()
         else:
-            trusted = b"" if name == _ADDS else _system_certificates()
+            trusted = b"" if name == _EXTRA_CA_VARIABLE else _system_certificates()
     except OSError as error:
         raise LocalError(f"{name}: {error.filename} cannot be read: {error.strerror}") from None
     if (added := _as_taken_by(agent, authority.encode())) not in trusted:

@@ -17,11 +17,11 @@ from typing import Annotated, Any, Final
 import typer
 
 from meshd import system
-from meshd.cli.chaos.box import Loopback, Struck, boxed
+from meshd.cli.chaos.box import FaultTarget, Loopback, boxed
 from meshd.cli.chaos.experiment import Experiment, Workload, trace
 from meshd.cli.chaos.netlab import lacking
 from meshd.cli.chaos.schedule import FaultPlan
-from meshd.cli.chaos.show import Show, summary
+from meshd.cli.chaos.show import ChaosDisplay, summary
 from meshd.cli.chat.ask import route_line
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.pulling.pull import ensure
@@ -37,7 +37,7 @@ from meshd.vocabulary import LayerRange, ModelSpec
 
 MAX_CHAOS_S: Final = 30 * 86400.0
 # Startup may go this long without progress, because a busy machine takes minutes to import torch four times.
-PATIENCE_S: Final = 300.0
+STARTUP_TIMEOUT_S: Final = 300.0
 # The demo uses the CPU, because failover on a GPU may change the tokens.
 _FLAGS: Final = ("--threads", "1", "--device", "cpu")
 DEFAULT_PROMPT = "Write a short story about a lighthouse keeper who finds a message in a bottle."
@@ -156,7 +156,7 @@ def _start(room: LocalRoom, spec: ModelSpec, count: int) -> None:
     began = time.monotonic()
     for name, layers in places.items():
         room.add(name, "--layers", str(layers))
-    room.wait(nodes=count, replicas=_replicas(count), timeout_s=PATIENCE_S)
+    room.wait(nodes=count, replicas=_replicas(count), timeout_s=STARTUP_TIMEOUT_S)
     typer.echo(f"ready after {time.monotonic() - began:.1f} s")
     _show_hive(room)
 
@@ -228,7 +228,7 @@ def _restart(room: LocalRoom, replicas: int) -> None:
     dead = [name for name, node in room.nodes.items() if not node.alive]
     for name in dead:
         room.start(name)
-    room.wait(replicas=replicas, timeout_s=PATIENCE_S)
+    room.wait(replicas=replicas, timeout_s=STARTUP_TIMEOUT_S)
     with room.client("n1") as client:
         typer.echo(f"{', '.join(dead)} restarted, and the room is {first_hive(client).status}")
 
@@ -245,7 +245,7 @@ def _without_replicas(model: str, spec: ModelSpec, store: Path | None, prompt: s
     with _ended_by_signals(), LocalRoom(model, store=store, common=flags) as room:
         room.add("n1", "--layers", f"0..{middle}")
         room.add("n2", "--layers", f"{middle}..{spec.num_layers}")
-        room.wait(timeout_s=PATIENCE_S)
+        room.wait(timeout_s=STARTUP_TIMEOUT_S)
         _await_spares(room)
         _show_hive(room)
         _say("sending the request")
@@ -256,12 +256,12 @@ def _without_replicas(model: str, spec: ModelSpec, store: Path | None, prompt: s
 
 
 def _await_spares(room: LocalRoom) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + STARTUP_TIMEOUT_S
     with room.client("n1") as client:
         while not all(map(first_hive(client).slowdowns.get, room.nodes)):
             if time.monotonic() >= give_up:
                 raise LocalError(
-                    f"the nodes have no spare layers on disk after {PATIENCE_S:g} s: this disk may be too slow"
+                    f"the nodes have no spare layers on disk after {STARTUP_TIMEOUT_S:g} s: this disk may be too slow"
                 )
             time.sleep(0.2)
 
@@ -270,7 +270,7 @@ def _await_spares(room: LocalRoom) -> None:
 
 
 def _chaos(
-    struck: Struck, places: Mapping[str, LayerRange | None], prompt: str, max_tokens: int, seconds: float
+    struck: FaultTarget, places: Mapping[str, LayerRange | None], prompt: str, max_tokens: int, seconds: float
 ) -> None:
     """Inject random faults while all entry nodes are under load, always keeping one replica of each layer range."""
     _say(f"{seconds:g} s of chaos: {', '.join(struck.kinds)}")
@@ -285,7 +285,7 @@ def _chaos(
     )
     plan = FaultPlan(seconds, kinds=struck.kinds, settle_s=20.0 if real else 6.0)
     seed = random.SystemRandom().randrange(1 << 16)
-    with Show(console, places) as show:
+    with ChaosDisplay(console, places) as show:
         report = Experiment(struck, places, plan, load, seed=seed, heard=show.heard).run()
     for line in summary(report):
         typer.echo(line)

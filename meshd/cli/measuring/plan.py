@@ -17,7 +17,7 @@ from rich.table import Table
 from meshd import config, user_text
 from meshd.chain.routing.speedup import Speedup
 from meshd.cli.measuring.plan_devices import ThisDevice, as_served, rooms_for, seen_room
-from meshd.cli.measuring.plan_speed import Guesser, faster_settings, plan_speed
+from meshd.cli.measuring.plan_speed import PlannedDrafter, faster_settings, plan_speed
 from meshd.cli.models import sibling
 from meshd.cli.models.ps import loaded_models
 from meshd.cli.pulling.pull import ensure
@@ -44,10 +44,12 @@ from meshd.planning.verdict import Fits, Shortage, TooLarge, judge
 from meshd.status.documents import ModelEntry, PeerEntry
 from meshd.vocabulary import F16, MAX_MODELS, Q8, ModelSpec, NodeId
 
-EXTRA = 3  # `meshd elect` exits with this status if every layer already has its target number of replicas.
+EXIT_FULLY_REPLICATED = (
+    3  # `meshd elect` exits with this status if every layer already has its target number of replicas.
+)
 # This is the width of the plan's table, excluding the node names and the layer chart.
 _TEXT_COLUMNS = 52
-_ME = NodeId("f" * 32)
+_NEW_DEVICE_ID = NodeId("f" * 32)
 
 
 def _capacity(given: object) -> int:
@@ -87,8 +89,8 @@ def elect(
     if capacity_mb is None:
         engine = DTYPES[spec.dtype].engine if spec.dtype in DTYPES else ""
         capacity_mb = on_processor(config.Config(), engine).capacity_mb
-    devices = [*devices_of(document.everybody, spec.digest), RoomDevice(_ME, capacity_mb, sane_ms(0))]
-    decision = assign(spec, devices, settings)[_ME]
+    devices = [*devices_of(document.everybody, spec.digest), RoomDevice(_NEW_DEVICE_ID, capacity_mb, sane_ms(0))]
+    decision = assign(spec, devices, settings)[_NEW_DEVICE_ID]
     if as_json:
         layers = decision.layers.json() if decision.layers else None
         typer.echo(json.dumps({"layers": layers, "why": decision.why, "capacity_mb": capacity_mb}))
@@ -101,7 +103,7 @@ def elect(
     if not as_json:
         typer.echo(str(decision.layers))
     if decision.why == "extra":
-        raise typer.Exit(EXTRA)
+        raise typer.Exit(EXIT_FULLY_REPLICATED)
 
 
 def plan(
@@ -183,7 +185,7 @@ def plan(
         relative=relative,
         own_name=seen.name(seen.own_id) if seen and seen.is_here else "",
         own_mb_per_s=lambda: here.ram_mb_per_s,
-        guesser=_guesser(models[0], small, found, draft or here.settings.draft),
+        guesser=_drafter(models[0], small, found, draft or here.settings.draft),
     )
     pace = pace_of(found)
     with_q8 = _context_with_q8(models[0], found, room, seen, planned)
@@ -223,12 +225,12 @@ def _default_models(url: Sequence[str] | None, state: Path | None, *, as_json: b
     raise typer.Exit
 
 
-def _guesser(local: LocalModel, small: Footprint | None, found: RoomPlan, setting: str) -> Guesser | None:
+def _drafter(local: LocalModel, small: Footprint | None, found: RoomPlan, setting: str) -> PlannedDrafter | None:
     """Return the draft model or draft head that this `--draft` setting would use in addition to prompt lookup, if any."""
     if small is not None and any(seat.draft_mb for seat in found.seats):
-        return Guesser.of(local.spec, small.spec, splits=speed.is_splittable(local))
+        return PlannedDrafter.of(local.spec, small.spec, splits=speed.is_splittable(local))
     has_head = setting == "auto" and local.draft_head is not None
-    return Guesser.of(local.spec, None, splits=speed.is_splittable(local)) if has_head else None
+    return PlannedDrafter.of(local.spec, None, splits=speed.is_splittable(local)) if has_head else None
 
 
 def _typed(local: LocalModel, kv_type: str | None, seen: SeenRoom | None) -> LocalModel:

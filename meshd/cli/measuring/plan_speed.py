@@ -17,16 +17,16 @@ from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import HOP_US, speeds_matter
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
-_WORTH_SAYING: Final = 1.1
+_MIN_REPORTED_SPEEDUP: Final = 1.1
 # These acceptance rates were measured by `BENCH=one_answer`, with SmolLM2-135M drafting for SmolLM2-1.7B.
-_MODEL_CHANCES: Final = {"prose": 0.55, "code": 0.85}
-_HEAD_CHANCES: Final = {"prose": 0.7, "code": 0.85}  # These acceptance rates are assumed, not measured.
+_DRAFT_MODEL_ACCEPTANCE_RATES: Final = {"prose": 0.55, "code": 0.85}
+_DRAFT_HEAD_ACCEPTANCE_RATES: Final = {"prose": 0.7, "code": 0.85}  # These acceptance rates are assumed, not measured.
 # A draft model takes this many times longer per byte of weights, because its layers are small.
-_DRAFT_SLOWNESS: Final = 1.5
+_DRAFT_COST_FACTOR: Final = 1.5
 
 
 @dataclass(frozen=True, slots=True)
-class Guesser:
+class PlannedDrafter:
     """The source of draft tokens for speculative decoding: a draft model, or the model's own draft head.
 
     `size_bytes` is the size of the weights read per draft token. `splits` is true if a request can be pipelined across
@@ -38,10 +38,10 @@ class Guesser:
     splits: bool
 
     @classmethod
-    def of(cls, spec: ModelSpec, draft: ModelSpec | None, *, splits: bool) -> Guesser:
+    def of(cls, spec: ModelSpec, draft: ModelSpec | None, *, splits: bool) -> PlannedDrafter:
         """Describe the `draft` model or, if it is None, the draft head, which costs one layer plus the output head."""
         if draft is not None:
-            return cls(_DRAFT_SLOWNESS * read_bytes(draft, draft.whole), is_head=False, splits=splits)
+            return cls(_DRAFT_COST_FACTOR * read_bytes(draft, draft.whole), is_head=False, splits=splits)
         return cls(read_bytes(spec, LayerRange(spec.num_layers - 1, spec.num_layers)), is_head=True, splits=splits)
 
 
@@ -102,7 +102,7 @@ def plan_speed(
     relative: Sequence[float],
     own_name: str,
     own_mb_per_s: Callable[[], int],
-    guesser: Guesser | None,
+    guesser: PlannedDrafter | None,
 ) -> PlanSpeed:
     """Estimate a plan's speed. Unmeasured devices are assumed to run at this device's speed, scaled by `relative`."""
     devices = []
@@ -121,10 +121,11 @@ def plan_speed(
     # The cost of verifying extra draft tokens on a GPU is unknown.
     if expected is None or guesser is None or found.uses_gpus:
         return PlanSpeed(devices, assumed, expected, {})
-    chances = _HEAD_CHANCES if guesser.is_head else _MODEL_CHANCES
+    chances = _DRAFT_HEAD_ACCEPTANCE_RATES if guesser.is_head else _DRAFT_MODEL_ACCEPTANCE_RATES
     routes = _routes(spec, expected, devices, splits=guesser.splits)
     guessed_us = {
-        text: min(_guessed_us(spec, route, guesser, chance) for route in routes) for text, chance in chances.items()
+        text: min(_speculative_token_us(spec, route, guesser, chance) for route in routes)
+        for text, chance in chances.items()
     }
     return PlanSpeed(devices, assumed, expected, guessed_us)
 
@@ -140,7 +141,7 @@ def _routes(spec: ModelSpec, expected: ExpectedSpeed, devices: list[RoomDevice],
     return [[read.time_us / 1e6 for read in expected.reads], *([whole_mb / sum(speeds[:n])] * n for n in counts)]
 
 
-def _guessed_us(spec: ModelSpec, stages_s: list[float], guesser: Guesser, chance: float) -> int:
+def _speculative_token_us(spec: ModelSpec, stages_s: list[float], guesser: PlannedDrafter, chance: float) -> int:
     guess_s = sum(stages_s) * guesser.size_bytes / read_bytes(spec, spec.whole)
     links_s = len(stages_s) * HOP_US / 1e6
     gain = expected_gain(stages_s, links_s, chance, guess_s, at_exit=guesser.is_head)
@@ -160,7 +161,7 @@ def faster_settings(
     lines = []
     for flag, other, price in choices:
         then = speed_with(other).expected
-        if then is not None and then.token_us * _WORTH_SAYING < now.expected.token_us:
+        if then is not None and then.token_us * _MIN_REPORTED_SPEEDUP < now.expected.token_us:
             lines.append(f"  with {flag} on every node: about {tokens_per_s(then.token_us):g} tokens/s, but {price}")
     return lines
 

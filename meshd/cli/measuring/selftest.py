@@ -32,8 +32,8 @@ from meshd.system import device
 from meshd.vocabulary import MB
 
 LIMIT_S: Final = 105.0
-_RANDOM: Final = "random-llama"
-_FOLDERS: Final = re.compile(r"(?<![\w/:.])(?:[A-Za-z]:|~)?[/\\](?:[^/\\\n:,;]+[/\\])+")
+_RANDOM_MODEL_NAME: Final = "random-llama"
+_PATH_PREFIX: Final = re.compile(r"(?<![\w/:.])(?:[A-Za-z]:|~)?[/\\](?:[^/\\\n:,;]+[/\\])+")
 
 Report = dict[str, Any]
 
@@ -110,7 +110,7 @@ def _or_random(stored: StoredModel | None) -> Iterator[StoredModel]:
 
     typer.echo("no model is stored, so one with random weights is made", err=True)
     with tempfile.TemporaryDirectory(prefix="meshd-selftest-", ignore_cleanup_errors=True) as place:
-        file = Path(place, f"{_RANDOM}.gguf")
+        file = Path(place, f"{_RANDOM_MODEL_NAME}.gguf")
         write_random_model(file)
         yield pull.fetch(str(file), ModelStore(Path(place, "models")))
 
@@ -120,7 +120,7 @@ def _public_name(model: StoredModel) -> str:
     row = row_of(model.name)
     if row is not None:
         return row.name
-    return _RANDOM if model.name == _RANDOM else "the model"
+    return _RANDOM_MODEL_NAME if model.name == _RANDOM_MODEL_NAME else "the model"
 
 
 # --- the report -------------------------------------------------------------------------------------------------------
@@ -192,7 +192,7 @@ def _remove_names(report: Report, settings: Config, model: StoredModel | None) -
         names = {model.name: _public_name(model), **names}
 
     def cleaned(text: str) -> str:
-        text = _FOLDERS.sub("", text.replace(str(Path.home()), "~"))
+        text = _PATH_PREFIX.sub("", text.replace(str(Path.home()), "~"))
         for name, instead in names.items():
             text = re.sub(rf"(?<![\w-]){re.escape(name)}(?![\w-])", instead, text) if name else text
         return text

@@ -22,7 +22,7 @@ import typer
 from meshd import user_text
 from meshd.cli.chat import ask
 from meshd.cli.chat.conversation import response_format
-from meshd.cli.chat.pictures import sees, with_pictures
+from meshd.cli.chat.pictures import accepts_images, with_images
 from meshd.cli.install import add_engine
 from meshd.cli.models import draft_head, sibling, too_large
 from meshd.cli.models.choices import (
@@ -77,7 +77,7 @@ from meshd.system.state_folder import LOG_FILE
 from meshd.vocabulary import MB, Capability, is_model_name, stored_name
 
 _POLL_S: Final = 0.2
-_PIPE_S: Final = 1.0
+_STDIN_TIMEOUT_S: Final = 1.0
 _MAX_TOKENS: Final = 2048  # The default limit is large enough to include reasoning tokens.
 
 
@@ -161,7 +161,7 @@ def run(
             **options,
         }
         if asked:
-            content = with_pictures(said, partial(sees, client, name), before=piped)
+            content = with_images(said, partial(accepts_images, client, name), before=piped)
             ask.reply(client, messages, content, body, show_route=show_route)
         elif _at_terminal():
             _note(f"{shown} is ready. /help lists the commands, Ctrl-D ends the chat")
@@ -227,8 +227,8 @@ def _is_path(text: str) -> bool:
 def _has_input() -> bool:
     """Return whether stdin has data or is at EOF. ssh and process managers leave it open without sending anything."""
     with suppress(OSError, ValueError):  # `select` does not support pipes on Windows, so input is assumed there.
-        if not select.select([sys.stdin], [], [], _PIPE_S)[0]:
-            _note(f"standard input is ignored: no data arrived within {_PIPE_S:g} s")
+        if not select.select([sys.stdin], [], [], _STDIN_TIMEOUT_S)[0]:
+            _note(f"standard input is ignored: no data arrived within {_STDIN_TIMEOUT_S:g} s")
             return False
     return True
 

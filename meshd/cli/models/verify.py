@@ -32,8 +32,8 @@ from meshd.models.unfinished.stored import searching, why_unfinished
 from meshd.system.state_folder import holder_of
 from meshd.vocabulary import MB, stored_name
 
-TAKE_UP_S: Final = 10.0  # The node has this long to start a repair. It checks the repair log every second.
-REPAIR_S: Final = 3600.0
+REPAIR_START_TIMEOUT_S: Final = 10.0  # The node has this long to start a repair. It checks the repair log every second.
+REPAIR_TIMEOUT_S: Final = 3600.0
 _POLL_S: Final = 0.1
 
 
@@ -151,7 +151,9 @@ def _repair_by_node(path: Path, found: repair_log.RepairEvent, state: Path) -> r
         if failure := next((entry for entry in answers if entry.outcome == "unrepaired"), None):
             return failure
         repaired = {name for entry in since if entry.outcome == "repaired" for name in entry.names}
-        if repaired.issuperset(found.names) or time.monotonic() - began > (REPAIR_S if answers else TAKE_UP_S):
+        if repaired.issuperset(found.names) or time.monotonic() - began > (
+            REPAIR_TIMEOUT_S if answers else REPAIR_START_TIMEOUT_S
+        ):
             break
         time.sleep(_POLL_S)
     return None

@@ -15,7 +15,7 @@ from meshd.cli.shared.https import certified_url, served_url
 from meshd.client import Client, RequestFailed
 from meshd.errors import NotFound, Unauthorized
 
-_ANSWER_S = 5.0
+_REQUEST_TIMEOUT_S = 5.0
 
 
 def dashboard(
@@ -47,7 +47,7 @@ def _verified_https_url(base: str, state: Path) -> str | None:
     """Check an HTTPS node with this device's key, and return its URL for a browser. None without HTTPS or a key."""
     if not base.lower().startswith("https:") or (key := api_key(state)) is None:
         return None
-    with Client(base, key=key, timeout_s=_ANSWER_S) as client:
+    with Client(base, key=key, timeout_s=_REQUEST_TIMEOUT_S) as client:
         client.get("/status")
         return certified_url(client, base)
 
@@ -57,7 +57,7 @@ def _keyless_right(base: str) -> Literal["all", "some", "none"]:
 
     Raises NoEntry, or RequestFailed if the server is not a node.
     """
-    with Client(base, timeout_s=_ANSWER_S) as client:
+    with Client(base, timeout_s=_REQUEST_TIMEOUT_S) as client:
         try:
             client.get("/status")
         except RequestFailed as error:

@@ -35,9 +35,9 @@ from meshd.status.doctor.network import is_worth_probing
 from meshd.status.documents import Finding, PeerEntry, PeersDocument, to_json
 from meshd.vocabulary import Endpoint
 
-FINDINGS: Final = 3
-_TRY_S: Final = 2.0
-_AT_ONCE: Final = 16
+EXIT_PROBLEMS_FOUND: Final = 3
+_PROBE_TIMEOUT_S: Final = 2.0
+_MAX_CONCURRENT_PROBES: Final = 16
 _STYLE: Final = {"error": "red", "warning": "yellow"}
 
 
@@ -69,7 +69,7 @@ def doctor(
     else:
         console.print(shown(documents, found))
     if found:
-        raise typer.Exit(FINDINGS)
+        raise typer.Exit(EXIT_PROBLEMS_FOUND)
 
 
 def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
@@ -114,7 +114,7 @@ def probes(room: PeersDocument) -> list[Probe]:
     """Probe all live peers concurrently from this machine."""
     living = [peer for peer in room.peers if peer.is_present and is_worth_probing(peer)]
     off_host = not (room.me and _loopback(room.me.mesh or ""))
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
+    with ThreadPoolExecutor(_MAX_CONCURRENT_PROBES) as pool:
         return list(pool.map(lambda peer: _probe(peer, off_host), living))
 
 
@@ -147,7 +147,7 @@ def _http_base(peer: PeerEntry) -> str:
 
 def _try_http(base: str) -> tuple[str, float | None]:
     try:
-        answer = httpx.get(f"{base}/healthz", timeout=_TRY_S, trust_env=False)
+        answer = httpx.get(f"{base}/healthz", timeout=_PROBE_TIMEOUT_S, trust_env=False)
         date = answer.headers.get("date")
         return "ok", None if date is None else parsedate_to_datetime(date).timestamp() - time.time()
     except httpx.TimeoutException:
@@ -164,7 +164,7 @@ def _has_expired_certificate(base: str) -> bool:
 
     try:
         http = Endpoint.parse(base.removeprefix("http://"))
-        pem = ssl.get_server_certificate((http.host, http.port), timeout=_TRY_S)
+        pem = ssl.get_server_certificate((http.host, http.port), timeout=_PROBE_TIMEOUT_S)
         return x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc < datetime.now(UTC)
     except (OSError, ValueError, x509.InvalidVersion):  # A failed handshake says nothing about the date.
         return False
@@ -173,7 +173,7 @@ def _has_expired_certificate(base: str) -> bool:
 def _try_tcp(mesh: str) -> str:
     try:
         endpoint = Endpoint.parse(mesh)
-        with socket.create_connection((endpoint.host, endpoint.port), timeout=_TRY_S):
+        with socket.create_connection((endpoint.host, endpoint.port), timeout=_PROBE_TIMEOUT_S):
             return "ok"
     except TimeoutError:
         return "timeout"

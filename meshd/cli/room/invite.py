@@ -42,10 +42,12 @@ from meshd.status.model import ModelState
 from meshd.system.state_folder import StateFolder, require_writable
 from meshd.vocabulary import Endpoint
 
-ANSWER_S: Final = 15.0
-PACK_S: Final = 600.0  # A node packages its own build for its first invite, which takes a minute on a slow device.
-MEET_S: Final = 30.0
-DOING_S: Final = 5.0
+REQUEST_TIMEOUT_S: Final = 15.0
+PACKAGING_TIMEOUT_S: Final = (
+    600.0  # A node packages its own build for its first invite, which takes a minute on a slow device.
+)
+JOIN_TIMEOUT_S: Final = 30.0
+MODEL_STATUS_TIMEOUT_S: Final = 5.0
 _JSON_FIELDS: Final = ("line", "link", "short_link", "ask_only", "expires_s")
 _MAX_REPLY: Final = 1 << 14
 _QUIET_ZONE: Final = 4  # The QR standard requires a margin of this many modules.
@@ -73,17 +75,17 @@ def invite(
     if revoke and ask_only:
         raise UsageError("--revoke revokes invites of both kinds; leave out --ask-only")
     urls = urls_of(url) if url else [own_node.url(folder, state)]
-    with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as client:
+    with Client(urls, key=api_key(folder), timeout_s=REQUEST_TIMEOUT_S) as client:
         was_ready = status_of(client).state == ModelState.READY
         if revoke:
             _show_revoked(_post(client, "/admin/invite/revoke", {}), as_json=as_json)
             return
-    with Client(urls, key=api_key(folder), timeout_s=PACK_S) as client:
+    with Client(urls, key=api_key(folder), timeout_s=PACKAGING_TIMEOUT_S) as client:
         made = _post(client, "/admin/invite", {"ask_only": ask_only, "ttl_s": ttl_s} | ({"vpn": True} if vpn else {}))
     if made["notice"]:
         typer.echo(made["notice"], err=True)
     if made["restarts"]:
-        with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as client:
+        with Client(urls, key=api_key(folder), timeout_s=REQUEST_TIMEOUT_S) as client:
             _await_key(client, was_ready=was_ready)
     if as_json:
         trust = {"trust": {name: made["trust"][name] for name in ("link", "sha256")}} if "trust" in made else {}
@@ -115,7 +117,7 @@ def _await_key(client: Client, *, was_ready: bool) -> None:
     with suppress(RequestFailed):  # A rejected request means that the node has restarted and now requires the key.
         if not wait_for(lambda: status_of(client).mesh_ids):
             raise LocalError("the node did not restart with its new key; see its log, or start it: meshd start")
-        if was_ready and not wait_for(lambda: status_of(client).state == ModelState.READY, MEET_S):
+        if was_ready and not wait_for(lambda: status_of(client).state == ModelState.READY, JOIN_TIMEOUT_S):
             typer.echo("Its model is still loading.", err=True)
 
 
@@ -225,7 +227,7 @@ def join(
             if not _peer_names(client, mesh_id):
                 restart(client)
     with node.client() as client:
-        names = wait_for(lambda: _peer_names(client, mesh_id), MEET_S)
+        names = wait_for(lambda: _peer_names(client, mesh_id), JOIN_TIMEOUT_S)
         served = ", ".join(peers_of(client).models)
     if not names:
         raise LocalError(
@@ -250,14 +252,14 @@ def _rejoin(text: str, folder: Path, state: Path | None) -> None:
         (address,) = mesh_addresses(text)
     except ValueError as error:
         raise UsageError(str(error)) from None
-    with Client([own_node.url(folder, state)], key=api_key(folder), timeout_s=MEET_S) as client:
+    with Client([own_node.url(folder, state)], key=api_key(folder), timeout_s=JOIN_TIMEOUT_S) as client:
         try:
             client.post("/admin/join", {"address": str(address)})
         except RequestFailed as error:
             if error.http_status == NotFound.status:
                 raise LocalError("this device's node runs an older meshd: run `meshd restart`") from None
             raise
-        names = wait_for(lambda: [peer.name for peer in peers_of(client).peers if peer.is_alive], MEET_S)
+        names = wait_for(lambda: [peer.name for peer in peers_of(client).peers if peer.is_alive], JOIN_TIMEOUT_S)
     if not names:
         raise LocalError(f"{address} has answered, but no member is alive here yet; see `meshd doctor`")
     typer.echo(f"in the room with {', '.join(names)}")
@@ -315,7 +317,7 @@ def _start_at_boot(folder: Path) -> bool:
 def doing(state: StateDir = None) -> None:
     """Say in one line what this device's node does. An invite's line ends with it."""
     with own_node.ensure(state_dir(state)).client() as client:
-        wait_for(lambda: any(not each.judged.is_starting for each in status_of(client).models), DOING_S)
+        wait_for(lambda: any(not each.judged.is_starting for each in status_of(client).models), MODEL_STATUS_TIMEOUT_S)
         status = status_of(client)
     parts = [_doing(model) for model in status.models] or ["takes requests, and waits for the room's first model"]
     typer.echo(f"this device {'; it '.join(parts)}. `meshd status` shows its progress")
@@ -392,8 +394,8 @@ def redeem(link: JoinLink) -> tuple[MeshKey, list[Endpoint]]:
 
 
 def _post_join(link: JoinLink, request: bytes) -> bytes:
-    body, give_up = b"", time.monotonic() + ANSWER_S
-    with inviting_node.call(link, "POST", "/join", content=request, timeout=ANSWER_S) as response:
+    body, give_up = b"", time.monotonic() + REQUEST_TIMEOUT_S
+    with inviting_node.call(link, "POST", "/join", content=request, timeout=REQUEST_TIMEOUT_S) as response:
         if response.status_code == Forbidden.status:
             raise Forbidden("this invite was used, has expired or was revoked; `meshd invite` makes a new one")
         if response.is_server_error:

@@ -17,7 +17,7 @@ from meshd.gossip.invites.link import JoinLink
 from meshd.install.bootstrap import pin_of, pinned_context
 from meshd.vocabulary import Endpoint
 
-_FIND_S: Final = 15.0
+_PROBE_TIMEOUT_S: Final = 15.0
 
 
 def found(link: JoinLink) -> JoinLink:
@@ -29,7 +29,7 @@ def found(link: JoinLink) -> JoinLink:
 
     def knock(address: Endpoint) -> None:
         try:
-            with socket.create_connection((address.host, address.port), _FIND_S) as plain:
+            with socket.create_connection((address.host, address.port), _PROBE_TIMEOUT_S) as plain:
                 pinned_context(pin).wrap_socket(plain).close()
         except (OSError, UnicodeError):
             answers.put(None)
@@ -40,7 +40,7 @@ def found(link: JoinLink) -> JoinLink:
         threading.Thread(target=knock, args=(address,), daemon=True).start()
     with suppress(queue.Empty):
         for _ in link.mesh:
-            if answered := answers.get(timeout=_FIND_S):
+            if answered := answers.get(timeout=_PROBE_TIMEOUT_S):
                 return replace(link, mesh=(answered,))
     raise LocalError(
         f"nothing answers for this invite at {' or '.join(map(str, link.mesh))}: it may have expired or been used or"

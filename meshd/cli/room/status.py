@@ -22,14 +22,14 @@ _STATE_WORDS: Final = {
     ModelState.PROVING: "checking its layers",
 }
 # `meshd doctor` uses these finding codes for a model that cannot serve requests.
-_NO_ANSWER: Final = ("listed_model", "missing_layers")
+_UNAVAILABLE_CODES: Final = ("listed_model", "missing_layers")
 
 
 def status_summary(
     status: StatusDocument, findings: Sequence[Finding] = (), capacity_mb: float = 0, peers: Sequence[PeerEntry] = ()
 ) -> RenderableType:
     """Render a human-readable summary of `/status`, including the `findings` from `meshd doctor`."""
-    stops = [finding for finding in findings if finding.code in _NO_ANSWER]
+    stops = [finding for finding in findings if finding.code in _UNAVAILABLE_CODES]
     models = [_model(model, status) for model in status.models] or ["none yet; `meshd run smollm2-135m` loads one"]
     rows = [
         ("node", _node(status, answers=not stops)),

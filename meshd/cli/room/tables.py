@@ -22,12 +22,19 @@ from meshd.status.reader import read
 from meshd.vocabulary import LayerRange
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
-_FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # These status fields are shown first.
+_LEADING_FIELDS: Final = (
+    "name",
+    "model",
+    "layers",
+    "state",
+    "reason",
+    "warnings",
+)  # These status fields are shown first.
 # This maps each `PeerEntry.role` to its label in the "stage" column.
-_PARTS: Final = {"lane": "all", "entry": "first", "tail": "last", "observer": "none"}
-_OPTIONAL: Final = ("free", "capacity", "tok/s", "queue", "rtt", "seen")
+_STAGE_LABELS: Final = {"lane": "all", "entry": "first", "tail": "last", "observer": "none"}
+_OPTIONAL_COLUMNS: Final = ("free", "capacity", "tok/s", "queue", "rtt", "seen")
 _ROUTE_STATES: Final = {"proven": "measured", "unsampled": "not measured", "stale": "outdated", "decayed": "outdated"}
-_UNBOUNDED: Final = 10_000
+_UNLIMITED_WIDTH: Final = 10_000
 HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
 
 
@@ -116,7 +123,7 @@ def peers_table(document: PeersDocument) -> RenderableType:
     if not any(row["site"] for row in rows):
         for row in rows:
             del row["site"]
-    return _Fitting(rows)
+    return _AutoFitTable(rows)
 
 
 def _peer_row(peer: PeerEntry, *, is_asked: bool) -> dict[str, str | Text]:
@@ -128,7 +135,7 @@ def _peer_row(peer: PeerEntry, *, is_asked: bool) -> dict[str, str | Text]:
     return {
         "name": peer.name + (" (this node)" if is_asked else ""),
         "state": Text(state, style=_STATE_STYLE.get(peer.state, "")),
-        "stage": _PARTS.get(peer.role, peer.role),
+        "stage": _STAGE_LABELS.get(peer.role, peer.role),
         "layers": str(peer.layers or "-"),
         "verified": "-" if peer.layers is None or not peer.is_present else verified,
         "site": peer.site or "",
@@ -151,8 +158,8 @@ def _address(peer: PeerEntry) -> str:
     return (peer.mesh or "") + (" unreachable" if peer.is_unreached else " one-way" if peer.one_way else "")
 
 
-class _Fitting:
-    """A table that drops the `_OPTIONAL` columns one by one until it fits.
+class _AutoFitTable:
+    """A table that drops the `_OPTIONAL_COLUMNS` columns one by one until it fits.
 
     An 80-column terminal then shows the rest in full instead of truncating every cell.
     """
@@ -161,9 +168,9 @@ class _Fitting:
         self._rows = rows
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        unbounded = options.update(max_width=_UNBOUNDED)
-        for left_out in range(len(_OPTIONAL) + 1):
-            table = self._table(_OPTIONAL[:left_out])
+        unbounded = options.update(max_width=_UNLIMITED_WIDTH)
+        for left_out in range(len(_OPTIONAL_COLUMNS) + 1):
+            table = self._table(_OPTIONAL_COLUMNS[:left_out])
             if Measurement.get(console, unbounded, table).maximum <= options.max_width:
                 break
         yield table
@@ -255,7 +262,9 @@ def status_table(document: Mapping[str, Any]) -> RenderableType:
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column()
     table.add_column(overflow="fold")
-    for key in sorted(document, key=lambda key: key not in _FIRST):  # The other fields keep their original order.
+    for key in sorted(
+        document, key=lambda key: key not in _LEADING_FIELDS
+    ):  # The other fields keep their original order.
         if shown := _fact(key, document[key]):
             table.add_row(key, shown)
     return table

@@ -18,7 +18,7 @@ import typer
 from msgspec import structs
 
 from meshd import __version__
-from meshd.cli.device.lifecycle import UNNUMBERED, restart_own
+from meshd.cli.device.lifecycle import LEGACY_VERSION, restart_own
 from meshd.cli.shared import own_node
 from meshd.cli.shared.common import StateDir, Timeout, state_dir, warn
 from meshd.cli.shared.reports import held_alone, peers_of, status_of
@@ -47,9 +47,9 @@ from meshd.system.state_folder import StateFolder
 from meshd.vocabulary import NodeStatus
 
 # Other nodes have this long to take over a node's layers. The timer restarts while any of them is loading.
-TAKE_OVER_S: Final = 30.0
+REDUNDANCY_TIMEOUT_S: Final = 30.0
 _ASK_S, _WHEEL_S, _POLL_S = 6.0, 130.0, 0.2
-_AWAY_S: Final = 30.0  # An installation counts as failed if the node does not respond for this long.
+_UNRESPONSIVE_TIMEOUT_S: Final = 30.0  # An installation counts as failed if the node does not respond for this long.
 
 
 def upgrade(
@@ -74,7 +74,7 @@ def upgrade(
             box = stack.enter_context(StateFolder(folder / mailbox.FOLDER))
         except StateError:
             raise LocalError("another `meshd upgrade` runs on this device, or its disk cannot be written") from None
-        if status_of(client).version == UNNUMBERED:
+        if status_of(client).version == LEGACY_VERSION:
             restart_own(folder)
         # A newly started node needs time to discover its peers.
         while status_of(client).uptime_s < own_node.DISCOVERY_S:
@@ -205,7 +205,7 @@ class Rollout:
         """Install the build on a node. Return the reason for a failure, or "" on success."""
         self._order(node, build)
         give_up, heard = time.monotonic() + PIP_S, time.monotonic()
-        while (now := time.monotonic()) < min(give_up, heard + _AWAY_S):
+        while (now := time.monotonic()) < min(give_up, heard + _UNRESPONSIVE_TIMEOUT_S):
             if (runs := self.build_of(node)) is not None:
                 if runs.phase != "preparing":
                     return "" if runs.phase == "prepared" else runs.failure or "it has restarted meanwhile"
@@ -260,7 +260,7 @@ class Rollout:
                 break
             if any(each.loading for peer in staying for each in peer.models):
                 progress = now
-            if now > min(progress + TAKE_OVER_S, began + self._timeout_s):
+            if now > min(progress + REDUNDANCY_TIMEOUT_S, began + self._timeout_s):
                 return alone
             time.sleep(_POLL_S)
         return []
@@ -315,7 +315,7 @@ class Rollout:
 
 
 def _why_left_alone(node: PeerEntry, runs: NodeBuild | None, build: BuildWheel, *, downgrade: bool) -> str:
-    if runs is None and node.version == UNNUMBERED:
+    if runs is None and node.version == LEGACY_VERSION:
         return "its meshd is too old for this; docs/upgrade.md says how to upgrade it once by hand"
     if runs is None:
         return "it does not answer; run this again when it is back"

@@ -40,7 +40,9 @@ START_S: Final = 60.0
 STOP_S: Final = 45.0
 _POLL_S: Final = 0.1
 _Document = TypeVar("_Document")
-_PLAIN_FILE: Final = "background"  # This file holds the pid of a node that was started in the background without flags.
+_BACKGROUND_PID_FILE: Final = (
+    "background"  # This file holds the pid of a node that was started in the background without flags.
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +142,7 @@ def start(state: Path, flags: Sequence[str] = ()) -> RunningNode:
         raise LocalError(f"the node did not start: {last_error(state)}")
     # If the disk is full, the node still runs, but is treated as if it had been started with flags.
     with suppress(OSError):
-        (state / _PLAIN_FILE).write_text("" if flags else node.pid, encoding="ascii")
+        (state / _BACKGROUND_PID_FILE).write_text("" if flags else node.pid, encoding="ascii")
     child.returncode = 0  # The child is meant to outlive this process, so suppress Popen's warning.
     if warning := logout_warning(platform.system(), os.environ):
         print(f"meshd: warning: {warning}", file=sys.stderr)
@@ -150,7 +152,7 @@ def start(state: Path, flags: Sequence[str] = ()) -> RunningNode:
 def is_plain(state: Path) -> bool:
     """Whether the folder's node was started in the background without flags, so that a service would run the same node."""
     with suppress(OSError, ValueError):
-        return (state / _PLAIN_FILE).read_text(encoding="ascii") == holder_of(state)
+        return (state / _BACKGROUND_PID_FILE).read_text(encoding="ascii") == holder_of(state)
     return False
 
 

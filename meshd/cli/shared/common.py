@@ -89,7 +89,7 @@ def _seconds(given: object) -> float:
 
 
 # If the node does not list its peers within this time, the request is sent without fallback nodes.
-_PEERS_S: Final = 1.0
+_PEERS_TIMEOUT_S: Final = 1.0
 MAX_SECONDS: Final = 1e9
 Timeout = Annotated[
     float, typer.Option("--timeout", parser=_seconds, metavar="SECONDS", help="How long to wait; 90, 90s or 15m.")
@@ -156,7 +156,7 @@ def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | Non
     key = api_key(state)
     peers = PeersDocument(None, [])
     # The actual request will report any error.
-    with suppress(MeshdError), Client(own_url, key=key, timeout_s=_PEERS_S) as own:
+    with suppress(MeshdError), Client(own_url, key=key, timeout_s=_PEERS_TIMEOUT_S) as own:
         peers = peers_of(own)
     me = peers.me
     # HTTPS never fails over to plain HTTP.
@@ -312,7 +312,7 @@ def show(
 LINE_EVERY_S: Final = 5.0
 # These labels replace internal stage names that a new user would not understand.
 _LABELS: Final = {"qspec": TRIAL_RUN, "waiting": "waiting for another pull"}
-_WORTH_TELLING_S: Final = 5.0
+_MIN_DISPLAYED_ETA_S: Final = 5.0
 
 TimeLeft = Callable[[WaitPhase], float | None]
 """A function that estimates the seconds until the model is ready from the current stage, or returns None if unknown."""
@@ -371,7 +371,7 @@ def _left_words(time_left: TimeLeft | None, stage: str, done_bytes: int, total_b
     """Return text such as `ready in about 3 min`, or "" if the remaining time is unknown or very short."""
     phase = WaitPhase(_LABELS.get(stage, stage), total_bytes, done_bytes / max(total_bytes, 1))
     left_s = time_left(phase) if time_left else None
-    return f"ready in about {duration_words(left_s)}" if left_s and left_s >= _WORTH_TELLING_S else ""
+    return f"ready in about {duration_words(left_s)}" if left_s and left_s >= _MIN_DISPLAYED_ETA_S else ""
 
 
 def lines(

@@ -8,7 +8,7 @@ import sys
 import traceback
 from pathlib import Path
 
-_WRITING = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT, errno.EIO)
+_WRITE_ERRNOS = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT, errno.EIO)
 
 
 def tell(message: str) -> None:
@@ -22,22 +22,22 @@ def with_its_flag(message: str, param: str | None) -> str:
     return f"{param}: {message}" if param and param.startswith("--") and param not in message else message
 
 
-def of_key(message: str, key: str) -> str:
+def format_key_error(message: str, key: str) -> str:
     """Reword a node's refusal of ``key`` for the command line."""
     if key.startswith("mesh-ask-"):
         return "this invite has expired, was revoked or is incomplete; `meshd invite --ask-only` makes a new one"
     return f"{message}, for MESHD_API_KEY"
 
 
-def of_system(error: OSError) -> str:
+def format_os_error(error: OSError) -> str:
     """Format an OSError with its file name."""
     reason = error.strerror or str(error) or type(error).__name__
     if error.filename is not None:
         return f"{os.fsdecode(error.filename)}: {reason}"
-    return f"the output cannot be written: {reason}" if error.errno in _WRITING else reason
+    return f"the output cannot be written: {reason}" if error.errno in _WRITE_ERRNOS else reason
 
 
-def of_ours(error: BaseException) -> str:
+def format_internal_error(error: BaseException) -> str:
     """Format an unexpected exception as its type, message and location. For an exception group, use the first one."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

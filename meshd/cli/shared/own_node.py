@@ -27,7 +27,7 @@ from meshd.links.identity import node_key
 from meshd.system.state_folder import holder_of
 from meshd.system.work_limit import WorkLimit
 
-MEET_S: Final = 15.0
+MODEL_DISCOVERY_TIMEOUT_S: Final = 15.0
 DISCOVERY_S: Final = 4.0  # A newly started node discovers its peers within this time.
 
 
@@ -109,6 +109,6 @@ def url_for_asking(folder: Path) -> str | None:
         return None
     node = ensure(folder)
     with node.client() as client:
-        if served := wait_for(lambda: peers_of(client).models, MEET_S):
+        if served := wait_for(lambda: peers_of(client).models, MODEL_DISCOVERY_TIMEOUT_S):
             bring_up(client, next(iter(served)), "", here=False, named=False)
     return node.url

@@ -19,7 +19,7 @@ from meshd.status.documents import ListedEntry, ModelEntry, PeerEntry, PeersDocu
 from meshd.status.model import ENTRY_ONLY, NO_Q8
 from meshd.vocabulary import F16, Capability, NodeId, NodeStatus
 
-_WITHOUT_NODE: Final = NodeId("0" * 32)
+_PLACEHOLDER_NODE_ID: Final = NodeId("0" * 32)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class SeenRoom:
     @property
     def own_id(self) -> NodeId:
         """The id of the queried node, or a placeholder if no node is running."""
-        return self.peers.me.node_id if self.peers.me else _WITHOUT_NODE
+        return self.peers.me.node_id if self.peers.me else _PLACEHOLDER_NODE_ID
 
     @property
     def lacks_own_memories(self) -> bool:
@@ -98,7 +98,7 @@ class SeenRoom:
             room = replace(room, devices=(RoomDevice.unloaded(self.own_id, own), *room.devices))
         elif own is not None and (advertised := room.device(self.own_id)):
             room = room.with_device(RoomDevice.unloaded(self.own_id, own, advertised.site))
-        return with_own_disk(room, self.own_id if self.is_here else _WITHOUT_NODE, local, self.store)
+        return with_own_disk(room, self.own_id if self.is_here else _PLACEHOLDER_NODE_ID, local, self.store)
 
 
 def _why_no_part(peer: PeerEntry) -> str:

@@ -11,7 +11,7 @@ from meshd.models.storage.store import LocalModel
 from meshd.planning.forecast import RoomPlan
 from meshd.status.doctor.evidence import Documents
 
-_NOTICED: Final = 1.05
+_MIN_NOTICEABLE_SPEEDUP: Final = 1.05
 
 
 def in_room(documents: Documents) -> Speedup | None:
@@ -56,7 +56,9 @@ def words(found: Speedup | None) -> list[str]:
         ]
     drafts = f", with a draft model whose acceptance rate is {DEFAULT_ACCEPTANCE_RATE * 100:.0f} %"
     return [
-        f"{what}: up to {factor:.2f} times as fast{condition}" if factor >= _NOTICED else f"{what}: hardly faster"
+        f"{what}: up to {factor:.2f} times as fast{condition}"
+        if factor >= _MIN_NOTICEABLE_SPEEDUP
+        else f"{what}: hardly faster"
         for what, factor, condition in (
             ("a single response", found.tokens, drafts),
             ("a long prompt", found.prompt, ""),

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from meshd.links.identity.certificates import EVER_SINCE, FOR_EVER
+from meshd.links.identity.certificates import NOT_VALID_AFTER, NOT_VALID_BEFORE
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +34,8 @@ def certificate_of(invite_key: bytes) -> InviteCertificate:
     private = ec.derive_private_key(scalar, ec.SECP256R1())
     signer = Ed25519PrivateKey.from_private_bytes(hmac.digest(invite_key, b"tls signer", "sha256"))
     issuer, subject = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]) for name in ("meshd", "invite"))
-    certificate = x509.CertificateBuilder(issuer, subject, private.public_key(), 1, EVER_SINCE, FOR_EVER).sign(
-        signer, None
-    )
+    certificate = x509.CertificateBuilder(
+        issuer, subject, private.public_key(), 1, NOT_VALID_BEFORE, NOT_VALID_AFTER
+    ).sign(signer, None)
     key_pem = private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return InviteCertificate(certificate.public_bytes(Encoding.DER), certificate.public_bytes(Encoding.PEM) + key_pem)

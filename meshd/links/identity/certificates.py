@@ -26,9 +26,9 @@ from meshd.links.identity.mesh_key import MeshKey
 from meshd.links.identity.node_key import NodeKey, node_id_of
 from meshd.vocabulary import NodeId
 
-EVER_SINCE: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+NOT_VALID_BEFORE: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 # RFC 5280 reserves this date for certificates that never expire.
-FOR_EVER: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+NOT_VALID_AFTER: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 
 
 def authority_pem(mesh_key: MeshKey) -> bytes:
@@ -142,7 +142,7 @@ def _authority_name(mesh_key: MeshKey) -> x509.Name:
 def _certificate(
     subject: x509.Name, issuer: x509.Name, public: Ed25519PublicKey, *, serial: int
 ) -> x509.CertificateBuilder:
-    return x509.CertificateBuilder(issuer, subject, public, serial, EVER_SINCE, FOR_EVER)
+    return x509.CertificateBuilder(issuer, subject, public, serial, NOT_VALID_BEFORE, NOT_VALID_AFTER)
 
 
 def key_usage(*, certificates: bool) -> x509.KeyUsage:

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from meshd.links.identity.certificates import EVER_SINCE, FOR_EVER, key_usage
+from meshd.links.identity.certificates import NOT_VALID_AFTER, NOT_VALID_BEFORE, key_usage
 from meshd.links.identity.mesh_key import MeshKey
 
 LEAF_DAYS: Final = 397  # Apple devices accept this validity period even for publicly trusted certificates.
@@ -73,7 +73,7 @@ def authority_pem(mesh_key: MeshKey, hosts: Iterable[str] = ()) -> bytes:
     # Firefox rejects different certificates that have the same issuer and serial number.
     serial = int.from_bytes(hashlib.sha256(" ".join(public).encode()).digest()[:16])
     builder = (
-        x509.CertificateBuilder(name, name, key.public_key(), serial, EVER_SINCE, FOR_EVER)
+        x509.CertificateBuilder(name, name, key.public_key(), serial, NOT_VALID_BEFORE, NOT_VALID_AFTER)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(key_usage(certificates=True), critical=True)
         .add_extension(_SERVERS_ONLY, critical=False)
@@ -97,7 +97,9 @@ def limited_by_names_only(authority: bytes) -> bytes:
     ValueError.
     """
     real = x509.load_pem_x509_certificate(authority)
-    builder = x509.CertificateBuilder(real.issuer, real.subject, real.public_key(), 1, EVER_SINCE, FOR_EVER)
+    builder = x509.CertificateBuilder(
+        real.issuer, real.subject, real.public_key(), 1, NOT_VALID_BEFORE, NOT_VALID_AFTER
+    )
     for extension in real.extensions:
         value = extension.value
         if isinstance(value, x509.NameConstraints):

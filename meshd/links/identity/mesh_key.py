@@ -37,7 +37,7 @@ _LINE_CHARS: Final = 58  # This is the length of 36 bytes in unpadded base32.
 _PREFIX: Final = re.compile(re.escape(PREFIX), re.IGNORECASE)
 _COMMAND: Final = re.compile(r"\bmeshd\s+key\s+add\b", re.IGNORECASE)
 # Base32 padding and surrounding punctuation are stripped from a pasted key.
-_AROUND: Final = "=\"'`<>.,;\u201c\u201d\u2018\u2019"
+_STRIPPED_CHARS: Final = "=\"'`<>.,;\u201c\u201d\u2018\u2019"
 # Base32 has no 0, 1 or 8, so these digits are treated as mistyped letters.
 _LOOKALIKES: Final = str.maketrans("018", "OIB")
 
@@ -60,7 +60,7 @@ class MeshKey:
             raise UsageError(f"a mesh key starts with {PREFIX}; `meshd key show` on a device of the room prints it")
         if len(bodies) > 1:
             raise UsageError(f"this text holds {len(bodies)} mesh keys instead of one")
-        body = "".join(bodies[0].split()).strip(_AROUND).upper().translate(_LOOKALIKES)
+        body = "".join(bodies[0].split()).strip(_STRIPPED_CHARS).upper().translate(_LOOKALIKES)
         wrong = next((char for char in body if char not in "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"), None)
         if wrong is not None:
             raise UsageError(f"the mesh key has a typo: {wrong!r} (character {body.index(wrong) + 1}) is in no key")

@@ -46,7 +46,7 @@ OVERHEAD_BYTES: Final = _HEAD.size + _TAG_BYTES
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
-_Name = tuple[bytes, bytes]  # The sender's node id and boot id identify one run of its process.
+_SenderRun = tuple[bytes, bytes]  # The sender's node id and boot id identify one run of its process.
 
 
 class RejectedDatagram(BadDatagram):
@@ -128,9 +128,9 @@ class Opener:
     """Verifies and decrypts the datagrams that peers sealed with any key of the ring."""
 
     def __init__(self, ring: KeyRing | None) -> None:
-        self._windows: OrderedDict[_Name, ReplayWindow] = OrderedDict()
+        self._windows: OrderedDict[_SenderRun, ReplayWindow] = OrderedDict()
         # Ciphers are cached by key id, sender and boot id.
-        self._ciphers: OrderedDict[tuple[bytes, _Name], ChaCha20Poly1305] = OrderedDict()
+        self._ciphers: OrderedDict[tuple[bytes, _SenderRun], ChaCha20Poly1305] = OrderedDict()
         self._gossip_keys: dict[bytes, bytes] = {}
         self.rekey(ring)
 
@@ -177,7 +177,7 @@ class Opener:
             raise RejectedDatagram("key")
         return key_id, sender, boot, counter
 
-    def _cipher(self, key_id: bytes, name: _Name) -> ChaCha20Poly1305 | None:
+    def _cipher(self, key_id: bytes, name: _SenderRun) -> ChaCha20Poly1305 | None:
         if not self._gossip_keys:
             return None
         return self._ciphers.get((key_id, name)) or _run_cipher(self._gossip_keys[key_id], *name)

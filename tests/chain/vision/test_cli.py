@@ -5,7 +5,7 @@ import base64
 import pytest
 
 from meshd.cli import run
-from meshd.cli.chat.pictures import with_pictures
+from meshd.cli.chat.pictures import with_images
 from meshd.cli.models import run_model
 from meshd.errors import LocalError
 from tests.cli.resources import resources
@@ -33,21 +33,21 @@ def files(tmp_path, monkeypatch):
     ],
 )
 def test_the_files_are_sent_before_the_rest_of_the_text(typed, names, text):
-    *pictures, said = with_pictures(typed, sees)
+    *pictures, said = with_images(typed, sees)
     assert [base64.b64decode(each["image_url"]["url"].partition(",")[2]).decode() for each in pictures] == names
     assert said == {"type": "text", "text": text}
 
 
 def test_other_names_and_piped_text_stay_text(capsys):
-    said = with_pictures("Is b.jpg in a.jpg.txt?", sees, before="See ./a.jpg")
+    said = with_images("Is b.jpg in a.jpg.txt?", sees, before="See ./a.jpg")
     assert said == "See ./a.jpg\n\nIs b.jpg in a.jpg.txt?"
     assert capsys.readouterr().err == ""
-    assert with_pictures("What is ./b.jpg", sees) == "What is ./b.jpg"
+    assert with_images("What is ./b.jpg", sees) == "What is ./b.jpg"
     assert "there is no file ./b.jpg" in capsys.readouterr().err
 
 
 def test_a_model_that_reads_only_text_gets_the_question_as_it_was_typed(capsys):
-    assert with_pictures("How do I rename a.jpg?", lambda: False) == "How do I rename a.jpg?"
+    assert with_images("How do I rename a.jpg?", lambda: False) == "How do I rename a.jpg?"
     assert "only the name of a.jpg" in capsys.readouterr().err
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshd.cli.chaos.schedule import LASTS_S, OUTAGE, FaultPlan, Strike, strikes
+from meshd.cli.chaos.schedule import FAULT_DURATIONS_S, OUTAGE, FaultPlan, InjectedFault, strikes
 from meshd.vocabulary import LayerRange
 
 THIRDS: Mapping[str, LayerRange | None] = {
@@ -24,7 +24,7 @@ MIXED: Mapping[str, LayerRange | None] = {
 }
 
 
-def away(found: Sequence[Strike], at_s: float, settle_s: float) -> set[str]:
+def away(found: Sequence[InjectedFault], at_s: float, settle_s: float) -> set[str]:
     return {node for one in found for node in one.nodes if one.at_s <= at_s < one.end_s + settle_s}
 
 
@@ -73,7 +73,7 @@ def test_nobody_is_struck_twice_at_once() -> None:
 
 def test_ten_minutes_are_full_of_every_kind() -> None:
     found = strikes(THIRDS, FaultPlan(600.0, outage_every_s=60.0), 1)
-    assert {one.kind for one in found} == {*LASTS_S, OUTAGE}
+    assert {one.kind for one in found} == {*FAULT_DURATIONS_S, OUTAGE}
     assert len(found) > 250  # one every two seconds, but for moments at which nobody can be spared
     assert max(one.end_s for one in found) < 600.0 + 8.0
 

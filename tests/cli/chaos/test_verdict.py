@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshd.cli.chaos import verdict
-from meshd.cli.chaos.schedule import OUTAGE, Strike
+from meshd.cli.chaos.schedule import OUTAGE, InjectedFault
 from meshd.cli.chaos.verdict import ObservedRequest, Outage, judge, noticed_s, stalls
 from meshd.vocabulary import LayerRange
 
@@ -41,8 +41,8 @@ def unavailable(*gap: int, **more: Any) -> ObservedRequest:
         (asked(tokens=(1, 2, 3, 4, 5)), verdict.WRONG),
         (asked(tokens=(1, 2), code="no_entry"), verdict.LOST),
         (asked(tokens=(1, 9), code="no_entry"), verdict.WRONG),
-        (unavailable(10, 20), verdict.HONEST),
-        (unavailable(0, 30), verdict.HONEST),
+        (unavailable(10, 20), verdict.EXPECTED_503),
+        (unavailable(0, 30), verdict.EXPECTED_503),
         (unavailable(20, 30), verdict.FALSE_503),
         (unavailable(10, 20, ended_s=49.0), verdict.FALSE_503),
         (unavailable(10, 20, ended_s=61.0), verdict.FALSE_503),
@@ -60,9 +60,9 @@ def test_an_honest_503_is_timed_from_when_it_could_be_known() -> None:
 def test_a_stall_is_put_down_to_a_strike_on_its_way() -> None:
     times = tuple((51.0 + 0.1 * i, 1) for i in range(5)) + tuple((52.0 + 0.1 * i, 1) for i in range(5))
     strikes = [
-        Strike(51.4, "kill", ("n2",), 3.0),
-        Strike(51.4, "freeze", ("n7",), 3.0),
-        Strike(20.0, "freeze", ("n1",), 3.0),
+        InjectedFault(51.4, "kill", ("n2",), 3.0),
+        InjectedFault(51.4, "freeze", ("n7",), 3.0),
+        InjectedFault(20.0, "freeze", ("n1",), 3.0),
     ]
     (stall,) = stalls(asked(times=times), strikes)
     assert stall.kind == "reset"
@@ -73,7 +73,7 @@ def test_a_stall_is_put_down_to_a_strike_on_its_way() -> None:
 
 def test_an_outage_takes_what_its_nodes_held() -> None:
     places = {"n1": LayerRange(0, 10), "n2": LayerRange(10, 20), "n3": LayerRange(10, 25), "e0": None}
-    assert verdict.lost_layers(Strike(5.0, OUTAGE, ("n2", "n3", "e0"), 4.0), places) == LayerRange(10, 25)
+    assert verdict.lost_layers(InjectedFault(5.0, OUTAGE, ("n2", "n3", "e0"), 4.0), places) == LayerRange(10, 25)
 
 
 def test_throughput_counts_tokens_by_second() -> None:
@@ -93,5 +93,5 @@ def test_throughput_counts_tokens_by_second() -> None:
 def test_a_stall_that_ends_in_an_outage_or_with_it_is_the_outages(outage: Outage, kind: str) -> None:
     """One that goes on when the layers are back is not."""
     times = ((51.2, 1), (51.3, 1), (51.4, 1), (52.0, 1), (52.1, 1))
-    (stall,) = stalls(asked(times=times), [Strike(51.4, "kill", ("n2",), 3.0)], [outage])
+    (stall,) = stalls(asked(times=times), [InjectedFault(51.4, "kill", ("n2",), 3.0)], [outage])
     assert stall.kind == kind

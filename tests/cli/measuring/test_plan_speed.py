@@ -77,7 +77,7 @@ def test_each_replica_adds_to_the_speed_with_guesses(planned, monkeypatch):
         return json.loads(planned("--nodes", ",".join(["40000"] * devices), "--json"))["speed"]
 
     assert expected(2)["with_guesses"] is None
-    monkeypatch.setattr(plan, "_guesser", lambda *_: plan.Guesser.of(SPEC, None, splits=True))
+    monkeypatch.setattr(plan, "_drafter", lambda *_: plan.PlannedDrafter.of(SPEC, None, splits=True))
     one, four = expected(1), expected(4)
     assert one["tokens_per_s"] == four["tokens_per_s"] < one["with_guesses"]["prose"] < one["with_guesses"]["code"]
     assert one["with_guesses"]["code"] < four["with_guesses"]["code"] < 4 * one["tokens_per_s"]
