@@ -58,7 +58,7 @@ def prepare(place: Path, rootfs: Path, *, with_engine: bool) -> None:
     pip = [sys.executable, "-m", "pip", "wheel", "-q", "-c", ROOT / "constraints.txt", "-w", files]
     subprocess.run([*pip, ROOT, "diskcache"], check=True)
     if with_engine:
-        subprocess.run([*pip, "--no-deps", llama.HAS_OPENMP], check=True)
+        subprocess.run([*pip, "--no-deps", llama.OPENMP_PROVIDER], check=True)
         project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
         subprocess.run([*pip, *project["build-system"]["requires"], compiler.REQUIREMENT], check=True)
         subprocess.run(["git", "clone", "-q", ROOT, files / "checkout"], check=True)

@@ -24,7 +24,7 @@ from meshd.system.deletion import size_of
 from meshd.vocabulary import MB
 
 if TYPE_CHECKING:
-    from meshd.install.engines import Added
+    from meshd.install.engines import InstalledEngine
 
 # At most this many peers are asked for an engine, because one behind a firewall takes almost a minute to time out.
 _MAX_PEER_SOURCES: Final = 4
@@ -72,7 +72,7 @@ def make_state_dir(given: Path | None = None) -> None:
         state_dir(given).mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
-def add_engine(choice: str | None, settings: Config) -> Added:
+def add_engine(choice: str | None, settings: Config) -> InstalledEngine:
     """Install an engine, with progress on stderr. Raises LocalError."""
     from meshd.inference.engines import forget_installed
     from meshd.install.engines import LlamaSources, install_engine

@@ -11,10 +11,10 @@ import json
 import shlex
 from typing import Any, Final
 
-from meshd.fleet.device.main import MARK
+from meshd.fleet.device.main import RESPONSE_PREFIX
 from meshd.install import bundle
 
-MAX_LINE: Final = 32 << 20
+MAX_RESPONSE_BYTES: Final = 32 << 20
 
 # The modules are listed in dependency order.
 _SHARED: Final = (
@@ -37,7 +37,9 @@ _NEW_ENOUGH: Final = "import sys; sys.exit(sys.version_info < (3, 11))"
 def remote_command(python: str | None = None) -> str:
     """Return the command for ssh. ``python`` names the remote interpreter (default: the first that is 3.11 or newer)."""
     where = f"at {python}" if python else "here"
-    none = MARK + json.dumps({"trouble": f"no Python 3.11 or newer {where}; install one, or name it with --python"})
+    none = RESPONSE_PREFIX + json.dumps(
+        {"trouble": f"no Python 3.11 or newer {where}; install one, or name it with --python"}
+    )
     script = (
         f"for python in {' '.join([shlex.quote(python)] if python else _PYTHONS)}; do "
         f'if "$python" -c {shlex.quote(_NEW_ENOUGH)} 2>/dev/null; then exec "$python" -P -c {shlex.quote(_READ)}; fi; done; '
@@ -61,7 +63,7 @@ def message(request: dict[str, Any], size: int = 0) -> bytes:
 def answer_in(output: str) -> dict[str, Any] | None:
     """Extract the response from output that may include login shell noise; None if absent."""
     for line in reversed(output.splitlines()):
-        if line.startswith(MARK):
-            document = json.loads(line.removeprefix(MARK))
+        if line.startswith(RESPONSE_PREFIX):
+            document = json.loads(line.removeprefix(RESPONSE_PREFIX))
             return document if isinstance(document, dict) else None
     return None

@@ -22,7 +22,7 @@ from meshd import user_text
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.fleet import arguments, report
 from meshd.fleet.actions import operations, rotate
-from meshd.fleet.actions.equip import Equipping
+from meshd.fleet.actions.equip import EquipRun
 from meshd.fleet.actions.remove import remove
 from meshd.fleet.actions.upgrade import Upgrade
 from meshd.fleet.hosts import Device
@@ -30,13 +30,13 @@ from meshd.fleet.ledger import Ledger, alone, default_folder
 from meshd.fleet.lists.files import gather
 from meshd.fleet.lists.rows import KEYS
 from meshd.fleet.packages import wheels
-from meshd.fleet.packages.software import Wish
+from meshd.fleet.packages.software import InstallOptions
 from meshd.fleet.ssh import SshSession
 from meshd.fleet.work import Fleet, barred_note
 from meshd.system.terminal import filter_terminals
 
-_UNLOCKED: Final = ("status", "logs", "run", "key")
-_GIVE_KEYS: Final = ("equip", "upgrade", "rotate-key")
+_COMMANDS_WITHOUT_LOCK: Final = ("status", "logs", "run", "key")
+_COMMANDS_THAT_SEND_KEYS: Final = ("equip", "upgrade", "rotate-key")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -47,7 +47,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     changes = False
     try:
         options = arguments.parse(sys.argv[1:] if argv is None else argv)
-        folder, changes = options.fleet or default_folder(), not (options.dry_run or options.command in _UNLOCKED)
+        folder, changes = (
+            options.fleet or default_folder(),
+            not (options.dry_run or options.command in _COMMANDS_WITHOUT_LOCK),
+        )
         with alone(folder) if changes else contextlib.nullcontext():
             return _run(options, Ledger.load(folder))
     except MeshdError as error:
@@ -108,7 +111,9 @@ def _devices(options: argparse.Namespace, ledger: Ledger) -> list[Device]:
     if not devices:
         cure = "a list is given with -f, -i is the SSH key" if options.identity else "see mass-equip --help"
         raise UsageError(f"no device is named, and none was equipped from here yet; {cure}")
-    return _not_barred(devices, ledger) if options.command in _GIVE_KEYS and not options.readmit else devices
+    return (
+        _not_barred(devices, ledger) if options.command in _COMMANDS_THAT_SEND_KEYS and not options.readmit else devices
+    )
 
 
 def _not_barred(devices: Sequence[Device], ledger: Ledger) -> list[Device]:
@@ -161,7 +166,7 @@ def _dispatch(fleet: Fleet, session: SshSession, options: argparse.Namespace, pl
 
 def _install(fleet: Fleet, options: argparse.Namespace, supplied: list[Path], place: Path) -> None:
     ledger = fleet.ledger
-    wish = Wish(
+    wish = InstallOptions(
         model=options.model,
         flags=tuple(user_text.split_words(ledger.flags)),
         gguf=options.gguf,
@@ -176,7 +181,7 @@ def _install(fleet: Fleet, options: argparse.Namespace, supplied: list[Path], pl
     if options.command == "upgrade":
         Upgrade(fleet, wish, cargo, place).run()
     else:
-        Equipping(fleet, wish, cargo, place).run()
+        EquipRun(fleet, wish, cargo, place).run()
 
 
 def _rotate(fleet: Fleet, options: argparse.Namespace) -> list[str]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 # Undo scripts read their saved state from here. The folder belongs to root, which makes the changes.
-KEEP: Final = "/var/lib/meshd-undo"
+UNDO_STATE_FOLDER: Final = "/var/lib/meshd-undo"
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,17 +174,17 @@ def _sleep() -> Preparation:
             f'for target in {_SLEEP_TARGETS}; do [ "$(systemctl is-enabled $target 2>/dev/null)" = masked ] || exit 10; done\n'
         ),
         do=(
-            f"mkdir -p /etc/systemd/logind.conf.d {KEEP}\n"
-            f"[ -f {KEEP}/masked ] || for target in {_SLEEP_TARGETS}; do\n"
+            f"mkdir -p /etc/systemd/logind.conf.d {UNDO_STATE_FOLDER}\n"
+            f"[ -f {UNDO_STATE_FOLDER}/masked ] || for target in {_SLEEP_TARGETS}; do\n"
             f'    [ "$(systemctl is-enabled $target 2>/dev/null)" = masked ] || echo $target\n'
-            f"done > {KEEP}/masked\n"
+            f"done > {UNDO_STATE_FOLDER}/masked\n"
             f"systemctl mask {_SLEEP_TARGETS}\n"
             f"printf '{settings}' > /etc/systemd/logind.conf.d/meshd.conf\n"
             "systemctl kill -s HUP systemd-logind || true\n"
         ),
         undo=(
-            f"if [ -s {KEEP}/masked ]; then systemctl unmask $(cat {KEEP}/masked); fi\n"
-            f"rm -f {KEEP}/masked /etc/systemd/logind.conf.d/meshd.conf\n"
+            f"if [ -s {UNDO_STATE_FOLDER}/masked ]; then systemctl unmask $(cat {UNDO_STATE_FOLDER}/masked); fi\n"
+            f"rm -f {UNDO_STATE_FOLDER}/masked /etc/systemd/logind.conf.d/meshd.conf\n"
             "systemctl kill -s HUP systemd-logind || true\n"
         ),
     )

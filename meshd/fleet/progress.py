@@ -14,7 +14,7 @@ from typing import Final, TextIO
 from meshd.fleet.outcome import Outcome
 from meshd.system.terminal import clipped, padded, printable, unfiltered
 
-REMIND_S: Final = 10.0
+STATUS_INTERVAL_S: Final = 10.0
 
 
 class ProgressTable:
@@ -72,7 +72,7 @@ class ProgressTable:
         self._line(f"{outcome.device}: FAILED: {outcome.error}")
 
     def tick(self) -> None:
-        """Redraw the table. Without a terminal, print a status line after `REMIND_S` seconds of silence."""
+        """Redraw the table. Without a terminal, print a status line after `STATUS_INTERVAL_S` seconds of silence."""
         busy = Counter(outcome.doing for outcome in self._outcomes if outcome.doing and not outcome.error)
         steps = [self._here, *(f"{text} ({count})" for text, count in busy.most_common(3))]
         failed = sum(bool(outcome.error) for outcome in self._outcomes)
@@ -81,7 +81,7 @@ class ProgressTable:
         if self._live:
             with self._lock:
                 self._draw([head, *self._rows(max(1, shutil.get_terminal_size().lines - 4))])
-        elif self._clock() - self._written >= REMIND_S:
+        elif self._clock() - self._written >= STATUS_INTERVAL_S:
             self._line(head)
 
     def _rows(self, most: int) -> list[str]:

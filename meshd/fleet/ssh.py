@@ -44,7 +44,7 @@ class DeviceFailed(Exception):
     """A device is unreachable or a request failed on it. The message goes into the report."""
 
 
-class Asker(Protocol):
+class DeviceTransport(Protocol):
     """The transport to a device: SSH, or a fake in tests."""
 
     def ask(self, do: str, *, payload: Path | None = None, timeout_s: float = 300, **request: Any) -> dict[str, Any]:
@@ -86,7 +86,7 @@ class SshSession:
     def __init__(self) -> None:
         if shutil.which("ssh") is None:
             raise LocalError("there is no ssh here; install OpenSSH's client")
-        self._askers: dict[Device, SshAsker] = {}
+        self._askers: dict[Device, SshTransport] = {}
         # Raise the open-file limit: each connection takes three descriptors, and macOS allows 256 by default.
         if sys.platform != "win32":
             import resource  # noqa: PLC0415 - Windows has none
@@ -95,8 +95,8 @@ class SshSession:
             with contextlib.suppress(OSError, ValueError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 10_240)), hard))
 
-    def asker(self, device: Device) -> SshAsker:
-        return self._askers.setdefault(device, SshAsker(command_line(device)))
+    def asker(self, device: Device) -> SshTransport:
+        return self._askers.setdefault(device, SshTransport(command_line(device)))
 
     def connect(self, devices: Iterable[Device]) -> None:
         """Start logging in to all devices, so that their connection timeouts run concurrently."""
@@ -110,7 +110,7 @@ class SshSession:
             asker.close()
 
 
-class SshAsker:
+class SshTransport:
     """The SSH transport to one device. It sends one request at a time, and reconnects after a lost connection."""
 
     def __init__(self, words: list[str]) -> None:
@@ -178,7 +178,7 @@ class _Connection:
                     with payload.open("rb") as file:
                         shutil.copyfileobj(file, self._stdin, 1 << 18)
                 self._stdin.flush()
-            while line := self._stdout.readline(agent.MAX_LINE):
+            while line := self._stdout.readline(agent.MAX_RESPONSE_BYTES):
                 if (answer := agent.answer_in(line.decode("utf-8", "replace"))) is not None:
                     return answer
             return None

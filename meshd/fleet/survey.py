@@ -9,7 +9,7 @@ from concurrent.futures import FIRST_COMPLETED, wait
 from typing import Final
 
 from meshd.fleet.clones import Disk, moved
-from meshd.fleet.documents.answers import DeviceFacts, Surveyed
+from meshd.fleet.documents.answers import DeviceFacts, SurveyResult
 from meshd.fleet.hosts import Device
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.preparations import Preparation
@@ -33,7 +33,7 @@ def waves(fleet: Fleet, checks: Callable[[Device], Sequence[Preparation]]) -> It
     def collect(worker: Worker) -> None:
         worker.doing("looking")
         answer = worker.ask(
-            "facts", Surveyed, preparations=[step.json() for step in checks(worker.device)], timeout_s=120
+            "facts", SurveyResult, preparations=[step.json() for step in checks(worker.device)], timeout_s=120
         )
         worker.preparations = answer.preparations
         worker.found = answer.facts

@@ -10,23 +10,23 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from meshd.errors import LocalError
-from meshd.fleet.documents.answers import CheckedPreparation, DeviceFacts, Surveyed
+from meshd.fleet.documents.answers import CheckedPreparation, DeviceFacts, SurveyResult
 from meshd.fleet.documents.decoder import decode
 from meshd.fleet.documents.node import NodeReading, SeenNode, SeenStatus
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.progress import ProgressTable
-from meshd.fleet.ssh import Asker, DeviceFailed
+from meshd.fleet.ssh import DeviceFailed, DeviceTransport
 
 POLL_EVERY_S: Final = 0.2
-SILENT_S: Final = 90.0  # A daemon that has not responded after this long has failed to start.
+FIRST_RESPONSE_TIMEOUT_S: Final = 90.0  # A daemon that has not responded after this long has failed to start.
 CRASH_LOOP: Final = 3  # A daemon that has exited this many times is in a crash loop.
 
 T = TypeVar("T")
 
 
-class NotUp(DeviceFailed):
+class StartupFailed(DeviceFailed):
     """A daemon was started but did not become ready."""
 
 
@@ -34,7 +34,7 @@ class NotUp(DeviceFailed):
 class Worker:
     """One device with its transport, outcome and progress display."""
 
-    asker: Asker
+    asker: DeviceTransport
     outcome: Outcome
     progress: ProgressTable
     found: DeviceFacts | None = None  # This is None until the device has reported its facts.
@@ -68,7 +68,7 @@ class Worker:
 
     def read_facts(self) -> DeviceFacts:
         """Ask the device for its facts as they are now. Raises DeviceFailed."""
-        return self.ask("facts", Surveyed, preparations=[]).facts
+        return self.ask("facts", SurveyResult, preparations=[]).facts
 
     def read_node(self, *, patient: bool = False) -> NodeReading:
         """Query the device's node. With ``patient``, retry briefly if its daemon is running. Raises DeviceFailed."""
@@ -98,7 +98,7 @@ class Fleet:
     def __init__(
         self,
         devices: Iterable[Device],
-        ask: Callable[[Device], Asker],
+        ask: Callable[[Device], DeviceTransport],
         ledger: Ledger,
         *,
         parallel: int = 8,
@@ -176,8 +176,8 @@ def until(condition: Callable[[], T | None], wait_s: float, lacking: Callable[[]
     return value
 
 
-def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) -> SeenNode:
-    """Wait until a new daemon process of this version serves, and return its node. Raises NotUp."""
+def wait_until_serving(worker: Worker, *, version: str, before: int | None, wait_s: float) -> SeenNode:
+    """Wait until a new daemon process of this version serves, and return its node. Raises StartupFailed."""
     last: NodeReading
     started: set[int] = set()
 
@@ -202,13 +202,13 @@ def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) 
         return f"the node is {status.judged.state}: {status.judged.reason.text or 'no reason given'}"
 
     try:
-        until(lambda: up() or last.node, min(wait_s, SILENT_S), lacking)
+        until(lambda: up() or last.node, min(wait_s, FIRST_RESPONSE_TIMEOUT_S), lacking)
         return until(up, wait_s, lacking)
     except DeviceFailed as failed:
-        raise NotUp(str(failed)) from None
+        raise StartupFailed(str(failed)) from None
 
 
-def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:
+def require_full_coverage(fleet: Fleet, *, patience_s: float) -> None:
     """Wait until the room holds every layer, or raise LocalError that says which are missing.
 
     The wait lasts while nodes are loading, and ``patience_s`` seconds longer.
@@ -245,7 +245,7 @@ def first_view(workers: Iterable[Worker]) -> SeenNode | None:
     return None
 
 
-def tell(worker: Worker, seen: SeenNode) -> None:
+def record_status(worker: Worker, seen: SeenNode) -> None:
     """Copy a responding device's status into its outcome."""
     worker.outcome.node_id = seen.status.node_id
     worker.outcome.status = seen.status

@@ -20,7 +20,7 @@ from meshd.eventlog import EventLog
 from meshd.inference.engines import EngineKind, engine_of, forget_installed
 from meshd.install import engines, llama
 from meshd.install.bootstrap import OFFER_VARIABLE, InstallFailed
-from meshd.install.downloads import PIECE, Downloads
+from meshd.install.downloads import CHUNK_BYTES, Downloads
 from meshd.install.shell import kill_tree
 from meshd.links.codec import Packed
 from meshd.links.interface import Links, Message, Stream
@@ -206,7 +206,7 @@ class EngineSupply:
         try:
             async with self._sending, await path.open("rb") as file:
                 with contextlib.suppress(trio.TooSlowError):
-                    while data := await file.read(PIECE):
+                    while data := await file.read(CHUNK_BYTES):
                         with trio.fail_after(PIECE_TIMEOUT_S):
                             await stream.send(Message(_PIECE_KIND, {}, data))
                     await stream.end()

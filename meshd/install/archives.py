@@ -21,16 +21,18 @@ from typing import IO, Any, Final
 from meshd.inference.llama_engine.location import RELEASE, blocked_by_windows
 from meshd.install import prerequisites
 from meshd.install.bootstrap import InstallFailed, architecture
-from meshd.install.shell import Done
+from meshd.install.shell import CommandResult
 
-OFFICIAL: Final = f"https://github.com/ggml-org/llama.cpp/releases/download/{RELEASE}"
+RELEASE_URL: Final = f"https://github.com/ggml-org/llama.cpp/releases/download/{RELEASE}"
 OPENMP: Final = "libgomp.so.1"
-ORIGIN: Final = "origin.json"  # This file records which `Archive` a folder was unpacked from.
-TRIAL: Final = ("-P", "-m", "meshd.install.trial")  # These Python arguments test-load the library in a folder.
+ORIGIN_FILE: Final = "origin.json"  # This file records which `Archive` a folder was unpacked from.
+TEST_LOAD_ARGS: Final = ("-P", "-m", "meshd.install.trial")  # These Python arguments test-load the library in a folder.
 TRIAL_LOAD_S: Final = 900.0  # This limits the whole test load. The test of each GPU has a shorter timeout.
 
 # Only the libraries and their licences are unpacked, not the command-line tools and their helper libraries.
-_WANTED: Final = re.compile(r"(?!.*(-impl|-common))(\w[\w.+-]*\.(so(\.\d+)*|dylib|dll|metal|metallib)|LICENSE[\w.-]*)")
+_UNPACKED_FILES: Final = re.compile(
+    r"(?!.*(-impl|-common))(\w[\w.+-]*\.(so(\.\d+)*|dylib|dll|metal|metallib)|LICENSE[\w.-]*)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +48,7 @@ class Download:
 
     def place(self, mirror: str | None) -> str:
         """Return the URL or path from which the file is fetched."""
-        return self.url or f"{(mirror or OFFICIAL).rstrip('/')}/{self.name}"
+        return self.url or f"{(mirror or RELEASE_URL).rstrip('/')}/{self.name}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +157,9 @@ _CUDA_RUNTIME_SHA256: Final = {
 
 
 _OLDEST_MACOS: Final = "13.3"
-_HIDDEN_MACOS: Final = "10.16"  # macOS 11 and later report this version to a Python that was built for macOS 10.
+_MACOS_COMPAT_VERSION: Final = (
+    "10.16"  # macOS 11 and later report this version to a Python that was built for macOS 10.
+)
 
 
 def _archive(kind: str, gpu: str = "", *, glibc: str = "") -> Archive:
@@ -176,22 +180,22 @@ def _archive(kind: str, gpu: str = "", *, glibc: str = "") -> Archive:
 
 
 # Binaries built on these Ubuntu releases need at least these glibc versions.
-_UBUNTU_22: Final = "2.34"
-_UBUNTU_24: Final = "2.38"
+_UBUNTU_22_GLIBC: Final = "2.34"
+_UBUNTU_24_GLIBC: Final = "2.38"
 
 
 # Archives are listed in order of preference. All include the CPU backend, and the Apple silicon one includes Metal.
 ARCHIVES: Final = {
     ("Linux", "x86_64"): (
-        _archive("ubuntu-cuda-12.8-x64", "cuda", glibc=_UBUNTU_24),
-        _archive("ubuntu-rocm-10.0-x64", "rocm", glibc=_UBUNTU_24),
-        _archive("ubuntu-vulkan-x64", "vulkan", glibc=_UBUNTU_22),
-        _archive("ubuntu-x64", glibc=_UBUNTU_22),
+        _archive("ubuntu-cuda-12.8-x64", "cuda", glibc=_UBUNTU_24_GLIBC),
+        _archive("ubuntu-rocm-10.0-x64", "rocm", glibc=_UBUNTU_24_GLIBC),
+        _archive("ubuntu-vulkan-x64", "vulkan", glibc=_UBUNTU_22_GLIBC),
+        _archive("ubuntu-x64", glibc=_UBUNTU_22_GLIBC),
     ),
     ("Linux", "aarch64"): (
-        _archive("ubuntu-cuda-13.5-arm64", "cuda", glibc=_UBUNTU_24),
-        _archive("ubuntu-vulkan-arm64", "vulkan", glibc=_UBUNTU_24),
-        _archive("ubuntu-arm64", glibc=_UBUNTU_24),
+        _archive("ubuntu-cuda-13.5-arm64", "cuda", glibc=_UBUNTU_24_GLIBC),
+        _archive("ubuntu-vulkan-arm64", "vulkan", glibc=_UBUNTU_24_GLIBC),
+        _archive("ubuntu-arm64", glibc=_UBUNTU_24_GLIBC),
     ),
     ("Darwin", "aarch64"): (_archive("macos-arm64"),),
     ("Darwin", "x86_64"): (_archive("macos-x64"),),
@@ -229,7 +233,7 @@ def this_platform(dev: Path = Path("/dev")) -> Platform:
         return Platform(f"Linux with {libc or 'another C library than glibc'}", architecture())
     drivers = _drivers(system, dev)
     macos = platform.mac_ver()[0] if system == "Darwin" else ""
-    machine = Platform(system, architecture(), drivers, glibc, macos="" if macos == _HIDDEN_MACOS else macos)
+    machine = Platform(system, architecture(), drivers, glibc, macos="" if macos == _MACOS_COMPAT_VERSION else macos)
     if "cuda" in drivers:
         cuda12 = prerequisites.CUDA_12_4 if system == "Windows" else prerequisites.CUDA_12_8
         for_12, for_13 = prerequisites.cuda_obstacles(cuda12, prerequisites.CUDA_13_5)
@@ -252,7 +256,7 @@ def _drivers(system: str, dev: Path) -> tuple[str, ...]:
     return tuple(driver for driver, is_here in found.items() if is_here)
 
 
-def read_trial(done: Done, folder: Path) -> Trial:
+def read_trial(done: CommandResult, folder: Path) -> Trial:
     """Parse the output of a test load of the library in ``folder``. Raises TrialFailed."""
     if done.code == 0 and (found := re.search(r"^gpus=(\d+)", done.text, re.MULTILINE)):
         return Trial(int(found[1]), tuple(re.findall(r"^fault=(.*)", done.text, re.MULTILINE)))
@@ -270,13 +274,13 @@ def unpack(archive: Path, folder: Path) -> None:
     try:
         for path, content in _members(archive):
             name = path.rpartition("/")[2]
-            if not _WANTED.fullmatch(name):
+            if not _UNPACKED_FILES.fullmatch(name):
                 continue
             (folder / name).unlink(missing_ok=True)
             if not isinstance(content, str):
                 with (folder / name).open("wb") as file:
                     shutil.copyfileobj(content, file)
-            elif _WANTED.fullmatch(content):
+            elif _UNPACKED_FILES.fullmatch(content):
                 (folder / name).symlink_to(content)
     except (tarfile.TarError, zipfile.BadZipFile, zlib.error, EOFError) as error:
         raise InstallFailed(f"it is no tar or zip archive ({str(error).splitlines()[0]})") from None

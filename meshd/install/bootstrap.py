@@ -48,9 +48,9 @@ PIP_SHA256: Final = "6d67a2b4e7f14d8b31b8b52648866fa717f45a1eb70e83002f4331d07e9
 # This index has CPU-only builds. PyPI's torch for Linux pulls in 3 GB of CUDA libraries.
 TORCH_INDEX: Final = "https://download.pytorch.org/whl/cpu"
 PROGRESS_S: Final = 10.0
-PIP_S: Final = 4 * 3600.0  # A single-board computer may have to compile packages.
+PIP_TIMEOUT_S: Final = 4 * 3600.0  # A single-board computer may have to compile packages.
 # A marker file of this name in the engines folder stops nodes from installing an engine automatically.
-HELD: Final = "none"
+NO_AUTO_INSTALL_FILE: Final = "none"
 # The installer passes these options to `meshd install` as environment variables, because an older meshd would reject an
 # unknown flag.
 OFFER_VARIABLE: Final = "MESHD_INVITE_OFFER"
@@ -63,7 +63,7 @@ _WINDOWS: Final = os.name == "nt"
 _BLOCKED_BY_POLICY: Final = 4551  # Windows returns this error code when a policy blocks a program.
 _INSTALLATION: Final = "meshd-env"
 _LN: Final = shutil.which("ln") or "/bin/ln"
-_NO_INDEX: Final = "check the network, or name a mirror of PyPI in PIP_INDEX_URL"
+_INDEX_HINT: Final = "check the network, or name a mirror of PyPI in PIP_INDEX_URL"
 
 
 class InstallFailed(Exception):
@@ -137,9 +137,9 @@ def pip(
         reader.join(PROGRESS_S)
         while reader.is_alive():
             passed_s = time.monotonic() - began
-            if passed_s > PIP_S:
+            if passed_s > PIP_TIMEOUT_S:
                 process.kill()
-                raise InstallFailed(f"{failure}: pip has not ended after {PIP_S / 3600:g} hours")
+                raise InstallFailed(f"{failure}: pip has not ended after {PIP_TIMEOUT_S / 3600:g} hours")
             if progress:
                 note(f"  {passed_s:.0f} s: {pip_step(b''.join(pieces).decode(errors='replace'))}")
             reader.join(PROGRESS_S)
@@ -211,7 +211,7 @@ def pip_problem(output: str) -> str:
     missing = _missing_package(output)
     if "Retrying (" in output:
         needed = f"{missing} is needed, and " if missing else ""
-        return f"{needed}the package index does not answer; {_NO_INDEX}"
+        return f"{needed}the package index does not answer; {_INDEX_HINT}"
     if missing:
         return f"pip finds no {missing} for this device; add it to your wheels, or name another index in PIP_INDEX_URL"
     if "Long Path" in output:
@@ -321,7 +321,7 @@ def address_of(project: str, file: str, python: Path | None = None) -> str:
     if settings.get("no-index", "no").lower() in ("no", "n", "false", "f", "off", "0"):
         indexes = [settings.get("index-url", "https://pypi.org/simple"), *settings.get("extra-index-url", "").split()]
         places += [f"{index.rstrip('/')}/{project}/" for index in indexes]
-    failure = InstallFailed(f"the package index has no {file}; {_NO_INDEX}")
+    failure = InstallFailed(f"the package index has no {file}; {_INDEX_HINT}")
     for place in places:
         try:
             if address := _address_at(place, file):
@@ -354,7 +354,7 @@ def download_pip() -> bytes:
 def _pinned_wheel(project: str, file: str, sha256: str) -> bytes:
     wheel = _download(address_of(project, file))
     if hashlib.sha256(wheel).hexdigest() != sha256:
-        raise InstallFailed(f"the package index has no intact {file}; {_NO_INDEX}")
+        raise InstallFailed(f"the package index has no intact {file}; {_INDEX_HINT}")
     return wheel
 
 
@@ -385,7 +385,7 @@ def _download(url: str) -> bytes:
         if isinstance(error, urllib.error.HTTPError):
             error.close()
         reason = str(getattr(error, "reason", type(error).__name__))
-        cure = "install ca-certificates and check the date" if "CERTIFICATE" in reason else _NO_INDEX
+        cure = "install ca-certificates and check the date" if "CERTIFICATE" in reason else _INDEX_HINT
         raise InstallFailed(f"nothing can be fetched from {parts.hostname or url} ({reason}); {cure}") from None
 
 
@@ -395,8 +395,8 @@ def _download(url: str) -> bytes:
 
 UV_VERSION: Final = "0.13.15"
 FETCHED_PYTHON: Final = "3.13"
-_FETCH_S: Final = 3600.0
-_MINORS: Final = range(15, 10, -1)
+_PYTHON_DOWNLOAD_TIMEOUT_S: Final = 3600.0
+_PYTHON_MINOR_VERSIONS: Final = range(15, 10, -1)
 # Homebrew, python.org and MacPorts install Python in these folders.
 _MAC_FOLDERS: Final = ("/opt/homebrew/bin", "/usr/local/bin", "/opt/local/bin")
 UV_SCRIPT: Final = f"https://astral.sh/uv/{UV_VERSION}/install.sh"
@@ -407,7 +407,7 @@ _OS_RELEASE: Final = "/etc/os-release"
 # These Debian and Ubuntu releases have a python3 that is too old. The value is their package of a newer Python, if any.
 _APT_PYTHONS: Final = {"jammy": "python3.11", "bullseye": None, "focal": None}
 # Compiling Python needs access only to Debian's server, which hosts the unmodified python.org source.
-_TO_COMPILE_PYTHON: Final = (
+_PYTHON_BUILD_PACKAGES: Final = (
     "g++ make xz-utils ca-certificates"
     " libssl-dev libffi-dev zlib1g-dev libbz2-dev liblzma-dev libsqlite3-dev libreadline-dev"
 )
@@ -484,7 +484,7 @@ def _pythons() -> Iterator[str | Path]:
     """
     yield os.path.realpath(sys.executable)
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
-    for minor in _MINORS:
+    for minor in _PYTHON_MINOR_VERSIONS:
         name = f"python3.{minor}"
         yield name
         yield Path.home() / ".local/bin" / name
@@ -521,7 +521,7 @@ def _fetch_python(request: str) -> None:
     beside.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="meshd-uv-", dir=beside) as scratch:
         uv = shutil.which("uv") or _download_uv(scratch)
-        if subprocess.call([uv, "python", "install", request], env=variables, timeout=_FETCH_S):
+        if subprocess.call([uv, "python", "install", request], env=variables, timeout=_PYTHON_DOWNLOAD_TIMEOUT_S):
             raise InstallFailed("uv has failed; check the network, or name a mirror in UV_PYTHON_INSTALL_MIRROR")
 
 
@@ -552,7 +552,7 @@ def _python_command() -> str:
     if shutil.which("apt-get"):
         apt = f"{sudo}apt-get update && {sudo}apt-get install -y"
         package = _python_of_apt()
-        return f"{apt} {package}" if package else f"{apt} {_TO_COMPILE_PYTHON} && {_PYTHON_BY_COMPILER}"
+        return f"{apt} {package}" if package else f"{apt} {_PYTHON_BUILD_PACKAGES} && {_PYTHON_BY_COMPILER}"
     for manager, package in (("dnf", "python3.12"), ("zypper", "python311")):
         if shutil.which(manager):
             return f"{sudo}{manager} install -y {package}"
@@ -565,7 +565,7 @@ def _python_of_apt() -> str | None:
     A fresh system has no package lists yet, so the fallback is to choose by the release's codename.
     """
     packages = (output_of("apt-cache", "pkgnames", "python3.") or "").split()
-    listed = (f"python3.{minor}" for minor in _MINORS if f"python3.{minor}" in packages)
+    listed = (f"python3.{minor}" for minor in _PYTHON_MINOR_VERSIONS if f"python3.{minor}" in packages)
     release = output_of("sh", "-c", '. "$0" && echo "${UBUNTU_CODENAME:-$VERSION_CODENAME}"', _OS_RELEASE)
     return next(listed, _APT_PYTHONS.get(release or "", "python3"))
 
@@ -773,7 +773,7 @@ def sites(folder: Path) -> list[Path]:
 def hold_engines(folder: Path, *, held: bool) -> None:
     """Disable or enable automatic engine installation in an environment (see `engines.why_not_by_itself`)."""
     for site in sites(folder):
-        marker = site / "meshd_engines" / HELD
+        marker = site / "meshd_engines" / NO_AUTO_INSTALL_FILE
         if held:
             marker.parent.mkdir(exist_ok=True)
             marker.touch()
@@ -961,7 +961,7 @@ def _install_pinned(url: str, pin: str) -> Path:
 # --- the installer ----------------------------------------------------------------------------------------------------
 
 
-def _able_to(command: str) -> Path | None:
+def _meshd_supporting(command: str) -> Path | None:
     """Return the path of an installed meshd that supports the subcommand ``command``, or None."""
     found = (Path(shutil.which("meshd") or _program("meshd")), _program("meshd"))
     return next((program for program in found if output_of(program, command, "--help")), None)
@@ -995,7 +995,7 @@ def _run(
         raise InstallFailed("this line is cut off before --join; copy the whole line again")
     again = environment().exists()
     # A meshd without the `remote` command is too old to support certificate pins.
-    present = _able_to("remote" if pin else "join") if link else None
+    present = _meshd_supporting("remote" if pin else "join") if link else None
     program = present or (_install_pinned(source, pin) if pin else install(source))
     ours = program.resolve() == _program("meshd").resolve()
     # mass-equip does not run on Windows.
@@ -1029,7 +1029,7 @@ def _run(
     return status
 
 
-def _cure_of(error: OSError) -> str:
+def _remedy_for(error: OSError) -> str:
     if getattr(error, "winerror", None) == _BLOCKED_BY_POLICY:
         return "meshd.exe is not signed: use WSL 2, or switch Smart App Control off in Windows Security"
     return f"{'LOCALAPPDATA' if _WINDOWS else 'XDG_DATA_HOME'} and XDG_BIN_HOME choose other folders"
@@ -1061,7 +1061,7 @@ def main(argv: Sequence[str]) -> int:
     except InstallFailed as error:
         note(f"meshd: {error}")
     except OSError as error:
-        note(f"meshd: {error}; {_cure_of(error)}")
+        note(f"meshd: {error}; {_remedy_for(error)}")
     except KeyboardInterrupt:
         return 130
     return 1

@@ -27,12 +27,12 @@ from meshd.staging import staging_folder
 CONNECT_S: Final = 15.0  # The timeout matches pip's, and restarts after each redirect.
 STALL_S: Final = 30.0
 ATTEMPTS: Final = 15  # This many consecutive attempts without progress cover a network outage of five minutes.
-FEW_ATTEMPTS: Final = 3  # This lower limit applies until the first byte arrives.
+INITIAL_ATTEMPTS: Final = 3  # This lower limit applies until the first byte arrives.
 PAUSE_S: Final = 1.0  # The delay doubles with each attempt.
 LONGEST_PAUSE_S: Final = 30.0
 MAX_BYTES: Final = 1 << 30
-PIECE: Final = 1 << 18
-_FOR_NOW: Final = (408, 425, 429, 500, 502, 503, 504)
+CHUNK_BYTES: Final = 1 << 18
+_RETRYABLE_STATUSES: Final = (408, 425, 429, 500, 502, 503, 504)
 
 
 class Unreachable(InstallFailed):
@@ -58,7 +58,7 @@ class Incoming:
         self._file = file
         self.digest = hashlib.sha256()
         file.seek(0)
-        while data := file.read(PIECE):
+        while data := file.read(CHUNK_BYTES):
             self.digest.update(data)
         self.size = file.tell()
 
@@ -165,7 +165,7 @@ def read(url: str, most_bytes: int) -> bytes:
 
 def _copy(path: Path, incoming: Incoming) -> None:
     with path.open("rb") as file:
-        while data := file.read(PIECE):
+        while data := file.read(CHUNK_BYTES):
             incoming.write(data)
 
 
@@ -189,7 +189,7 @@ class _Transfer:
             except _Interrupted as error:
                 failures = 1 if self._incoming.size > furthest else failures + 1
                 furthest = max(furthest, self._incoming.size)
-                if failures >= (ATTEMPTS if furthest > first else FEW_ATTEMPTS):
+                if failures >= (ATTEMPTS if furthest > first else INITIAL_ATTEMPTS):
                     later = "; the next attempt resumes the download" if self._incoming.size else ""
                     raise (Unreachable if error.silent else InstallFailed)(f"{error}{later}") from None
                 if failures == 1:
@@ -209,7 +209,7 @@ class _Transfer:
 
     def _read(self, response: http.client.HTTPResponse) -> bytes:
         try:
-            data = response.read1(PIECE)
+            data = response.read1(CHUNK_BYTES)
             if not data and getattr(response, "length", None):
                 raise ConnectionError("the connection was closed")
         except (OSError, http.client.HTTPException) as error:
@@ -227,7 +227,7 @@ class _Transfer:
             if rest and error.code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
                 self._incoming.restart()
                 return self._open()
-            failure = _Interrupted if error.code in _FOR_NOW else InstallFailed
+            failure = _Interrupted if error.code in _RETRYABLE_STATUSES else InstallFailed
             raise failure(f"{self._host} answers HTTP {error.code}") from None
         except (OSError, http.client.HTTPException) as error:
             cause = getattr(error, "reason", error) if isinstance(error, urllib.error.URLError) else error

@@ -27,7 +27,7 @@ from meshd.inference.llama_engine import location
 from meshd.install import archives, failed_trials, llama, offer, wheel
 from meshd.install.archives import Archive, Download, TrialFailed
 from meshd.install.bootstrap import (
-    HELD,
+    NO_AUTO_INSTALL_FILE,
     OFFER_PATH,
     TORCH_INDEX,
     InstallFailed,
@@ -44,7 +44,7 @@ from meshd.system.state_folder import holder_of
 
 _PYTHON: Final = Path(sys.executable)
 # This file in the engines folder stores the URL of an invite's llama.cpp offer, until `llama.tidy` deletes it.
-_KEPT_OFFER: Final = ".invite-offer"
+_SAVED_OFFER_FILE: Final = ".invite-offer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ def known_obstacle(archive: Archive) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Added:
+class InstalledEngine:
     """The result of installing an engine.
 
     ``engine`` is gguf or torch. ``how`` says where it came from, and is "" if it was there already.
@@ -90,7 +90,7 @@ def why_not_by_itself() -> str:
     """Return why a node may not install an engine automatically, or "" if it may."""
     if sys.prefix == sys.base_prefix:
         return "meshd is not in an environment of its own"
-    if any(os.path.exists(folder / HELD) for folder in location.engines_folders()):  # noqa: PTH110 - never raises
+    if any(os.path.exists(folder / NO_AUTO_INSTALL_FILE) for folder in location.engines_folders()):  # noqa: PTH110 - never raises
         return "meshd was installed without an engine"
     writable = os.access(location.engines_folder().parent, os.W_OK)
     return "" if writable else f"this node may not write to {sys.prefix}"
@@ -111,7 +111,7 @@ def _alone() -> Iterator[None]:
         yield
 
 
-def install_engine(choice: str | None, sources: LlamaSources) -> Added:
+def install_engine(choice: str | None, sources: LlamaSources) -> InstalledEngine:
     """Install one of `bootstrap.ENGINE_CHOICES`. None means llama.cpp, with torch as the last resort."""
     if is_under_rosetta():
         note(
@@ -120,8 +120,8 @@ def install_engine(choice: str | None, sources: LlamaSources) -> Added:
     try:
         with _alone():
             ensure_pip(_PYTHON)
-            added = _first_that_works(_ways(choice, _with_kept_offer(sources)))
-            (location.engines_folder() / HELD).unlink(missing_ok=True)
+            added = _first_that_works(_install_methods(choice, _with_kept_offer(sources)))
+            (location.engines_folder() / NO_AUTO_INSTALL_FILE).unlink(missing_ok=True)
             if added.engine == "gguf":
                 llama.tidy()
                 if choice == "auto" and any(metadata.distributions(name="transformers")):
@@ -136,14 +136,14 @@ def _with_kept_offer(sources: LlamaSources) -> LlamaSources:
 
     So after a failure, the next attempt asks the inviting node too.
     """
-    file = location.engines_folder() / _KEPT_OFFER
+    file = location.engines_folder() / _SAVED_OFFER_FILE
     if sources.offer:
         file.write_text(sources.offer, encoding="utf-8")
     return replace(sources, offer=file.read_text(encoding="utf-8", errors="replace")) if file.exists() else sources
 
 
 @dataclass(frozen=True, slots=True)
-class _Way:
+class _InstallMethod:
     """One method of installing an engine.
 
     ``engine`` is a key of `ENGINES`. ``lack`` starts the error message if ``attempt`` fails.
@@ -151,13 +151,13 @@ class _Way:
 
     engine: str
     lack: str
-    attempt: Callable[[], Added]
+    attempt: Callable[[], InstalledEngine]
 
 
-def _ways(choice: str | None, sources: LlamaSources) -> list[_Way]:
-    ready = _Way("llama", "no prebuilt llama.cpp", partial(_ready_llama, sources))
-    source = _Way("llama", "llama.cpp cannot be compiled", _compiled_llama)
-    torch = _Way("torch", "no torch", partial(_torch, pypi=choice == "torch-pypi"))
+def _install_methods(choice: str | None, sources: LlamaSources) -> list[_InstallMethod]:
+    ready = _InstallMethod("llama", "no prebuilt llama.cpp", partial(_prebuilt_llama, sources))
+    source = _InstallMethod("llama", "llama.cpp cannot be compiled", _compiled_llama)
+    torch = _InstallMethod("torch", "no torch", partial(_torch, pypi=choice == "torch-pypi"))
     if choice in ("torch", "torch-pypi"):
         return [torch]
     if os.environ.get("CMAKE_ARGS") and choice != "auto":  # CMake options require a build from source.
@@ -165,7 +165,7 @@ def _ways(choice: str | None, sources: LlamaSources) -> list[_Way]:
     return {"gguf": [ready, source], "auto": [ready, torch, source], None: [ready, source, torch]}[choice]
 
 
-def _first_that_works(ways: list[_Way]) -> Added:
+def _first_that_works(ways: list[_InstallMethod]) -> InstalledEngine:
     reasons: list[str] = []
     hopeless_engine = ""
     for way in ways:
@@ -183,7 +183,7 @@ def _first_that_works(ways: list[_Way]) -> Added:
     raise InstallFailed("; ".join(reasons))
 
 
-def _marking_unfinished(way: _Way) -> Added:
+def _marking_unfinished(way: _InstallMethod) -> InstalledEngine:
     """Try one installation method, with a marker file that flags the engine as unfinished meanwhile.
 
     After a power cut or a kill, the marker stops a partial engine from counting as installed.
@@ -217,25 +217,25 @@ def requirements(extra: str) -> list[str]:
 # --- llama.cpp --------------------------------------------------------------------------------------------------------
 
 
-def _compiled_llama() -> Added:
+def _compiled_llama() -> InstalledEngine:
     llama.install_from_source()
-    return Added("gguf", "compiled on this device")
+    return InstalledEngine("gguf", "compiled on this device")
 
 
-def _ready_llama(sources: LlamaSources) -> Added:
+def _prebuilt_llama(sources: LlamaSources) -> InstalledEngine:
     """Install a prebuilt llama.cpp, if one is better than the installed library.
 
     GPU archives are tried first, then the inviting node's library, then the other archives.
     """
     if named := os.environ.get("LLAMA_CPP_LIB_PATH"):
-        return Added("gguf", f"from {named}" if llama.install_for(Path(named)) else "")
+        return InstalledEngine("gguf", f"from {named}" if llama.install_for(Path(named)) else "")
     gpus, wanted, reasons = _working_gpus(), sources.candidates(), []
     if gpus is not None and sources.archive:
         here = llama.unpacked()
         wanted = [each for each in wanted if here is None or each.files[0].sha256 != here.files[0].sha256]
     elif gpus is not None:
         wanted = [each for each in wanted if each.gpu and not gpus]
-    supply = _Supply(sources)
+    supply = _LibraryInstaller(sources)
     attempts: list[tuple[str, Callable[[], str]]] = [(each.name, partial(supply.archive, each)) for each in wanted]
     if sources.offer and gpus is None:
         better = sum(bool(each.gpu or sources.archive) for each in wanted)
@@ -248,14 +248,14 @@ def _ready_llama(sources: LlamaSources) -> Added:
         except InstallFailed as failed:
             reasons.append(f"{name}: {failed}")
         else:
-            return _passing_over(reasons, Added("gguf", how))
+            return _report_skipped(reasons, InstalledEngine("gguf", how))
     if gpus is not None and not (sources.archive and reasons):
-        return _passing_over(reasons, Added("gguf", ""))
+        return _report_skipped(reasons, InstalledEngine("gguf", ""))
     machine = archives.this_platform()
     raise InstallFailed("; ".join(reasons) or f"its developers publish none for {machine.system} on {machine.arch}")
 
 
-def _passing_over(reasons: list[str], added: Added) -> Added:
+def _report_skipped(reasons: list[str], added: InstalledEngine) -> InstalledEngine:
     for reason in reasons:
         note(f"not taken: {reason}")
     return added
@@ -276,7 +276,7 @@ def _working_gpus() -> int | None:
     return trial.gpus
 
 
-class _Supply:
+class _LibraryInstaller:
     """Fetches and installs libraries. Each method returns where the library came from."""
 
     def __init__(self, sources: LlamaSources) -> None:
@@ -332,7 +332,7 @@ class _Supply:
 # --- torch ------------------------------------------------------------------------------------------------------------
 
 
-def _torch(*, pypi: bool) -> Added:
+def _torch(*, pypi: bool) -> InstalledEngine:
     intel_mac = (platform.system(), architecture()) == ("Darwin", "x86_64")
     if is_termux() or intel_mac or architecture() not in ("x86_64", "aarch64"):
         where = "Android" if is_termux() else f"{platform.system()} on {architecture()}"
@@ -347,7 +347,7 @@ def _torch(*, pypi: bool) -> Added:
         pip_install(_PYTHON, "torch for CPUs (about 200 MB)", ["--no-deps", wanted, *source])
     replaced = [f"torch!={version}" for version in present if pypi and version.endswith("+cpu")]
     changed = pip_install(_PYTHON, "the torch engine", [*requirements("engine"), *replaced]) or not present
-    return Added("torch", "from the package index" if changed else "")
+    return InstalledEngine("torch", "from the package index" if changed else "")
 
 
 def _cpu_torch() -> list[str]:

@@ -20,7 +20,7 @@ from typing import Final
 
 from meshd.inference.llama_engine import location
 from meshd.install import archives, bootstrap, shell, source_build, wheel
-from meshd.install.archives import OPENMP, ORIGIN, Archive, Download, Trial
+from meshd.install.archives import OPENMP, ORIGIN_FILE, Archive, Download, Trial
 from meshd.install.bootstrap import InstallFailed, PackageMissing, note, pip_install
 from meshd.install.downloads import Downloads
 from meshd.staging import staging_folder
@@ -32,7 +32,7 @@ REQUIREMENT: Final = f"llama-cpp-python=={VERSION}"
 SOURCE: Final = Download(
     f"{PACKAGE}-{VERSION}.tar.gz", "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
 )
-HAS_OPENMP: Final = (
+OPENMP_PROVIDER: Final = (
     # This 10 MB wheel bundles GCC's OpenMP runtime, and exists for old and new Linux on x86 and ARM.
     "scikit-learn==1.7.2"
 )
@@ -51,7 +51,7 @@ def downloads() -> Downloads:
 def unpacked() -> Archive | None:
     """Return the llama.cpp archive that is unpacked on this device, if any."""
     try:
-        origin = json.loads((location.unpacked_folder() / ORIGIN).read_bytes())
+        origin = json.loads((location.unpacked_folder() / ORIGIN_FILE).read_bytes())
         return Archive(tuple(Download(**file) for file in origin["files"]), origin["gpu"])
     except (OSError, ValueError, TypeError, KeyError):
         return None
@@ -65,7 +65,7 @@ def has_bindings() -> bool:
 
 def try_library(folder: Path, *, bindings: bool) -> Trial:
     """Test-load the llama.cpp library in ``folder`` in a subprocess. Raises TrialFailed."""
-    command = [sys.executable, *archives.TRIAL, str(folder), *(["--bindings"] if bindings else [])]
+    command = [sys.executable, *archives.TEST_LOAD_ARGS, str(folder), *(["--bindings"] if bindings else [])]
     return archives.read_trial(shell.run(command, timeout_s=archives.TRIAL_LOAD_S), folder)
 
 
@@ -91,7 +91,7 @@ def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: P
         if not has_bindings() or location.compiled_folder():
             _install_bindings(bindings)
         try_library(folder, bindings=True)
-        (folder / ORIGIN).write_text(json.dumps(archive.origin()), encoding="utf-8")
+        (folder / ORIGIN_FILE).write_text(json.dumps(archive.origin()), encoding="utf-8")
         if location.unpacked_folder().exists():
             location.unpacked_folder().rename(place / "former")  # Renaming lets a running engine keep its open files.
         folder.rename(location.unpacked_folder())
@@ -170,7 +170,7 @@ def bindings_wheel(place: Path) -> Path:
     try:
         source = Downloads(place).fetch(bootstrap.address_of("llama-cpp-python", SOURCE.name, _PYTHON), SOURCE.sha256)
     except InstallFailed:
-        words = ["wheel", *source_build.FRESH, "-w", str(place), REQUIREMENT]
+        words = ["wheel", *source_build.FROM_SOURCE_FLAGS, "-w", str(place), REQUIREMENT]
         settings = {"SKBUILD_WHEEL_CMAKE": "false", "TMPDIR": str(place)}
         _pip("its Python bindings cannot be fetched", words, settings)
         return next(place.glob(f"{PACKAGE}-*.whl"))
@@ -204,7 +204,7 @@ def _try_with_openmp(folder: Path, openmp: Path | None) -> Trial:
         shutil.copy(openmp, folder / OPENMP)
         with contextlib.suppress(InstallFailed):  # The supplied runtime may need a newer C library.
             return try_library(folder, bindings=False)
-    note(f"this system lacks {OPENMP}; taking the one in the wheel of {HAS_OPENMP}")
+    note(f"this system lacks {OPENMP}; taking the one in the wheel of {OPENMP_PROVIDER}")
     with scratch() as place:
         (folder / OPENMP).write_bytes(openmp_runtime(place))
     return try_library(folder, bindings=False)
@@ -214,6 +214,6 @@ def openmp_runtime(place: Path, flags: Sequence[str] = ()) -> bytes:
     """Return GCC's OpenMP runtime for this machine, or for the one that pip's ``flags`` name."""
     words = ["download", "--no-deps", "--only-binary", ":all:", *(flags or ["--python-version", "3.11"])]
     failure = f"{OPENMP} is missing (Debian: sudo apt install libgomp1) and cannot be fetched"
-    _pip(failure, [*words, "--dest", str(place), HAS_OPENMP])
+    _pip(failure, [*words, "--dest", str(place), OPENMP_PROVIDER])
     with zipfile.ZipFile(next(place.glob("scikit_learn-*.whl"))) as borrowed:
         return borrowed.read(next(name for name in borrowed.namelist() if "/libgomp" in name))

@@ -23,7 +23,7 @@ from meshd.install.archives import OPENMP, Platform, suitable, this_platform
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import installed_wheel
 
-_MAKERS: Final = {"cuda": "NVIDIA's GPUs", "rocm": "AMD's GPUs with ROCm"}
+_GPU_VENDORS: Final = {"cuda": "NVIDIA's GPUs", "rocm": "AMD's GPUs with ROCm"}
 # A compiled library's wheel is held in memory. Only CUDA and ROCm builds exceed this limit.
 _MAX_COMPILED: Final = 100 << 20
 # These x86 CPU flags name instruction sets that a compiler may use. The other flags describe CPU bugs and
@@ -55,8 +55,8 @@ class LlamaOffer(msgspec.Struct, frozen=True):
         if (machine.system, machine.arch) != (self.system, self.arch):
             return f"it is for {self.system} on {self.arch}"
         # The build would run without that GPU, but is many times larger than necessary.
-        if self.gpu in _MAKERS and self.gpu not in machine.drivers:
-            return f"it is for {_MAKERS[self.gpu]}"
+        if self.gpu in _GPU_VENDORS and self.gpu not in machine.drivers:
+            return f"it is for {_GPU_VENDORS[self.gpu]}"
         pinned = (each for each in suitable(machine) if each.name == self.archive_name)
         if obstacle := next((each.obstacle(machine) for each in pinned), ""):
             return obstacle

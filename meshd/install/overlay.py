@@ -19,7 +19,7 @@ from meshd.install import bootstrap
 from meshd.install.shell import SYSTEM_UNIT
 from meshd.system.state_folder import holder_of
 
-_ABOUT: Final = "overlay.json"
+_METADATA_FILE: Final = "overlay.json"
 
 
 def link_of(state: Path) -> Path:
@@ -29,7 +29,7 @@ def link_of(state: Path) -> Path:
 
 def is_entered() -> bool:
     """Return whether this process runs from an overlay."""
-    return Path(sys.prefix, _ABOUT).exists()
+    return Path(sys.prefix, _METADATA_FILE).exists()
 
 
 def current(state: Path) -> Path | None:
@@ -64,7 +64,7 @@ def make(state: Path) -> Path:
     about = _installation()
     below = "".join(f"import site; site.addsitedir({folder!a})\n" for folder in about["sites"].split(os.pathsep))
     (bootstrap.sites(place)[0] / "meshd-installation.pth").write_text(below, encoding="ascii")
-    (place / _ABOUT).write_text(json.dumps(about), encoding="ascii")
+    (place / _METADATA_FILE).write_text(json.dumps(about), encoding="ascii")
     return place
 
 
@@ -117,6 +117,6 @@ def _installation() -> dict[str, str]:
 
 def _about(place: Path) -> dict[str, str]:
     try:
-        return dict(json.loads((place / _ABOUT).read_bytes()))
+        return dict(json.loads((place / _METADATA_FILE).read_bytes()))
     except (OSError, TypeError, ValueError):
         return {}

@@ -46,7 +46,7 @@ CUDA_12_8: Final = Toolkit(12080, 12040, "550", "570", (86, 89), 50)
 CUDA_13_5: Final = Toolkit(13050, 13000, "580", "for CUDA 13.5", (86, 89, 103, 120, 121), 75)
 
 # This script prints the driver's CUDA version and each GPU's compute capability (device attributes 75 and 76).
-_ASK_THE_DRIVER: Final = """
+_DRIVER_QUERY_SCRIPT: Final = """
 import ctypes, sys
 cuda = ctypes.CDLL(sys.argv[1])
 def number(function, *arguments):
@@ -76,7 +76,7 @@ def cuda_obstacles(*toolkits: Toolkit) -> list[str]:
     """
     windows = platform.system() == "Windows"
     library = str(system_folder() / NVIDIA_ON_WINDOWS) if windows else _NVIDIA_ON_LINUX
-    answer = output_of(sys.executable, "-ISc", _ASK_THE_DRIVER, library) or ""
+    answer = output_of(sys.executable, "-ISc", _DRIVER_QUERY_SCRIPT, library) or ""
     numbers = [int(line) for line in answer.splitlines() if line.isdigit()]
     if numbers:
         return [_cuda_misfit(toolkit, numbers[0], numbers[1:]) for toolkit in toolkits]

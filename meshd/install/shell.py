@@ -26,7 +26,7 @@ MAX_OUTPUT = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class CommandResult:
     """The result of a command: its exit status, and its combined stdout and stderr."""
 
     code: int
@@ -45,7 +45,7 @@ def run(
     text: str = "",
     privileged: bool = False,
     env: Mapping[str, str] | None = None,
-) -> Done:
+) -> CommandResult:
     """Run a command to completion. The status is 127 if it is missing and 124 on timeout."""
     words = [str(word) for word in argv]
     if privileged and privilege() == "sudo":
@@ -66,13 +66,13 @@ def run(
             check=False,
         )
     except FileNotFoundError:
-        return Done(127, f"{words[0]}: not found")
+        return CommandResult(127, f"{words[0]}: not found")
     except (subprocess.TimeoutExpired, PermissionError) as error:
         # sudo can time out, for example on a host name lookup. It runs as root, so killing it raises PermissionError.
         if isinstance(error, PermissionError) and not isinstance(error.__context__, subprocess.TimeoutExpired):
             raise
-        return Done(124, f"{words[0]}: timed out after {timeout_s:g} s")
-    return Done(ended.returncode, ended.stdout)
+        return CommandResult(124, f"{words[0]}: timed out after {timeout_s:g} s")
+    return CommandResult(ended.returncode, ended.stdout)
 
 
 def must(argv: Sequence[str | Path], what: str = "", *, cure: str = "", **options: Any) -> str:
@@ -83,7 +83,7 @@ def must(argv: Sequence[str | Path], what: str = "", *, cure: str = "", **option
     return done.text
 
 
-def run_script(script: str, path: str, timeout_s: float) -> Done:
+def run_script(script: str, path: str, timeout_s: float) -> CommandResult:
     """Run the administrator's shell script and keep the tail of its output. Background jobs are not awaited."""
     give_up, output = time.monotonic() + timeout_s, b""
     reading, writing = os.pipe()
@@ -97,9 +97,9 @@ def run_script(script: str, path: str, timeout_s: float) -> Done:
                     output += os.read(reading, 1 << 16)
                     output = output if len(output) <= MAX_OUTPUT else b"[...]" + output[-MAX_OUTPUT:]
                 elif code is not None:
-                    return Done(code, output.decode("utf-8", "replace"))
+                    return CommandResult(code, output.decode("utf-8", "replace"))
             kill_tree(process.pid)
-            return Done(124, f"{output.decode('utf-8', 'replace')}killed after {timeout_s:g} s (--wait)\n")
+            return CommandResult(124, f"{output.decode('utf-8', 'replace')}killed after {timeout_s:g} s (--wait)\n")
     finally:
         os.close(reading)
         os.close(writing)

@@ -13,7 +13,7 @@ from meshd.install.bootstrap import InstallFailed
 
 # These flags bypass cached and prebuilt wheels, which lack meshd's build options. They also keep this build out of
 # pip's cache.
-FRESH: Final = ("--no-deps", "--no-cache-dir", "--no-binary", "llama-cpp-python")
+FROM_SOURCE_FLAGS: Final = ("--no-deps", "--no-cache-dir", "--no-binary", "llama-cpp-python")
 
 _JOB_MB: Final = 1024  # Each compiler process may use this much memory.
 
@@ -46,7 +46,7 @@ def order(place: Path, requirement: str, settings: str) -> tuple[list[str], dict
     """Return pip's arguments and variables that build a wheel in ``place``, with the CMake ``settings`` and CMAKE_ARGS."""
     (place / "recipe.cmake").write_text(settings, encoding="utf-8")
     count = os.environ.get("CMAKE_BUILD_PARALLEL_LEVEL") or str(jobs(os.cpu_count() or 1, memory_mb()))
-    return ["wheel", "--verbose", *FRESH, "-w", str(place), requirement], {
+    return ["wheel", "--verbose", *FROM_SOURCE_FLAGS, "-w", str(place), requirement], {
         "CMAKE_ARGS": f"-C {shlex.quote((place / 'recipe.cmake').as_posix())} {os.environ.get('CMAKE_ARGS', '')}",
         "CMAKE_BUILD_PARALLEL_LEVEL": count,
         "TMPDIR": str(place),

@@ -53,7 +53,7 @@ def gpu_faults() -> Iterator[str]:
         yield f"{gpu} does not compute: {_cause(done)}" if done.code else ""
 
 
-def _cause(done: shell.Done) -> str:
+def _cause(done: shell.CommandResult) -> str:
     # Remove the interpreter's path, with which a timeout message starts.
     return cause_in(done.text.replace(f"{sys.executable}: ", ""), done.code)
 

@@ -23,12 +23,12 @@ from typing import Final
 
 _ROOT: Final = Path("/")
 _HAS_PROC: Final = sys.platform in ("linux", "android")
-_EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_OUT_OF_RESOURCES_ERRNOS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 # Like llama.cpp, use efficiency cores only on Windows, unless the work was benchmarked with and without them.
 _ALL_CORES: Final = sys.platform == "win32"
 # A core counts as fast from this fraction of the fastest core's capacity. Little cores reach at most 0.5, and middle
 # cores at least 0.6.
-_FAST: Final = 0.55
+_MIN_FAST_CORE_CAPACITY: Final = 0.55
 # This reads the Size and EfficiencyClass fields of SYSTEM_LOGICAL_PROCESSOR_INFORMATION_EX.
 _CORE_RECORD: Final = struct.Struct("<4xIxB")
 _CPU_SENSORS: Final = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "soc_thermal", "acpitz")
@@ -133,7 +133,7 @@ def _fast_cpus(root: Path, cpus: Collection[int]) -> Collection[int]:
         cpu: max(_numbers(_read(root / f"sys/devices/system/cpu/cpu{cpu}/cpu_capacity")), default=1)
         for cpu in set(cpus) - efficient
     }
-    return [cpu for cpu, own in capacity.items() if own >= _FAST * max(capacity.values())] or cpus
+    return [cpu for cpu, own in capacity.items() if own >= _MIN_FAST_CORE_CAPACITY * max(capacity.values())] or cpus
 
 
 def _performance_cores_of_a_mac() -> int:
@@ -286,7 +286,7 @@ def _read(file: Path) -> str:
     try:
         return file.read_text(encoding="ascii", errors="replace").strip()
     except OSError as error:
-        if error.errno in _EXHAUSTED:
+        if error.errno in _OUT_OF_RESOURCES_ERRNOS:
             raise
         return ""
 
@@ -295,7 +295,7 @@ def _folders(parent: Path) -> list[Path]:
     try:
         return sorted(parent.iterdir())
     except OSError as error:
-        if error.errno in _EXHAUSTED:
+        if error.errno in _OUT_OF_RESOURCES_ERRNOS:
             raise
         return []
 

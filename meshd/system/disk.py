@@ -26,7 +26,7 @@ READ_BYTES: Final = 2 << 20  # Reads larger than this are no faster.
 _SECTOR: Final = 4096  # Direct I/O requires the offset, length and buffer address to be multiples of this size.
 _SAMPLE_READS: Final = 64
 _SAMPLE_S: Final = 0.5
-_WRITTEN_READS: Final = 16
+_SAMPLE_FILE_BLOCKS: Final = 16
 _MS_INVALIDATE: Final = 2
 
 ReadPieces = Callable[[Path, int, int, int], Iterator[bytes]]
@@ -203,7 +203,7 @@ def folder_speed(folder: Path) -> float:
     with tempfile.TemporaryDirectory(prefix=".speed-", dir=folder) as scratch:
         sample = Path(scratch) / "sample"
         with sample.open("wb") as file:
-            for _ in range(_WRITTEN_READS):
+            for _ in range(_SAMPLE_FILE_BLOCKS):
                 file.write(os.urandom(READ_BYTES))  # The data is random, because a file system may compress zeros.
             os.fsync(file.fileno())
         return read_speed([sample])

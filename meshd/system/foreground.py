@@ -13,7 +13,7 @@ from typing import Final
 
 # The terminal also sends these signals directly to the child.
 _FROM_KEYBOARD: Final = ("SIGINT", "SIGQUIT", "SIGBREAK")
-_PASSED_ON: Final = ("SIGTERM", "SIGHUP", "SIGCONT")
+_FORWARDED_SIGNALS: Final = ("SIGTERM", "SIGHUP", "SIGCONT")
 _POLL_S: Final = 0.1
 
 
@@ -28,7 +28,7 @@ def run_in_foreground(command: Sequence[str], environment: Mapping[str, str]) ->
     def on_signal(number: int, _frame: object) -> None:
         if child is None:
             early.append(number)
-        elif signal.Signals(number).name in _PASSED_ON:
+        elif signal.Signals(number).name in _FORWARDED_SIGNALS:
             with suppress(ProcessLookupError):
                 os.kill(child.pid, number)  # Popen.send_signal could reap the child before `_wait` does.
 
@@ -36,7 +36,7 @@ def run_in_foreground(command: Sequence[str], environment: Mapping[str, str]) ->
         for each in signal.Signals:
             # Ignored signals, as under nohup, must stay ignored so that the child inherits that.
             is_ignored = signal.getsignal(each) == signal.SIG_IGN
-            if each.name in (*_FROM_KEYBOARD, *_PASSED_ON) and not is_ignored:
+            if each.name in (*_FROM_KEYBOARD, *_FORWARDED_SIGNALS) and not is_ignored:
                 handlers.callback(signal.signal, each, signal.signal(each, on_signal))
         child = subprocess.Popen(command, env=environment)  # noqa: S603  # the program that the user named
         for number in early:

@@ -16,11 +16,13 @@ from typing import Final
 from meshd.system import device
 
 _ROOT: Final = Path("/")
-_MACOS_KEEPS: Final = 2 << 30  # This much is left for other programs, in addition to wired memory.
-_WINDOWS_KEEPS: Final = 1 << 30  # The firmware and the desktop's graphics need this much of the hardware-reserved RAM.
+_MACOS_RESERVED_BYTES: Final = 2 << 30  # This much is left for other programs, in addition to wired memory.
+_WINDOWS_RESERVED_BYTES: Final = (
+    1 << 30
+)  # The firmware and the desktop's graphics need this much of the hardware-reserved RAM.
 # A driver that reports less than this fraction of the reserved video memory allocates from ordinary RAM instead, as
 # some ROCm versions do.
-_REACHED_SHARE: Final = 0.75
+_MIN_VISIBLE_FRACTION: Final = 0.75
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +43,7 @@ class MemoryOffer:
             return min(max(gpu.free_bytes - self.ram, 0), self.gpu_only)
         if not self.gpu_only:  # Vulkan reports reserved video memory plus the RAM that the GPU may borrow.
             return max(gpu.free_bytes - self.total, 0)
-        is_reached = gpu.free_bytes >= _REACHED_SHARE * self.gpu_only
+        is_reached = gpu.free_bytes >= _MIN_VISIBLE_FRACTION * self.gpu_only
         return min(gpu.free_bytes, self.gpu_only) if is_reached else 0
 
 
@@ -69,14 +71,14 @@ def of_mac(memory: device.Memory, wired: int) -> MemoryOffer:
     macOS keeps little memory free, and reclaims more by dropping cached files and compressing memory. Metal's
     recommended working set is at least two thirds of the total. The exact size is known only after querying Metal.
     """
-    most = max(memory.free, memory.total - wired - _MACOS_KEEPS)
+    most = max(memory.free, memory.total - wired - _MACOS_RESERVED_BYTES)
     ram = min(most, max(memory.free, memory.total * 2 // 3))
     return MemoryOffer(ram, memory.total, most - ram)
 
 
 def of_windows(memory: device.Memory, installed: int) -> MemoryOffer:
     """Return the memory offer on Windows: free RAM, and for the GPU the ``installed`` RAM that the firmware hides."""
-    return MemoryOffer(memory.free, memory.total, max(installed - memory.total - _WINDOWS_KEEPS, 0))
+    return MemoryOffer(memory.free, memory.total, max(installed - memory.total - _WINDOWS_RESERVED_BYTES, 0))
 
 
 def of_linux(memory: device.Memory, total: int, root: Path = _ROOT) -> MemoryOffer:

@@ -14,7 +14,7 @@ from typing import Final
 
 from meshd import system
 
-MOST_OPEN: Final = 64  # macOS allows a process only 256 descriptors by default.
+MAX_OPEN_FILES: Final = 64  # macOS allows a process only 256 descriptors by default.
 
 
 class OpenFiles:
@@ -48,11 +48,11 @@ class OpenFiles:
         _close_all(self._open)
 
     def _file(self, path: Path) -> FileIO:
-        if path in self._open and not _lies_at(self._open[path], path):
+        if path in self._open and not _is_still_at(self._open[path], path):
             self._open.pop(path).close()
         file = self._open.pop(path, None)
         if file is None:
-            if len(self._open) == MOST_OPEN:
+            if len(self._open) == MAX_OPEN_FILES:
                 self._open.pop(next(iter(self._open))).close()
             file = _open_or_make(path)
         self._open[path] = file
@@ -66,7 +66,7 @@ def _open_or_make(path: Path) -> FileIO:
         return FileIO(path, "r+", opener=system.open_movable)
 
 
-def _lies_at(file: FileIO, path: Path) -> bool:
+def _is_still_at(file: FileIO, path: Path) -> bool:
     """Return whether an open file is still at ``path``.
 
     Another node that shares the model store may have moved the finished file into place, after which it must not be

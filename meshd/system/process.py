@@ -21,7 +21,7 @@ from meshd.system.head_start import HEAD_START, ChildCommand
 from meshd.system.work_limit import WorkLimit
 
 KILL_AFTER_S = 3.0
-_LOOK_S = 0.1
+_POLL_INTERVAL_S = 0.1
 _KEPT_LINES = 20
 _MAX_LINE = 1000
 _SIGKILL = 9  # Windows has no signal.SIGKILL.
@@ -88,7 +88,7 @@ class Child:
             with watching:
                 try:
                     while not limit.is_over(trio.current_time()):
-                        await trio.sleep(_LOOK_S)
+                        await trio.sleep(_POLL_INTERVAL_S)
                 finally:  # Cancel on daemon shutdown too, because the waiting task may be shielded.
                     waiting.cancel()
 

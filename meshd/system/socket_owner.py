@@ -23,8 +23,10 @@ _SOCK_DIAG_BY_FAMILY: Final = 20
 _NLM_F_REQUEST: Final = 1
 _ANY: Final = 0xFFFFFFFF  # As a state mask this matches every state, and as a cookie it means "none".
 _HEADER: Final = struct.Struct("=IHHII")  # This is struct nlmsghdr.
-_QUESTION: Final = struct.Struct("=BBxxI36sIII")  # This is struct inet_diag_req_v2.
-_ANSWER: Final = struct.Struct("=4x4s56xII")  # This reads both ports, the uid and the inode from struct inet_diag_msg.
+_REQUEST: Final = struct.Struct("=BBxxI36sIII")  # This is struct inet_diag_req_v2.
+_RESPONSE: Final = struct.Struct(
+    "=4x4s56xII"
+)  # This reads both ports, the uid and the inode from struct inet_diag_msg.
 
 
 def socket_owner(client: Address, server: Address) -> int | None:
@@ -56,12 +58,12 @@ def _look_up(source: Address, destination: Address) -> int:
     family = socket.AF_INET if hosts[0].version == 4 else socket.AF_INET6
     ports = struct.pack("!HH", source[1], destination[1])
     pair = ports + b"".join(host.packed.ljust(16, b"\0") for host in hosts)
-    question = _QUESTION.pack(family, socket.IPPROTO_TCP, _ANY, pair, 0, _ANY, _ANY)
+    question = _REQUEST.pack(family, socket.IPPROTO_TCP, _ANY, pair, 0, _ANY, _ANY)
     header = _HEADER.pack(_HEADER.size + len(question), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0)
     reply = _ask_kernel(header + question)
     if _HEADER.unpack_from(reply)[1] != _SOCK_DIAG_BY_FAMILY:
         return NOBODY
-    found, user, inode = _ANSWER.unpack_from(reply, _HEADER.size)
+    found, user, inode = _RESPONSE.unpack_from(reply, _HEADER.size)
     # If the connection is gone, the kernel may return a listener on the same port. It also reports root as the owner of
     # a closed socket.
     return int(user) if found == ports and inode else NOBODY

@@ -24,7 +24,7 @@ from meshd.install.services import boot_files
 from meshd.install.services import systemd as systemd_unit
 from meshd.install.services.choice import AUTHOR, choose
 from meshd.install.services.script import CronJob
-from meshd.install.shell import Done
+from meshd.install.shell import CommandResult
 from meshd.system.state_folder import StateFolder
 from meshd.vocabulary import Endpoint
 from tests import rooms
@@ -174,7 +174,7 @@ def test_a_cron_that_may_not_know_reboot_is_pointed_out(
     """Alpine and OpenWrt have BusyBox's, a link to the one program."""
     monkeypatch.setattr(systemd_unit, "has_systemd", lambda: False)
     monkeypatch.setattr(CronJob, "install", lambda _: None)
-    monkeypatch.setattr(device, "run", lambda *_words, **_more: Done(0, ""))  # a cron runs
+    monkeypatch.setattr(device, "run", lambda *_words, **_more: CommandResult(0, ""))  # a cron runs
     arguments = ["service", "install", "--state-dir", str(tmp_path)]
     assert (run(arguments), capsys.readouterr().err, device.boot_warning()) == (0, "", "")
     crontab = tmp_path / "programs" / "crontab"

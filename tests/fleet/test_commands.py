@@ -9,13 +9,13 @@ import pytest
 from meshd.errors import LocalError, UsageError
 from meshd.fleet import arguments, command, report, survey
 from meshd.fleet.actions import operations
-from meshd.fleet.actions.rolling import alone_with
+from meshd.fleet.actions.rolling import unreplicated_ranges
 from meshd.fleet.hosts import Device, DeviceOptions
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.lists.files import gather
 from meshd.fleet.outcome import Outcome
-from meshd.fleet.progress import REMIND_S, ProgressTable
-from meshd.fleet.work import Fleet, refuse_a_broken_room
+from meshd.fleet.progress import STATUS_INTERVAL_S, ProgressTable
+from meshd.fleet.work import Fleet, require_full_coverage
 from meshd.links.identity import read_key
 from tests.fleet.actions.equipping import ONE, Asker
 from tests.fleet.documents import peer, seen_peer
@@ -99,12 +99,12 @@ def test_removing_the_fleet_needs_a_yes_at_a_terminal_or_all(stdin, words, statu
 
 def test_only_admitted_peers_of_the_same_model_that_stay_are_replicas():
     me = seen_peer([0, 30])
-    assert alone_with(me, [me], set()) == []
-    assert alone_with(me, [seen_peer([5, 20])], set()) == ["0..5 of m", "20..30 of m"]
+    assert unreplicated_ranges(me, [me], set()) == []
+    assert unreplicated_ranges(me, [seen_peer([5, 20])], set()) == ["0..5 of m", "20..30 of m"]
     changes = {"state": "dead"}, {"admitted": False}, {"digest": "e"}, {"node_id": "b"}
-    assert alone_with(me, [seen_peer([0, 30], **change) for change in changes], {"b"}) == ["0..30 of m"]
+    assert unreplicated_ranges(me, [seen_peer([0, 30], **change) for change in changes], {"b"}) == ["0..30 of m"]
     models = [{"model": name, "digest": digest, "layers": [0, 30], "state": "ready"} for name, digest in ("md", "ne")]
-    assert alone_with(seen_peer(models=models), [me]) == ["0..30 of n"]
+    assert unreplicated_ranges(seen_peer(models=models), [me]) == ["0..30 of n"]
 
 
 def test_an_idle_model_can_be_asked_but_a_broken_second_one_fails_the_room(tmp_path):
@@ -114,11 +114,11 @@ def test_an_idle_model_can_be_asked_but_a_broken_second_one_fails_the_room(tmp_p
     seen = Asker().ask("read_node") | {"self": me, "hive": broken | {"model": "m", "idle": True}}
     fleet = Fleet([ONE], lambda _: SimpleNamespace(ask=lambda _do, **_: seen), Ledger(tmp_path))
     fleet.outcomes[0].node_id = "a"
-    refuse_a_broken_room(fleet, patience_s=0)
+    require_full_coverage(fleet, patience_s=0)
     assert report.room_line(report.room(fleet.view, "key")).startswith("room idle; ask: http://one:8090/v1;")
     seen["hives"] = [seen["hive"], broken]
     with pytest.raises(LocalError, match=r"for n \(broken: layers 0..4"):
-        refuse_a_broken_room(fleet, patience_s=0)
+        require_full_coverage(fleet, patience_s=0)
 
 
 def test_work_begins_while_other_devices_are_silent(tmp_path, monkeypatch):
@@ -160,7 +160,7 @@ def test_a_pipe_is_reminded_of_a_long_step():
     now, pipe, outcome = [0.0], io.StringIO(), Outcome(ONE)
     progress = ProgressTable([outcome], pipe, lambda: now[0])
     progress.doing(outcome, "installing")
-    for now[0] in (1, REMIND_S, REMIND_S + 1):
+    for now[0] in (1, STATUS_INTERVAL_S, STATUS_INTERVAL_S + 1):
         progress.tick()
     assert pipe.getvalue() == "one: installing\n10 s, 0 of 1 failed: installing (1)\n"
 

@@ -16,7 +16,7 @@ from meshd.fleet.outcome import Outcome
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.shell import Done
+from meshd.install.shell import CommandResult
 from meshd.status.documents import HiveDocument, PeersDocument, StatusDocument, to_json
 from meshd.status.model import ModelState
 from meshd.status.reader import read
@@ -124,10 +124,13 @@ def test_a_device_that_is_too_small_is_told_from_a_room_that_cannot_be_asked(mon
         monkeypatch.setattr(main, "run", lambda _words: done)
         return main.answers({"do": "elect", "seed": "http://one", "capacity_mb": 1}, None)
 
-    assert elect(Done(3, '{"layers": [0, 4]}\n'))["layers"] == [0, 4]
-    assert elect(Done(1, '{"layers": null}\nmeshd: 3 MB short\n')) == {"layers": None, "reason": "meshd: 3 MB short"}
+    assert elect(CommandResult(3, '{"layers": [0, 4]}\n'))["layers"] == [0, 4]
+    assert elect(CommandResult(1, '{"layers": null}\nmeshd: 3 MB short\n')) == {
+        "layers": None,
+        "reason": "meshd: 3 MB short",
+    }
     with pytest.raises(InstallFailed, match="no answer"):
-        elect(Done(1, "meshd: no answer from too small.local\n"))
+        elect(CommandResult(1, "meshd: no answer from too small.local\n"))
 
 
 def test_elect_tells_a_program_that_a_device_is_too_small(capsys):

@@ -24,7 +24,7 @@ from meshd.install import archives, bootstrap, downloads, engines, llama, offer,
 from meshd.install.archives import OPENMP, Archive, Download, Platform, Trial, TrialFailed
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.downloads import Downloads
-from meshd.install.engines import Added, LlamaSources, install_engine
+from meshd.install.engines import InstalledEngine, LlamaSources, install_engine
 from tests.install.mirror import CLOSED, keep_engines_in, mirror, write_archive
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the archives are those of POSIX")
@@ -131,7 +131,7 @@ class Device:
     def _add(self, works, reason, engine):
         if not works:
             raise InstallFailed(reason)
-        return Added(engine, "otherwise")
+        return InstalledEngine(engine, "otherwise")
 
     def _try(self, folder, bindings):
         text = (folder / "libllama.so").read_text()
@@ -157,10 +157,10 @@ def device(tmp_path, monkeypatch):
 )
 def test_the_trial_load_decides_and_only_the_archive_in_use_is_kept(device, gpu, taken, said, capsys):
     sources = device.publish(gpu, b"works")
-    assert install_engine(None, sources) == Added("gguf", f"from {taken}")
+    assert install_engine(None, sources) == InstalledEngine("gguf", f"from {taken}")
     assert said in capsys.readouterr().err
     assert [path.name for path in llama.downloads().folder.iterdir()] == [llama.unpacked().files[0].sha256]
-    assert install_engine(None, LlamaSources(CLOSED)) == Added("gguf", "")
+    assert install_engine(None, LlamaSources(CLOSED)) == InstalledEngine("gguf", "")
 
 
 def test_an_archive_that_has_failed_is_fetched_again_only_with_other_drivers(device, monkeypatch, capsys):
@@ -209,7 +209,7 @@ def test_an_archive_without_a_pinned_hash_needs_the_one_of_its_release(
         (device.folder / "release").write_text(json.dumps(listed))
     with mirror(device.folder) as url:
         monkeypatch.setattr(release_hashes, "LISTING", f"{url}/release")
-        assert install_engine(None, LlamaSources(url)) == Added("gguf", f"from {taken}")
+        assert install_engine(None, LlamaSources(url)) == InstalledEngine("gguf", f"from {taken}")
     assert said in capsys.readouterr().err
     assert llama.unpacked().is_pinned
     assert (location.unpacked_folder() / "libcudart.so.13").exists() == (taken == "gpu")
@@ -277,7 +277,7 @@ def test_without_an_archive_the_next_way_is_taken_and_the_reason_said(
     device, choice, *, compiler, torch, engine, capsys
 ):
     device.compiler, device.torch = compiler, torch
-    assert install_engine(choice, LlamaSources(CLOSED)) == Added(engine, "otherwise")
+    assert install_engine(choice, LlamaSources(CLOSED)) == InstalledEngine(engine, "otherwise")
     assert "127.0.0.1:1 does not answer" in capsys.readouterr().err
 
 
@@ -318,7 +318,7 @@ def test_an_engine_whose_installation_was_cut_short_is_missing_until_it_is_finis
 def test_a_damaged_library_is_unpacked_again_without_a_network(device):
     install_engine("gguf", device.publish(b"finds a GPU", b"works"))
     (location.library_folder() / "libllama.so").write_text("crashes")
-    assert install_engine("gguf", LlamaSources(CLOSED)) == Added("gguf", "from gpu")
+    assert install_engine("gguf", LlamaSources(CLOSED)) == InstalledEngine("gguf", "from gpu")
 
 
 def test_an_owners_archive_replaces_the_pinned_one_and_gets_openmp(device):

@@ -93,7 +93,7 @@ def test_a_wrong_beginning_is_not_blamed_on_the_server(server, tmp_path, left):
 
 def test_each_redirect_has_its_own_time(server, tmp_path, monkeypatch):
     monkeypatch.setattr(downloads, "CONNECT_S", 1.5)
-    monkeypatch.setattr(downloads, "FEW_ATTEMPTS", 1)
+    monkeypatch.setattr(downloads, "INITIAL_ATTEMPTS", 1)
     with running(server, *["slow redirect"] * 8) as url:
         assert Downloads(tmp_path).fetch(url, SHA256).read_bytes() == DATA
 

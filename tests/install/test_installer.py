@@ -260,7 +260,7 @@ def test_a_second_paste_names_the_path_even_if_it_is_interrupted(tmp_path, monke
     program = bootstrap._program("meshd")
     program.parent.mkdir(parents=True)
     program.touch(0o755)
-    monkeypatch.setattr(bootstrap, "_able_to", lambda _command: program)
+    monkeypatch.setattr(bootstrap, "_meshd_supporting", lambda _command: program)
     monkeypatch.setattr(bootstrap.subprocess, "call", interrupted)
     assert bootstrap.main([".", "--join", "LINK"]) == 130
     assert "not on your PATH" in capsys.readouterr().err.splitlines()[-1]

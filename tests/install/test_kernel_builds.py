@@ -24,7 +24,7 @@ from meshd.api.http.message import Request
 from meshd.cli.room import invited_kernels, upgrade
 from meshd.errors import EngineFailed, MeshdError
 from meshd.fleet.packages.installer import Installer
-from meshd.fleet.packages.wheels import Cargo
+from meshd.fleet.packages.wheels import WheelSet
 from meshd.gossip.addresses import Interface
 from meshd.gossip.invites.link import JoinLink
 from meshd.gossip.invites.table import InviteTable
@@ -340,7 +340,7 @@ def test_an_upgrade_says_that_it_cannot_compile(compiled, monkeypatch, capsys):
 
 
 def test_a_fleet_gets_the_kernels_of_its_kinds_under_one_stamp(compiled, tmp_path, monkeypatch):
-    cargo = Cargo(tmp_path / wheel.WHEEL_NAME)
+    cargo = WheelSet(tmp_path / wheel.WHEEL_NAME)
     cargo.own.write_bytes(wheel.own_wheel())
     installer = Installer(Mock(dry_run=False, offline=False), cargo, Mock(folder=tmp_path), tmp_path)
     stamp, first_payload = cargo.stamp(extra="", system_site_packages=False), cargo.pack(tmp_path, [])

@@ -10,7 +10,7 @@ import pytest
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine import devices, location
 from meshd.install import archives, bootstrap, failed_trials, prerequisites
-from meshd.install.shell import Done
+from meshd.install.shell import CommandResult
 
 DRIVER = """
 int cuInit(int flags) { return 0; }
@@ -106,7 +106,7 @@ def test_a_library_that_fails_on_windows_names_the_runtime_that_it_lacks(tmp_pat
     if minor:
         (tmp_path / "System32/msvcp140.dll").write_bytes(b"MZ" + struct.pack("<2I2H", 0xFEEF04BD, 0x10000, minor, 14))
     with pytest.raises(archives.TrialFailed, match="Could not find module") as failed:
-        archives.read_trial(Done(1, "FileNotFoundError: Could not find module"), tmp_path)
+        archives.read_trial(CommandResult(1, "FileNotFoundError: Could not find module"), tmp_path)
     assert (f"Visual C++ runtime {said}: install https" in str(failed.value)) == bool(said)
     assert ("Visual" in str(failed.value)) == bool(said)
 
@@ -136,7 +136,7 @@ def block(*_):
 def test_an_archive_that_smart_app_control_blocks_is_named_so_and_tried_again(tmp_path, monkeypatch):
     monkeypatch.setattr(location, "engines_folder", lambda: tmp_path)
     with pytest.raises(archives.TrialFailed, match="Smart App Control") as failed:
-        archives.read_trial(Done(1, f"OSError: {Blocked()}"), tmp_path)
+        archives.read_trial(CommandResult(1, f"OSError: {Blocked()}"), tmp_path)
     for_cuda = archives.ARCHIVES["Windows", "x86_64"][0]
     failed_trials.remember(for_cuda, str(failed.value))
     assert failed_trials.recall(for_cuda) == ""

@@ -19,8 +19,8 @@ DEVICES = {"dri/renderD128": "660 render", "dri/renderD129": "660 root", "kfd": 
 def desktop(tmp_path, monkeypatch):
     def run(command):
         if command[0] == "stat":
-            return shell.Done(0, "\n".join(DEVICES[str(path.relative_to(tmp_path))] for path in command[3:]))
-        return shell.Done(0, {"id": "ann video", "loginctl": "Linger=yes"}[command[0]])
+            return shell.CommandResult(0, "\n".join(DEVICES[str(path.relative_to(tmp_path))] for path in command[3:]))
+        return shell.CommandResult(0, {"id": "ann video", "loginctl": "Linger=yes"}[command[0]])
 
     (tmp_path / "dri").mkdir()
     for name in (*DEVICES, "nvidia-modprobe"):

@@ -35,7 +35,7 @@ class Manager:
 
     def run(self, words, **_):
         if self.refused in words:
-            return shell.Done(5, "Access is denied.\r\n")
+            return shell.CommandResult(5, "Access is denied.\r\n")
         match list(words):
             case ["launchctl", "enable", _]:
                 pass
@@ -58,8 +58,8 @@ class Manager:
             case ["schtasks", "/Delete", "/TN", "meshd", "/F"] if self.definition:
                 self.definition = None
             case _:
-                return shell.Done(1, "failed")
-        return shell.Done(0, "")
+                return shell.CommandResult(1, "failed")
+        return shell.CommandResult(0, "")
 
     def _start(self):
         self.process.enter_context(StateFolder(self.state / "service"))

@@ -17,7 +17,7 @@ def test_a_file_that_was_moved_away_does_not_change(tmp_path):
 
 
 def test_more_files_than_may_be_open_are_whole_and_flushed(tmp_path, monkeypatch):
-    monkeypatch.setattr(open_files, "MOST_OPEN", 2)
+    monkeypatch.setattr(open_files, "MAX_OPEN_FILES", 2)
     for name in ("flush", "flush_open"):
         monkeypatch.setattr(system, name, Mock(wraps=getattr(system, name)))
     paths = [tmp_path / name for name in "abc"]

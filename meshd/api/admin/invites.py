@@ -32,7 +32,7 @@ from meshd.gossip.service import literals
 from meshd.inference.llama_engine.kernels import build, on_demand
 from meshd.install import offer
 from meshd.install.bootstrap import OFFER_PATH, PYTHON_BY_WINGET
-from meshd.install.downloads import PIECE
+from meshd.install.downloads import CHUNK_BYTES
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 from meshd.install.without_python import fetching_python
 from meshd.links.identity import mesh_key
@@ -367,7 +367,7 @@ class InviteApi:
             raise NotFound("this node offers no such file of llama.cpp")
         async with await trio.open_file(file, "rb") as archive:
             await writer.start(200, headers)
-            while data := await archive.read(PIECE):
+            while data := await archive.read(CHUNK_BYTES):
                 await writer.send(data)
         return None
 

@@ -27,7 +27,7 @@ from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, MeshdError, PeerError, StateError
 from meshd.inference.llama_engine.kernels.build import BY_FILE, TARGETS, find
 from meshd.install import overlay
-from meshd.install.bootstrap import PIP_S, InstallFailed
+from meshd.install.bootstrap import PIP_TIMEOUT_S, InstallFailed
 from meshd.install.upgrade import mailbox
 from meshd.install.upgrade.messages import (
     MAX_TRIAL_S,
@@ -204,7 +204,7 @@ class Rollout:
     def _install(self, node: PeerEntry, build: BuildWheel) -> str:
         """Install the build on a node. Return the reason for a failure, or "" on success."""
         self._order(node, build)
-        give_up, heard = time.monotonic() + PIP_S, time.monotonic()
+        give_up, heard = time.monotonic() + PIP_TIMEOUT_S, time.monotonic()
         while (now := time.monotonic()) < min(give_up, heard + _UNRESPONSIVE_TIMEOUT_S):
             if (runs := self.build_of(node)) is not None:
                 if runs.phase != "preparing":
@@ -299,7 +299,7 @@ class Rollout:
 
     def build_of(self, node: PeerEntry) -> NodeBuild | None:
         """Ask a node for its version, build hash and upgrade phase; None if it does not answer."""
-        with suppress(PeerError, mailbox.Unanswered):
+        with suppress(PeerError, mailbox.MailboxTimeout):
             return NodeBuild.read_untrusted(mailbox.ask(self._box, node.node_id, AskBuild(), _ASK_S))
         return None
 

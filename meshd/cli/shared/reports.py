@@ -75,7 +75,7 @@ def model_among(models: Sequence[_Entry], name: str) -> _Entry | None:
 
 def held_alone(node: PeerEntry, others: Sequence[PeerEntry]) -> list[str]:
     """Return the layer ranges that only `node` serves, using the same rule as `mass-equip`."""
-    from meshd.fleet.actions.rolling import alone_with
+    from meshd.fleet.actions.rolling import unreplicated_ranges
     from meshd.fleet.documents.node import SeenPeer
 
-    return alone_with(SeenPeer.read(to_json(node)), map(SeenPeer.read, to_json(others)))
+    return unreplicated_ranges(SeenPeer.read(to_json(node)), map(SeenPeer.read, to_json(others)))

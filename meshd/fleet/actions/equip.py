@@ -23,13 +23,22 @@ from meshd.fleet.documents.node import SeenNode
 from meshd.fleet.hosts import Device, DeviceOptions, settings_of
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.packages.installer import Installation, Installer, require_engine
-from meshd.fleet.packages.software import WITH, Wish, engine_of
-from meshd.fleet.packages.wheels import Cargo
+from meshd.fleet.packages.software import ENGINE_SUFFIXES, InstallOptions, engine_of
+from meshd.fleet.packages.wheels import WheelSet
 from meshd.fleet.preparations import Preparation, preparations
 from meshd.fleet.report import layers_of
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import disk_of, waves
-from meshd.fleet.work import Fleet, NotUp, Worker, answers, came_up, refuse_a_broken_room, tell, until
+from meshd.fleet.work import (
+    Fleet,
+    StartupFailed,
+    Worker,
+    answers,
+    record_status,
+    require_full_coverage,
+    until,
+    wait_until_serving,
+)
 from meshd.status.model import ModelState
 
 
@@ -81,10 +90,10 @@ class RoomFacts:
         return self.held[(self.handed_out - 1) % len(self.held)]
 
 
-class Equipping:
+class EquipRun:
     """One equip run. ``guides`` are other devices of the room, which are queried but not changed."""
 
-    def __init__(self, fleet: Fleet, wish: Wish, cargo: Cargo, place: Path) -> None:
+    def __init__(self, fleet: Fleet, wish: InstallOptions, cargo: WheelSet, place: Path) -> None:
         self.fleet, self.wish, self.cargo = fleet, wish, cargo
         self.guides: list[Worker] = []
         self.plans: dict[Worker, DevicePlan] = {}
@@ -108,7 +117,7 @@ class Equipping:
         if waiting:
             raise LocalError("no node runs yet, so the room needs a model: pass --model smollm2-135m, for example")
         if not self.wish.dry_run:
-            refuse_a_broken_room(self.fleet, patience_s=SETTLE_S)
+            require_full_coverage(self.fleet, patience_s=SETTLE_S)
 
     def _equip(self, wave: list[Worker]) -> None:
         each = self.fleet.each
@@ -182,7 +191,7 @@ class Equipping:
         if judged.state in faults:
             plan.fault = plan.fault or faults[judged.state]
             plan.dirty = True
-        tell(worker, seen)
+        record_status(worker, seen)
         with self._turn:
             self.room.learn(seen)
 
@@ -269,7 +278,7 @@ class Equipping:
         if _is_repair(worker.facts, wanted) or (plan.lacking and worker.facts.stamp == wanted.stamp):
             return  # Any running daemon already uses this build.
         worker.order("switch", stamp=wanted.stamp)
-        worker.did(f"installed meshd {about.version}{WITH[wanted.extra if about.engine else '']}")
+        worker.did(f"installed meshd {about.version}{ENGINE_SUFFIXES[wanted.extra if about.engine else '']}")
         plan.dirty = True
 
     def _start(self, worker: Worker) -> None:
@@ -335,13 +344,13 @@ class Equipping:
             worker.did("restarted")
         else:
             worker.doing("waiting until it serves")
-            seen = came_up(worker, version=version, before=plan.before, wait_s=fleet.wait_s)
+            seen = wait_until_serving(worker, version=version, before=plan.before, wait_s=fleet.wait_s)
             rolling.wait_until_admitted(
                 worker, [] if plan.founder else [*fleet.workers, *self.guides], seen, fleet.wait_s
             )
         if plan.fault:
             worker.healed(plan.fault)
-        tell(worker, seen)
+        record_status(worker, seen)
         with self._turn:
             self.room.learn(seen)
             fleet.ledger.readmit(worker.device, worker.facts.identity)
@@ -362,7 +371,7 @@ class Equipping:
         accept_gap = self.wish.accept_gap or outsider
         try:
             return rolling.restart(worker, self.fleet, version=self.cargo.version, accept_gap=accept_gap)
-        except NotUp as failed:
+        except StartupFailed as failed:
             if not changed:
                 raise
             self._canary = worker.device
@@ -378,7 +387,9 @@ class Equipping:
             worker.doing("going back to its former settings")
             worker.order("set_config", text=worker.facts.config)
             before = worker.ask("restart", DaemonRestart, hung=True).before
-            tell(worker, came_up(worker, version=self.cargo.version, before=before, wait_s=self.fleet.wait_s))
+            record_status(
+                worker, wait_until_serving(worker, version=self.cargo.version, before=before, wait_s=self.fleet.wait_s)
+            )
             return " (back to its former settings)"
         return " (and going back to its former settings failed)"
 

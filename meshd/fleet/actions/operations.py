@@ -16,7 +16,7 @@ from meshd.fleet.documents.answers import LogExcerpt, ScriptResult, ShownKey
 from meshd.fleet.packages.software import MIN_FREE_DISK_MB
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
-from meshd.fleet.work import Fleet, Worker, answers, refuse_a_broken_room, spawn, tell
+from meshd.fleet.work import Fleet, Worker, answers, record_status, require_full_coverage, spawn
 
 FOLLOW_S: Final = 1.0
 
@@ -39,7 +39,7 @@ def status(fleet: Fleet) -> None:
             )
         if found.node is None:
             raise DeviceFailed(f"{found.silent}; `mass-equip {worker.device}` repairs it")
-        tell(worker, found.node)
+        record_status(worker, found.node)
         worker.outcome.hive = found.node.hive.status
         judged = found.node.status.judged
         if not judged.is_settled:
@@ -47,7 +47,7 @@ def status(fleet: Fleet) -> None:
 
     fleet.each(note_status, survey(fleet))
     try:
-        refuse_a_broken_room(fleet, patience_s=0)
+        require_full_coverage(fleet, patience_s=0)
     finally:
         _compare(fleet)
 
@@ -74,21 +74,21 @@ def restart(fleet: Fleet, *, accept_gap: bool, dry_run: bool) -> None:
         if not worker.facts.stamp:
             raise DeviceFailed("meshd is not installed here; equip it first")
         if seen := worker.read_node().node:
-            tell(worker, seen)
+            record_status(worker, seen)
 
     def restart_one(worker: Worker) -> None:
         if dry_run:
             worker.outcome.changes.append("restart meshd")
             return
         version = worker.facts.software.version
-        tell(worker, rolling.restart(worker, fleet, version=version, accept_gap=accept_gap))
+        record_status(worker, rolling.restart(worker, fleet, version=version, accept_gap=accept_gap))
         worker.did("restarted")
 
     fleet.each(note_status, survey(fleet))
     for worker in rolling.order(fleet.well):
         fleet.each(restart_one, [worker])
     if not dry_run:
-        refuse_a_broken_room(fleet, patience_s=rolling.SETTLE_S)
+        require_full_coverage(fleet, patience_s=rolling.SETTLE_S)
 
 
 def run(fleet: Fleet, words: Sequence[str], *, dry_run: bool) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshd.fleet.actions.rolling import alone_with, refusal
+from meshd.fleet.actions.rolling import refusal, unreplicated_ranges
 from meshd.fleet.documents.answers import DeviceRemoval
 from meshd.fleet.documents.node import SeenNode
 from meshd.fleet.ssh import DeviceFailed
@@ -34,7 +34,7 @@ def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run
         in_room = worker in ids and not fleet.ledger.bars(worker.device, worker.facts.identity)
         if stays and not accept_gap and in_room:
             seen = worker.read_node().node or views[worker]
-            if alone := alone_with(seen.me, seen.peers, gone):
+            if alone := unreplicated_ranges(seen.me, seen.peers, gone):
                 protected.add(worker)
                 raise DeviceFailed(refusal(alone))
             gone.add(ids[worker])

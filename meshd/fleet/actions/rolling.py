@@ -8,7 +8,7 @@ from typing import Final
 from meshd.fleet.documents.answers import DaemonRestart, DrainResult
 from meshd.fleet.documents.node import SeenNode, SeenPeer
 from meshd.fleet.ssh import DeviceFailed
-from meshd.fleet.work import Fleet, Worker, came_up, first_view, until
+from meshd.fleet.work import Fleet, Worker, first_view, until, wait_until_serving
 from meshd.status.gaps import gaps_between
 from meshd.status.model import ModelState
 
@@ -22,7 +22,7 @@ DRAIN_S: Final = 60
 SETTLE_S: Final = 20.0  # A newly started node has this long to claim layers.
 
 
-def alone_with(me: SeenPeer, peers: Iterable[SeenPeer], gone: Set[str] = frozenset()) -> list[str]:
+def unreplicated_ranges(me: SeenPeer, peers: Iterable[SeenPeer], gone: Set[str] = frozenset()) -> list[str]:
     """Return the ranges of a node's layers that no peer outside ``gone`` serves, with their model. Pure."""
     staying = [peer for peer in peers if peer.is_alive and peer.node_id not in gone]
     others = [stage for peer in staying for stage in peer.stages if stage.admitted]
@@ -55,7 +55,7 @@ def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = Fa
     worker.doing("restarting")
     before = worker.ask("restart", DaemonRestart, hung=hung).before
     worker.doing("waiting until it serves")
-    seen = came_up(worker, version=version, before=before, wait_s=fleet.wait_s)
+    seen = wait_until_serving(worker, version=version, before=before, wait_s=fleet.wait_s)
     wait_until_admitted(worker, fleet.workers, seen, fleet.wait_s)
     return seen
 
@@ -67,7 +67,7 @@ def _wait_for_others(worker: Worker) -> None:
         seen = worker.read_node().node
         if seen is None or seen.status.judged.state in (ModelState.DRAINING, ModelState.FAILED):
             return True  # The node serves nothing, so a restart loses nothing.
-        alone[:] = alone_with(seen.me, seen.peers)
+        alone[:] = unreplicated_ranges(seen.me, seen.peers)
         if alone and not seen.peers:
             raise DeviceFailed(refusal(alone))
         return not alone

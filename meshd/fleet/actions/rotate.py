@@ -19,9 +19,9 @@ from meshd.fleet.documents.answers import KeyLines, RingIds
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.ssh import DeviceFailed
-from meshd.fleet.work import Fleet, Worker, tell, until
+from meshd.fleet.work import Fleet, Worker, record_status, until
 
-TAKEN_UP_S: Final = 60.0  # A daemon reloads the key file every two seconds.
+KEY_RELOAD_TIMEOUT_S: Final = 60.0  # A daemon reloads the key file every two seconds.
 STEPS: Final = ("accept the new key", "send with the new key", "forget the old key")
 
 
@@ -130,7 +130,7 @@ class Rotation:
         found = worker.read_node()
         if found.node is None:
             raise DeviceFailed(found.silent)
-        tell(worker, found.node)
+        record_status(worker, found.node)
 
     def _bar(self, worker: Worker) -> None:
         blocked = worker.read_facts().blocked
@@ -160,7 +160,7 @@ class Rotation:
             shown[:] = seen.status.mesh_ids if seen else []
             return bool(shown == ids)
 
-        until(taken_up, TAKEN_UP_S, lambda: f"its daemon uses {shown or 'an unknown key'} instead of {ids}")
+        until(taken_up, KEY_RELOAD_TIMEOUT_S, lambda: f"its daemon uses {shown or 'an unknown key'} instead of {ids}")
         worker.did(f"{step} ({ids[0]} sends)")
 
     def _all_well(self, stopped: str) -> None:

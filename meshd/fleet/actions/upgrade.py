@@ -10,20 +10,20 @@ import contextlib
 from pathlib import Path
 
 from meshd.fleet.actions import rolling
-from meshd.fleet.documents.answers import Switched
+from meshd.fleet.documents.answers import SwitchResult
 from meshd.fleet.packages.installer import Installation, Installer, require_engine
-from meshd.fleet.packages.software import Wish, engine_of
-from meshd.fleet.packages.wheels import Cargo
+from meshd.fleet.packages.software import InstallOptions, engine_of
+from meshd.fleet.packages.wheels import WheelSet
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
-from meshd.fleet.work import Fleet, Worker, refuse_a_broken_room, tell
+from meshd.fleet.work import Fleet, Worker, record_status, require_full_coverage
 from meshd.status.model import ModelState
 
 
 class Upgrade:
     """One upgrade run."""
 
-    def __init__(self, fleet: Fleet, wish: Wish, cargo: Cargo, place: Path) -> None:
+    def __init__(self, fleet: Fleet, wish: InstallOptions, cargo: WheelSet, place: Path) -> None:
         self.fleet, self.wish, self.cargo = fleet, wish, cargo
         self._wanted: dict[Worker, Installation] = {}
         self._lacking: dict[Worker, str] = {}  # Each value explains why that device's engine failed to install.
@@ -40,7 +40,7 @@ class Upgrade:
         for worker in rolling.order(self.fleet.well):
             self.fleet.each(self._restart, [worker])
         self.fleet.each(self._check_engine)
-        refuse_a_broken_room(self.fleet, patience_s=rolling.SETTLE_S)
+        require_full_coverage(self.fleet, patience_s=rolling.SETTLE_S)
 
     def _prepare(self, worker: Worker) -> None:
         self.fleet.refuse_barred(worker)
@@ -48,7 +48,7 @@ class Upgrade:
         if not has:
             raise DeviceFailed("meshd is not installed here; equip it first")
         if seen := worker.read_node().node:
-            tell(worker, seen)
+            record_status(worker, seen)
         model = seen.status.model if seen else None
         wanted = self._wanted[worker] = self._installer.plan(worker, engine_of(model or ""))
         if not self.wish.dry_run:
@@ -77,12 +77,12 @@ class Upgrade:
             self.fleet.remember(worker, status)
             worker.doing("up to date")
             return
-        before = worker.ask("switch", Switched, stamp=stamp).before if facts.stamp != stamp else ""
+        before = worker.ask("switch", SwitchResult, stamp=stamp).before if facts.stamp != stamp else ""
         try:
             seen = rolling.restart(worker, self.fleet, version=version, accept_gap=self.wish.accept_gap)
         except DeviceFailed as failed:
             raise DeviceFailed(f"{failed}{self._back(worker, before)}") from None
-        tell(worker, seen)
+        record_status(worker, seen)
         self.fleet.remember(worker, seen.status)
         worker.did(f"upgraded {before} to {stamp}" if before else f"restarted with {stamp}")
         worker.doing(f"runs {version}")

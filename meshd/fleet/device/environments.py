@@ -24,7 +24,7 @@ from meshd.install.shell import must, read, run
 COMPLETE = "complete.json"
 MANIFEST = "manifest.json"  # This file lists the size of every installed file.
 ENGINE_NAMES = {"engine": "torch", "gguf": "llama.cpp"}  # The keys are the names of meshd's pip extras.
-_TRIALS = {
+_IMPORT_CHECKS = {
     "engine": "import torch, transformers",
     # An older meshd has no `bindings` module.
     "gguf": "try: import meshd.inference.llama_engine.bindings\nexcept ModuleNotFoundError: import llama_cpp",
@@ -77,7 +77,7 @@ def _sizes(place: Path) -> Iterator[tuple[str, int]]:
         for path in (Path(folder, name) for name in names if not folder.endswith("__pycache__")):
             # Skip files that change legitimately: symlinks to the system's Python, and the marker that `meshd install`
             # removes.
-            if not path.is_symlink() and path.name != bootstrap.HELD:
+            if not path.is_symlink() and path.name != bootstrap.NO_AUTO_INSTALL_FILE:
                 yield str(path).removeprefix(f"{place}/"), path.stat().st_size
 
 
@@ -149,7 +149,7 @@ def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
         if request.get("archive"):
             library.copy_into(bootstrap.sites(place)[0], request["archive"])
         must(
-            [place / "bin/python", "-P", "-c", _TRIALS[extra]],
+            [place / "bin/python", "-P", "-c", _IMPORT_CHECKS[extra]],
             f"{ENGINE_NAMES[extra]} does not run here",
             timeout_s=900,
         )

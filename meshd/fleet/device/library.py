@@ -31,14 +31,14 @@ def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
         wheel, openmp = (part / "archives" / name for name in (request["wheel"], archives.OPENMP))
         if openmp.exists() and not prerequisites.loads(archives.OPENMP):
             shutil.copy(openmp, folder)
-        command = [sys.executable, *archives.TRIAL, str(folder)]
+        command = [sys.executable, *archives.TEST_LOAD_ARGS, str(folder)]
         done = shell.run(command, timeout_s=archives.TRIAL_LOAD_S, env={"PYTHONPATH": str(wheel)})
         trial = archives.read_trial(done, folder)
         if request["archive"]["gpu"]:
             trial.require_gpu()
         for path in (wheel, openmp):
             path.unlink(missing_ok=True)
-        (folder / archives.ORIGIN).write_text(json.dumps(request["archive"]), encoding="utf-8")
+        (folder / archives.ORIGIN_FILE).write_text(json.dumps(request["archive"]), encoding="utf-8")
         for other in set(place.parent.iterdir()) - {part}:
             shutil.rmtree(other)
         part.rename(place)

@@ -21,7 +21,7 @@ from meshd.install import bootstrap, removal
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.shell import must, privilege, read, run, run_script
 
-MARK = "meshd-answer:"
+RESPONSE_PREFIX = "meshd-answer:"
 Request = dict[str, Any]
 
 
@@ -55,7 +55,7 @@ def main() -> None:
             answer = {"trouble": f"{request['do']}: {error}"[:500]}
         while payload.read(1 << 18):  # Discard any payload that the handler did not read.
             pass
-        sys.stdout.write(f"\n{MARK}{json.dumps(answer)}\n")
+        sys.stdout.write(f"\n{RESPONSE_PREFIX}{json.dumps(answer)}\n")
         sys.stdout.flush()
 
 
@@ -68,7 +68,7 @@ def answers(request: Request, payload: BinaryIO) -> dict[str, Any]:
     if request["do"] == "set_pip":
         pip.receive(payload.read())
         return {}
-    return _TABLE[request["do"]](request)
+    return _HANDLERS[request["do"]](request)
 
 
 def _facts(request: Request) -> dict[str, Any]:
@@ -239,7 +239,7 @@ def _remove(request: Request) -> dict[str, Any]:
     return {"undone": undone}
 
 
-_TABLE: dict[str, Callable[[Request], dict[str, Any]]] = {
+_HANDLERS: dict[str, Callable[[Request], dict[str, Any]]] = {
     "facts": _facts,
     "prepare": _prepare,
     "compile": outbox.compile_llama,

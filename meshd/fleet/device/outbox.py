@@ -11,7 +11,7 @@ from typing import Any
 from meshd.fleet.device import pip, places
 from meshd.install import source_build
 
-_PIECE = 4 << 20
+_CHUNK_BYTES = 4 << 20
 
 
 def bundle(request: dict[str, Any]) -> dict[str, Any]:
@@ -35,8 +35,8 @@ def take(request: dict[str, Any]) -> dict[str, Any]:
     path = places.outbox() / request["name"]
     with path.open("rb") as file:
         file.seek(request["offset"])
-        data = file.read(_PIECE)
-    if last := len(data) < _PIECE:
+        data = file.read(_CHUNK_BYTES)
+    if last := len(data) < _CHUNK_BYTES:
         path.unlink()
     return {"data": base64.b64encode(data).decode(), "last": last}
 

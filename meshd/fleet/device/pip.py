@@ -18,7 +18,7 @@ from meshd.fleet.device import places
 from meshd.install import bootstrap
 from meshd.install.bootstrap import InstallFailed
 
-_SENT = "pip.zip"
+_UPLOADED_PIP_FILE = "pip.zip"
 
 
 def call(
@@ -44,9 +44,9 @@ def is_present() -> bool:
 def receive(archive: bytes) -> None:
     """Store the administrator's pip, for a Python that has none."""
     places.home().mkdir(mode=0o700, parents=True, exist_ok=True)
-    part = places.home() / f"{_SENT}.part"
+    part = places.home() / f"{_UPLOADED_PIP_FILE}.part"
     part.write_bytes(archive)
-    part.replace(places.home() / _SENT)
+    part.replace(places.home() / _UPLOADED_PIP_FILE)
 
 
 def _command(python: Path | None, place: Path) -> list[str | Path]:
@@ -56,7 +56,7 @@ def _command(python: Path | None, place: Path) -> list[str | Path]:
     """
     if importlib.util.find_spec("pip") is not None:
         return [sys.executable, "-P", "-m", "pip", *(["--python", str(python)] if python else [])]
-    archive = bundled() or places.home() / _SENT
+    archive = bundled() or places.home() / _UPLOADED_PIP_FILE
     if not archive.exists():
         raise InstallFailed(f"{sys.executable} has no pip; install it (Debian: python3-venv)")
     shutil.unpack_archive(archive, place, "zip")  # Running pip directly from the zip would compile every module twice.

@@ -15,8 +15,8 @@ from meshd import user_text
 from meshd.fleet.device import logs, places, service
 from meshd.install.shell import run
 
-ANSWER_S = 5.0
-PATIENCE_S = 8.0  # A daemon that does not respond for this long counts as hung.
+HTTP_TIMEOUT_S = 5.0
+HANG_TIMEOUT_S = 8.0  # A daemon that does not respond for this long counts as hung.
 HTTP_PORT = 8090
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -26,7 +26,7 @@ def read_node(*, patient: bool = False) -> dict[str, Any]:
 
     With ``patient``, keep retrying while the daemon is running, because it may be starting or busy.
     """
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + HANG_TIMEOUT_S
     while not (seen := _read_once()).get("self") and seen["pid"] and patient and time.monotonic() < give_up:
         time.sleep(0.2)
     return seen
@@ -110,5 +110,5 @@ def ask(path: str) -> Any:
 def _fetch(where: str, key: str) -> Any:
     headers = {"Authorization": f"Bearer {key}"} if key else {}
     request = urllib.request.Request(where, headers=headers)  # noqa: S310 - http, from above
-    with _OPENER.open(request, timeout=ANSWER_S) as answer:
+    with _OPENER.open(request, timeout=HTTP_TIMEOUT_S) as answer:
         return json.load(answer)

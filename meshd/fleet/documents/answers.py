@@ -76,7 +76,7 @@ class CheckedPreparation:
 
 
 @dataclass(frozen=True, slots=True)
-class Surveyed:
+class SurveyResult:
     """The response to ``facts``: a device's facts, and the results of its system checks."""
 
     facts: DeviceFacts
@@ -91,14 +91,14 @@ class EnvironmentCheck:
 
 
 @dataclass(frozen=True, slots=True)
-class Tidied:
+class CleanupResult:
     """The response to ``tidy``: the free disk space after the cleanup."""
 
     disk_free_mb: int
 
 
 @dataclass(frozen=True, slots=True)
-class Switched:
+class SwitchResult:
     """The response to ``switch``: the name (stamp) of the previous environment, or ""."""
 
     before: str

@@ -20,7 +20,7 @@ from meshd.fleet.documents.answers import DeviceFacts, MadeWheels, WheelPiece
 from meshd.fleet.packages.wheels import package_of, short_hash
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Worker
-from meshd.install.bootstrap import PIP_S, InstallFailed
+from meshd.install.bootstrap import PIP_TIMEOUT_S, InstallFailed
 
 
 class Bundles:
@@ -59,7 +59,7 @@ def _make(place: Path, worker: Worker, order: dict[str, Any], flags: Sequence[st
             failures.append(f"here: {failed}")
     if len(failures) < 3:
         try:
-            return collect(worker, worker.ask("bundle", MadeWheels, order=order, timeout_s=PIP_S).wheels, place)
+            return collect(worker, worker.ask("bundle", MadeWheels, order=order, timeout_s=PIP_TIMEOUT_S).wheels, place)
         except DeviceFailed as failed:
             failures.append(f"on {worker.device}: {failed}")
     raise DeviceFailed(

@@ -13,11 +13,11 @@ from typing import Final
 from meshd.fleet.device.environments import ENGINE_NAMES
 from meshd.fleet.documents.answers import (
     BuiltEnvironment,
+    CleanupResult,
     DeviceFacts,
     EnvironmentCheck,
     InstalledService,
     PathLink,
-    Tidied,
 )
 from meshd.fleet.ledger import Ledger
 from meshd.fleet.packages import wheels
@@ -25,22 +25,22 @@ from meshd.fleet.packages.bundles import Bundles, kind_of
 from meshd.fleet.packages.llama_builds import PACKAGE, LlamaBuilds
 from meshd.fleet.packages.software import (
     DISK_MB,
+    ENGINE_SUFFIXES,
     MIN_FREE_DISK_MB,
-    WITH,
-    Wish,
+    InstallOptions,
     extra_for,
     is_downgrade,
     obstacle,
     wants_cuda,
 )
-from meshd.fleet.packages.wheels import Cargo
+from meshd.fleet.packages.wheels import WheelSet
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Worker
 from meshd.inference.llama_engine.kernels.build import targets_of
 from meshd.install import kernels
-from meshd.install.bootstrap import PIP_S, TORCH_INDEX, InstallFailed
+from meshd.install.bootstrap import PIP_TIMEOUT_S, TORCH_INDEX, InstallFailed
 
-AGAIN: Final = "run this again to retry, or accept it with --no-engine"
+RETRY_HINT: Final = "run this again to retry, or accept it with --no-engine"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class Installation:
 class Installer:
     """Plans and builds environments on devices. ``place`` is this run's scratch folder."""
 
-    def __init__(self, wish: Wish, cargo: Cargo, ledger: Ledger, place: Path) -> None:
+    def __init__(self, wish: InstallOptions, cargo: WheelSet, ledger: Ledger, place: Path) -> None:
         self._wish, self._cargo, self._ledger, self._place = wish, cargo, ledger, place
         self._llama = LlamaBuilds(ledger.folder / "wheels", cargo, place)
         self._bundles = Bundles(ledger.folder / "wheels")
@@ -115,7 +115,7 @@ class Installer:
         damage = worker.ask("verify", EnvironmentCheck).damage
         missing = ENGINE_NAMES[extra] if extra and not has.engine else ""
         if stamp != facts.stamp or damage:
-            missing = f"meshd {stamp}{WITH[extra]}"
+            missing = f"meshd {stamp}{ENGINE_SUFFIXES[extra]}"
         return Installation(stamp, extra, missing, damage, or_torch=(extra, otherwise) == ("gguf", "engine"))
 
     def _shares_system(self, worker: Worker) -> bool:
@@ -125,7 +125,7 @@ class Installer:
     def _tidy(self, worker: Worker, needed_mb: int) -> None:
         before = worker.facts.disk_free_mb
         if before < needed_mb and not self._wish.dry_run:
-            free = worker.ask("tidy", Tidied, timeout_s=PIP_S).disk_free_mb
+            free = worker.ask("tidy", CleanupResult, timeout_s=PIP_TIMEOUT_S).disk_free_mb
             worker.found = dataclasses.replace(worker.facts, disk_free_mb=free)
             if free >= needed_mb or before < MIN_FREE_DISK_MB <= free:
                 worker.healed(f"its disk was full; deleted {free - before} MB of unused versions and logs")
@@ -188,12 +188,14 @@ class Installer:
         index = ["--no-index"]
         if shared and not self._wish.offline:
             index = ["--extra-index-url", TORCH_INDEX] if extra == "engine" and not facts.nvidia else []
-        worker.doing(f"installing meshd {self._cargo.version}{WITH[extra]} ({payload.stat().st_size >> 20 or 1} MB)")
+        worker.doing(
+            f"installing meshd {self._cargo.version}{ENGINE_SUFFIXES[extra]} ({payload.stat().st_size >> 20 or 1} MB)"
+        )
         about = worker.ask(
             "build",
             BuiltEnvironment,
             payload=payload,
-            timeout_s=PIP_S,
+            timeout_s=PIP_TIMEOUT_S,
             stamp=wanted.stamp,
             wheel=self._cargo.own.name,
             extra=extra,
@@ -258,10 +260,10 @@ class Installer:
 def require_engine(wanted: Installation, lacking: str) -> None:
     """Raise DeviceFailed if the engine could not be installed, in which case ``lacking`` holds the reason."""
     if lacking:
-        raise DeviceFailed(f"it serves no layers, for lack of {ENGINE_NAMES[wanted.extra]}: {lacking}; {AGAIN}")
+        raise DeviceFailed(f"it serves no layers, for lack of {ENGINE_NAMES[wanted.extra]}: {lacking}; {RETRY_HINT}")
 
 
 def _keep_engine(facts: DeviceFacts, wanted: Installation, problem: str) -> None:
     if problem and facts.software.engine and not wanted.damage:
         engine = ENGINE_NAMES[wanted.extra]
-        raise DeviceFailed(f"it keeps {facts.stamp}: no {engine} for {wanted.stamp}: {problem}; {AGAIN}")
+        raise DeviceFailed(f"it keeps {facts.stamp}: no {engine} for {wanted.stamp}: {problem}; {RETRY_HINT}")

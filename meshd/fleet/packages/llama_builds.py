@@ -17,12 +17,12 @@ from typing import Any, Final
 
 from meshd.fleet.documents.answers import DeviceFacts, LibraryNeed, MadeWheels
 from meshd.fleet.packages.bundles import collect, platform_flags
-from meshd.fleet.packages.wheels import Cargo, package_of, requirements
+from meshd.fleet.packages.wheels import WheelSet, package_of, requirements
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Worker
 from meshd.install import archives, llama, source_build
 from meshd.install.archives import Archive
-from meshd.install.bootstrap import PIP_S, InstallFailed
+from meshd.install.bootstrap import PIP_TIMEOUT_S, InstallFailed
 from meshd.install.downloads import Downloads
 from meshd.install.release_hashes import with_hashes
 from meshd.install.wheel import file_name
@@ -37,7 +37,7 @@ class LlamaBuilds:
     Call `prepare` for all devices before `wheel` for any: one compiler serves a whole kind.
     """
 
-    def __init__(self, folder: Path, cargo: Cargo, scratch: Path) -> None:
+    def __init__(self, folder: Path, cargo: WheelSet, scratch: Path) -> None:
         self._folder, self._cargo, self._scratch = folder, cargo, scratch
         self._downloads, self._fetching = Downloads(folder / "archives"), threading.Lock()
         self._archives: dict[str, Archive] = {}  # The keys are device addresses.
@@ -88,7 +88,7 @@ class LlamaBuilds:
                 path, flags = self._folder / worker.facts.arch / archives.OPENMP, platform_flags(worker.facts)
                 files.append(self._kept(path, lambda place: llama.openmp_runtime(place, flags)))
             payload = self._cargo.pack(self._scratch, files)
-        worker.order("library", payload=payload, timeout_s=PIP_S, **request)
+        worker.order("library", payload=payload, timeout_s=PIP_TIMEOUT_S, **request)
 
     @property
     def _bindings(self) -> Path:
@@ -110,7 +110,7 @@ class LlamaBuilds:
                 return
             worker.doing("compiling llama.cpp for all devices of its kind (minutes; on a small board an hour)")
             try:
-                built = worker.ask("compile", MadeWheels, timeout_s=PIP_S, **self._order())
+                built = worker.ask("compile", MadeWheels, timeout_s=PIP_TIMEOUT_S, **self._order())
                 collect(worker, built.wheels, place)
             except DeviceFailed as failed:
                 self._failures[place] = f"{worker.device}: {failed}"

@@ -15,12 +15,12 @@ CUDA_DISK_MB: Final = 12_000
 MIN_FREE_DISK_MB: Final = 30  # This is enough for meshd itself, its state and its log.
 ENGINE_ARCHS: Final = ("x86_64", "amd64", "aarch64", "arm64")  # torch has wheels for these architectures.
 ENGINE_RAM_MB: Final = 900
-WITH: Final = {"engine": "", "gguf": " with llama.cpp", "": " without torch"}
+ENGINE_SUFFIXES: Final = {"engine": "", "gguf": " with llama.cpp", "": " without torch"}
 _GGUF_NAME: Final = re.compile(r"gguf|/.*:|(?<![a-z0-9])(i?q[1-8]_|mxfp4)", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class InstallOptions:
     """Fleet-wide command-line options. If ``engine`` or ``gguf`` is None, the model and machine decide."""
 
     model: str | None = None
@@ -54,7 +54,7 @@ def engine_of(models: str) -> str:
     return min(engines_of(models), key=("llama", "", "either", "hash").index)
 
 
-def extra_for(wish: Wish, facts: DeviceFacts, *, room_engine: str = "", llama: bool = True) -> str:
+def extra_for(wish: InstallOptions, facts: DeviceFacts, *, room_engine: str = "", llama: bool = True) -> str:
     """Return the pip extra for the requested engine, else for the model's engine, or "" if none is needed.
 
     The synthetic hash model needs no engine. A short model name uses the room's engine. In a new room it means the

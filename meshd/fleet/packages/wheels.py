@@ -28,11 +28,11 @@ from meshd.system.deletion import delete_own
 
 ROOT = Path(__file__).resolve().parents[3]
 # A build needs these files in addition to the package.
-_BESIDE = ("pyproject.toml", "setup.py", "README.md", "LICENSE")
+_BUILD_FILES = ("pyproject.toml", "setup.py", "README.md", "LICENSE")
 
 
 @dataclass(frozen=True, slots=True)
-class Cargo:
+class WheelSet:
     """The wheels to upload: meshd's ``own``, and ``others`` for an offline installation.
 
     ``dated`` is the time of meshd's commit, or 0. With a ``checkout``, ``own`` is a path in the cache, which may not
@@ -161,7 +161,7 @@ def supplied(folder: Path) -> list[Path]:
     return found
 
 
-def load(found: Sequence[Path], place: Path, cache: Path) -> Cargo:
+def load(found: Sequence[Path], place: Path, cache: Path) -> WheelSet:
     """Return the wheels to upload: the supplied ones, and meshd's own.
 
     Unless it is supplied, meshd's wheel is a checkout's in ``cache``, or else is packed in ``place``.
@@ -169,13 +169,13 @@ def load(found: Sequence[Path], place: Path, cache: Path) -> Cargo:
     own = [wheel for wheel in found if wheel.name.startswith("meshd-")]
     others = tuple(wheel for wheel in found if wheel not in own)
     if own:
-        return Cargo(own[0], others, is_supplied=True)
+        return WheelSet(own[0], others, is_supplied=True)
     if not _is_checkout(ROOT):
         (place / WHEEL_NAME).write_bytes(own_wheel())
-        return Cargo(place / WHEEL_NAME, others)
+        return WheelSet(place / WHEEL_NAME, others)
     committed = run(["git", "--git-dir", ROOT / ".git", "log", "-1", "--format=%ct"]).last_line
     kept = cache / f"meshd-{_source_hash(ROOT)}" / WHEEL_NAME
-    return Cargo(kept, others, int(committed) if committed.isdecimal() else 0, ROOT)
+    return WheelSet(kept, others, int(committed) if committed.isdecimal() else 0, ROOT)
 
 
 def _is_checkout(folder: Path) -> bool:
@@ -184,7 +184,7 @@ def _is_checkout(folder: Path) -> bool:
 
 def _source_hash(checkout: Path) -> str:
     """Hash a checkout's source files, ignoring bytecode, build output and hidden files."""
-    files = [*(checkout / name for name in _BESIDE), *sorted((checkout / "meshd").rglob("*"))]
+    files = [*(checkout / name for name in _BUILD_FILES), *sorted((checkout / "meshd").rglob("*"))]
     names = [path.relative_to(checkout).as_posix() for path in files if path.is_file()]
     sources = [name for name in names if not re.search(r"/(\.|__pycache__/|built/)", name)]
     return short_hash([(name, (checkout / name).read_bytes()) for name in sources])
@@ -198,7 +198,7 @@ def build(source: Path, place: Path) -> Path:
     with tempfile.TemporaryDirectory(dir=place) as folder:
         copy = Path(folder) / "meshd"
         copy.mkdir()
-        for name in _BESIDE:
+        for name in _BUILD_FILES:
             shutil.copy(source / name, copy)
         shutil.copytree(source / "meshd", copy / "meshd", ignore=shutil.ignore_patterns("__pycache__"))
         try:

@@ -44,7 +44,7 @@ def cron_word(path: Path) -> str:
 # These settings sandbox a system unit. Most are not allowed in a user unit. ProtectClock is omitted: before systemd 252
 # it hides every GPU, and a process without capabilities cannot set the clock anyway. CUDA needs a writable cache, or it
 # recompiles its kernels at each start.
-_WALLS = """\
+_SANDBOX_SETTINGS = """\
 CapabilityBoundingSet=
 ProtectSystem=strict
 ProtectHome=read-only
@@ -82,7 +82,7 @@ def unit(
     if user and groups:
         who += f"SupplementaryGroups={' '.join(groups)}\n"
     first = "".join(f"ExecStartPre=-+{command}\n" for command in preparations)
-    walls = f"{_WALLS}ReadWritePaths={unit_path(state)}\n" if user else ""
+    walls = f"{_SANDBOX_SETTINGS}ReadWritePaths={unit_path(state)}\n" if user else ""
     mounts = ""
     if user and models:
         walls += f"ReadWritePaths={unit_path(models, '-')}\n"  # The "-" prefix allows the folder to be missing.

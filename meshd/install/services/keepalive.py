@@ -30,14 +30,14 @@ MODULES: Final = (
     "install.services.keepalive",
 )
 # This matches the module's current and former names.
-ANY_VERSION: Final = r"meshd\.(install\.services|autostart)\.keepalive"
+MODULE_NAME_PATTERN: Final = r"meshd\.(install\.services|autostart)\.keepalive"
 WATCHDOG_S: Final = 30
 STOP_S: Final = 45  # The timeout is a little longer than the daemon needs to drain.
 
 _WRONG_USAGE: Final = 2
 _LOG_BYTES: Final = 10_000_000
 _PAUSE_S: Final = 2.0
-_LAST_LINES_S: Final = 5.0  # A worker may keep the log pipe open after the daemon exits.
+_LOG_DRAIN_TIMEOUT_S: Final = 5.0  # A worker may keep the log pipe open after the daemon exits.
 _POLL_S: Final = 0.25  # Polling is needed, because Windows runs no signal handlers during a blocking wait.
 
 
@@ -116,7 +116,7 @@ def _run_once(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -
             daemon.wait(STOP_S)
         except subprocess.TimeoutExpired:
             daemon.kill()
-    copier.join(_LAST_LINES_S)
+    copier.join(_LOG_DRAIN_TIMEOUT_S)
     if daemon.returncode:
         _report(log, f"meshd ended with status {daemon.returncode}")
     return daemon.returncode

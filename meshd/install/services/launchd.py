@@ -12,11 +12,11 @@ from typing import Final
 from meshd.install import shell
 from meshd.install.bootstrap import lasting
 from meshd.install.services import keepalive
-from meshd.install.services.service import PATIENCE_S, Service, require_own, stop, wait_until
+from meshd.install.services.service import SERVICE_TIMEOUT_S, Service, require_own, stop, wait_until
 
 _LABEL: Final = "meshd"
 _DAEMONS: Final = Path("/Library/LaunchDaemons")
-_OWN_JOB: Final = re.compile(f"<string>{keepalive.ANY_VERSION}</string>")
+_OWN_JOB: Final = re.compile(f"<string>{keepalive.MODULE_NAME_PATTERN}</string>")
 
 
 class LaunchdJob(Service):
@@ -41,8 +41,8 @@ class LaunchdJob(Service):
         if self.per_user:
             cure = "--user needs a login at the Mac's screen; over SSH, use sudo without --user"
         try:
-            shell.must(["launchctl", "enable", self._target], timeout_s=PATIENCE_S, cure=cure)
-            shell.must(["launchctl", "bootstrap", self._domain, self.file], timeout_s=PATIENCE_S, cure=cure)
+            shell.must(["launchctl", "enable", self._target], timeout_s=SERVICE_TIMEOUT_S, cure=cure)
+            shell.must(["launchctl", "bootstrap", self._domain, self.file], timeout_s=SERVICE_TIMEOUT_S, cure=cure)
         except BaseException:
             self.file.unlink()  # Otherwise launchd would load the job at the next login.
             raise
@@ -53,7 +53,7 @@ class LaunchdJob(Service):
         cure = "it needs a login at the Mac's screen" if self.per_user else "it needs sudo"
         # The -k flag is needed because launchd may not have noticed the exit yet.
         command = ["launchctl", "kickstart", "-k", self._target]
-        shell.must(command, timeout_s=PATIENCE_S, cure=cure, privileged=not self.per_user)
+        shell.must(command, timeout_s=SERVICE_TIMEOUT_S, cure=cure, privileged=not self.per_user)
         self._await_start()
 
     def stop(self) -> None:

@@ -19,8 +19,8 @@ from meshd.install import shell
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.services.keepalive import STOP_S, folder_of
 
-PATIENCE_S: Final = STOP_S + 15
-ELEVATE: Final = 'open the terminal with "Run as administrator"'
+SERVICE_TIMEOUT_S: Final = STOP_S + 15
+RUN_AS_ADMIN_HINT: Final = 'open the terminal with "Run as administrator"'
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ def require_own(file: Path, written: re.Pattern[str]) -> None:
         raise InstallFailed(f"meshd did not write {file}, and leaves it as it is; move it away, then run this again")
 
 
-def came_true(condition: Callable[[], object], patience_s: float = PATIENCE_S) -> bool:
+def poll_until(condition: Callable[[], object], patience_s: float = SERVICE_TIMEOUT_S) -> bool:
     """Poll ``condition`` for up to ``patience_s`` seconds, and return whether it became true."""
     give_up = time.monotonic() + patience_s
     while not condition():
@@ -136,24 +136,24 @@ def came_true(condition: Callable[[], object], patience_s: float = PATIENCE_S) -
 
 def wait_until(condition: Callable[[], object], failure: str) -> None:
     """Wait for a condition, and raise InstallFailed with ``failure`` if it does not come true."""
-    if not came_true(condition):
+    if not poll_until(condition):
         raise InstallFailed(failure)
 
 
 def stop(find: Callable[[], int | None]) -> None:
     """Stop the process that ``find`` returns and wait for it to exit. Kill it if it does not drain in time."""
-    for end, flag, patience_s in ((system.ask_to_stop, "-15", PATIENCE_S), (system.kill, "-9", 10)):
+    for end, flag, patience_s in ((system.ask_to_stop, "-15", SERVICE_TIMEOUT_S), (system.kill, "-9", 10)):
         if (pid := find()) is None:
             return
         try:
             end(pid)
-            if not came_true(lambda: find() is None, 1.0):
+            if not poll_until(lambda: find() is None, 1.0):
                 system.resume(pid)  # A suspended process cannot handle the signal.
         except PermissionError:
             if sys.platform != "win32":
                 shell.must(["kill", flag, str(pid)], f"process {pid} cannot be stopped", privileged=True)
             else:
-                raise InstallFailed(f"process {pid} cannot be stopped; {ELEVATE}") from None
-        came_true(lambda: find() is None, patience_s)
+                raise InstallFailed(f"process {pid} cannot be stopped; {RUN_AS_ADMIN_HINT}") from None
+        poll_until(lambda: find() is None, patience_s)
     if (pid := find()) is not None:
         raise InstallFailed(f"process {pid} does not end; look at it with: ps -fp {pid}")

@@ -11,7 +11,7 @@ from meshd import system, user_text
 from meshd.install import shell
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.services import boot_files
-from meshd.install.services.service import PATIENCE_S, FileService, require_own
+from meshd.install.services.service import SERVICE_TIMEOUT_S, FileService, require_own
 from meshd.install.shell import SYSTEM_UNIT
 
 # This writes a file atomically. It is a shell command so that it can run under sudo.
@@ -175,7 +175,9 @@ class SystemdUnit(FileService):
             raise InstallFailed(
                 f"this device's node is a system service, so that needs root: `sudo {' '.join(command)}`"
             )
-        shell.must(command, cure=f"{self.log} shows more", timeout_s=PATIENCE_S + 90, privileged=not self.per_user)
+        shell.must(
+            command, cure=f"{self.log} shows more", timeout_s=SERVICE_TIMEOUT_S + 90, privileged=not self.per_user
+        )
 
 
 def system_unit_state() -> Path | None:

@@ -14,7 +14,7 @@ from meshd import system
 from meshd.install import shell
 from meshd.install.bootstrap import InstallFailed, lasting
 from meshd.install.services import keepalive
-from meshd.install.services.service import ELEVATE, PATIENCE_S, Service, stop, wait_until
+from meshd.install.services.service import RUN_AS_ADMIN_HINT, SERVICE_TIMEOUT_S, Service, stop, wait_until
 from meshd.vocabulary import HTTP_PORT, MESH_PORT
 
 _NAME: Final = "meshd"
@@ -58,7 +58,9 @@ class ScheduledTask(Service):
 
     def check_rights(self) -> None:
         if not self.per_user and not system.is_admin():
-            raise InstallFailed(f"a task that starts at boot needs rights: {ELEVATE}, or use --user to start at login")
+            raise InstallFailed(
+                f"a task that starts at boot needs rights: {RUN_AS_ADMIN_HINT}, or use --user to start at login"
+            )
 
     def make_state_folder(self) -> None:
         # No mode is set, because from an elevated terminal 0o700 grants access only to administrators.
@@ -69,7 +71,11 @@ class ScheduledTask(Service):
         draft = self.file.with_name("task.new.xml")
         draft.write_text(self._definition(), encoding="utf-16")
         try:
-            shell.must(["schtasks", "/Create", "/TN", _NAME, "/XML", draft, "/F"], timeout_s=PATIENCE_S, cure=ELEVATE)
+            shell.must(
+                ["schtasks", "/Create", "/TN", _NAME, "/XML", draft, "/F"],
+                timeout_s=SERVICE_TIMEOUT_S,
+                cure=RUN_AS_ADMIN_HINT,
+            )
             system.replace(draft, self.file)
         finally:
             draft.unlink(missing_ok=True)
@@ -77,13 +83,15 @@ class ScheduledTask(Service):
 
     def start(self) -> None:
         self.stop()
-        shell.must(["schtasks", "/Run", "/TN", _NAME], timeout_s=PATIENCE_S, cure="see the task in Task Scheduler")
+        shell.must(
+            ["schtasks", "/Run", "/TN", _NAME], timeout_s=SERVICE_TIMEOUT_S, cure="see the task in Task Scheduler"
+        )
         wait_until(self.pid, f"the service does not run: see `{self.log}` and the task in Task Scheduler")
 
     def uninstall(self) -> None:
         _require_own_task()
         if shell.run(["schtasks", "/Query", "/TN", _NAME]).code == 0:
-            shell.must(["schtasks", "/Delete", "/TN", _NAME, "/F"], timeout_s=PATIENCE_S, cure=ELEVATE)
+            shell.must(["schtasks", "/Delete", "/TN", _NAME, "/F"], timeout_s=SERVICE_TIMEOUT_S, cure=RUN_AS_ADMIN_HINT)
         self.stop()
         self.file.unlink()
 
@@ -119,7 +127,7 @@ def _require_own_task() -> None:
     """Raise InstallFailed if a task named meshd exists that meshd did not create."""
     task = shell.run(["schtasks", "/Query", "/TN", _NAME, "/XML"])
     definition = task.text.replace("\0", "")  # The output may be UTF-16.
-    if task.code == 0 and not re.search(keepalive.ANY_VERSION, definition):
+    if task.code == 0 and not re.search(keepalive.MODULE_NAME_PATTERN, definition):
         raise InstallFailed(
             f"meshd did not make the task {_NAME}, and leaves it as it is; remove it in Task Scheduler first"
         )

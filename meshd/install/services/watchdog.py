@@ -16,8 +16,8 @@ from pathlib import Path
 
 assert sys.platform != "win32"  # noqa: S101 - mypy skips the rest there
 
-_TICKS = 30
-_START_TICKS = 10 * _TICKS  # The first start compiles bytecode, which is slow on an SD card.
+_TICKS_PER_INTERVAL = 30
+_START_TICKS = 10 * _TICKS_PER_INTERVAL  # The first start compiles bytecode, which is slow on an SD card.
 
 
 def watch(address: Path, pid: int, interval_s: float, report: Callable[[str], object]) -> None:
@@ -25,13 +25,13 @@ def watch(address: Path, pid: int, interval_s: float, report: Callable[[str], ob
     address.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener, contextlib.suppress(ProcessLookupError):
         listener.bind(str(address))
-        listener.settimeout(interval_s / _TICKS)
+        listener.settimeout(interval_s / _TICKS_PER_INTERVAL)
         left = _START_TICKS
         while left:
             os.kill(pid, 0)
             try:
                 listener.recv(4096)
-                left = _TICKS
+                left = _TICKS_PER_INTERVAL
             except TimeoutError:
                 left -= 1
         report(f"watchdog: meshd (pid {pid}) hangs; killing it")

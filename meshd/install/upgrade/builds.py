@@ -16,7 +16,7 @@ from meshd import system
 from meshd.config import Config
 from meshd.inference.engines import ENGINES
 from meshd.install import bootstrap, overlay, shell
-from meshd.install.bootstrap import PIP_S, InstallFailed
+from meshd.install.bootstrap import PIP_TIMEOUT_S, InstallFailed
 from meshd.install.upgrade.messages import BuildWheel
 from meshd.install.wheel import build_hash
 from meshd.system.python import module_command
@@ -85,4 +85,6 @@ def _add_packages(python: Path, changed: Iterable[str], config: Config, require_
         if kind.installed and any(f'extra == "{kind.extra}"' in line for line in changed):
             require_consent()
             words = ["install", kind.choice, "--no-restart", "--state-dir", str(config.state)]
-            shell.must(module_command("meshd", *words, python=python), f"its engine {kind.choice}", timeout_s=PIP_S)
+            shell.must(
+                module_command("meshd", *words, python=python), f"its engine {kind.choice}", timeout_s=PIP_TIMEOUT_S
+            )

@@ -24,7 +24,7 @@ FOLDER: Final = "upgrade"
 POLL_S: Final = 0.05
 
 
-class Letter(Struct, frozen=True):
+class MailboxMessage(Struct, frozen=True):
     """A request for ``node``, or the response with the same ``number``. On failure, ``message`` is None."""
 
     number: int
@@ -33,25 +33,25 @@ class Letter(Struct, frozen=True):
     error: str = ""
 
 
-class Unanswered(LocalError):
+class MailboxTimeout(LocalError):
     """The local node did not respond in time."""
 
 
 def ask(mailbox: StateFolder, node: NodeId, order: Packed, timeout_s: float) -> Message:
     """Send a request to ``node`` through the local node, and block until the response arrives.
 
-    Raises Unanswered, PeerError, StateError.
+    Raises MailboxTimeout, PeerError, StateError.
     """
     number, give_up = secrets.randbits(63), time.monotonic() + timeout_s
-    mailbox.write("order", pack(Letter(number, node, order.message())))
+    mailbox.write("order", pack(MailboxMessage(number, node, order.message())))
     while time.monotonic() < give_up:
         time.sleep(POLL_S)
-        if (data := mailbox.read("answer")) and (answer := unpack_untrusted(data, Letter)).number == number:
+        if (data := mailbox.read("answer")) and (answer := unpack_untrusted(data, MailboxMessage)).number == number:
             if answer.message is None:
                 raise PeerError(answer.error)
             return answer.message
     (mailbox.path / "order").unlink(missing_ok=True)
-    raise Unanswered("this device's node does not answer; `meshd logs` shows what it does")
+    raise MailboxTimeout("this device's node does not answer; `meshd logs` shows what it does")
 
 
 def has_mail(state: Path) -> bool:
@@ -59,7 +59,7 @@ def has_mail(state: Path) -> bool:
     return os.path.exists(state / FOLDER / "order")  # noqa: PTH110 - never raises
 
 
-def take(state: Path) -> Letter | None:
+def take(state: Path) -> MailboxMessage | None:
     """Remove the request from the mailbox, and return it if the CLI process that sent it is still waiting.
 
     Raises OSError, BadFrame.
@@ -67,9 +67,9 @@ def take(state: Path) -> Letter | None:
     taken = (state / FOLDER / "order").replace(state / FOLDER / "taken")
     data = taken.read_bytes()
     taken.unlink()
-    return unpack_untrusted(data, Letter) if holder_of(state / FOLDER) else None
+    return unpack_untrusted(data, MailboxMessage) if holder_of(state / FOLDER) else None
 
 
-def answer(state: Path, letter: Letter) -> None:
+def answer(state: Path, letter: MailboxMessage) -> None:
     """Write the response for the waiting CLI process. Raises OSError."""
     write_whole(state / FOLDER / "answer", pack(letter))

@@ -28,10 +28,12 @@ from meshd.system.state_folder import write_whole
 from meshd.vocabulary import NodeId
 
 IDLE_POLL_S: Final = 1.0
-EAGER_S: Final = 30.0  # The mailbox is polled faster for this long after a request, because more usually follow.
-ASK_S: Final = 4.0
-WHEEL_S: Final = 120.0
-_ANSWERED_S: Final = 0.3  # This delay lets the response go out before the node shuts down.
+FAST_POLL_WINDOW_S: Final = (
+    30.0  # The mailbox is polled faster for this long after a request, because more usually follow.
+)
+REQUEST_TIMEOUT_S: Final = 4.0
+WHEEL_TIMEOUT_S: Final = 120.0
+_SHUTDOWN_DELAY_S: Final = 0.3  # This delay lets the response go out before the node shuts down.
 
 
 @functools.cache
@@ -85,10 +87,10 @@ class UpgradeService:
             if mailbox.has_mail(self._config.state):
                 with contextlib.suppress(OSError, BadFrame):  # After an error, the CLI times out and reports that.
                     if letter := await trio.to_thread.run_sync(mailbox.take, self._config.state):
-                        eager_until = trio.current_time() + EAGER_S
+                        eager_until = trio.current_time() + FAST_POLL_WINDOW_S
                         await trio.to_thread.run_sync(mailbox.answer, self._config.state, await self._deliver(letter))
 
-    async def _deliver(self, letter: mailbox.Letter) -> mailbox.Letter:
+    async def _deliver(self, letter: mailbox.MailboxMessage) -> mailbox.MailboxMessage:
         try:
             if letter.message is None:
                 raise BadFrame("the upgrade request is missing")
@@ -97,13 +99,15 @@ class UpgradeService:
             else:
                 answer = await self._send(letter.node, letter.message)
         except MeshdError as error:
-            return mailbox.Letter(letter.number, letter.node, None, error.message)
-        return mailbox.Letter(letter.number, letter.node, answer)
+            return mailbox.MailboxMessage(letter.number, letter.node, None, error.message)
+        return mailbox.MailboxMessage(letter.number, letter.node, answer)
 
     async def _send(self, node: NodeId, order: Message) -> Message:
         if order.kind == AskWheel.KIND and (reason := consent.distrust(self._settings(), node, keyed=self._keyed)):
             raise Forbidden(f"this device accepts no upgrade from that node: {reason}")
-        with trio.move_on_after(WHEEL_S if order.kind in (AskWheel.KIND, BuildWheel.KIND) else ASK_S):
+        with trio.move_on_after(
+            WHEEL_TIMEOUT_S if order.kind in (AskWheel.KIND, BuildWheel.KIND) else REQUEST_TIMEOUT_S
+        ):
             if (answer := await ask_peer(self._links, node, order, bulk=order.kind == BuildWheel.KIND)) is not None:
                 return answer
         raise LinkLost("it does not answer")
@@ -114,7 +118,7 @@ class UpgradeService:
         """Serve an ``upgrade.*`` stream."""
         settings = await trio.to_thread.run_sync(self._settings)
         answer = await self._follow_untrusted(peer, message, refusal=consent.refusal(settings, peer, keyed=self._keyed))
-        with trio.move_on_after(WHEEL_S):
+        with trio.move_on_after(WHEEL_TIMEOUT_S):
             await stream.send(answer)
             await stream.end()
             return
@@ -195,7 +199,7 @@ class UpgradeService:
 
     def _leave(self, text: str) -> None:
         async def soon() -> None:
-            await trio.sleep(_ANSWERED_S)
+            await trio.sleep(_SHUTDOWN_DELAY_S)
             self.leave.set()
 
         self._log_line(text)

@@ -60,7 +60,7 @@ def installers_wheels():
     folders = (
         _wheels(PYTHON, ("musllinux_1_1_x86_64",), (f"uv=={bootstrap.UV_VERSION}",), ""),
         _wheels(PYTHON, PLATFORMS["x86_64"], (*tools, compiler.REQUIREMENT), ""),
-        _openmp(llama.HAS_OPENMP),
+        _openmp(llama.OPENMP_PROVIDER),
     )
     return [wheel for folder in folders for wheel in folder.glob("*.whl")]
 

@@ -8,22 +8,22 @@ from typing import Any
 
 from meshd.fleet.device.facts import key_hash
 from meshd.fleet.hosts import Device
-from meshd.fleet.packages.software import Wish
-from meshd.fleet.packages.wheels import Cargo
+from meshd.fleet.packages.software import InstallOptions
+from meshd.fleet.packages.wheels import WheelSet
 from meshd.fleet.settings import settings, text_of
 from tests.fleet.documents import node_reading, surveyed
 
 KEY = "mesh-key-v1:A"
 ONE = Device("one")
-WISH = Wish(model="m", offline=True)
+WISH = InstallOptions(model="m", offline=True)
 
 
-class FixedCargo(Cargo):
+class FixedCargo(WheelSet):
     def stamp(self, **_: Any) -> str:
         return "1-a"
 
 
-def cargo(place: Path, metadata: str = "") -> Cargo:
+def cargo(place: Path, metadata: str = "") -> WheelSet:
     with zipfile.ZipFile(place / "meshd-1-py3-none-any.whl", "w") as wheel:
         wheel.writestr("meshd-1.dist-info/METADATA", metadata)
     return FixedCargo(place / "meshd-1-py3-none-any.whl", is_supplied=True)

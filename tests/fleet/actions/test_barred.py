@@ -6,12 +6,12 @@ import pytest
 
 from meshd.errors import LocalError
 from meshd.fleet import command
-from meshd.fleet.actions.equip import Equipping
+from meshd.fleet.actions.equip import EquipRun
 from meshd.fleet.actions.rotate import Rotation, barred_id
 from meshd.fleet.actions.upgrade import Upgrade
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
-from meshd.fleet.packages.software import Wish
+from meshd.fleet.packages.software import InstallOptions
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
 from tests.fleet.actions import rotating
@@ -67,7 +67,7 @@ def test_an_old_list_does_not_reach_it(ledger, line, asked, monkeypatch, capsys)
     assert ("stolen --readmit" in capsys.readouterr().err) == ("stolen" not in asked)
 
 
-@pytest.mark.parametrize("run", [Equipping, Upgrade])
+@pytest.mark.parametrize("run", [EquipRun, Upgrade])
 def test_a_barred_device_is_recognised_at_another_address(ledger, run):
     device = Asker()
     fleet = Fleet([Device("elsewhere")], lambda each: Asker() if each == ONE else device, ledger, wait_s=1.0)
@@ -89,7 +89,7 @@ def test_a_barred_device_is_readmitted_with_a_new_identity(ledger):
     device.facts = {"key": "the old one", "range": "kept"}
     ledger.entries = []
     fleet = Fleet([STOLEN.device], lambda _device: device, ledger, wait_s=0.0)
-    Equipping(fleet, Wish(model="m", offline=True, readmit=True), cargo(ledger.folder), ledger.folder).run()
+    EquipRun(fleet, InstallOptions(model="m", offline=True, readmit=True), cargo(ledger.folder), ledger.folder).run()
     assert fleet.outcomes[0].error == ""
     assert [do for do in device.asked if do in ("set_key", "identity", "restart")] == ["set_key", "identity", "restart"]
     after = Ledger.load(ledger.folder)

@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 
 from meshd.errors import LocalError, UsageError
 from meshd.fleet import agent
-from meshd.fleet.actions.rolling import REDUNDANCY_S, alone_with
+from meshd.fleet.actions.rolling import REDUNDANCY_S, unreplicated_ranges
 from meshd.fleet.actions.rotate import barred_id, rings
 from meshd.fleet.clones import Disk, clones, moved
-from meshd.fleet.documents.answers import Surveyed
+from meshd.fleet.documents.answers import SurveyResult
 from meshd.fleet.documents.decoder import decode
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
-from meshd.fleet.packages.wheels import ROOT, Cargo, build, fits, supplied
+from meshd.fleet.packages.wheels import ROOT, WheelSet, build, fits, supplied
 from meshd.install.services import keepalive
 from meshd.planning.settings import ElectionSettings
 from meshd.status.translator import status_in
@@ -95,7 +95,7 @@ def test_nobody_is_restarted_who_alone_holds_a_layer(
 ) -> None:
     me = seen_peer(layers)
     peers = [seen_peer([start, end]) for start, end, replicas in stages if replicas > 1]
-    assert alone_with(me, peers) == [f"{start}..{end} of m" for start, end in alone]
+    assert unreplicated_ranges(me, peers) == [f"{start}..{end} of m" for start, end in alone]
 
 
 @pytest.mark.parametrize(
@@ -145,13 +145,13 @@ def a_wheel(path: Path, *, record: str, date: tuple[int, int, int, int, int, int
 
 def test_a_stamp_names_the_content(tmp_path: Path) -> None:
     one = a_wheel(tmp_path / "meshd-1.2-py3-none-any.whl", record="x")
-    stamp = Cargo(one).stamp(extra="engine", system_site_packages=False)
+    stamp = WheelSet(one).stamp(extra="engine", system_site_packages=False)
     assert stamp.startswith("1.2-")
     a_wheel(one, record="x", date=(2021, 1, 1, 0, 0, 0))
-    assert Cargo(one).stamp(extra="engine", system_site_packages=False) == stamp
-    assert Cargo(one).stamp(extra="", system_site_packages=False) != stamp
+    assert WheelSet(one).stamp(extra="engine", system_site_packages=False) == stamp
+    assert WheelSet(one).stamp(extra="", system_site_packages=False) != stamp
     a_wheel(one, record="y")
-    assert Cargo(one).stamp(extra="engine", system_site_packages=False) != stamp
+    assert WheelSet(one).stamp(extra="engine", system_site_packages=False) != stamp
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def answer(request: dict[str, object], home: Path, python: str | None = None) ->
 def test_a_bare_python_runs_the_devices_half(tmp_path: Path) -> None:
     found, complaint = answer({"do": "facts", "preparations": []}, tmp_path, f"{sys.base_prefix}/bin/python3")
     assert found is not None, complaint
-    facts = decode(Surveyed, found).facts
+    facts = decode(SurveyResult, found).facts
     assert (facts.stamp, facts.key, facts.identity, facts.running, facts.undo) == ("", "", "", None, [])
     assert facts.ram_mb > 0
     assert list(tmp_path.iterdir()) == []  # looking changes nothing

@@ -11,15 +11,15 @@ import pytest
 
 from meshd.errors import LocalError
 from meshd.fleet.actions import equip
-from meshd.fleet.actions.equip import Equipping
+from meshd.fleet.actions.equip import EquipRun
 from meshd.fleet.actions.upgrade import Upgrade
 from meshd.fleet.device import main, places, preparing, service
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
-from meshd.fleet.packages.software import Wish
+from meshd.fleet.packages.software import InstallOptions
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.shell import Done
+from meshd.install.shell import CommandResult
 from tests.fleet.actions.equipping import KEY, ONE, WISH, Asker, cargo
 
 
@@ -37,9 +37,9 @@ def test_what_a_daemon_was_not_told_is_a_reason_to_restart_it(tmp_path: Path, co
     ledger.set_key([KEY])
     fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=1.0)
     if command == "equip":
-        Equipping(fleet, WISH, cargo(tmp_path), tmp_path).run()
+        EquipRun(fleet, WISH, cargo(tmp_path), tmp_path).run()
     else:
-        Upgrade(fleet, Wish(), cargo(tmp_path), tmp_path).run()
+        Upgrade(fleet, InstallOptions(), cargo(tmp_path), tmp_path).run()
     assert fleet.outcomes[0].error == ""
     assert [do for do in device.asked if do in ("drain", "restart")] == (["drain", "restart"] if untold else [])
 
@@ -48,7 +48,7 @@ def test_a_device_notes_what_its_daemon_was_not_told(monkeypatch: pytest.MonkeyP
     for name in ("stop", "start"):
         monkeypatch.setattr(service, name, lambda **_: None)
     monkeypatch.setattr(service, "chosen", lambda: SimpleNamespace(register=lambda: None, kind="cron"))
-    monkeypatch.setattr(main, "run", lambda *_words, **_more: Done(0, ""))
+    monkeypatch.setattr(main, "run", lambda *_words, **_more: CommandResult(0, ""))
     changes: list[Callable[[], object]] = [
         lambda: main._set_config({"text": ""}),
         lambda: main._switch({"stamp": "1-a"}),
@@ -82,12 +82,12 @@ def test_a_device_that_got_another_address_stays_who_it_is(tmp_path: Path) -> No
     ledger.set_key([KEY])
     ledger.put(LedgerEntry(Device("before"), "f" * 32, "n", "i", ("b8:27:eb:00:00:01",)))
     fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=1.0)
-    Equipping(fleet, WISH, cargo(tmp_path), tmp_path).run()
+    EquipRun(fleet, WISH, cargo(tmp_path), tmp_path).run()
     assert (fleet.outcomes[0].error, "identity" in device.asked) == ("", False)
     assert fleet.outcomes[0].warnings[0] == "this is before under another name or address"
     assert Ledger.load(tmp_path).devices == [ONE]
     both = Fleet([ONE, Device("alias")], lambda _device: device, ledger, wait_s=1.0)
-    Equipping(both, WISH, cargo(tmp_path), tmp_path).run()
+    EquipRun(both, WISH, cargo(tmp_path), tmp_path).run()
     assert [(outcome.device, outcome.error) for outcome in both.outcomes] == [(ONE, "")]
     assert "alias is the same device" in both.outcomes[0].warnings
     assert Ledger.load(tmp_path).devices == [ONE]
@@ -115,7 +115,7 @@ def test_a_torch_that_could_not_be_installed_is_told_and_tried_again(
     ledger, device = Ledger(tmp_path), Asker(stamp=stamp, torch=torch)
     ledger.set_key([KEY])
     fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=1.0)
-    Equipping(fleet, WISH, cargo(tmp_path), tmp_path).run()
+    EquipRun(fleet, WISH, cargo(tmp_path), tmp_path).run()
     assert fleet.outcomes[0].error.startswith(error)
     assert bool(fleet.outcomes[0].error) == bool(error)
     assert [do for do in device.asked if do in ("build", "switch", "restart")] == asked
@@ -135,7 +135,7 @@ def test_a_room_that_lacks_layers_is_no_success(tmp_path: Path, monkeypatch: pyt
     ledger.set_key([KEY])
     fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=1.0)
     with pytest.raises(LocalError, match=r"the room cannot answer \(broken: layers 15\.\.30 missing\)"):
-        Equipping(fleet, WISH, cargo(tmp_path), tmp_path).run()
+        EquipRun(fleet, WISH, cargo(tmp_path), tmp_path).run()
     assert fleet.outcomes[0].error == ""  # the device is well
     assert ledger.devices == [ONE]
 
@@ -145,7 +145,7 @@ def test_a_node_that_was_left_drained_is_healed(tmp_path: Path) -> None:
     device.facts = {"untold": False}
     ledger.set_key([KEY])
     fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=1.0)
-    Equipping(fleet, WISH, cargo(tmp_path), tmp_path).run()
+    EquipRun(fleet, WISH, cargo(tmp_path), tmp_path).run()
     assert fleet.outcomes[0].changes == ["restarted", "healed: the node was draining"]
 
 

@@ -5,13 +5,13 @@ import time
 import pytest
 
 from meshd.fleet.actions import operations
-from meshd.fleet.actions.equip import Equipping
+from meshd.fleet.actions.equip import EquipRun
 from meshd.fleet.device.facts import key_hash
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
-from meshd.fleet.packages.software import Wish
+from meshd.fleet.packages.software import InstallOptions
 from meshd.fleet.ssh import DeviceFailed
-from meshd.fleet.work import Fleet, NotUp, came_up
+from meshd.fleet.work import Fleet, StartupFailed, wait_until_serving
 from tests.fleet.actions.equipping import KEY, ONE, Asker, cargo
 
 
@@ -48,7 +48,7 @@ def equipped(tmp_path, **wish):
     ledger, devices = Ledger(tmp_path), {Device(name): Configured() for name in "abc"}
     ledger.set_key([KEY])
     fleet = Fleet(devices, devices.get, ledger, parallel=1, wait_s=0.0)
-    Equipping(fleet, Wish(offline=True, **wish), cargo(tmp_path), tmp_path).run()
+    EquipRun(fleet, InstallOptions(offline=True, **wish), cargo(tmp_path), tmp_path).run()
     return [outcome.error for outcome in fleet.outcomes], list(devices.values())
 
 
@@ -84,7 +84,7 @@ def test_a_lone_device_with_another_key_joins_without_accept_gap(tmp_path, key, 
     ledger.set_key([KEY])
     device.facts = {"key": key, "untold": True}
     fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=0.0)
-    Equipping(fleet, Wish(offline=True), cargo(tmp_path), tmp_path).run()
+    EquipRun(fleet, InstallOptions(offline=True), cargo(tmp_path), tmp_path).run()
     assert ("restart" in device.asked, "on this device alone" in fleet.outcomes[0].error) == (restarts, not restarts)
 
 
@@ -92,8 +92,8 @@ def test_a_crash_loop_is_not_waited_out(tmp_path):
     readings = iter([{"pid": pid, "silent": "silent", "last_words": "no model"} for pid in (1, 2, None, 3, 4, None)])
     fleet = Fleet([ONE], lambda _device: Asker(), Ledger(tmp_path))
     fleet.workers[0].asker.ask = lambda _do, **_: next(readings)
-    with pytest.raises(NotUp, match="it ended 3 times: silent; its log ends: no model"):
-        came_up(fleet.workers[0], version="1", before=1, wait_s=600.0)
+    with pytest.raises(StartupFailed, match="it ended 3 times: silent; its log ends: no model"):
+        wait_until_serving(fleet.workers[0], version="1", before=1, wait_s=600.0)
 
 
 def test_status_names_a_node_of_another_room_or_version(tmp_path):

@@ -8,8 +8,8 @@ import pytest
 
 from meshd.fleet import agent
 from meshd.fleet.device import logs, service
-from meshd.fleet.ssh import DeviceFailed, SshAsker
-from meshd.install.shell import MAX_OUTPUT, Done
+from meshd.fleet.ssh import DeviceFailed, SshTransport
+from meshd.install.shell import MAX_OUTPUT, CommandResult
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def phone(tmp_path):
     (tmp_path / "crontab").chmod(0o755)
     variables = [f"HOME={tmp_path}", f"PREFIX={tmp_path}/com.termux", f"PATH={tmp_path}:/usr/bin:/bin"]
     login = f"printf welcome; {agent.remote_command(sys.executable)}"
-    with contextlib.closing(SshAsker(["env", "-i", *variables, "sh", "-c", login])) as asker:
+    with contextlib.closing(SshTransport(["env", "-i", *variables, "sh", "-c", login])) as asker:
         yield asker
 
 
@@ -68,6 +68,8 @@ def test_a_log_is_followed_through_half_lines_and_a_rotation(phone, tmp_path):
 def test_the_journal_gives_time_and_level(monkeypatch):
     entry = {"__CURSOR": "c", "__REALTIME_TIMESTAMP": "1000000000000000", "PRIORITY": "4", "MESSAGE": list(b"alone n1")}
     monkeypatch.setattr(service, "kind", lambda: "systemd")
-    monkeypatch.setattr(logs, "run", lambda *_, **__: Done(0, f"Hint: you see only some\n{json.dumps(entry)}\n"))
+    monkeypatch.setattr(
+        logs, "run", lambda *_, **__: CommandResult(0, f"Hint: you see only some\n{json.dumps(entry)}\n")
+    )
     (line,), cursor = logs.tail(1)
     assert (line[:8], line.split()[1:], cursor) == ("2001-09-", ["WARNING", "alone", "n1"], "c")

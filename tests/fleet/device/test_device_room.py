@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from meshd.fleet.actions.rolling import alone_with
+from meshd.fleet.actions.rolling import unreplicated_ranges
 from meshd.fleet.device import main, places, room
 from meshd.fleet.documents.node import SeenPeer
-from meshd.install.shell import Done
+from meshd.install.shell import CommandResult
 from tests.fleet.documents import peer
 
 
@@ -38,9 +38,9 @@ def test_a_drain_goes_where_the_daemon_listens(told: str, url: str, monkeypatch:
     places.write_whole(places.state() / "meshd.toml", told)
     ran: list[list[str]] = []
 
-    def run(words: list[object], **_more: object) -> Done:
+    def run(words: list[object], **_more: object) -> CommandResult:
         ran.append([str(word) for word in words])
-        return Done(0, "drained")
+        return CommandResult(0, "drained")
 
     monkeypatch.setattr(main, "run", run)
     assert room.url() == url
@@ -59,7 +59,7 @@ def test_a_replica_counts_by_the_verdict_on_its_own_model(first, second, alone, 
     monkeypatch.setattr(room, "ask", ask)
     monkeypatch.setattr("meshd.fleet.device.service.running", lambda: 1)
     seen = room.read_node()
-    assert alone_with(SeenPeer.read(seen["self"]), map(SeenPeer.read, seen["peers"])) == [alone]
+    assert unreplicated_ranges(SeenPeer.read(seen["self"]), map(SeenPeer.read, seen["peers"])) == [alone]
 
 
 def test_a_damaged_file_is_said() -> None:

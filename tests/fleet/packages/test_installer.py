@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.fleet.actions import rolling
-from meshd.fleet.actions.equip import Equipping
+from meshd.fleet.actions.equip import EquipRun
 from meshd.fleet.device import main, outbox, pip
 from meshd.fleet.documents.answers import BuiltEnvironment
 from meshd.fleet.documents.node import SeenNode
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
 from meshd.fleet.packages import wheels
-from meshd.fleet.packages.software import Wish, is_downgrade
+from meshd.fleet.packages.software import InstallOptions, is_downgrade
 from meshd.fleet.preparations import preparations
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
@@ -81,7 +81,7 @@ def equip(tmp_path):
         ledger, named = Ledger(tmp_path), {Device(f"b{n}"): board for n, board in enumerate(boards)}
         ledger.set_key([KEY])
         fleet = Fleet(named, named.get, ledger, wait_s=1)
-        Equipping(fleet, Wish(model=model), cargo(tmp_path, METADATA), tmp_path).run()
+        EquipRun(fleet, InstallOptions(model=model), cargo(tmp_path, METADATA), tmp_path).run()
         return fleet.outcomes[0]
 
     return run
@@ -111,7 +111,7 @@ def test_a_short_name_gets_torch_where_llama_cpp_cannot_be_had(equip, monkeypatc
 
 
 def test_a_device_makes_the_bundle_if_this_machine_cannot(equip, index, tmp_path, monkeypatch):
-    monkeypatch.setattr(outbox, "_PIECE", 11)
+    monkeypatch.setattr(outbox, "_CHUNK_BYTES", 11)
     index.refused = "download"
     boards = [Board(), Board()]
     assert equip(*boards).error == ""

@@ -11,15 +11,15 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.fleet import agent
-from meshd.fleet.actions.equip import Equipping
+from meshd.fleet.actions.equip import EquipRun
 from meshd.fleet.actions.upgrade import Upgrade
 from meshd.fleet.device import library
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
 from meshd.fleet.packages.llama_builds import LlamaBuilds
-from meshd.fleet.packages.software import Wish, extra_for
-from meshd.fleet.packages.wheels import Cargo
-from meshd.fleet.ssh import DeviceFailed, SshAsker
+from meshd.fleet.packages.software import InstallOptions, extra_for
+from meshd.fleet.packages.wheels import WheelSet
+from meshd.fleet.ssh import DeviceFailed, SshTransport
 from meshd.fleet.work import Fleet
 from meshd.inference.llama_engine import devices, location
 from meshd.install import llama
@@ -61,8 +61,8 @@ class Machine(Asker):
 def test_one_compiler_serves_its_kind_and_later_runs(tmp_path, monkeypatch):
     monkeypatch.setattr("meshd.fleet.actions.rolling.restart", lambda worker, *_, **__: worker.read_node().node)
     cargo, wish = (
-        Cargo(tmp_path / "meshd-1-py3-none-any.whl", is_supplied=True),
-        Wish(model="m", gguf=True, system_site_packages=True),
+        WheelSet(tmp_path / "meshd-1-py3-none-any.whl", is_supplied=True),
+        InstallOptions(model="m", gguf=True, system_site_packages=True),
     )
     with zipfile.ZipFile(cargo.own, "w") as wheel:
         wheel.writestr("meshd-1.dist-info/RECORD", "")
@@ -71,7 +71,7 @@ def test_one_compiler_serves_its_kind_and_later_runs(tmp_path, monkeypatch):
     ledger.set_key([KEY])
     machines = [Machine("a", compiler=False), Machine("a"), Machine("a"), Machine("b"), Machine("c", compiler=False)]
     fleet = Fleet([Device(f"m{n}") for n in range(5)], lambda device: machines[int(device.host[1])], ledger)
-    Equipping(fleet, wish, cargo, tmp_path).run()
+    EquipRun(fleet, wish, cargo, tmp_path).run()
     assert [machine.got for machine in machines] == ["a", "a", "a", "b", None]
     assert [order for machine in machines for order in machine.compiled] == ["llama-cpp-python<0.4"] * 2
     errors = [outcome.error for outcome in fleet.outcomes]
@@ -88,7 +88,7 @@ class Reached(Machine):
         super().__init__("a")
         home.mkdir()
         self.home, self.sent, self.built, self.torch = home, 0, None, [True] * 3
-        self.agent = SshAsker(["env", f"HOME={home}", "sh", "-c", agent.remote_command(sys.executable)])
+        self.agent = SshTransport(["env", f"HOME={home}", "sh", "-c", agent.remote_command(sys.executable)])
 
     def ask(self, do, **request):
         if do == "library":
@@ -109,17 +109,17 @@ class Reached(Machine):
 def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_path, monkeypatch):
     pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
     monkeypatch.setattr("meshd.fleet.actions.rolling.restart", lambda worker, *_, **__: worker.read_node().node)
-    path, cargo, ledger = tmp_path / "llama.tar.gz", Cargo(tmp_path / WHEEL_NAME, is_supplied=True), Ledger(tmp_path)
+    path, cargo, ledger = tmp_path / "llama.tar.gz", WheelSet(tmp_path / WHEEL_NAME, is_supplied=True), Ledger(tmp_path)
     sha256 = real_archive(path) if works else write_archive(path, {"libggml-base.so": b"for another system"})
     monkeypatch.setenv("MESHD_LLAMA_ARCHIVE", f"{path}#sha256={sha256}")
     (tmp_path / "bindings").write_bytes(pack("llama.dist-info", {"llama.dist-info/METADATA": b""}))
     monkeypatch.setattr(llama, "bindings_wheel", lambda _place: tmp_path / "bindings")
     cargo.own.write_bytes(own_wheel())
     ledger.set_key([KEY])
-    device, wish = Reached(tmp_path / "home"), Wish(model="m", gguf=True, system_site_packages=True)
+    device, wish = Reached(tmp_path / "home"), InstallOptions(model="m", gguf=True, system_site_packages=True)
     with contextlib.closing(device.agent):
         for _ in range(2):
-            Equipping(fleet := Fleet([Device("m")], lambda _: device, ledger), wish, cargo, tmp_path).run()
+            EquipRun(fleet := Fleet([Device("m")], lambda _: device, ledger), wish, cargo, tmp_path).run()
     (outcome,) = fleet.outcomes
     assert (outcome.error, len(device.compiled)) == ("", 0 if works else 1)
     assert any("its trial load fails" in warning for warning in outcome.warnings) != works
@@ -136,21 +136,21 @@ def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_
 @pytest.mark.parametrize(
     ("wish", "has", "room", "extra"),
     [
-        (Wish(model="org/name:Q4_K_M"), None, False, "gguf"),
-        (Wish(model="org/Name-GGUF"), None, False, "gguf"),
-        (Wish(model="name-iq4_xs"), None, False, "gguf"),
-        (Wish(model="org/name:F16", engine=False), None, False, ""),
-        (Wish(model="smollm2-135m"), None, False, "gguf"),
-        (Wish(model="smollm2-135m@bf16"), {"extra": "gguf"}, True, "engine"),
-        (Wish(model="hash:30"), None, False, ""),
-        (Wish(model="hash:30,layer_mb=5, hash:4"), None, False, ""),
-        (Wish(model="hash:4,smollm2-135m"), None, False, "gguf"),
-        (Wish(model="smollm2-135m,org/name"), None, False, "engine"),
-        (Wish(model="Qwen/Qwen3-0.6B,hash:4"), None, False, "engine"),
-        (Wish(model="hash:30,layer_mb=5,org/name:Q4_K_M"), None, False, "gguf"),
-        (Wish(), {"extra": "gguf"}, False, "gguf"),
-        (Wish(), None, True, "gguf"),
-        (Wish(), {"engine": True}, False, "engine"),
+        (InstallOptions(model="org/name:Q4_K_M"), None, False, "gguf"),
+        (InstallOptions(model="org/Name-GGUF"), None, False, "gguf"),
+        (InstallOptions(model="name-iq4_xs"), None, False, "gguf"),
+        (InstallOptions(model="org/name:F16", engine=False), None, False, ""),
+        (InstallOptions(model="smollm2-135m"), None, False, "gguf"),
+        (InstallOptions(model="smollm2-135m@bf16"), {"extra": "gguf"}, True, "engine"),
+        (InstallOptions(model="hash:30"), None, False, ""),
+        (InstallOptions(model="hash:30,layer_mb=5, hash:4"), None, False, ""),
+        (InstallOptions(model="hash:4,smollm2-135m"), None, False, "gguf"),
+        (InstallOptions(model="smollm2-135m,org/name"), None, False, "engine"),
+        (InstallOptions(model="Qwen/Qwen3-0.6B,hash:4"), None, False, "engine"),
+        (InstallOptions(model="hash:30,layer_mb=5,org/name:Q4_K_M"), None, False, "gguf"),
+        (InstallOptions(), {"extra": "gguf"}, False, "gguf"),
+        (InstallOptions(), None, True, "gguf"),
+        (InstallOptions(), {"engine": True}, False, "engine"),
     ],
 )
 def test_the_engine_follows_the_model(wish, has, room, extra):
@@ -159,15 +159,15 @@ def test_the_engine_follows_the_model(wish, has, room, extra):
 
 
 def test_a_short_name_means_torch_in_a_room_of_torch_and_where_there_is_no_llama_cpp():
-    wish, facts = Wish(model="qwen3-4b"), device_facts()
+    wish, facts = InstallOptions(model="qwen3-4b"), device_facts()
     assert extra_for(wish, facts, room_engine="torch") == extra_for(wish, facts, llama=False) == "engine"
 
 
 @pytest.mark.parametrize(("model", "extra"), [("org/name-gguf", "engine"), ("plain", "gguf")])
 def test_a_chosen_engine_stays_until_the_model_changes(model, extra):
     facts = device_facts(config=f'model = "{model}"\n', environment={"extra": extra})
-    assert extra_for(Wish(), facts) == extra_for(Wish(model=model), facts) == extra
-    assert [extra_for(Wish(model=other), facts) for other in ("org/b:Q8_0", "b")] == ["gguf", "engine"]
+    assert extra_for(InstallOptions(), facts) == extra_for(InstallOptions(model=model), facts) == extra
+    assert [extra_for(InstallOptions(model=other), facts) for other in ("org/b:Q8_0", "b")] == ["gguf", "engine"]
 
 
 def test_a_device_is_told_which_better_archives_it_did_not_get(tmp_path, monkeypatch):
@@ -178,7 +178,7 @@ def test_a_device_is_told_which_better_archives_it_did_not_get(tmp_path, monkeyp
     worker = SimpleNamespace(facts=device_facts(platform=platform), device="m", outcome=SimpleNamespace(warnings=[]))
     with mirror(tmp_path) as url:
         monkeypatch.setattr("meshd.install.release_hashes.LISTING", f"{url}/absent")
-        LlamaBuilds(tmp_path, Cargo(tmp_path / WHEEL_NAME), tmp_path).prepare(worker)
+        LlamaBuilds(tmp_path, WheelSet(tmp_path / WHEEL_NAME), tmp_path).prepare(worker)
     assert [archive.gpu for archive in sent] == ["vulkan"]
     (warning,) = worker.outcome.warnings
     assert "cuda-13.5-arm64.tar.gz: its hash is not pinned" in warning

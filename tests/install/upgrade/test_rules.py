@@ -74,7 +74,7 @@ def test_a_sender_is_named_by_its_id_and_not_by_a_name_that_anybody_can_take(tmp
 
 
 def test_an_order_ends_with_its_command(tmp_path):
-    letter = mailbox.Letter(1, ADA, AskBuild().message())
+    letter = mailbox.MailboxMessage(1, ADA, AskBuild().message())
     with StateFolder(tmp_path / mailbox.FOLDER) as box:
         box.write("order", pack(letter))
         assert mailbox.take(tmp_path) == letter
