@@ -12,7 +12,7 @@ from meshd.models.storage.store import ModelStore
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "supported-models.md"
 BEGIN, END = "<!-- written by python -m tests.docs.architectures -->\n", "<!-- end -->"
-VERDICTS = ("cut", "whole", "refused")
+VERDICTS = ("sharded", "whole", "refused")
 
 
 def documented() -> dict[str, str]:
@@ -29,7 +29,7 @@ def verdict_of(sources: list[Path], store: ModelStore) -> str:
         models = [pull(str(source), store, quantised=True) for source in sources]
     except ModelRefused:
         return "refused"
-    return "cut" if all(model.spec.boundaries(model.stride)[1:-1] for model in models) else "whole"
+    return "sharded" if all(model.spec.boundaries(model.stride)[1:-1] for model in models) else "whole"
 
 
 def table(verdicts: dict[str, str]) -> str:
