@@ -135,10 +135,10 @@ def _ps_table(rows: Sequence[LoadedModel]) -> RenderableType:
         {
             "model": row.model,
             "quant": quantisation_label(row.model, row.quantisation, row.dtype),
-            "state": row.here and _in_words(row.here),
-            "layers": row.layers and str(row.layers),
+            "state": _in_words(row.here) if row.here else None,
+            "layers": str(row.layers) if row.layers else None,
             "device": row.device,
-            "context": row.context_length and str(row.context_length),
+            "context": str(row.context_length) if row.context_length else None,
             "nodes": str(len(row.nodes)),
             "room": row.room,
         }
