@@ -543,12 +543,14 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
         return [f"{each.name} keeps no spare: {each.reason}" for each in self.no_spare or ()]
 
     def summarised(self) -> str:
-        """Return the coverage in words, like ``status``, but without calling idle or loading layers broken."""
+        """Return ``status``, but without calling idle or loading layers broken, or unverified ones healthy."""
         if self.runs_from_disk:
             coming = "".join(f"; layers {arrival.layers} {arrival.words()}" for arrival in self.arriving)
             return f"slow: layers {coverage.in_words(self.missing)} run from a disk{coming}"
         if self.idle:
             return "idle: the next request loads it"
+        if self.no_trial and not self.missing:
+            return f"unverified on {', '.join(node.name for node in self.no_trial)}"
         if not self.arriving:
             return self.status
         loading = "; ".join(f"layers {arrival.layers} {arrival.words()}" for arrival in self.arriving)

@@ -29,3 +29,10 @@ def test_a_full_disk_is_named_instead_of_advice_to_wait():
 )
 def test_a_node_with_some_layers_is_reported_only_if_nobody_records(code, is_running, shown):
     assert len(trial_obstacles({"n1": code}, is_running=is_running)) == shown
+
+
+def test_a_model_that_failed_its_trial_run_is_not_summarised_as_healthy():
+    obstacles = msgspec.to_builtins(trial_obstacles({"n1": "refused"}, is_running=False))
+    assert read(HiveDocument, hive(no_trial=obstacles)).summary == "unverified on n1"
+    broken = hive(status="broken: layers 15..30 missing", missing=[[15, 30]], no_trial=obstacles)
+    assert read(HiveDocument, broken).summary == broken["status"]
