@@ -1,4 +1,4 @@
-// Starts the page's parts and connects them to the room's feed.
+// Initialises the dashboard's components and connects them to the room's live data.
 
 import * as answers from "./room/answers.js";
 import { sample } from "./room/charts.js";
@@ -20,12 +20,12 @@ import { showLost, showStatus, startPicker } from "./room/status.js";
 import { load, parse, save } from "./storage.js";
 import { startDialogs } from "./widgets.js";
 
-const statuses = new Map(); // model -> its status when it was last shown
+const statuses = new Map(); // This map holds the last displayed status of each model.
 let wanted = load("model") ?? "";
 let view = null;
 
 const picker = {
-  // The wanted model while the room has it, else the room's own.
+  // Use the selected model if the room has it, and the default model otherwise.
   current: () => (!view || view.models.some(({ name }) => name === wanted) ? wanted : view.model),
   status: (name) => statuses.get(fullName(name)) ?? view?.status,
   choose(name) {
@@ -40,7 +40,7 @@ const feed = new Feed({
   onRoom(room) {
     const first = !view;
     learnNames(room);
-    wanted = fullName(wanted); // a model that was added by its short name has arrived
+    wanted = fullName(wanted); // A model that was added by its short name may now have a full name.
     view = viewOf(room, wanted);
     if (view.model) statuses.set(view.model, view.status);
     showStatus(view, picker.current());
@@ -48,7 +48,7 @@ const feed = new Feed({
     answers.showRoom(view);
     showModels(view);
     showDevices(view);
-    drawTurns(); // with the models' short names
+    drawTurns(); // Redraw the chat, because the models' short names may have changed.
     showDetails(room, view);
     sample(room);
     if (first) arrive(fragment, view);
@@ -67,8 +67,10 @@ const feed = new Feed({
 });
 
 const fragment = new URLSearchParams(location.hash.slice(1));
-history.replaceState(null, "", location.pathname); // keeps the key out of screenshots and bookmarks
-addEventListener("hashchange", () => location.hash.includes("key=") && location.reload()); // a new link in the same tab
+// Remove the API key from the URL, to keep it out of screenshots and bookmarks.
+history.replaceState(null, "", location.pathname);
+// Reload if a new link with a key is opened in the same tab.
+addEventListener("hashchange", () => location.hash.includes("key=") && location.reload());
 startDialogs();
 startPicker(picker);
 startModels((added) => (added ? picker.choose(added) : feed.look()));

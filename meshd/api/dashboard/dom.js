@@ -1,8 +1,8 @@
-// Builds elements. Whatever a node, a model or a prompt says goes in as text or as an attribute's value, never as markup.
+// DOM helpers. Data from nodes, models and prompts is inserted only as text or attribute values, never as markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 
-// What a table says of a key that somebody else chose ("__proto__" included).
+// Looks up an untrusted key in a table, ignoring inherited properties such as "__proto__".
 export const pick = (table, key, otherwise) => (Object.hasOwn(table, key) ? table[key] : otherwise);
 
 export const $ = (id) => document.getElementById(id);
@@ -57,14 +57,14 @@ export function patch(parent, children) {
   while (parent.childNodes.length > children.filter(Boolean).length) parent.lastChild.remove();
 }
 
-// No script stacks more than 30 marks on a letter, and a browser takes minutes to lay out many thousands.
+// Limits combining marks to 30 per letter. No writing system needs more, and thousands take minutes to lay out.
 export const withFewMarks = (text) => text.replace(/([\p{M}\u200c\u200d]{30})[\p{M}\u200c\u200d]+/gu, "$1");
 
 export function say(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-// A node's sentence, with the commands between its backticks as code.
+// Renders a message from a node, formatting text in backticks as code.
 export const prose = (text) =>
   String(text)
     .split(/`([^`]+)`/)
@@ -72,10 +72,10 @@ export const prose = (text) =>
 
 export const sentence = (words) => `${words[0].toUpperCase()}${words.slice(1).replace(/\.$/, "")}.`;
 
-// One of the symbols in index.html.
+// Returns an icon that references an SVG symbol in index.html.
 export const icon = (name) => svg("svg", { class: "icon", "aria-hidden": "true" }, svg("use", { href: `#i-${name}` }));
 
-// --- shapes: a state is told by its form as well as by its colour ---
+// --- status indicators, which differ in shape as well as colour ---
 
 const SHAPES = {
   alive: "M8 2a6 6 0 1 1 0 12a6 6 0 0 1 0-12z",
@@ -95,7 +95,7 @@ export function shape(state) {
   return mark;
 }
 
-// --- words for numbers ---
+// --- number formatting ---
 
 export const ms = (value) =>
   value >= 1000 ? `${(value / 1000).toFixed(1)} s` : value >= 10 ? `${value.toFixed(0)} ms` : `${value.toFixed(1)} ms`;

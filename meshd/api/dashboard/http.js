@@ -3,10 +3,10 @@
 import { currentKey, replaceRefusedKey } from "./key.js";
 import { knowsKey, needsProof } from "./proof.js";
 
-const SILENCE_MS = 40000; // idle streams send a comment at least every 15 s
+const SILENCE_MS = 40000; // A healthy stream sends a keep-alive at least every 15 s.
 let wasProven = false;
 
-// The node's error document: `code`, `message` and what else the error has.
+// An error response from the node, with `code`, `message` and any other fields.
 export class ApiError extends Error {
   constructor(fields) {
     super(fields.message);
@@ -20,12 +20,12 @@ export async function call(path, options = {}) {
   for (;;) {
     const key = currentKey();
     const sendsKey = key && (await mayGetKey(key, options.signal));
-    // A node that has never known the key may need none. After a proof, a server without one may be a stranger.
+    // A node that never knew the key may not need one. A server that stops proving the key may be an impostor.
     if (wasProven && !sendsKey) {
       if (key === currentKey()) await replaceRefusedKey();
       continue;
     }
-    // X-Mesh-Page tells the node that this is its own page, also where a proxy has replaced the Host.
+    // X-Mesh-Page identifies the dashboard to the node, even if a proxy has rewritten the Host header.
     const headers = { ...options.headers, "X-Mesh-Page": "1", ...(sendsKey ? { Authorization: `Bearer ${key}` } : {}) };
     const response = await fetch(path, { cache: "no-store", ...options, headers, credentials: "omit" });
     if (response.ok) return response;
@@ -45,7 +45,7 @@ async function mayGetKey(key, signal) {
 export const post = (path, body, signal, method = "POST") =>
   call(path, { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal });
 
-// The JSON documents of a stream of server-sent events. The stream ends if it is silent for too long.
+// Yields the JSON payloads of an SSE stream, and stops if the stream is silent for too long.
 export async function* eventsOf(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";

@@ -5,12 +5,12 @@ import { load, save } from "./storage.js";
 
 const REFUSED = "This key is not known here. If it came from an invite, it has expired or was revoked: ask for a new link.";
 let key = null;
-let untried = []; // an expired link must not cost the key that the browser had
+let untried = []; // These keys are fallbacks, so that an expired link does not discard the browser's saved key.
 let asking = null;
 
 export const currentKey = () => key;
 
-// Whether the key is that of an ask-only invite. This only tidies the page: the node checks the rights.
+// Returns whether the key is from an ask-only invite. This only affects the UI, because the node enforces access.
 export const isGuest = () => Boolean(key?.startsWith("mesh-ask-"));
 
 export function startKey(fromLink) {

@@ -1,5 +1,5 @@
-// The rule for which address may get the API key: over plain HTTP, another machine must first prove that it knows the key.
-// After a network change, a node's address may belong to a stranger. meshd/client/key_policy.py has the same rule.
+// Before the API key is sent to another machine over plain HTTP, that machine must prove that it knows the key.
+// After a network change, its address may belong to an untrusted host. See also meshd/client/key_policy.py.
 
 import { isLoopback } from "./room/room.js";
 // Browsers offer crypto.subtle only to HTTPS pages.

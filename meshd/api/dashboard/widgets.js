@@ -5,7 +5,7 @@ import { $, el, icon, say } from "./dom.js";
 const TOAST_MS = 10000;
 let toastTimer = null;
 
-// `name` tells screen readers apart buttons that have the same label.
+// `name` lets screen readers distinguish buttons that have the same label.
 export const button = (label, click, name) =>
   el("button", { type: "button", class: "button", "aria-label": name, on: { click } }, label);
 
@@ -20,7 +20,7 @@ export const command = (text) =>
     copyButton("Copy", () => text),
   );
 
-// For screen readers only.
+// Announces a message to screen readers without displaying it.
 export const announce = (text) => say($("announcer"), text);
 
 export function toast(text) {
@@ -45,7 +45,8 @@ async function copy(text, control) {
       () => true,
       () => false,
     );
-  // Over plain HTTP only a selection can be copied. It goes beside the button, as all outside an open dialog is inert.
+  // Over plain HTTP, only selected text can be copied. The field goes next to the button, because everything outside an open
+  // dialog is inert.
   const field = el("textarea", { class: "visually-hidden", readonly: true }, text);
   control.after(field);
   field.select();

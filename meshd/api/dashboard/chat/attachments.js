@@ -1,5 +1,5 @@
-// The pictures and documents that go with the next question: from a file, the clipboard, a drop, or a phone's camera.
-// The browser turns pictures upright and shrinks them, because a chat must fit its storage and is sent whole with every turn.
+// Manages the images and documents attached to the next message, from a file, the clipboard, a drop or a camera.
+// Images are rotated upright and downscaled, because a chat must fit in local storage and is resent with every turn.
 
 import { $, el, icon, prose } from "../dom.js";
 import { readDocument, TooLong, Unreadable } from "./files.js";
@@ -9,7 +9,7 @@ const LONGEST_PX = 1536;
 const QUALITY = 0.85;
 const MOST = 8;
 const PICTURE = /\.(png|jpe?g|gif|webp|bmp|avif|hei[cf]|tiff?)$/i;
-let attached = []; // each is {url}, a document, or {name, error}
+let attached = []; // Each item is an image ({url}), a document, or a failure ({name, error}).
 let reading = Promise.resolve();
 let model = null;
 
@@ -21,10 +21,10 @@ export function startAttachments(chosen) {
     $(name).addEventListener("click", () => input.click());
     input.addEventListener("change", () => {
       attach([...input.files]);
-      input.value = ""; // or the same file could not be chosen again
+      input.value = ""; // Reset the input, so that the same file can be chosen again.
     });
   }
-  // Office programs put a picture of the copied text beside that text.
+  // Office programs put an image of the copied text on the clipboard along with the text.
   $("chat-text").addEventListener("paste", (event) => {
     if (!event.clipboardData.types.includes("text/rtf")) take(event, event.clipboardData);
   });
@@ -32,7 +32,7 @@ export function startAttachments(chosen) {
   addEventListener("drop", (event) => take(event, event.dataTransfer));
 }
 
-// Returns {pictures, files} once all are read, and empties the tray. While it has a refused file, returns null.
+// Waits for all attachments, clears the tray and returns {pictures, files}. Returns null if a file was rejected.
 export async function takeAttachments() {
   await reading;
   const taken = attached;
@@ -46,7 +46,7 @@ export const thumbnail = (url, index) => el("img", { class: "thumbnail", src: ur
 
 const label = ({ name, note }) => [icon("file"), el("span", {}, el("b", {}, name), el("span", { class: "muted" }, note))];
 
-// A document that opens to show the text that the model reads.
+// Renders an attached document that expands to show the text that the model receives.
 export const sheet = (file) =>
   el("details", { class: "sheet" }, el("summary", {}, label(file)), el("pre", { tabindex: 0, dir: "auto" }, file.text));
 

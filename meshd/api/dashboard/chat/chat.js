@@ -23,20 +23,20 @@ import { announce, toast, tool } from "../widgets.js";
 
 const DRAW_MS = 50;
 const NEAR_END_PX = 40;
-const running = new Map(); // chat -> AbortController
-// A chat has this mark in the storage while it is drawn. One that still has it when the page opens has hung a page before.
+const running = new Map(); // This map holds the AbortController of each chat that is generating.
+// This storage key marks a chat that is being rendered. If it is still set at startup, that chat froze the page.
 const DRAWING = "drawing.";
 const stuck = new Set(names(DRAWING).map((name) => name.slice(DRAWING.length)));
-let drawingMs = 0; // of the latest drawing
+let drawingMs = 0; // This is the duration of the last render.
 let chat = newChat();
 let models = null;
-let arrived = null; // the chat that a link brought
+let arrived = null; // This is the chat imported from a link, if any.
 let drawTimer = null;
-let following = true; // the view stays at the end until the reader scrolls up
+let following = true; // The view scrolls automatically until the user scrolls up.
 
 export const openChat = () => chat;
 
-// `picker`: {current(), choose(name), status(name)}. `carried`: a chat from another node's page, or null.
+// `picker` provides current(), choose(name) and status(name). `carried` is a chat imported from another node, or null.
 export function startChat(picker, carried) {
   models = picker;
   startHistory(() => {
@@ -54,7 +54,7 @@ export function startChat(picker, carried) {
   $("chat-new").addEventListener("click", () => open(newChat()));
   $("chat-save").addEventListener("click", download);
   $("history-search").addEventListener("input", drawList);
-  // A phone may end a hidden tab without another event.
+  // A phone may kill a hidden tab without firing any further event.
   document.addEventListener("visibilitychange", () => [...running.keys()].forEach((each) => store(each)));
   const last = chatById(carried?.id ?? load("open")) ?? chat;
   if (stuck.has(last.id)) toast("The last chat could not be displayed. Open it from the list to see it as plain text.");
@@ -69,7 +69,7 @@ export function takeChats(carried) {
   drawList();
 }
 
-// Repeats the last request of the chat that a link brought, if its answer was cut off. The same seed gives the same text.
+// Retries an imported chat's last request if its response was interrupted. The same seed gives the same text.
 export function answerAgain(options) {
   const turn = chat.turns.at(-1);
   if (chat === arrived && isCutOff(turn))
@@ -91,8 +91,8 @@ function store(changed, updated) {
     toast("This chat is not saved: the browser's storage is full or blocked. Delete old chats, or allow site data.");
 }
 
-// Asks a question as turn number `index`. Returns whether it was taken. The turn that is there stays as another version,
-// unless it is asked `again` or has nothing to keep.
+// Sends a message as turn `index`, and returns whether it was accepted. An existing turn is kept as an alternative
+// version, unless `again` is set or it has nothing to keep.
 function ask({ question, pictures = [], files = [] }, index = chat.turns.length, how = {}) {
   const { options = settings(), seed = newSeed(), again = false } = how;
   if (running.has(chat) || !(question.trim() || pictures.length || files.length)) return false;
@@ -114,12 +114,12 @@ async function answer(asked, options) {
   const status = () => models.status(turn.model);
   await complete({ turn, earlier, settings: options, signal: stop.signal, status, changed: drawSoon });
   running.delete(asked);
-  if (chatById(asked.id)) store(asked); // unless it was deleted meanwhile
+  if (chatById(asked.id)) store(asked); // The chat may have been deleted in the meantime.
   drawAll();
   if (asked === chat) announce(turn.error || $("chat-log").lastChild.querySelector(".theirs .words").textContent);
 }
 
-// Shows other turns in the open chat. Returns whether that is possible now.
+// Replaces the turns of the open chat. Returns false if that is not possible now.
 function change(turns) {
   if (running.has(chat)) return false;
   chat.turns = turns;
@@ -213,7 +213,7 @@ function startScrolling() {
   for (const each of [pane, $("chat-log")]) observer.observe(each);
 }
 
-// An answer that is slow to draw is drawn less often, so that the page still responds.
+// Schedules a render. Slow renders run less often, to keep the page responsive.
 function drawSoon() {
   const draw = () => {
     drawTimer = null;
@@ -238,7 +238,7 @@ export function drawTurns() {
   const began = performance.now();
   save(DRAWING + chat.id, true);
   keyed($("chat-log"), [...chat.turns.keys()], (index) => `${chat.id} ${index}`, make, fill);
-  $("chat-log").getBoundingClientRect(); // the layout is a part of the drawing
+  $("chat-log").getBoundingClientRect(); // Force layout, so that it counts as part of the render.
   if (!isPlain) remove(DRAWING + chat.id);
   drawingMs = performance.now() - began;
 }

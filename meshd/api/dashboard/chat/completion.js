@@ -6,7 +6,7 @@ import { ApiError, eventsOf, post } from "../http.js";
 import { BROKEN, TOO_LONG } from "./translator.js";
 
 const RETRY_MS = 1000;
-const STALLED_MS = 10 * 60 * 1000; // the longest wait without progress
+const STALLED_MS = 10 * 60 * 1000; // Give up after this long without progress.
 const LOSSES = { slow: "was slow", drain: "handed over", full: "was full" };
 const WAITING = "waiting for the model";
 
@@ -56,15 +56,15 @@ async function withRetries(job) {
   }
 }
 
-// A question without an answer is left out, unless it has a document: the chat still shows that, so the next one may be about it.
+// Unanswered messages are omitted from the history, unless they have an attachment that a later message may refer to.
 const isKept = ({ answer, files, pictures, error, errorCode }) =>
   answer || (files.length > 0 && !(error && (pictures.length || errorCode === "context_length_exceeded")));
 
 const isComing = (status) => ["loading", "idle"].includes(status?.kind);
 
-// Whether waiting is likely to cure the error.
+// Returns whether the error is probably temporary.
 function passes(error, status) {
-  if (error.code === "model_not_found") return status?.kind === "loading"; // it is still being downloaded
+  if (error.code === "model_not_found") return status?.kind === "loading"; // The model is still downloading.
   if (!["stage_unavailable", "not_ready"].includes(error.code)) return error.code === "busy";
   return error.fields.pending || "progress" in error.fields || isComing(status);
 }
@@ -130,7 +130,7 @@ function recovery({ from, to, reason, stall_ms, from_disk }) {
   return `${from} ${pick(LOSSES, reason, "dropped out")}. ${to} took over in ${ms(stall_ms)}${how}.`;
 }
 
-// For an answer that has begun on a disk.
+// Returns the notices for a response that started on layers served from disk.
 function diskNotes({ hops, recoveries }) {
   if (recoveries.some((each) => each.from_disk)) return [];
   return hops.filter((hop) => hop.from_disk).map((hop) => `${hop.name} runs layers from its disk, which is slower.`);

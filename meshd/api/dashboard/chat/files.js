@@ -1,18 +1,19 @@
-// Reads a document for the chat: a text file here, a PDF at the node. Returns {name, text, note}, or throws Unreadable.
+// Extracts a document's text, using the node for PDFs. Returns {name, text, note}, or throws Unreadable.
 
 import { count, sentence } from "../dom.js";
 import { ApiError, post } from "../http.js";
 
 const MAX_BYTES = 20 * 2 ** 20;
 const MAX_CHARS = 2000000;
-const CHARS_PER_TOKEN = 10; // more than any tokenizer gets
-const DOCUMENTS_SHARE = 0.85; // of the context; the rest is for the question and the answer
+const CHARS_PER_TOKEN = 10; // This is an upper bound for any tokenizer.
+// Documents may fill this fraction of the context. The rest is for the message and the response.
+const DOCUMENTS_SHARE = 0.85;
 const TOKENIZE_MS = 8000;
 const OFFICE = /\.(docx?|xlsx?|pptx?|od[tsp]|pages|rtf|epub)$/i;
 
 export class Unreadable extends Error {}
 
-// The document is beyond the context. `beginning` is the part of it that fits.
+// The document exceeds the context length. `beginning` is the part that fits.
 export class TooLong extends Unreadable {
   constructor(message, beginning) {
     super(message);
@@ -20,7 +21,7 @@ export class TooLong extends Unreadable {
   }
 }
 
-// `used`: the tokens of the question's other documents.
+// `used` is the token count of the message's other documents.
 export async function readDocument(file, model, used) {
   if (file.size > MAX_BYTES) throw new Unreadable("It is larger than 20 MB.");
   const bytes = new Uint8Array(await file.arrayBuffer());
@@ -30,7 +31,7 @@ export async function readDocument(file, model, used) {
   const isPdf = /\.pdf$/i.test(file.name) || String.fromCharCode(...bytes.subarray(0, 5)) === "%PDF-";
   const { text, notes, share = 1 } = isPdf ? await readPdf(file, most) : decodeText(bytes);
   const named = (part, ...words) => ({ name: file.name, ...part, note: words.filter(Boolean).join(" · ") });
-  // Without a tokenizer, as while the model downloads, the request itself will say if it is too long.
+  // If no tokenizer is available yet, as during a download, the request itself reports an overflow.
   const part = context
     ? await fitting(text.slice(0, most), model, context * DOCUMENTS_SHARE - used)
     : { text: text.slice(0, most) };
@@ -41,7 +42,7 @@ export async function readDocument(file, model, used) {
   throw new TooLong(`It is too long for ${limit}.`, part.text ? { ...named(part, kept, size), kept } : null);
 }
 
-// The longest beginning that has at most `room` tokens, to within a fifth.
+// Returns the longest prefix that has at most `room` tokens, to within 20%.
 async function fitting(whole, model, room) {
   for (let length = whole.length; length > 0 && room >= 1; length = Math.floor(length * 0.8)) {
     const text = whole.slice(0, length).replace(/[\ud800-\udbff]$/, "");
@@ -75,11 +76,11 @@ async function readPdf(file, most) {
   }
 }
 
-// Text as editors save it: UTF-8 or UTF-16, with or without a byte-order mark, or Windows' older Western encoding.
+// Decodes UTF-8 or UTF-16, with or without a byte order mark, or Windows-1252.
 function decodeText(bytes) {
   const encoding = encodingOf(bytes);
   const whole = new TextDecoder(encoding).decode(bytes);
-  // A log has a run of zeros where the power failed. Files that are no text have such bytes all over.
+  // Tolerate a few control bytes, such as zeros in a log after a power failure. Binary files have many.
   if (countOf(/\0+|[\x01-\x06\x10-\x17]/g, whole) > Math.max(1, whole.length / 100))
     throw new Unreadable("It is neither text, a PDF nor an image.");
   const text = whole.replaceAll("\0", "").replace(/\r\n?/g, "\n").trimEnd();
@@ -88,7 +89,7 @@ function decodeText(bytes) {
     const damaged = countOf(/\ufffd/g, text);
     return { text, notes: [damaged > 0 && count(damaged, "damaged character")] };
   }
-  // Western words have few accents in a row. Whole words of them are Cyrillic, Greek, Chinese or the like.
+  // Long runs of non-ASCII characters indicate a non-Western encoding, such as Cyrillic, Greek or Chinese.
   if (countOf(/[^\0-\x7f]{4}/g, text) > countOf(/[^\0-\x7f]/g, text) / 12)
     throw new Unreadable("Its encoding is neither Unicode nor Western. Save it as UTF-8.");
   return { text, notes: ["not Unicode, read as Windows-1252"] };
@@ -99,11 +100,11 @@ const countOf = (pattern, text) => text.match(pattern)?.length ?? 0;
 function encodingOf(bytes) {
   const marked = { 0xfffe: "utf-16le", 0xfeff: "utf-16be", 0xefbb: "utf-8" }[(bytes[0] << 8) | bytes[1]];
   if (marked) return marked;
-  // Without a mark, UTF-16 shows in the zero byte beside each space, digit and Latin letter.
+  // Without a byte order mark, UTF-16 is recognised by the zero byte next to each ASCII character.
   const sample = bytes.subarray(0, 4096);
   const [even, odd] = [0, 1].map((parity) => sample.filter((byte, index) => byte === 0 && index % 2 === parity).length);
   if (Math.max(even, odd) > Math.max(4 * Math.min(even, odd), sample.length / 100)) return odd > even ? "utf-16le" : "utf-16be";
-  // A few bad bytes, as where a file was cut off, do not make the rest another encoding.
+  // A few invalid bytes, as in a truncated file, do not rule out UTF-8.
   const text = new TextDecoder().decode(bytes);
   return countOf(/\ufffd/g, text) > countOf(/[^\0-\x7f\ufffd]/g, text) ? "windows-1252" : "utf-8";
 }

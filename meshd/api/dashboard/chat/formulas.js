@@ -1,4 +1,4 @@
-// Finds LaTeX in Markdown, and makes MathML of it, which browsers typeset themselves.
+// Finds LaTeX in Markdown and converts it to MathML, which browsers render natively.
 // Temml builds elements, so no markup is parsed here either.
 
 import { el } from "../dom.js";
@@ -7,16 +7,17 @@ import temml from "../vendor/temml.js";
 const MAX_CHARS = 4000;
 const MAX_IN_LINE = 1000;
 const MAX_LINES = 100;
-const MAX_SIZE = [20, 200]; // of rules and spaces, in em and in points
+const MAX_SIZE = [20, 200]; // This limits the size of rules and spaces, in em and in points.
 const MAX_ELEMENTS = 5000;
-const MAX_DEPTH = 40; // of elements within each other; a browser may lay out each level several times
-const KEPT = 500; // a growing answer is drawn again with every token
+const MAX_DEPTH = 40; // Nesting is limited, because a browser may lay out each level several times.
+const KEPT = 500; // This many formulas are cached, because a response is rendered again for every token.
 const made = new Map();
 
-// Temml cannot be interrupted, so it gets nothing whose work may grow beyond the length of the source.
+// Temml cannot be interrupted, so commands whose cost can grow faster than the input are restricted.
 const DEFINITION = /\\(?:[egx]?def|(?:future)?let|(?:new|renew|provide)command)(?![a-zA-Z])/;
 const ODD_ENVIRONMENT = /\\begin(?![a-zA-Z])(?!\s*\{(?:align(?:ed)?at\*?\}\s*\{\d\d?\}|(?!align(?:ed)?at)[a-zA-Z]+\*?\}))/;
-const COPYING = /\\(?:(?:math)?llap|cancelto|equilibrium)|<=>>|<<=>/g; // each works on its argument several times
+// These commands process their argument several times.
+const COPYING = /\\(?:(?:math)?llap|cancelto|equilibrium)|<=>>|<<=>/g;
 const MAX_COPYING = 4;
 const isBounded = (source) =>
   source.length <= MAX_CHARS &&
@@ -25,13 +26,13 @@ const isBounded = (source) =>
   (source.match(COPYING) ?? []).length <= MAX_COPYING;
 const depthOf = (element) => 1 + Math.max(0, ...[...element.children].map(depthOf));
 
-// No formula holds a blank line or a code span. A mark without its partner is text, and so cannot swallow the rest of an answer.
+// Formulas cannot contain blank lines or code spans. An unmatched delimiter stays text, so it cannot swallow the rest.
 const DISPLAYED = [/^\$\$([^$`]+)\$\$/, /^\\\[([^`]+?)\\\]/, /^(\\begin\{(\w+\*?)\}[^`]+?\\end\{\2\})/];
 const IN_LINE = [
   DISPLAYED[0],
   /^\\\(([^`]+?)\\\)/,
-  /^\\\[(?=[^\]]*(?:[_^=]|\\\w))([^`]+?)\\\]/, // an escaped [word] is none
-  /^\$(?!\s)((?:\\.|[^$`\\\n])+)(?<!\s)\$(?=th\b|\W|$)/, // nor are $5-$10 and $HOME/$PATH
+  /^\\\[(?=[^\]]*(?:[_^=]|\\\w))([^`]+?)\\\]/, // An escaped [word] is not a formula.
+  /^\$(?!\s)((?:\\.|[^$`\\\n])+)(?<!\s)\$(?=th\b|\W|$)/, // This excludes $5-$10 and $HOME/$PATH.
   /^\$ (?=[a-zA-Z] \$|[^$]*[\\^_=])([^$`\n]+) \$(?! ?\d)/, // with spaces, it must look like mathematics
 ];
 const firstMatch = (patterns, text) => patterns.reduce((found, pattern) => found ?? pattern.exec(text), null);
@@ -53,7 +54,7 @@ function inLine(state, silent) {
   return true;
 }
 
-// A formula that has its lines to itself.
+// Parses a display formula, which is on its own lines.
 function displayed(state, first, end, silent) {
   if (!"$\\".includes(state.src[state.bMarks[first] + state.tShift[first]])) return false;
   let after = first + 1;

@@ -1,5 +1,5 @@
-// Moving to another node's page. Browsers keep storage per address, so the link carries the key and the chats in its fragment,
-// which is never sent.
+// Moves the session to another node's dashboard. Browser storage is per origin, so the link carries the API key and
+// the chats in its URL fragment, which is never sent to a server.
 
 import { answerAgain, openChat, takeChats } from "./chat.js";
 import { count } from "../dom.js";
@@ -12,7 +12,7 @@ import { toast } from "../widgets.js";
 
 const MAX_FRAGMENT_CHARS = 900000; // Firefox refuses addresses over 1 MB
 
-// The fragment: the open chat, then the others that fit, newest first. `behind` counts the rest.
+// Builds the fragment from the open chat and as many others as fit, newest first. `behind` counts the omitted chats.
 export function handover() {
   const open = openChat();
   const fragment = new URLSearchParams({ key: currentKey() ?? "", settings: JSON.stringify(settings()) });
@@ -31,7 +31,7 @@ export function handover() {
   return fragment;
 }
 
-// Takes over what a link carries besides the key and the open chat. `view`: the first view of the room.
+// Imports a link's data other than the key and the open chat. `view` is the first view of the room.
 export function arrive(fragment, view) {
   const others = fragment.getAll("other").map(parse).map(decodeChat).filter(Boolean);
   let behind = Number(fragment.get("behind"));
@@ -43,8 +43,8 @@ export function arrive(fragment, view) {
   if (behind > 0) toast(`${count(behind, "chat")} stayed behind. Open the previous address when its device is back.`);
 }
 
-// Anybody can write a link, and it must not ask with this browser's rights or flood its list. The referrer cannot be forged,
-// and of a node's pages only the links to other nodes send one. A reload may keep it for a fragment from elsewhere.
+// Checks the referrer, so that an outside link cannot send requests or import many chats. It cannot be forged, and the
+// dashboard sends it only on links to other nodes. A reload may keep the referrer with a fragment from elsewhere.
 function cameFrom(devices) {
   if (!document.referrer || performance.getEntriesByType("navigation")[0]?.type !== "navigate") return false;
   const { protocol, hostname, port } = new URL(document.referrer);

@@ -9,8 +9,9 @@ import { errorCodeOf } from "./translator.js";
 const ENTRY = "chat.";
 const TEXTS = ["question", "answer", "reasoning", "model", "speed", "note", "error", "seed"];
 const LISTS = ["route", "recoveries"];
-const PICTURE = /^data:image\/jpeg;base64,/; // as attachments.js makes them; any other address would be loaded
-const MAX_FORKS = 500; // within each other
+// Only the data URLs from attachments.js are allowed, because the browser would fetch other URLs.
+const PICTURE = /^data:image\/jpeg;base64,/;
+const MAX_FORKS = 500; // This limits the nesting depth of conversation branches.
 const chats = new Map();
 
 export function startHistory(changedElsewhere) {
@@ -60,7 +61,7 @@ export const chatById = (id) => chats.get(id);
 export const titleOf = ({ turns: [first] }) =>
   first.question.replace(/\s+/g, " ").slice(0, 80) || first.files[0]?.name || "A picture";
 
-// The chats that contain the text, newest first.
+// Returns the chats that contain the text, newest first.
 export function findChats(text) {
   const matches = (turn) => !text || `${turn.question}\n${turn.answer}`.toLowerCase().includes(text.toLowerCase());
   return [...chats.values()].filter((chat) => chat.turns.some(matches)).sort((a, b) => b.updated - a.updated);

@@ -11,13 +11,15 @@ parser.use(findFormulas);
 parser.linkify.set({ fuzzyLink: false }); // "setup.py" is not a web site
 
 const PLAIN_TAGS = new Set(["p", "ul", "li", "blockquote", "strong", "em", "s", "thead", "tbody", "tr"]);
-const HIGHLIGHT_CHARS = 20000; // a growing block is highlighted again with every token
+// Highlighting is limited, because a streaming code block is highlighted again for every token.
+const HIGHLIGHT_CHARS = 20000;
 const MAX_CHARS = 150000;
 const MAX_TOKENS = 30000;
-const MAX_PARAGRAPH_CHARS = 20000; // the time to lay one out can grow faster than its length
-const PIECE = /.{1,4000}$|.{0,4000}\n|.{1,4000}/gsu; // of plain text, which is cut at a line's end where it has one
-const MAX_LINK_CHARS = 4000; // one address may be used thousands of times
-const DRAWING_MS = 2000; // after that, the rest of a drawing's code gets no colours
+const MAX_PARAGRAPH_CHARS = 20000; // A paragraph's layout time can grow faster than its length.
+// This pattern splits plain text into chunks, preferably at line ends.
+const PIECE = /.{1,4000}$|.{0,4000}\n|.{1,4000}/gsu;
+const MAX_LINK_CHARS = 4000; // URL length is limited, because a reference link can be repeated thousands of times.
+const DRAWING_MS = 2000; // After this much time in one render, the remaining code is not highlighted.
 const ALIASES = {
   python: "py",
   javascript: "js",
@@ -35,7 +37,7 @@ const ALIASES = {
   makefile: "make",
 };
 
-let lateAt = null; // of the drawing that runs now, which may be of many answers
+let lateAt = null; // This is the deadline of the current render, which may cover many responses.
 const isLate = () => performance.now() > lateAt;
 
 // Returns the top-level blocks. A text that is too large is shown as it was written.
@@ -70,7 +72,8 @@ function container(token) {
   if (tag === "ol") return el("ol", { start: token.attrGet("start") });
   if (tag === "table") return el("table", { tabindex: 0 });
   if (tag === "th" || tag === "td") return el(tag, { "data-align": token.attrGet("style")?.split(":")[1] });
-  if (token.type === "heading_open") return el("h3", { "data-size": tag }); // below the message's own heading
+  // Use h3 to stay below the message's own heading level.
+  if (token.type === "heading_open") return el("h3", { "data-size": tag });
   return el(PLAIN_TAGS.has(tag) ? tag : "span");
 }
 
@@ -90,10 +93,10 @@ function leaf(token) {
       return [el("br")];
     case "hr":
       return [el("hr")];
-    case "image": // never loaded: its address could carry the conversation out of the room
+    case "image": // Images are never loaded, because their URLs could leak the conversation.
       return [link(token.attrGet("src"), token.content || "image")];
     default:
-      return [withFewMarks(token.content)]; // they may have been entities
+      return [withFewMarks(token.content)]; // Decoded HTML entities may have added combining marks.
   }
 }
 

@@ -26,7 +26,8 @@ export function startSettings() {
   });
   $("forget").addEventListener("click", () => {
     if (!confirm("Delete all chats, the settings and the key from this browser?")) return;
-    addEventListener("pagehide", () => names().forEach(remove)); // last, or a running answer would be saved again
+    // Clear the storage last, or a running response would be saved again.
+    addEventListener("pagehide", () => names().forEach(remove));
     location.reload();
   });
 }

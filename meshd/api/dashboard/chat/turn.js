@@ -6,7 +6,7 @@ import { markdown, plainText } from "./markdown.js";
 import { shownName } from "../room/room.js";
 import { button, copyButton, tool } from "../widgets.js";
 
-const drawn = new WeakMap(); // element -> a copy of the turn that it shows
+const drawn = new WeakMap(); // This map holds a copy of the turn that each element last rendered.
 
 // Enter sends and Shift+Enter breaks the line. A touch keyboard has no Shift+Enter, so there Enter breaks the line.
 export const isSendKey = (event) =>
@@ -62,7 +62,7 @@ export function makeTurn({ ask, correct, show }) {
   return item;
 }
 
-// With `isPlain`, the answer is shown as it was written.
+// With `isPlain`, the response is shown as plain text instead of Markdown.
 export function fillTurn(item, turn, running, isPlain) {
   const part = (selector) => item.querySelector(selector);
   const before = drawn.get(item);

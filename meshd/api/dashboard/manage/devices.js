@@ -7,7 +7,7 @@ import { byName, isBlocked, isPresent, offersOf, shownName, slower, stateOf, STA
 import { button } from "../widgets.js";
 
 const TIMEOUT_MS = 30000;
-// Action -> its button, what it does, and what is said when it has begun.
+// Each action has a button label, a description and a confirmation message.
 const ACTIONS = {
   drain: ["Drain", "It moves its running requests to other devices, and accepts no new ones until you resume it.", "hands its work over"],
   resume: ["Resume", "", "accepts requests again"],
@@ -94,7 +94,7 @@ function factsOf(device) {
   return [layers, ...gpusOf(device), ["Speed", speed], version, ...site, without, memory];
 }
 
-// Only the device that serves this page says what lies where. Of the others, the room knows the sizes of their GPUs.
+// Only the node that serves this page reports its weight placement. For other nodes, only GPU sizes are known.
 function gpusOf({ ownModels, gpus = [] }) {
   const share = ({ device, weights_mb, holds }) =>
     el("p", {}, `${device}: ${mb(weights_mb)}`, el("span", { class: "muted" }, ` ${holds}`));

@@ -6,7 +6,7 @@ import { askForKey } from "../key.js";
 import { button, command } from "../widgets.js";
 
 const TIMEOUT_MS = 30000;
-const QUIET_ZONE = 4; // modules of white that the QR standard requires around a code
+const QUIET_ZONE = 4; // The QR standard requires a white border of this many modules.
 let pending = false;
 
 export function startInvite() {
@@ -71,7 +71,7 @@ function invitation({ ask_only, line, link, qr, allows, notice, expires_s, trust
   ];
 }
 
-// How a phone comes to trust the room's HTTPS.
+// Renders the instructions for installing the room's CA certificate on a phone.
 function trusting({ steps, link, sha256, qr }) {
   return [
     qrCode(qr, "the room's certificate"),

@@ -7,7 +7,7 @@ import { shownName, stageLabel, statusOfListed } from "../room/room.js";
 import { button, tool } from "../widgets.js";
 
 const TIMEOUT_MS = 60000;
-const HUB_AFTER_MS = 700; // without typing; the words leave the room
+const HUB_AFTER_MS = 700; // Wait for a pause in typing, because the search terms are sent to the Hugging Face Hub.
 const SOURCES = { "this device": "Downloaded", catalog: "Catalog", hub: "Hugging Face" };
 let changed = () => {};
 let view = null;
@@ -59,7 +59,7 @@ function draw() {
   keyed($("model-hits"), [...abandoned, ...offered], ({ id, source, name }) => id ?? `${source} ${name}`, make, fill);
 }
 
-// Returns the node's answer, or null after showing why there is none.
+// Returns the node's response, or shows the error and returns null.
 async function request(path, body, method) {
   say($("models-why"), "");
   try {
@@ -130,7 +130,7 @@ function stateWords({ state, stage, progress, replicas, reason, context_length, 
 
 // --- the search ---
 
-// Shows this device's and the catalog's models at once, and the hub's after a pause.
+// Shows local and catalog models immediately, and Hugging Face results after a delay.
 async function search(pauseMs) {
   searching.abort();
   const { signal } = (searching = new AbortController());

@@ -1,4 +1,4 @@
-// What the dialogs that change the room share: whether the key may do that, and how a failure is told.
+// Permission checks and error display for the admin dialogs.
 
 import { el, prose } from "../dom.js";
 import { ApiError, call } from "../http.js";
@@ -6,7 +6,7 @@ import { askForKey } from "../key.js";
 
 const TIMEOUT_MS = 5000;
 
-// This only tidies the page: the node checks the rights. If it does not answer, the controls stay.
+// This only affects the UI, because the node enforces access. If the node does not respond, the controls stay visible.
 export async function isAdmin() {
   try {
     return (await (await call("/mesh/caller", { signal: AbortSignal.timeout(TIMEOUT_MS) })).json()).right === "admin";

@@ -1,11 +1,11 @@
-// The routes of recent answers, from the event log and from the chat's own streams. One of them is drawn in the picture.
+// Tracks the routes of recent requests, from the event log and the chat's streams. The diagram highlights one of them.
 
 import { $, count, el, keyed, ms, patch, pick, range } from "../dom.js";
 import { showPicture } from "./picture.js";
 import { reuseWords } from "./prompts.js";
 
 const KEPT = 12;
-const STALE_MS = 180000; // a failed request leaves no last event
+const STALE_MS = 180000; // Requests go stale after this long, because a failed request logs no final event.
 const MODES = {
   cold: "first route",
   scout: "new route",
@@ -13,9 +13,9 @@ const MODES = {
   pinned: "chosen route",
   "greedy-fallback": "fallback route",
 };
-const answers = new Map(); // session -> answer, oldest first
+const answers = new Map(); // Requests are indexed by session id, oldest first.
 let view = null;
-let picked = null; // null: the newest
+let picked = null; // Null selects the newest request.
 
 export const nameOf = (node) => view?.devices.find((peer) => peer.node_id === node)?.name ?? String(node ?? "?").slice(0, 8);
 const idOf = (name) => view?.devices.find((peer) => peer.name === name)?.node_id ?? name;
@@ -124,7 +124,7 @@ function figures({ running, timings, tokens, mode = "forwarded" }) {
   return `${count(tokens, "token")}, ${speed}, ${pick(MODES, mode, mode)}`;
 }
 
-// The rate, and how many tokens came sooner because they were drafted. That says nothing about the answer's quality.
+// Describes the decode speed and the number of accepted draft tokens, which does not reflect output quality.
 export function speedWords({ tokens_per_s, accepted_tokens }) {
   const drafts = accepted_tokens ? [`${count(accepted_tokens, "token")} sped up by drafts`] : [];
   return [`${tokens_per_s.toFixed(1)} tokens/s`, ...drafts];

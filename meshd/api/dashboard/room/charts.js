@@ -14,7 +14,7 @@ export function sample(room) {
   const all = [room.peers.self, ...room.peers.peers].filter(
     (peer) => peer && ["alive", "suspect", "draining"].includes(peer.state),
   );
-  // Every stage counts each token; those that hold the model's end count what leaves the room.
+  // Every stage counts each token, so only nodes with the last layer are summed.
   const tails = all.filter((peer) => peer.layers && peer.layers[1] >= peer.num_layers);
   const rate = tails.reduce((sum, peer) => sum + (peer.status?.tokens_per_s ?? 0), 0);
   const flight = all.reduce(
@@ -54,7 +54,8 @@ function chart(target, points, now, what) {
   const y = (value) => HIGH - (value / top) * (HIGH - 6);
   let line = "";
   points.forEach(([t, value], i) => {
-    const gap = i === 0 || t - points[i - 1][0] > 10000; // the tab was hidden: no line over what nobody saw
+    // Break the line where samples are missing because the tab was hidden.
+    const gap = i === 0 || t - points[i - 1][0] > 10000;
     line += `${gap ? "M" : "L"}${x(t).toFixed(1)} ${y(value).toFixed(1)}`;
   });
   target.setAttribute("viewBox", `0 0 ${WIDE} ${HIGH + 14}`);

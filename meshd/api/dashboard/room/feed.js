@@ -1,6 +1,6 @@
-// Where everything comes from: the room's document every second, and the event log as it happens.
-// The event stream is read with fetch and not with EventSource, which cannot send a key. While it is down the events
-// travel with the document. A hidden tab asks for nothing: browsers allow few connections to one host.
+// The dashboard's data source: it polls the room's state every second and streams the event log.
+// The stream uses fetch, because EventSource cannot send an API key. While the stream is down, events arrive with
+// the polls. A hidden tab makes no requests, because browsers allow few connections per host.
 
 import { call, eventsOf } from "../http.js";
 
@@ -31,7 +31,7 @@ export class Feed {
   }
 
   async wake() {
-    await this.look(); // first, because events refer to its nodes by id
+    await this.look(); // Fetch the room first, because events refer to its nodes by id.
     if (!document.hidden) this.listen();
   }
 
@@ -56,7 +56,7 @@ export class Feed {
         this.onRoom(room);
         for (const event of room.events ?? []) this.tell(event, this.first);
       } catch (error) {
-        console.error(error); // a mistake in one part of the page must not end the others
+        console.error(error); // An error in one component must not break the others.
       }
       this.first = false;
     }
@@ -86,14 +86,14 @@ export class Feed {
         this.streaming = true;
         for await (const event of eventsOf(response)) this.tell(event, false);
       } catch {
-        // The documents go on, with the events in them; the stream is tried again.
+        // Polling continues and includes the events until the stream reconnects.
       }
       this.streaming = false;
       await new Promise((resolve) => setTimeout(resolve, SLOW_MS));
     }
   }
 
-  // Each event once, whichever way it came; the room's document follows soon after what changes it.
+  // Delivers each event once, from either source, and refreshes the room soon after an event that changes it.
   tell(event, old) {
     const mark = `${event.t} ${event.ev} ${event.node} ${event.session ?? ""} ${event.text ?? ""}`;
     if (this.seen.has(mark)) return;

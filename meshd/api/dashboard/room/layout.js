@@ -10,8 +10,8 @@ export function layOut(items, numLayers) {
   for (const cell of cells) cell.top = Math.max(0, ...cells.filter((each) => precedes(each, cell)).map(({ top }) => top + 1));
   const rows = Math.max(0, ...cells.map(({ top }) => top + 1));
   for (const cell of cells) cell.bottom = Math.min(rows, ...cells.filter((each) => precedes(cell, each)).map(({ top }) => top));
-  const filled = []; // for each column, its first free row
-  cells.sort((a, b) => a.top - b.top || b.bottom - a.bottom); // tall cells at the edge, where no route crosses them
+  const filled = []; // This array holds the first free row of each column.
+  cells.sort((a, b) => a.top - b.top || b.bottom - a.bottom); // Tall cells go at the edge, where no route crosses them.
   for (const cell of cells) {
     const free = filled.findIndex((row) => row <= cell.top);
     cell.column = free < 0 ? filled.length : free;

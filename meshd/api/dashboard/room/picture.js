@@ -1,4 +1,4 @@
-// The room as a picture. A question runs from top to bottom through the model's layers, and replicas stand side by side.
+// Draws the room diagram. Requests flow from top to bottom through the model's layers, and replicas are side by side.
 // Thin lines are the possible routes, and the thick one is the route of an answer.
 
 import { openNodeDetails } from "./details.js";
@@ -6,8 +6,8 @@ import { $, el, icon, keyed, patch, percent, pick, range, say, svg } from "../do
 import { layOut } from "./layout.js";
 import { byName, isBlocked, layersOf, shownName, stateOf, STATES, symbolOf } from "./room.js";
 
-const ROOMY = 3; // more rows or columns than this get small cards
-const MAX_LINKS = 60; // more lines than this are a blur
+const ROOMY = 3; // Compact cards are used above this many rows or columns.
+const MAX_LINKS = 60; // More lines than this would be unreadable.
 const LOADS = { claimed: "about to load", proving: "being verified" };
 let view = null;
 let answer = null;
@@ -65,7 +65,7 @@ function fillCard({ firstElementChild: card }, device) {
   say(card.querySelector(".facts"), device.beacon_only ? "beacon only" : (pick(STATES, state, null) ?? caption(device, hop)));
 }
 
-// Of the whole load. The device's own figure starts again with each stage.
+// Returns the overall load progress. The device's own progress value restarts with each phase.
 const progressOf = (device) => view.hive.loading.find(({ name }) => name === device.name)?.progress ?? 0;
 
 // A step may compute several tokens, so a hop's time is shown only as its share of the route's.
@@ -77,7 +77,7 @@ function troubleOf({ one_way, status: health }) {
   return health.temp_c >= 85 ? `hot, ${Math.round(health.temp_c)} °C` : "";
 }
 
-// The one fact that matters most about a live device.
+// Returns the most important status text for a live device.
 function caption(device, hop) {
   const health = device.status;
   if (device.loading) return pick(LOADS, device.loading.stage, `loading, ${percent(progressOf(device))}`);
@@ -115,7 +115,7 @@ function routeLines(stops, [source, sink]) {
   return [line(abandoned, "abandoned"), line(steps, "glow"), line(steps, "way"), answer.running && line(steps, "way running")];
 }
 
-// Each [from, to] where `to` is lower down and holds the layer that follows the last one of `from`.
+// Returns each [from, to] pair where `to` is lower down and holds the layer after the last layer of `from`.
 function pairs(stops) {
   const follows = (from, to) => to.layers[0] <= from.layers[1] && from.layers[1] < to.layers[1] && from.bottom < to.top;
   return stops.flatMap((from) => stops.filter((to) => follows(from, to)).map((to) => [from, to]));

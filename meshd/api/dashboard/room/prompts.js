@@ -1,4 +1,4 @@
-// The prompts of this node's clients: a bar for each that is being read, and what the cache had of the last one.
+// Shows a progress bar for each running prefill of this node's clients, and the cache hits of the last one.
 
 import { $, count, duration, el, patch, pick, say } from "../dom.js";
 
@@ -13,7 +13,7 @@ const MISSES = {
 const number = (value) => value.toLocaleString("en");
 let seen = new Set();
 
-// A prompt gets its bar when it is seen again, so that short ones do not flash.
+// A progress bar appears only on the second update, so that short prefills do not flicker.
 export function showPrompts({ reading = [], last_read = [] }) {
   const slow = reading.filter(({ request }) => seen.has(request));
   seen = new Set(reading.map(({ request }) => request));

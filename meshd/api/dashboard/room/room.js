@@ -1,4 +1,4 @@
-// What the room's document (GET /mesh/room) means for one model: its devices, and whether it can answer.
+// Derives one model's devices and availability from the response of GET /mesh/room.
 
 import { count, duration, percent, pick, range } from "../dom.js";
 
@@ -14,16 +14,17 @@ export const STATES = {
   blocked: "removed",
   yielding: "yielding",
 };
-const SHOWN_BY_COVERAGE = ["ready", "loading", "idle"]; // in these states, a model's layers say more than its line of the list
+// In these states, layer coverage is more informative than the model list entry.
+const SHOWN_BY_COVERAGE = ["ready", "loading", "idle"];
 const SETTLE_MS = 4000;
 let typedNames = {};
 let failedSince = new Map();
 
-// The short name that somebody typed for a model, else the room's name for it. Requests use the latter.
+// Returns the short name that a user typed, or else the full name. Requests always use the full name.
 export const shownName = (model) => pick(typedNames, model, model);
 export const fullName = (shown) => Object.keys(typedNames).find((model) => typedNames[model] === shown) ?? shown;
 export function learnNames(room) {
-  typedNames = { ...typedNames, ...room.typed_names }; // old chats show models that have gone
+  typedNames = { ...typedNames, ...room.typed_names }; // Keep old names, because saved chats may show removed models.
 }
 
 export const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
@@ -46,7 +47,7 @@ export function symbolOf(device) {
   return device.status.battery_pct === null ? "desktop" : "laptop";
 }
 
-// A stage of `meshd pull`, or none while devices load their layers.
+// Returns the label for a phase of `meshd pull`. There is no phase while devices load their layers.
 export const stageLabel = (stage) => (!stage ? "Loading" : ["download", "waiting"].includes(stage) ? "Downloading" : "Preparing");
 
 export const offersOf = (peer) => (peer.models?.length ? peer.models : [peer]).filter((offer) => offer.model);
@@ -54,7 +55,7 @@ export const offersOf = (peer) => (peer.models?.length ? peer.models : [peer]).f
 // Returns {model, models, listed, self, hive, devices, status, losses, gateways}.
 // A device is a peer whose layers are those of this model.
 // `losses` returns {model, slowdown} for each model of which only the device of that name has some layers in memory.
-// A `wanted` model that no device serves yet has only its line of the room's list.
+// If no device serves the `wanted` model yet, only its model list entry is available.
 export function viewOf(room, wanted) {
   const listed = settled(room.room_models ?? [], performance.now());
   const unserved = listed.find(
@@ -78,7 +79,7 @@ export function viewOf(room, wanted) {
   return { model, models, listed, self: room.status.node_id, hive, devices, status, losses, gateways };
 }
 
-// Device -> how many times slower answers are without it; null if they end.
+// Maps each device to the slowdown factor if it fails, or to null if the model would become unavailable.
 const slowdownsOf = (hive) => new Map([...hive.single.map(([, , name]) => [name, null]), ...(hive.without ?? [])]);
 export const slower = (slowdown) => (slowdown < 1.5 ? "a little slower" : `about ${Math.round(slowdown)} times slower`);
 
@@ -90,7 +91,7 @@ function settled(listed, now) {
   return listed.map((line) => (isFresh(line) ? { ...line, state: "loading", progress: 0, reason: "" } : line));
 }
 
-// A state that the page has no words for is shown by its name and its reason.
+// An unknown state is displayed with its raw name and reason.
 export function statusOfListed({ state, stage, progress, reason }) {
   if (state === "failed") return { kind: "broken", label: "Cannot answer", text: reason };
   if (state === "ready") return { kind: "ready", label: "Ready", text: "" };
@@ -110,7 +111,8 @@ function deviceOf(peer, hive) {
 function modelsOf(peers, hive, listed) {
   const offers = peers.filter(isPresent).flatMap(offersOf);
   const names = new Set([hive.model, ...offers.map((offer) => offer.model), ...listed.map(({ name }) => name)].filter(Boolean));
-  for (const { model, task } of offers) if (task && model !== hive.model) names.delete(model); // it cannot chat
+  // Embedding and reranking models cannot chat.
+  for (const { model, task } of offers) if (task && model !== hive.model) names.delete(model);
   return [...names].sort().map((name) => {
     const own = offers.filter((offer) => offer.model === name);
     const holders = own.filter((offer) => offer.layers).length;

@@ -36,8 +36,8 @@ export function showStatus({ models, devices, status }, chosen) {
   ]);
 }
 
-// The node that served the page is gone: links to the others. `fragment` carries the key and the chats to them, and
-// the referrer shows them that the link is the room's own.
+// Shows links to other nodes after this page's node is lost. `fragment` carries the API key and the chats, and
+// the referrer proves that the link came from this room.
 export function showLost(view, fragment) {
   const devices = view?.devices ?? [];
   const own = devices.find((device) => device.node_id === view.self);
@@ -58,7 +58,7 @@ export function showLost(view, fragment) {
   ]);
 }
 
-// Returns a link to another node. If that node owes a proof, the key and the chats are added only after the click.
+// Returns a link to another node. If the node must be verified first, the key and chats are added after the click.
 function handoverLink({ http, name }) {
   const withSecrets = () => el("a", { class: "button", href: `${http}/#${latestFragment}`, referrerpolicy: "origin" }, name);
   if (!currentKey() || !needsProof(http)) return withSecrets();
@@ -73,7 +73,7 @@ function handoverLink({ http, name }) {
   return el("a", { class: "button", href: `${http}/`, on: { click } }, name);
 }
 
-// On this network, the address of a device in another place may be a stranger's, who must not get the key.
+// A remote device's address may belong to an untrusted host on this network, which must not receive the key.
 const isNearby = (device) => device.state === "alive" && !device.reached_through && !device.behind_nat && !isUnreached(device);
 const isUnreached = ({ one_way, last_heard_s }) => one_way && (last_heard_s ?? Infinity) > UNHEARD_S;
 

@@ -1,11 +1,11 @@
-// The event log in words: all of it in Details, and the latest arrivals and losses under the picture.
+// Renders the full event log in Details, and the latest node joins and failures under the diagram.
 
 import { $, el, keyed, ms, pick, prose, shape } from "../dom.js";
 
 const KEPT = 60;
 const HEADLINES = 3;
 
-// Event -> its shape, and its words. `who` returns the name for a node id.
+// This table maps each event to its icon shape and text. `who` returns the name for a node id.
 const WORDS = {
   join: ["alive", () => "joined"],
   refute: ["alive", () => "is responding again"],
