@@ -198,7 +198,7 @@ class App:
             Route("POST", "/admin/stop", admin, self._stop),
         ]
 
-    # --- Checks that run before the handler ---
+    # --- checks that run before the handler ---------------------------------------------------------------------------
 
     def style(self, head: Request) -> ResponseStyle:
         """Return the error format of the requested API, and the headers for CORS, HTTPS and the address proof."""
@@ -297,7 +297,7 @@ class App:
             raise NotFound(f"{request.path[:200]} cannot be forwarded to another node")
         return await self._run(route, replace(request, passed_on=True, right=Right.ADMIN), writer)
 
-    # --- Generation requests that run on this node ---
+    # --- generation requests that run on this node --------------------------------------------------------------------
 
     async def _chain(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
@@ -319,7 +319,7 @@ class App:
         wanted = await read_completion(fields, own, node, request.tenant)
         return await answer_openai(COMPLETION, wanted, own, node, writer, recorder=request.recorder)
 
-    # --- APIs that are translated to chat completions ---
+    # --- APIs that are translated to chat completions -----------------------------------------------------------------
 
     def _translated(self, read: Callable[[Fields, ReplyStamp], Translation | Json]) -> Handler:
         """Return the handler of a translated API. ``read`` returns the final response if there is nothing to generate."""

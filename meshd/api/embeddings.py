@@ -362,7 +362,7 @@ def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> Toke
     return TokenInput(struct.pack(f"<{len(whole)}i", *whole))
 
 
-# --- Responses ---
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 def _headers(fields: Fields) -> Headers:

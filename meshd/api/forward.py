@@ -380,7 +380,7 @@ async def _next(link: Link, stream: Stream) -> Message | None:
             raise LinkLost(f"{link.peer[:8]} has been silent for {SILENCE_TIMEOUT_S:g} s")
 
 
-# --- The entry node's side ---
+# --- the entry node's side --------------------------------------------------------------------------------------------
 
 
 class _StreamWriter:

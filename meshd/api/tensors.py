@@ -21,7 +21,7 @@ from meshd.inference.engine import Embedding, Engine, max_logit_rows
 from meshd.models.dtypes import wire_dtype
 from meshd.vocabulary import LayerRange
 
-# --- The tensor format ---
+# --- the tensor format ------------------------------------------------------------------------------------------------
 # Bodies use the safetensors format: a length, a JSON header and raw bytes. The code avoids numpy, which the daemon
 # never loads.
 #

@@ -53,7 +53,7 @@ class AsyncClient:
         """Try the node at ``url`` first for the next request."""
         self._entries.prefer(url)
 
-    # --- Plain requests ---
+    # --- plain requests -----------------------------------------------------------------------------------------------
 
     async def get(self, path: str) -> Any:
         """GET ``path`` from the first node that responds, and return the JSON. Raises RequestFailed, NoEntry."""
@@ -94,7 +94,7 @@ class AsyncClient:
         """Return the documents' indexes and scores, best first. Keyword arguments are request fields, such as ``top_n``."""
         return ranking_in(await self.post("/v1/rerank", {**body, "query": query, "documents": list(documents)}))
 
-    # --- Generation ---
+    # --- generation ---------------------------------------------------------------------------------------------------
 
     async def ask(self, prompt: str | None = None, **body: Any) -> Mapping[str, Any]:
         """Generate a response and return the final JSON object of ``POST /chain``.

@@ -1,11 +1,11 @@
-"""The failover state machine of a streamed answer (`Answer`), and chat history updates (`Turn`).
+"""The failover state machine of a streamed response (`Answer`), and chat history updates (`Turn`).
 
-`Answer` decides the order of entries, the resume request, silence timeouts, which failures to retry and when to give up. It is
-pure: time is an argument and it does no I/O. The caller performs the action that `next` returns and reports the result (`line`,
-`refused`, `lost`, `awake`), until `next` returns None or raises.
+`Answer` decides the order of entry nodes, the resume request, silence timeouts, which failures to retry and when to
+give up. It takes the time as an argument and does no I/O. The caller performs the action that `next` returns and
+reports the result (`line`, `refused`, `lost`, `awake`), until `next` returns None or raises.
 
-Invariants: token ids are returned once each, in order. All returned ids go to the next entry as forced tokens. An entry that
-answered is not retried before the others. Times are seconds on the caller's monotonic clock.
+Invariants: each token id is returned once, in order. All returned ids go to the next entry node as forced tokens. A
+node that failed is not retried before the others. Times are seconds on the caller's monotonic clock.
 """
 
 from __future__ import annotations
@@ -21,15 +21,17 @@ from meshd.client.entries import Entries, NoEntry, NotMeshd, RequestFailed, docu
 from meshd.errors import MeshdError, NotReady, UnsupportedParameter
 from meshd.status.shapes import event_misfit
 
-SILENCE_S: Final = 1.0  # on request, an entry sends four heartbeats a second
-PATIENCE_S: Final = 15.0  # longer than a hiccup of the network
+# The client fails over after this much silence. A healthy entry node sends four heartbeats per second when asked.
+SILENCE_S: Final = 1.0
+PATIENCE_S: Final = 15.0  # The client gives up after this long without progress, which outlasts a brief network outage.
 CONNECT_S: Final = 3.0
-LONGER: Final = 0.5  # the silence timeout grows by this share per lost entry: failover is useless if all are slow
-AWAKE_S: Final = 1.0  # timeout for another entry's liveness check
-FRESH_S: Final = 1.0  # an entry's error about the room is stale after this long
-LATE_S: Final = 0.5  # grace after the deadline for the entry's own timeout error
-PAUSE_S: Final = 0.05  # pause before retrying once all entries have failed
-FULL_S: Final = 1.0  # maximum back-off while all entries are full; slots free up as answers end
+# The silence timeout grows by this fraction for each lost node, because failover does not help if all nodes are slow.
+LONGER: Final = 0.5
+AWAKE_S: Final = 1.0  # This is the timeout for a health check of another entry node.
+FRESH_S: Final = 1.0  # An error from an entry node is considered stale after this long.
+LATE_S: Final = 0.5  # Wait this long past the deadline, so that the node's own timeout error can arrive.
+PAUSE_S: Final = 0.05  # Wait this long before retrying once all entry nodes have failed.
+FULL_S: Final = 1.0  # This is the maximum backoff while all entry nodes are at capacity.
 _BEAT: Final = {"X-Mesh-Beat": "1"}
 _FULL: Final = 429
 _TOO_LATE: Final = 504
@@ -38,11 +40,11 @@ _MESSAGE_PARTS: Final = ("reasoning_content", "tool_calls")
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """New text of a running answer. The last piece carries the whole answer object in ``final``.
+    """A chunk of a streamed response. The last piece carries the complete response object in ``final``.
 
-    ``route`` names the computing nodes known when the entry accepted the request. ``entry`` is that entry's URL and ``session``
-    its id for the answer. With tools or a schema, ``reasoning`` comes apart from ``text``, and ``tool_calls`` has parts of calls
-    as in OpenAI's streams. The whole calls are in ``final``.
+    ``route`` names the pipeline's nodes at the time the request was accepted. ``entry`` is the entry node's URL, and
+    ``session`` is its id for the response. With tools or a schema, ``reasoning`` is separated from ``text``, and
+    ``tool_calls`` holds deltas as in OpenAI's streams. The complete calls are in ``final``.
     """
 
     text: str = ""
@@ -57,7 +59,7 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Post:
-    """Action: send this request and report each response line. Report `lost` on a ``connect_s`` or ``read_s`` timeout."""
+    """Tells the caller to send this request and report each response line, or to call `lost` on a timeout."""
 
     url: str
     body: Mapping[str, Any]
@@ -68,7 +70,7 @@ class Post:
 
 @dataclass(frozen=True, slots=True)
 class Race:
-    """Action: health-check these entries concurrently and report the first to respond."""
+    """Tells the caller to health-check these nodes concurrently and report the first to respond."""
 
     urls: tuple[str, ...]
     within_s: float
@@ -76,7 +78,7 @@ class Race:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Action: sleep for ``seconds`` before asking for the next action."""
+    """Tells the caller to sleep for ``seconds`` before asking for the next action."""
 
     seconds: float
 
@@ -111,7 +113,7 @@ class _Progress:
 
 
 class Answer:
-    """The state machine of one streamed answer. ``request`` is the body of ``POST /chain``."""
+    """The state machine of one streamed response. ``request`` is the body of ``POST /chain``."""
 
     def __init__(self, entries: Entries, request: Mapping[str, Any], patience: Patience, now: float) -> None:
         self._entries, self._patience, self._began = entries, patience, now
@@ -119,20 +121,21 @@ class Answer:
         self._several = len(entries.urls) > 1
         self._at = entries.first
         self._progress = _Progress()
-        self._tried: dict[int, tuple[MeshdError, float]] = {}  # failures since the last token, with their times
+        # This dict holds each node's error, and its time, since the last progress.
+        self._tried: dict[int, tuple[MeshdError, float]] = {}
         self._before, self._give_up = 0, now + patience.patience_s
-        self._left = 0  # entries that were lost since then
+        self._left = 0  # This counts the nodes lost since the last progress.
         self._pause_s = PAUSE_S
         self._heard = now
-        self._asked = self._alive = now  # times of the current request and of its latest line
+        self._asked = self._alive = now  # These are the times of the current request and of its latest response line.
         self._todo: deque[Post | Race | Pause] = deque()
         self._racing: list[int] = []
         self._failed: MeshdError | None = None
         self._whole = False
-        self.listening = False  # whether to keep reading the current response
+        self.listening = False  # The caller keeps reading the current response while this is true.
 
     def next(self, now: float) -> Post | Race | Pause | None:
-        """Return the next action, or None when the answer is complete. Raises RequestFailed, NoEntry."""
+        """Return the next action, or None when the response is complete. Raises RequestFailed, NoEntry."""
         if self._failed is not None:
             raise self._failed
         if self._whole:
@@ -231,7 +234,7 @@ class Answer:
         self._go_elsewhere(problem, now)
 
     def _worked(self, problem: MeshdError) -> bool:
-        """Return whether the entry worked for long before failing. This is progress: a partial prefill is kept."""
+        """Return whether the node ran for a long time before failing. That is progress, as a partial prefill is cached."""
         stalled = isinstance(problem, RequestFailed) and problem.http_status == _TOO_LATE
         return not stalled and self._alive - self._asked > self._patience.patience_s
 
@@ -246,21 +249,22 @@ class Answer:
             self._at, (failure, at) = max(self._tried.items(), key=lambda tried: (_worth(tried[1][0]), tried[1][1]))
             if late or now - at <= FRESH_S or not _worth(failure):
                 self._failed = failure
-            return  # otherwise the error is stale, so retry that entry
+            return  # If the error was stale, the same node is retried.
         if not left:
             self._pause_s = min(FULL_S, 2 * self._pause_s) if self._all_full() else PAUSE_S
             self._todo.append(Pause(self._in_time(self._pause_s, now)))
             self._tried.clear()
             left = others[:1] or [self._at]
-        if isinstance(problem, NoEntry) and len(left) > 1:  # other entries may have failed with it
+        # Health-check the other nodes first, because the same outage may affect them.
+        if isinstance(problem, NoEntry) and len(left) > 1:
             self._racing = left
             self._todo.append(Race(tuple(self._entries.urls[i] for i in left), self._in_time(AWAKE_S, now)))
         self._at = left[0]
 
     def _refusal(self) -> MeshdError | None:
-        """Return the error to raise if every reachable entry rejected a request parameter, else None.
+        """Return the error to raise if every reachable node rejected a request parameter, or else None.
 
-        An entry that began the answer may come back.
+        The result is also None once the response has started, because the node that accepted it may come back.
         """
         reached = [failure for failure, _ in self._tried.values() if _worth(failure)]
         return reached[0] if reached and all(map(_may_be_older, reached)) and not self._progress.begun else None
@@ -296,14 +300,14 @@ class Answer:
         return f"more than the {most} tokens asked for" if too_many else ""
 
     def _with_what_came_before(self, final: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the final answer object, with the output of earlier entries prepended."""
+        """Return the final response object, including the output from before any failover."""
         if len(final.get("tokens", ())) >= len(self._progress.tokens):
             return final
         return {**final, "tokens": list(self._progress.tokens), "text": self._progress.text}
 
 
 def _event(data: str) -> tuple[Mapping[str, Any], str]:
-    """Parse an event and return (event, error). An invalid event is dropped whole: it may be another program's."""
+    """Parse an event and return (event, error). Invalid events are discarded, because the server may not be meshd."""
     try:
         event = json.loads(data)
     except (ValueError, RecursionError):
@@ -313,12 +317,12 @@ def _event(data: str) -> tuple[Mapping[str, Any], str]:
 
 
 def _may_be_older(problem: MeshdError) -> bool:
-    """Return whether an entry refused a parameter, such as ``tools``, that one of a newer version may take."""
+    """Return whether a node rejected a parameter, such as ``tools``, that a newer version may support."""
     return isinstance(problem, RequestFailed) and problem.error.get("code") == UnsupportedParameter.code
 
 
 def _worth(problem: MeshdError) -> int:
-    """Rank an error for reporting: about the room (2), entry not ready (1), entry unreachable or not meshd (0)."""
+    """Rank how informative an error is: 2 for a room error, 1 if not ready, 0 if unreachable or not meshd."""
     if not isinstance(problem, RequestFailed) or isinstance(problem, NotMeshd):
         return 0
     return 1 if problem.error.get("code") == NotReady.code else 2
@@ -328,14 +332,15 @@ def _worth(problem: MeshdError) -> int:
 
 Message = dict[str, Any]
 Content = str | list[dict[str, Any]]
-"""A text, or parts as in a chat completion, which may be pictures."""
+"""Message content is a string or a list of chat completion parts, which may include images."""
 
 
 class Turn:
     """A context manager that adds one chat turn to the caller's ``messages``, which may begin with a system message.
 
-    The question, if there is one, is appended at once and the answer on exit, even if stopped partway. Only a finished answer
-    has tool calls. If the request fails, or is stopped before any text arrives, ``messages`` is restored.
+    The user message, if any, is appended immediately. The response is appended on exit, even if it is partial, but only
+    a complete response includes tool calls. If the request fails or is stopped before any text arrives, ``messages`` is
+    restored.
     """
 
     def __init__(self, messages: MutableSequence[Message], said: Content | None) -> None:
@@ -355,7 +360,8 @@ class Turn:
     def __exit__(
         self, kind: type[BaseException] | None, _error: BaseException | None, _at: TracebackType | None
     ) -> None:
-        failed = kind is not None and issubclass(kind, Exception)  # others, like GeneratorExit, mean the caller stopped
+        # Other exceptions, such as GeneratorExit, mean that the caller stopped reading.
+        failed = kind is not None and issubclass(kind, Exception)
         answer = "".join(self._heard)
         if failed or (not answer and self._final is None):
             del self._messages[self._question]

@@ -1,6 +1,6 @@
-"""The requests and answers of `Client.embed` and `Client.rerank`. Pure.
+"""Builds the requests and parses the responses of `Client.embed` and `Client.rerank`. This module does no I/O.
 
-Many texts go in several requests, so that each ends within the client's timeout and the loss of an entry costs only one.
+Texts are sent in batches, so that each request finishes within the timeout and a node failure loses only one batch.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ TEXTS_AT_ONCE: Final = 128
 
 
 class Ranked(NamedTuple):
-    """A document's place in the list that was sent, and its score."""
+    """A document's index in the request, and its relevance score."""
 
     position: int
     score: float
@@ -27,10 +27,10 @@ def embedding_requests(texts: Sequence[str], body: Mapping[str, Any]) -> Iterato
 
 
 def vectors_in(answer: Mapping[str, Any]) -> list[list[float]]:
-    """The vectors of one answer, in the order of its texts."""
+    """Return the vectors in an embedding response, in input order."""
     return [entry["embedding"] for entry in answer["data"]]
 
 
 def ranking_in(answer: Mapping[str, Any]) -> list[Ranked]:
-    """The documents of an answer of ``/v1/rerank``, the best first."""
+    """Return the results of a ``/v1/rerank`` response, best first."""
     return [Ranked(entry["index"], entry["relevance_score"]) for entry in answer["results"]]

@@ -1,6 +1,6 @@
-"""A room's entry nodes, the client's errors, and fetching a document with failover.
+"""The list of entry nodes, the client's errors, and failover for non-streaming requests.
 
-Decides which entry is tried first and which failures are retried on another. Pure: no I/O. Raises RequestFailed, NoEntry.
+This module decides which node is tried first and which failures are retried on another. It does no I/O.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from meshd.status.shapes import DOCUMENTS, ErrorBody, misfit
 
 HTTP_PORT: Final = 8090
 DEFAULT_URL: Final = f"http://127.0.0.1:{HTTP_PORT}"
-# Another entry may do better; other statuses are the caller's fault.
+# These HTTP statuses are retried on another node. Any other error status is final.
 _ELSEWHERE: Final = frozenset({429, 502, 503, 504})
 
-# Suffixes that users paste with an address: other clients' base paths, or an endpoint's path.
+# This pattern matches paths that users paste along with an address, such as /v1, so that they can be stripped.
 _BEHIND: Final = re.compile(
     r"(/v1(/[a-z/]*)?|/chain|/status|/mesh/(peers|hive|model|room|targets))?/*([?#].*)?$", re.IGNORECASE
 )
-_ERRNO: Final = re.compile(r"^\[Errno -?\d+\] ")  # prefix of OSError messages
+_ERRNO: Final = re.compile(r"^\[Errno -?\d+\] ")  # OSError messages start with this prefix.
 
 Read = TypeVar("Read")
 
@@ -31,7 +31,7 @@ Read = TypeVar("Read")
 class RequestFailed(MeshdError):
     """An error response from the room, with its HTTP status and the whole error object.
 
-    ``waited_s``: how long the entry was silent before sending it.
+    ``waited_s`` is how long the entry node was silent before it sent the error.
     """
 
     def __init__(self, status: int, error: Mapping[str, Any], *, waited_s: float = 0.0) -> None:
@@ -55,11 +55,11 @@ class NotMeshd(RequestFailed):
 
     @property
     def final(self) -> bool:
-        return False  # other entries may be fine
+        return False  # Other entry nodes may still work.
 
 
 class NoEntry(PeerError):
-    """None of the entries could be reached. ``refused_at``: the last one's URL, if nothing listens there."""
+    """No entry node could be reached. ``refused_at`` is the last URL tried, if it refused the connection."""
 
     code = "no_entry"
     refused_at: str = ""
@@ -86,13 +86,13 @@ def unreachable(url: str, why: str) -> NoEntry:
     elif parts.port is None:
         cure = f"nodes answer on port {HTTP_PORT} by default: try {url}:{HTTP_PORT}"
     error = NoEntry(f"{url}: {_ERRNO.sub('', why)}; {cure}")
-    if "refused" in why:  # every system's word for it; httpx passes on only the text
+    if "refused" in why:  # httpx exposes only the error text, which contains "refused" on every OS.
         error.refused_at = url
     return error
 
 
 class Entries:
-    """The entry URLs in the given order. ``first`` indexes the one that answered last, which is tried first."""
+    """The entry node URLs. ``first`` is the index of the node that last responded, which is tried first."""
 
     def __init__(self, urls: Sequence[str] | str) -> None:
         self.urls = tuple(base_of(url) for url in ([urls] if isinstance(urls, str) else urls))
@@ -101,7 +101,7 @@ class Entries:
         self.first = 0
 
     def prefer(self, url: str) -> None:
-        """Try this entry first next time."""
+        """Try the node at ``url`` first for the next request."""
         self.first = self.urls.index(base_of(url))
 
     def after(self, at: int) -> list[int]:
@@ -151,11 +151,11 @@ class Call(Generic[Read]):
 
 def document(url: str, status: int, body: bytes) -> Any:
     """Parse and validate a JSON response. Raises RequestFailed for an ``error``, NotMeshd for a schema mismatch."""
-    if status == 200 and not body and url.endswith("/api/copy"):  # as Ollama answers
+    if status == 200 and not body and url.endswith("/api/copy"):  # Like Ollama, this route returns an empty body.
         return None
     try:
         found = json.loads(body)
-    except (ValueError, RecursionError):  # RecursionError: nested too deeply
+    except (ValueError, RecursionError):  # Deeply nested JSON raises RecursionError.
         raise NotMeshd(url, status, "not JSON") from None
     has_error = isinstance(found, dict) and "error" in found
     if has_error and not misfit(found, ErrorBody):
@@ -173,5 +173,5 @@ def text(url: str, status: int, body: bytes) -> str:
 
 
 def failure(status: int, found: Mapping[str, Any]) -> RequestFailed:
-    """The ``error`` object of a document, as an exception."""
+    """Convert a response's ``error`` object to an exception."""
     return RequestFailed(status, found["error"])

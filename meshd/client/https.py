@@ -1,11 +1,11 @@
-"""How both clients reach a node that speaks HTTPS, without being told of it or of its certificate.
+"""Automatic HTTPS detection and certificate verification for the sync and async clients.
 
-* Before a plain request to another machine, a client asks without its key whether the node there speaks HTTPS.
-  The same request carries the challenge that `key_policy` requires.
-* A certificate that no public authority vouches for is accepted if the node proves it by the client's key (`key_proof`).
-  A client without a key takes that of this device's room for the proof.
+* Before sending plain HTTP to another machine, the client checks whether the node uses HTTPS. This probe omits the API
+  key, and carries the challenge that `key_policy` requires.
+* A certificate without a public CA is accepted if the node authenticates it with the client's API key (`key_proof`). A
+  client without a key uses the key of this device's room for that check.
 
-`Securer` decides, as a generator of the requests to send. The two transports send them.
+`Securer` contains the logic, as a generator of requests. The two transports send those requests.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from meshd.errors import Forbidden, MeshdError, Unauthorized
 from meshd.links.identity import key_proof
 from meshd.vocabulary import HTTPS_HEADER, Endpoint
 
-# A stream queued behind httpx's default limit of 100 connections would treat its entry as silent.
+# Connections are unlimited, because a stream queued behind httpx's default limit of 100 would time out and fail over.
 _LIMITS: Final = httpx.Limits(max_connections=None, max_keepalive_connections=20)
-_NO_CHECK_TIME: Final = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME
+_NO_CHECK_TIME: Final = 0x200000  # This is OpenSSL's X509_V_FLAG_NO_CHECK_TIME.
 
 _Result = TypeVar("_Result")
 _Steps = Generator[tuple[httpx.Request, ssl.SSLContext], httpx.Response, _Result]
 
 
 class Securer:
-    """What a client has learnt of its nodes: which speak HTTPS, and the certificates that they have proven."""
+    """Negotiates transport security, and remembers which nodes use HTTPS and their verified certificates."""
 
     def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
         self._key = key
-        # Without a key no proof is possible, so only the addresses for failover are tied to this network.
+        # Without an API key, nodes cannot be verified, so only the failover URLs are restricted to the current network.
         self._policy = KeyPolicy(urls if key else urls[1:])
         self._speaks_https: dict[bytes, bool] = {}
         self._proven: dict[bytes, ssl.SSLContext] = {}
@@ -49,7 +49,7 @@ class Securer:
     def steps(self, request: httpx.Request) -> _Steps[httpx.Response]:
         """Yield each request to send with its TLS context, and return the response to ``request``.
 
-        It is sent each response, and thrown each httpx.ConnectError.
+        The caller passes responses back with ``send``, and httpx.ConnectError with ``throw``.
         """
         url = request.url
         if url.scheme == "http":
@@ -66,7 +66,7 @@ class Securer:
         needs_probe = self._key or url.netloc not in self._speaks_https
         if needs_probe and not Endpoint(url.host, 0).is_loopback:
             headers, is_proven = yield from self._probe(request)
-            # Only the first response is remembered, since a later one may be a stranger's.
+            # Only the first result is cached, because the address may later belong to an untrusted host.
             self._speaks_https.setdefault(url.netloc, HTTPS_HEADER in headers)
             if HTTPS_HEADER in headers:
                 return None
@@ -89,7 +89,7 @@ class Securer:
         digest = key_proof.digest_of(self._key)
         asked = key_proof.challenge(digest, secrets.token_bytes(key_proof.NONCE_BYTES))
         probe = _bare(request, f"{key_proof.ADDRESS_PATH}?challenge={asked}")
-        probe.headers["Host"] = request.headers["Host"]  # A reverse proxy finds the node by it.
+        probe.headers["Host"] = request.headers["Host"]  # A reverse proxy routes by the Host header.
         headers = (yield probe, _public()).headers
         given = headers.get(key_proof.PROOF_HEADER, "").encode()
         return headers, hmac.compare_digest(given, key_proof.address_proof(digest, asked).encode())
@@ -106,7 +106,7 @@ class Securer:
         asked = key_proof.challenge(digest, secrets.token_bytes(key_proof.NONCE_BYTES))
         question = _bare(request, f"{key_proof.PATH}?challenge={asked}")
         question.headers["Connection"] = (
-            "close"  # a connection that is kept would show this certificate after its renewal
+            "close"  # A reused connection would still present the old certificate after a renewal.
         )
         try:
             answer = yield question, _unchecked()
@@ -121,14 +121,14 @@ class Securer:
 
 
 def https_url(plain: httpx.URL) -> httpx.URL:
-    """Return the URL for HTTPS on the port of a plain one."""
+    """Convert an HTTP URL to an HTTPS URL on the same port."""
     return plain.copy_with(scheme="https", port=plain.port or 80)
 
 
 def _bare(request: httpx.Request, target: str) -> httpx.Request:
-    """Return a request to the same node with the same timeouts, which has no key and no text.
+    """Return a HEAD request to the same node, with the same timeouts but no API key or body.
 
-    Without a key, a node answers only to the host names that it knows.
+    The Host is localhost, because a node rejects unknown host names in requests without a key.
     """
     url = request.url.copy_with(raw_path=target.encode(), userinfo=b"")
     return httpx.Request("HEAD", url, headers={"Host": "localhost"}, extensions=request.extensions)
@@ -141,7 +141,7 @@ def _is_unverified(error: BaseException | None) -> bool:
 
 
 def _proven_untrusted(headers: httpx.Headers, digest: bytes, asked: str) -> bytes | None:
-    """Return the certificate in a node's answer to a challenge; None unless its proof is right."""
+    """Return the certificate from a challenge response, or None if its proof is invalid."""
     try:
         certificate = base64.b64decode(headers.get(key_proof.CERTIFICATE_HEADER, ""))
     except ValueError:
@@ -151,7 +151,7 @@ def _proven_untrusted(headers: httpx.Headers, digest: bytes, asked: str) -> byte
 
 
 def _key_refusal() -> httpx.Response:
-    """Return the response that a node gives for an unknown key. The node's own words are not verified, and so not shown."""
+    """Build a local 401 response for an unknown key. The server's own message is unauthenticated, so it is not shown."""
     refused = Unauthorized(
         "this key is not known there, or has ended, so it was not sent;"
         " 'meshd key show --api' on any device of the room prints the room's"
@@ -163,7 +163,7 @@ def _key_of_this_device() -> str | None:
     from meshd.config import default_state_dir  # noqa: PLC0415 - few clients come here
     from meshd.links.identity import mesh_key  # noqa: PLC0415
 
-    with suppress(MeshdError, RuntimeError):  # then the certificate's error is reported
+    with suppress(MeshdError, RuntimeError):  # Without a local key, the original certificate error is reported.
         state = Path(os.environ.get("MESHD_STATE_DIR") or default_state_dir()).expanduser()
         return mesh_key.load(Path(os.environ.get("MESHD_MESH_KEY") or state / "mesh.key")).api_key()
     return None
@@ -180,13 +180,13 @@ def _public() -> ssl.SSLContext:
 
 @functools.cache
 def _unchecked() -> ssl.SSLContext:
-    """Return the context for a challenge, which has no secret and whose answer proves itself."""
+    """Return a TLS context without verification. Challenges hold no secret, and their responses carry a proof."""
     return httpx.create_ssl_context(verify=False)
 
 
 @functools.lru_cache(maxsize=64)
 def _only(certificate: bytes) -> ssl.SSLContext:
-    """Return a context that accepts this certificate alone. Its proof is fresh, so neither its hosts nor the clocks matter."""
+    """Return a TLS context pinned to this certificate. Host and date checks are skipped, because it was just verified."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
@@ -195,11 +195,12 @@ def _only(certificate: bytes) -> ssl.SSLContext:
 
 
 # --- transports -------------------------------------------------------------------------------------------------------
-# Each TLS context has a pool of its own, so that no request takes a connection that was verified otherwise, or not at all.
+# Each TLS context has its own connection pool, so that a request never reuses a connection that was verified
+# differently.
 
 
 class SecuringTransport(httpx.BaseTransport):
-    """Sends the requests of an httpx.Client as `Securer` says."""
+    """An httpx.Client transport that sends each request through `Securer`."""
 
     def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
         self._securer = Securer(key, urls)
@@ -233,7 +234,7 @@ class SecuringTransport(httpx.BaseTransport):
 
 
 class AsyncSecuringTransport(httpx.AsyncBaseTransport):
-    """Sends the requests of an httpx.AsyncClient as `Securer` says."""
+    """An httpx.AsyncClient transport that sends each request through `Securer`."""
 
     def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
         self._securer = Securer(key, urls)

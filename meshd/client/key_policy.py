@@ -1,11 +1,11 @@
-"""The rule for which address may get a client's API key and prompts over plain HTTP.
+"""Decides which addresses may receive a client's API key and prompts over plain HTTP.
 
-After a network change or a new DHCP lease, a node's address may belong to a stranger. So before each request to another machine,
-the client sends a challenge (`key_proof`), and goes on only if the response proves that the server already knows the key.
-The dashboard follows the same rule in proof.js.
+After a network change or a new DHCP lease, a node's address may belong to an untrusted host. Before each request to
+another machine, the client therefore sends a challenge (`key_proof`), and continues only if the response proves that
+the server already knows the key. The dashboard follows the same rule in proof.js.
 
-Older nodes cannot send a proof. An address that has never sent one is therefore still used, but only while this device keeps
-the IP address that it had when the client was created.
+Older nodes cannot send a proof. An address that has never sent one is still used, but only while this device keeps the
+IP address that it had when the client was created.
 """
 
 from __future__ import annotations

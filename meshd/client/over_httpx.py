@@ -14,7 +14,7 @@ from meshd.errors import Unauthorized
 
 
 def entries_of(urls: Sequence[str] | str) -> Entries:
-    """Validate the entry URLs. Raises NoEntry; requesting a malformed one would raise assorted errors."""
+    """Validate the entry node URLs. Raises NoEntry for a malformed URL, instead of httpx's various errors."""
     entries = Entries(urls)
     for url in entries.urls:
         if wrong := not_an_address(url):
@@ -26,9 +26,9 @@ def not_an_address(url: str) -> str:
     """Return an error naming a malformed URL, or "". The host name need not resolve."""
     try:
         found = httpx.URL(url)
-        found.host.encode("idna")  # the resolver would raise UnicodeError for an empty or overlong label
+        found.host.encode("idna")  # The resolver would raise UnicodeError for an empty or overlong label.
         sound = found.scheme in ("http", "https") and bool(found.host) and 0 <= (found.port or 0) <= 65535
-    except (httpx.InvalidURL, ValueError):  # a name that cannot be encoded is a ValueError
+    except (httpx.InvalidURL, ValueError):  # A host name that cannot be encoded raises ValueError.
         sound = False
     return "" if sound else f"{url[:200]!r} is not an address such as http://HOST:8090"
 

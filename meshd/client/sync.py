@@ -1,4 +1,4 @@
-"""The blocking client: runs the decisions of `entries` and `answer` on httpx.Client."""
+"""The blocking client. It drives the state machines in `entries` and `answer` with httpx.Client."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
 
 
 class Client:
-    """A blocking client for a room. ``urls`` are tried in turn, starting with the one that answered last.
+    """A blocking client for a room. ``urls`` are tried in turn, starting with the one that last responded.
 
-    With several entries, a stream requests heartbeats. After ``silence_s`` without one it fails over to the first other entry
-    that responds. ``timeout_s`` applies to everything else.
+    With several URLs, a stream requests heartbeats. After ``silence_s`` without one, it fails over to the first other
+    node that responds. ``timeout_s`` applies to everything else.
     """
 
     def __init__(
@@ -47,13 +47,13 @@ class Client:
         self._http.close()
 
     def prefer(self, url: str) -> None:
-        """Try this entry first next time."""
+        """Try the node at ``url`` first for the next request."""
         self._entries.prefer(url)
 
-    # --- documents ----------------------------------------------------------------------------------------------------
+    # --- plain requests -----------------------------------------------------------------------------------------------
 
     def get(self, path: str) -> Any:
-        """The JSON document at ``path`` from the first entry that answers. Raises RequestFailed, NoEntry."""
+        """GET ``path`` from the first node that responds, and return the JSON. Raises RequestFailed, NoEntry."""
         return self._call("GET", path, None, document)
 
     def text(self, path: str) -> str:
@@ -61,7 +61,7 @@ class Client:
         return self._call("GET", path, None, text)
 
     def post(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
-        """POST and return the JSON answer."""
+        """POST ``body`` to ``path`` and return the JSON response."""
         return self._call("POST", path, body or {}, document)
 
     def _call(
@@ -80,18 +80,24 @@ class Client:
     # --- embeddings ---------------------------------------------------------------------------------------------------
 
     def embed(self, texts: Sequence[str], **body: Any) -> list[list[float]]:
-        """Return an embedding vector for each text (model, dimensions …). Long texts are cut, unless ``truncate`` is False."""
+        """Return an embedding vector for each text. Long texts are truncated unless ``truncate`` is False.
+
+        Keyword arguments are request fields, such as ``model`` and ``dimensions``.
+        """
         answers = [self.post("/v1/embeddings", each) for each in embedding_requests(texts, body)]
         return [vector for answer in answers for vector in vectors_in(answer)]
 
     def rerank(self, query: str, documents: Sequence[str], **body: Any) -> list[Ranked]:
-        """The documents' positions and scores, the best first (model, top_n …)."""
+        """Return the documents' indexes and scores, best first. Keyword arguments are request fields, such as ``top_n``."""
         return ranking_in(self.post("/v1/rerank", {**body, "query": query, "documents": list(documents)}))
 
-    # --- answers ------------------------------------------------------------------------------------------------------
+    # --- generation ---------------------------------------------------------------------------------------------------
 
     def ask(self, prompt: str | None = None, **body: Any) -> Mapping[str, Any]:
-        """Ask the room, and return the whole answer object of ``POST /chain`` (prompt, messages, max_tokens, seed …)."""
+        """Generate a response and return the final JSON object of ``POST /chain``.
+
+        Keyword arguments are request fields, such as ``messages``, ``max_tokens`` and ``seed``.
+        """
         final: Mapping[str, Any] = {}
         for piece in self.stream(prompt, **body):
             final = piece.final or final
@@ -100,9 +106,10 @@ class Client:
     def chat(
         self, messages: MutableSequence[Message], said: Content | None = None, **body: Any
     ) -> Generator[Piece, None, None]:
-        """Send a user message and stream the answer. Without one, the model answers what ``messages`` ends with: tool results.
+        """Send the user message ``said`` and stream the response. Omit ``said`` to continue after tool results.
 
-        Both are appended to ``messages``, even if the answer is partial. An error leaves ``messages`` unchanged.
+        The message and the response are appended to ``messages``, even if the response is partial. An error leaves
+        ``messages`` unchanged.
         """
         with Turn(messages, said) as turn:
             for piece in self.stream(messages=list(messages), **body):
@@ -112,10 +119,10 @@ class Client:
     def stream(
         self, prompt: str | None = None, *, patience_s: float = PATIENCE_S, **body: Any
     ) -> Generator[Piece, None, None]:
-        """Stream the pieces of an answer.
+        """Stream a response in pieces.
 
-        If an entry dies, the stream fails over to the next without losing a token. It gives up after ``patience_s`` without
-        progress. Raises RequestFailed, NoEntry.
+        If the entry node fails, the stream fails over to the next one without losing a token. It gives up after
+        ``patience_s`` seconds without progress. Raises RequestFailed, NoEntry.
         """
         request = body if prompt is None else {**body, "prompt": prompt}
         patience = replace(self._patience, patience_s=patience_s)

@@ -1,4 +1,5 @@
 """The services that manage this node itself: networking, health, and yielding to the device's owner.
 
-`meshd/daemon.py` composes these modules with gossip, links, chain and API.
+Start with `network.py` and `status.py`. `meshd/daemon.py` connects these modules to gossip, links, the pipeline and the
+API.
 """

@@ -1,8 +1,8 @@
 """Clone detection: resolves two devices that share one identity after a disk was cloned.
 
-Peers stay with the device that responds. The two devices decide from the link hello, which proves current possession of the node
-key; datagrams may be old. The one with the longer uptime keeps the identity. The other takes a new one and advertises the former,
-so every node knows both.
+Peers keep using the device that responds. The two devices decide from the link handshake (hello), which proves current
+possession of the node key, whereas datagrams may be stale. The device with the longer uptime keeps the identity. The
+other creates a new identity and also advertises its former one, so that every node knows both.
 """
 
 from __future__ import annotations
@@ -16,18 +16,20 @@ from meshd.eventlog import EventLog
 from meshd.links.identity.node_key import Identity
 from meshd.vocabulary import Endpoint, NodeId
 
-TOGETHER_S: Final = 0.5  # longer than a hello travels, and shorter than a node needs before it serves
+# Uptimes closer than this count as equal. The value exceeds handshake latency, but is less than a node's startup time.
+TOGETHER_S: Final = 0.5
 SHOWN_S: Final = 300.0
 
 
 def keeps_identity_untrusted(hello: Mapping[str, Any], identity: Identity, age_s: float) -> bool:
-    """Whether the clone that sent ``hello`` keeps the identity. ``age_s`` is this node's uptime.
+    """Return whether the clone that sent ``hello`` keeps the identity. ``age_s`` is this node's uptime.
 
-    1. A version that sends no uptime never yields.
-    2. If both started together, the boot ids decide, since each would consider itself older.
-    3. Otherwise the older one keeps it, since the room may be using it already.
+    1. An older version that sends no uptime always keeps it.
+    2. If both started at the same time, the boot ids break the tie, because each would consider itself older.
+    3. Otherwise the longer-running node keeps it, because the room may already be using that node.
 
-    A late hello makes its sender look younger. So both may keep the identity until their next meeting, but never both yield.
+    A delayed hello understates its sender's uptime. Both nodes may then keep the identity until their next handshake,
+    but they never both give it up.
     """
     theirs, boot = hello.get("age_s"), hello.get("boot")
     if not isinstance(theirs, int | float) or not isinstance(boot, bytes):
@@ -44,7 +46,7 @@ class CloneWatch:
         self._logged: set[NodeId] = set()
 
     def check(self, directory: Directory) -> None:
-        """Check a new directory for renewed identities."""
+        """Log any member that has newly replaced a cloned identity."""
         for renewed in directory.members.values():
             former = renewed.advert.former
             kept = directory.get(former) if former is not None else None

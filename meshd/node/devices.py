@@ -1,7 +1,7 @@
-"""Orders that drain, resume, restart or remove any device of the room, from any node.
+"""Commands that drain, resume, restart or remove any device of the room, from any node.
 
-The node that is asked checks the caller's right, and sends an order over the link, which only members can use. No order carries
-code or settings.
+The node that receives the HTTP request authorises it, and sends the command over a peer link, which only members can
+use. Commands never carry code or settings.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from meshd.vocabulary import NodeId, NodeStatus
 
 ASK_S: Final = 5.0
 _PRESENT: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
-_UNNUMBERED: Final = "0.1.0"  # the first of these releases would take an order for a step of an answer
+# Several early releases report this version. The first of them would mistake a command for an inference step.
+_UNNUMBERED: Final = "0.1.0"
 
 OrderKind = Literal[DeviceAction, "block"]
 
@@ -36,7 +37,7 @@ OrderKind = Literal[DeviceAction, "block"]
 class DeviceOrder(Packed, frozen=True):
     """The message that tells a node to drain, resume, restart or leave, or to ``block`` another ``node``.
 
-    It sends the order back when it has begun.
+    The receiver echoes the message as an acknowledgement once the action has started.
     """
 
     KIND: ClassVar[str] = "device.order"
@@ -46,10 +47,10 @@ class DeviceOrder(Packed, frozen=True):
 
 
 class DeviceControl:
-    """Sends orders such as drain or restart to the room's devices, and carries out the orders for this device.
+    """Sends commands such as drain or restart to other devices, and executes the commands for this device.
 
-    ``restart`` begins this node's restart. ``removed`` says that the node stops because it has left the room.
-    ``barred`` is the block list that the node's links obey. With it a block holds before it is on the disk.
+    ``restart`` starts this node's restart. ``removed`` is true if the node is stopping because it has left the room.
+    ``barred`` is the in-memory block list that peer links check, so a block takes effect before it is saved.
     """
 
     def __init__(
@@ -67,10 +68,10 @@ class DeviceControl:
         self._barred = barred or BlockList(config.state / BLOCKED)
         self.saver = Saver(node.events, "the block list")
 
-    # --- giving orders ------------------------------------------------------------------------------------------------
+    # --- sending commands ---------------------------------------------------------------------------------------------
 
     async def order(self, member: Member, action: DeviceAction) -> list[str] | None:
-        """Have a device begin an action. An unreachable one that should leave is blocked instead (see `DeviceOrders`)."""
+        """Tell a device to start an action. If it must leave but is unreachable, block it instead (see `DeviceOrders`)."""
         if _is_reachable(member):
             await self._order(member, DeviceOrder(action, member.node_id))
             return None
@@ -116,7 +117,7 @@ class DeviceControl:
         with trio.fail_after(ASK_S):
             DeviceOrder.read_untrusted(await ask_peer(self._links, node, order.message()) or Message("end"))
 
-    # --- following them -----------------------------------------------------------------------------------------------
+    # --- executing commands -------------------------------------------------------------------------------------------
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a ``device.*`` stream."""
@@ -131,7 +132,7 @@ class DeviceControl:
         stream.cancel()
 
     async def _follow(self, order: DeviceOrder, sender: NodeId) -> None:
-        """Carry out an order on this device, and log it. Raises LocalError."""
+        """Execute a command on this device, and log it. Raises LocalError."""
         state, key, label = self._config.state, self._config.mesh_key_path, self._roster.directory.label
         match order.action:
             case "drain":
@@ -142,9 +143,8 @@ class DeviceControl:
                 self._restart()
             case "leave":
                 require_own_key(state, key)
-                forget_room(
-                    state, key
-                )  # now, so that a failure is reported; the daemon does it again when it has ended
+                # Delete the state now so that errors reach the caller. The daemon repeats this on exit.
+                forget_room(state, key)
                 self.removed = True
                 self._node.stop()
             case "block":

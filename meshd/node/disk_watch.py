@@ -1,4 +1,4 @@
-"""Watches the node's disks, so that ``/status`` and ``meshd doctor`` name what is wrong with them."""
+"""Monitors the node's disks, so that ``/status`` and ``meshd doctor`` can report problems."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ from meshd.system.full_disk import has_no_space
 
 POLL_S: Final = 2.0
 SILENT_S: Final = 10.0
-_LEAST_CHANGE: Final = 0.01  # of the free space; every node makes its forecasts anew for each figure that it hears
+# Smaller changes in free space are not published, because each update makes every node recompute its forecasts.
+_LEAST_CHANGE: Final = 0.01
 
 
 class DiskWatch:
-    """Checks the node's disks regularly. ``warnings`` are those of the latest check."""
+    """Checks the node's disks periodically. ``warnings`` holds the results of the latest check."""
 
     def __init__(self, store: ModelStore, state: Path) -> None:
         self._store = store
         self._state = state
-        self._reader = trio.CapacityLimiter(1)  # a stalled disk must not use up the shared threads
+        self._reader = trio.CapacityLimiter(1)  # A stalled disk must not exhaust the shared thread pool.
         self.warnings: list[str] = []
-        self.free_mb: int | None = None  # see `Health.disk_free_mb`
+        self.free_mb: int | None = None  # This value is published as `Health.disk_free_mb`.
 
     async def run(self) -> None:
         while True:

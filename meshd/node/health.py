@@ -1,7 +1,7 @@
-"""Device health: sampling, overload (jam) detection and the drain state.
+"""Device health: sampling, overload ("jammed") detection and the drain state.
 
-Memory, load, battery, mains, temperature and lag are sampled every 1.5 s. `meshd.system.device` reads the sensors. ``fill``
-adds the daemon's own figures (requests in flight, tokens/s, KV).
+Memory, load, battery, AC power, temperature and event loop lag are sampled every 1.5 s. `meshd.system.device` reads the
+sensors. ``fill`` adds the daemon's own measurements (requests in flight, tokens/s, KV cache usage).
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ import trio
 from meshd.system import device
 from meshd.vocabulary import MB, Health
 
-# --- jam detection ----------------------------------------------------------------------------------------------------
-# Pure. For hysteresis, each cause has separate limits for entering and leaving the jammed state. Entering takes two consecutive
-# samples with a cause; leaving takes four with none. The load limit is far above full use of all cores.
+# --- overload detection -----------------------------------------------------------------------------------------------
+# For hysteresis, each cause has separate thresholds for entering and leaving the jammed (overloaded) state. Entering
+# takes two consecutive samples over a threshold, and leaving takes four with none. The load threshold is far above full
+# use of all cores.
 
 _ENTER_SAMPLES: Final = 2
 _LEAVE_SAMPLES: Final = 4
@@ -27,12 +28,12 @@ _LEAVE_SAMPLES: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class JamLimits:
-    """``(enter, leave)`` thresholds of each jam cause."""
+    """The ``(enter, leave)`` thresholds for each cause of overload."""
 
     ram_free_share: tuple[float, float] = (0.03, 0.06)
     load_per_core: tuple[float, float] = (8.0, 5.0)
     temp_c: tuple[float, float] = (98.0, 92.0)
-    battery_pct: tuple[float, float] = (5.0, 8.0)  # only without mains
+    battery_pct: tuple[float, float] = (5.0, 8.0)  # These thresholds apply only on battery power.
     loop_lag_s: tuple[float, float] = (1.0, 0.3)
 
 
@@ -42,7 +43,7 @@ class JamDetector:
     def __init__(self, cores: int, limits: JamLimits | None = None) -> None:
         self._cores = max(1, cores)
         self._limits = limits or JamLimits()
-        self._run = 0  # consecutive samples that contradict the current state
+        self._run = 0  # This counts the consecutive samples that contradict the current state.
         self.jammed = False
 
     def judge(self, health: Health, loop_lag_s: float) -> bool:
@@ -76,19 +77,20 @@ _log = logging.getLogger(__name__)
 
 
 class HealthSampler:
-    """Samples the device's health until cancelled; ``fill`` completes a sample, ``publish`` gets it."""
+    """Samples the device's health until cancelled. ``fill`` adds data to each sample, and ``publish`` receives it."""
 
     def __init__(self, publish: Callable[[Health], None], fill: Callable[[Health], Health] | None = None) -> None:
         self._publish = publish
         self._fill = fill
-        self._detector = JamDetector(os.cpu_count() or 1)  # the load is the machine's, so all its cores count
+        self._detector = JamDetector(os.cpu_count() or 1)  # The load average is system-wide, so all cores count.
 
     async def run(self) -> None:
         lag_s = 0.0
         while True:
             try:
                 health = await trio.to_thread.run_sync(sample)
-            except OSError as error:  # e.g. out of descriptors; the last sample is gossiped until it expires
+            except OSError as error:
+                # File descriptors may have run out, for example. The previous sample is gossiped until it expires.
                 _log.info("the health of this device cannot be read: %s", error)
             else:
                 self._take(health, lag_s)
@@ -117,29 +119,32 @@ def sample() -> Health:
 
 
 # --- draining ---------------------------------------------------------------------------------------------------------
-# 1. A node drains after two consecutive samples off mains and below ``below_pct``.
-# 2. It resumes on mains, or `BACK_PCT` points above the limit (hysteresis).
-# 3. Only crossings count: a node resumed on a low battery serves until the next one.
-# 4. A recovered battery does not end an operator's drain.
-# 5. An unknown battery or mains state never causes a drain.
+# 1. A node drains after two consecutive samples on battery power and below ``below_pct``.
+# 2. It resumes on AC power, or `BACK_PCT` points above the threshold (hysteresis).
+# 3. Only threshold crossings count, so a node that is resumed manually on a low battery serves until the next crossing.
+# 4. A recharged battery does not end a drain that an operator requested.
+# 5. An unknown battery or AC state never causes a drain.
 
 BACK_PCT: Final = 5
 _SAMPLES: Final = 2
 
 
 class Draining:
-    """The drain state, set by an operator, a low battery or ``sleeping``. ``below_pct`` 0 disables the battery rule. Pure."""
+    """Tracks whether the node is draining, because of an operator, a low battery or system sleep.
+
+    A ``below_pct`` of 0 disables the battery rule.
+    """
 
     def __init__(self, below_pct: int) -> None:
         self._below_pct = below_pct
         self._ordered = self.sleeping = False
         self._battery = ""
         self._low = False
-        self._against = 0  # consecutive samples that contradict `_low`
+        self._against = 0  # This counts the consecutive samples that contradict `_low`.
 
     @property
     def reason(self) -> str:
-        """The reason why the node drains; "" while it does not."""
+        """The reason why the node is draining, or "" if it is not."""
         return "told to" if self._ordered else "the device is going to sleep" if self.sleeping else self._battery
 
     def order(self) -> None:

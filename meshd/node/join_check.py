@@ -30,10 +30,10 @@ _BLOCKED_BY: Final = {
 
 
 class JoinCheck:
-    """Warns while no peer has answered, that is, while ``heard`` returns False.
+    """Logs warnings while no peer has responded, that is, while ``heard`` returns False.
 
-    1. After `SILENT_S`, ``tell`` gets the errors from calling ``dial`` on each address.
-    2. After `ALONE_S`, it gets the per-interface lines of ``survey``, which is None if no network is searched.
+    1. After `SILENT_S`, ``tell`` receives the errors from calling ``dial`` on each address.
+    2. After `ALONE_S`, it receives the per-interface mDNS results from ``survey``, which is None if mDNS is off.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class JoinCheck:
         self._tell = tell
         self._dial = dial
         self._survey = survey
-        self.looking = survey is not None  # until `ALONE_S` have passed
+        self.looking = survey is not None  # This stays true until `ALONE_S` seconds have passed.
         self._silent = False
         self._searched = ""
         self._failures: list[MeshdError] = []
@@ -115,7 +115,7 @@ class JoinCheck:
         names_cure = any(isinstance(error, ClosedWithoutKey | NoPlainLink) for error in self._failures)
         if names_cure:
             return f"no node answered at {where} (--join); still trying: {reasons}"
-        return (  # a node with another mesh key does not answer at all
+        return (  # The hint mentions the mesh key, because a node with a different key does not respond at all.
             f"no node answered at {where} (--join); still trying{reasons and ': '}{reasons}. Is a node there, is its mesh port"
             " open for UDP and TCP, and does `meshd key show` say the same on both?"
         ) + _BLOCKED_BY.get(platform.system(), "")
@@ -151,5 +151,5 @@ async def _ask(endpoint: Endpoint) -> bytes:
                     if len(got) > MAX_BYTES:
                         break
         except (OSError, trio.BrokenResourceError):
-            pass  # nothing listens there; gossip keeps trying
+            pass  # Nothing is listening at this address, and gossip will keep retrying.
     return got

@@ -1,7 +1,7 @@
-"""The keeper service: stores this node's share of a download that no single disk holds (`models/spread`).
+"""The keeper service, which stores this node's shard of a download that is too large for one disk (`models/spread`).
 
-A pull is another process, and has no links. So it posts each request to its own node, which checks the caller's right and passes
-it on. A keeper that cannot be reached is NotReady; its other errors come as it raised them.
+``meshd pull`` runs in a separate process without peer links. It posts each request to the local node, which authorises
+and forwards it. An unreachable keeper causes NotReady, and a keeper's other errors are passed through unchanged.
 """
 
 from __future__ import annotations
@@ -49,18 +49,19 @@ from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, NodeId, stored_name
 
 KIND: Final = "keep.request"
-ASK_S: Final = 20.0  # for a keeper's state
-WORK_S: Final = 300.0  # for anything else: a memory card may take minutes to flush
-LEASE_S: Final = 30.0  # so long after its last request, a pull keeps those of other devices out
+ASK_S: Final = 20.0  # This timeout applies to queries for a storage node's state.
+WORK_S: Final = 300.0  # Other requests get a long timeout, because an SD card may take minutes to flush.
+LEASE_S: Final = 30.0  # A download stays locked against other devices for this long after its last request.
 _MOST_TURNS: Final = 4
-_CHECKING: Final = 0.1  # the part of a turn's progress that the hashes take
-_UNNUMBERED: Final = "0.1.0"  # the first of these releases would take a request for a step of an answer
+_CHECKING: Final = 0.1  # Hash verification accounts for this fraction of a recording job's progress.
+# Several early releases report this version. The first of them would mistake these requests for inference steps.
+_UNNUMBERED: Final = "0.1.0"
 _TOO_OLD: Final = "it runs an older meshd; `meshd upgrade` changes that"
 
 
 @dataclass(slots=True)
 class _Turn:
-    """The progress of this node's part in recording a qspec, for one range of layers."""
+    """The state of a job that records the qspec (reference outputs) for one range of layers."""
 
     layers: LayerRange
     progress: float = 0.0
@@ -70,12 +71,11 @@ class _Turn:
 
 
 class KeeperService:
-    """Stores this node's share of a spread download, and records its part of the qspec.
+    """Stores this node's shard of a distributed download, and records its part of the qspec.
 
-    Recordings run in ``nursery``. ``capacity_mb`` is this device's memory for weights and KV.
-
-    ``enlist`` puts a name with its digest on the room's list. ``delete_downloads`` gets a name that a peer has deleted from
-    the room, and decides what goes.
+    Recordings run in ``nursery``. ``capacity_mb`` is this device's memory for weights and KV cache. ``enlist`` adds a
+    name and digest to the model list. ``delete_downloads`` is called when a peer deletes a model, and decides which
+    files to remove.
     """
 
     def __init__(
@@ -99,29 +99,30 @@ class KeeperService:
         self._enlist = enlist
         self._delete_downloads = delete_downloads
         self._store = ModelStore(config.store, config.state)
-        self._disk = trio.Lock()  # a repeated request must not overtake the first
-        self._leases: dict[str, tuple[NodeId, float]] = {}  # by version: who pulls it, and until when
-        self._turns: dict[str, _Turn] = {}  # by version
+        self._disk = trio.Lock()  # This lock prevents a retried request from overtaking the original.
+        # This dict maps each model version to the downloading node and its lease's expiry.
+        self._leases: dict[str, tuple[NodeId, float]] = {}
+        self._turns: dict[str, _Turn] = {}  # Recording jobs are indexed by model version.
 
     def delete_everywhere(self, name: str) -> None:
         """Tell all reachable peers to delete their unfinished downloads of a model."""
 
-        if name != stored_name(name):  # a dtype has no files of its own
+        if name != stored_name(name):  # A dtype variant of a model has no files of its own.
             return
 
         async def tell(node: NodeId) -> None:
-            with contextlib.suppress(
-                MeshdError
-            ):  # most have none; one that does not hear of it goes on listing its own
+            with contextlib.suppress(MeshdError):
+                # This is best effort. Most peers have no such download, and a peer that misses the message keeps
+                # listing it.
                 await self._pass_on(node, messages.DeleteDownload(name))
 
         for peer in self._roster.directory.peers:
             self._nursery.start_soon(tell, peer.node_id)
 
-    # --- passing requests on ------------------------------------------------------------------------------------------
+    # --- forwarding requests ------------------------------------------------------------------------------------------
 
     async def ask(self, node: NodeId | None, request: KeeperRequest) -> bytes:
-        """Return a keeper's packed answer to a request. None means this node."""
+        """Send a request to a storage node and return its serialised response. None means this node."""
         if node is None or node == self._roster.self_id:
             return pack(await self._follow(request, self._roster.self_id))
         return await self._pass_on(node, request)
@@ -147,7 +148,7 @@ class KeeperService:
         return bytes(answer.body)
 
     async def _ask_through_hiccups(self, node: NodeId, request: Message) -> Message | None:
-        """Ask a keeper, and again while it may only have a hiccup. Every request can be repeated."""
+        """Send a request to a storage node, retrying through brief network outages. All requests are idempotent."""
         reconnect = ReconnectDeadline()
         while True:
             try:
@@ -159,7 +160,7 @@ class KeeperService:
                     raise
             await trio.sleep(RECONNECT_DELAY_S)
 
-    # --- following them -----------------------------------------------------------------------------------------------
+    # --- handling requests --------------------------------------------------------------------------------------------
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a ``keep.*`` stream."""
@@ -211,16 +212,16 @@ class KeeperService:
         return "" if capacity_mb else "it gives no memory to layers"
 
     def _as_advertised(self) -> tuple[int, str]:
-        """Return this node's capacity and site. Only the advert knows of GPUs, and only while the node has a model."""
+        """Return this node's capacity and site. GPU memory is included only while the node advertises a model."""
         me = self._roster.directory.me
         if me is None:
             return self._capacity_mb, ""
         return max(self._capacity_mb, me.advert.capability.capacity_mb), me.advert.site
 
     def _lease(self, request: messages.ShareRequest, sender: NodeId) -> None:
-        """Reserve a download for the device that pulls it.
+        """Reserve a download for the device that is pulling it.
 
-        Raises Conflict if another device is pulling the same files. A mere question takes no lease.
+        Raises Conflict if another device is pulling the same files. A state query does not take a lease.
         """
         now = trio.current_time()
         self._leases = {version: lease for version, lease in self._leases.items() if now < lease[1]}
@@ -247,15 +248,15 @@ class KeeperService:
         return Acknowledged()
 
     def _resume_with(self, digest: str, ranges: Sequence[LayerRange]) -> None:
-        """Save the longest of ``ranges`` as the one that this node held last, which the election prefers."""
+        """Save the longest of ``ranges`` as this node's previous layer range, so that layer assignment prefers it."""
         write_last_range(self._config.state, digest, LastRange(max(ranges, key=len), loaded=False))
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
     async def _record(self, share: KeptShare, request: messages.RecordShare) -> TurnState:
-        """Start this node's turn in recording the qspec, or report its progress.
+        """Start recording the qspec for this node's layers, or report the job's progress.
 
-        A turn is kept until the share next changes, so a repeated request gets the same answer.
+        The job is kept until the shard changes, so a retried request gets the same result.
         """
         turn = self._turns.get(request.version)
         if turn is None or turn.layers != request.layers:

@@ -16,10 +16,11 @@ POLL_S: Final = 1.0
 
 
 class KeyFileWatch:
-    """Keeps ``keys`` equal to the valid lines of a key file. Raises UsageError, LocalError if the file is bad at the start.
+    """Keeps ``keys`` in sync with a key file. Raises UsageError or LocalError if the file is invalid at startup.
 
-    Later, a bad line is skipped, so that a typo neither keeps a withdrawn key valid nor locks the other clients out. A deleted
-    file has no keys, and an unreadable one changes nothing. Each of these problems is logged once.
+    After startup, invalid lines are skipped, so that a typo neither keeps a revoked key valid nor locks out other
+    clients. Deleting the file revokes all its keys, and an unreadable file changes nothing. Each problem is logged
+    once.
     """
 
     def __init__(self, path: Path | None, log: EventLog) -> None:

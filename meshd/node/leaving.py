@@ -22,8 +22,11 @@ def require_own_key(state: Path, key: Path) -> None:
 
 
 def forget_room(state: Path, key: Path) -> None:
-    """Delete the mesh key, the room's addresses, invites, list and conversations, the consent to its upgrades and to
-    remote access. A build that the room has sent is used no more. Raises StateError."""
+    """Delete this device's state for the room. Raises StateError.
+
+    That covers the mesh key, peer addresses, invites, the model list, cached conversations, and consent to upgrades and
+    remote access. A meshd build received from the room is deactivated.
+    """
     with naming_the_folder(state):
         for path in (
             key,
@@ -38,6 +41,6 @@ def forget_room(state: Path, key: Path) -> None:
 
 
 def forget_conversations(state: Path) -> None:
-    """Erase the disk cache, which has what the room's people wrote. Raises StateError."""
+    """Erase the disk cache, which contains users' conversations. Raises StateError."""
     with naming_the_folder(state):
         disk.erase(state / disk.FOLDER)

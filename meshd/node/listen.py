@@ -28,12 +28,16 @@ from meshd.system import socket_owner
 from meshd.vocabulary import Endpoint
 
 READ_KEY_POLL_S: Final = 2.0
-_HELD: Final = "_MESHD_HTTP_SOCKETS"  # "ADDRESS DESCRIPTOR…"
+# This environment variable passes the HTTP sockets across a restart, as an address followed by file descriptors.
+_HELD: Final = "_MESHD_HTTP_SOCKETS"
 
 
 @dataclass(frozen=True)
 class Sockets:
-    """The bound sockets. Links (TCP) and gossip (UDP) share a port. ``inherited``: clients may be waiting already."""
+    """The node's bound sockets. Peer links (TCP) and gossip (UDP) share a port.
+
+    ``inherited`` means that the HTTP sockets survived a restart, so clients may already be waiting.
+    """
 
     web: list[trio.SocketListener]
     links: list[trio.SocketListener]
@@ -42,12 +46,12 @@ class Sockets:
 
     @cached_property
     def mesh(self) -> Endpoint:
-        """Where links and gossip listen, the port resolved."""
+        """The address on which peer links and gossip listen, with the actual port number."""
         return pool.bound(self.links)[0]
 
     @cached_property
     def http(self) -> Endpoint:
-        """Where HTTP listens. It is still known while a node that has closed the port hands its work over."""
+        """The HTTP listen address. It is cached, so it stays available during shutdown after the port is closed."""
         return pool.bound(self.web)[0]
 
 
@@ -66,7 +70,7 @@ async def bound(config: Config) -> AsyncIterator[Sockets]:
 
 
 def hold(config: Config, sockets: Sockets) -> None:
-    """Keep the HTTP port open for the next run, in this process or its successor. Clients then wait and are not refused."""
+    """Keep the HTTP port open across a restart, so that clients wait instead of being refused."""
     if sys.platform != "win32":
         numbers = [os.dup(listener.socket.fileno()) for listener in sockets.web]
         for number in numbers:
@@ -81,7 +85,8 @@ def held_descriptors() -> list[int]:
 
 def _inherit(http: Endpoint) -> list[trio.SocketListener]:
     held = [socket.socket(fileno=number) for number in held_descriptors()]
-    if os.environ.pop(_HELD, "").partition(" ")[0] != str(http):  # the settings have changed
+    # The configured address has changed, so the old sockets cannot be reused.
+    if os.environ.pop(_HELD, "").partition(" ")[0] != str(http):
         for each in held:
             each.close()
         return []
@@ -104,7 +109,7 @@ def guards_of(config: Config, ring: KeyRing | None) -> Guards:
     open_all = config.insecure_lan and ring is None and config.api_key_file is None
     if ring is None and not open_all and not socket_owner.is_supported():
         keys.append(ApiKey.of(local_key.load_or_make(config.state), Right.ADMIN, own=True))
-    # The network name, regardless of --name. Its bytes need not be UTF-8.
+    # This is the OS host name, regardless of --name. It may not be valid UTF-8.
     device = socket.gethostname().encode(errors="replace").decode()
     access = Access(
         tuple(keys),
@@ -118,7 +123,7 @@ def guards_of(config: Config, ring: KeyRing | None) -> Guards:
 
 
 class ReadKeyWatch:
-    """Keeps ``keys`` equal to the state folder's read key. A damaged file is logged once and counts as no key."""
+    """Keeps ``keys`` in sync with the stored read-only API key. A corrupt file is logged once and treated as no key."""
 
     def __init__(self, state: Path, log: EventLog) -> None:
         self._state, self._log = state, log

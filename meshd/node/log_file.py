@@ -1,6 +1,7 @@
-"""The node's log in its state folder, which `meshd logs` reads, here or from another node.
+"""The log file in the node's state folder, which `meshd logs` reads locally or from another node.
 
-A node in the background has that file as its output. Any other one, in a terminal or under a service, keeps a copy there.
+A background node's output is redirected to this file. A node in a terminal or under a service manager writes a copy to
+it.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ ASK_S: Final = 10.0
 
 
 class LogCopy(logging.Handler):
-    """Appends records and events to the file, unless the output goes there anyway. Either way it rotates the file.
+    """Appends log records and events to the log file, unless stderr already goes there, and rotates the file.
 
-    A full disk loses lines.
+    Lines are dropped if the disk is full.
     """
 
     def __init__(self, state: Path) -> None:
@@ -59,18 +60,19 @@ class LogCopy(logging.Handler):
                 self._rotate()
 
     def _rotate(self) -> None:
-        """Copy and truncate. A renamed file would stay the output of the node and its children."""
+        """Rotate the log by copying and truncating, because open descriptors would keep writing to a renamed file."""
         former = self._path.with_suffix(".log.1")
-        with contextlib.suppress(OSError):  # without space for the copy, the old lines are lost
+        with contextlib.suppress(OSError):  # If there is no space for the copy, the old lines are lost.
             former.unlink(missing_ok=True)
             shutil.copyfile(self._path, former)
         os.truncate(self._path, 0)
         if self._is_output:
-            os.lseek(sys.stderr.fileno(), 0, os.SEEK_END)  # on Windows, an inherited file does not append by itself
+            # On Windows, an inherited file handle does not append automatically.
+            os.lseek(sys.stderr.fileno(), 0, os.SEEK_END)
 
 
 def log_deletion(state: Path, command: str, text: str) -> None:
-    """Add to the node's log what a command has deleted in its own process."""
+    """Record in the node's log that a CLI command has deleted something."""
     LogCopy(state).emit(logging.makeLogRecord({"name": f"meshd {command}", "levelname": "INFO", "msg": text}))
 
 

@@ -1,4 +1,4 @@
-"""Network wiring: links, gossip, the hello, ``--next`` replicas, the block list and key rotation."""
+"""Sets up a node's networking: peer links, gossip, handshakes, ``--next`` replicas, the block list and key rotation."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class NodeHello(Struct):
     boot: bytes
     wire: int
     mesh: list[tuple[str, int]]
-    age_s: Amount | None = None  # since the run began; released nodes leave it out
+    age_s: Amount | None = None  # This is the sender's uptime. Older releases omit it.
 
     def addresses(self) -> list[Endpoint]:
         """The entries of ``mesh`` that are valid addresses."""
@@ -66,12 +66,11 @@ class NodeHello(Struct):
 
 
 class Network:
-    """Creates and runs this node's links to its peers and its gossip service.
+    """Creates and runs this node's peer links and its gossip service.
 
-    ``former`` is the identity that this device gave up to a clone.
-
-    ``cloned`` is set when another device keeps this node's identity. ``guards`` are those of the key ring in use; ``rekeyed`` is
-    emitted when they changed.
+    ``former`` is the identity that this device gave up to a clone. The ``cloned`` event is set when this node must give
+    up its identity. ``guards`` holds the access rules for the current key ring, and ``rekeyed`` is emitted when they
+    change.
     """
 
     def __init__(
@@ -158,7 +157,7 @@ class Network:
 
     @property
     def age_s(self) -> float:
-        """Seconds since this run began."""
+        """The node's uptime in seconds."""
         return trio.current_time() - self._began
 
     @property
@@ -168,13 +167,13 @@ class Network:
         return {**states, "beacon": self.gossip.beacon_state}
 
     def reached_at(self) -> tuple[Endpoint, Endpoint]:
-        """The HTTP and the mesh address to show; loopback addresses while there is no network."""
+        """Return the HTTP and mesh addresses to display. They are loopback addresses while there is no network."""
         mesh, http = self._sockets.mesh, advertised_http(self._sockets.http, self._config.advertise_http)
         addresses = self.gossip.addresses or (Endpoint("::1" if ":" in mesh.host else "127.0.0.1", mesh.port),)
         return http.reached_at(addresses) or http, addresses[0]
 
     def _own_addresses(self) -> Sequence[Endpoint]:
-        """The addresses of the mesh port on this device, whatever ``--advertise`` says."""
+        """Return the mesh port's local interface addresses, ignoring ``--advertise``."""
         with contextlib.suppress(OSError):
             return advertised(self._sockets.mesh, None, interfaces())
         return ()
@@ -200,7 +199,7 @@ class Network:
         return structs.asdict(NodeHello(self._identity.boot, WIRE, mesh, self.age_s))
 
     def _on_hello(self, node: NodeId, head: Mapping[str, Any], source: Endpoint | None) -> None:
-        """Take in a hello. One that came through a gateway has no ``source``, and teaches no address."""
+        """Handle a peer's handshake. A handshake relayed by a gateway has no ``source``, so no address is learned from it."""
         hello = hello_untrusted(head)
         theirs = [] if source is None else [source] if source.port else hello.addresses()
         if node != self._identity.node_id:
@@ -219,7 +218,7 @@ class Network:
                 self.cloned.set()
 
     def _on_key(self, ring: KeyRing) -> None:
-        """Apply a new key ring atomically, or raise. With different rings for datagrams and links, the node finds no room."""
+        """Apply a new key ring atomically, or raise. Gossip and peer links must use the same keys, or the node is isolated."""
         self.links.security, self.guards = LinkTls(self._identity.key, ring), guards_of(self._config, ring)
         self.ring = ring
         self.gossip.rekey(ring)
@@ -238,7 +237,7 @@ def _first_advert(
     config: Config, identity: Identity, sockets: Sockets, former: NodeId | None, *, keyed: bool
 ) -> Advert:
     addresses = advertised(sockets.mesh, config.advertise, ())
-    with contextlib.suppress(OSError):  # gossip logs it and looks again
+    with contextlib.suppress(OSError):  # The gossip service logs this error and retries.
         addresses = advertised(sockets.mesh, config.advertise, interfaces())
     return Advert(
         identity.node_id,
@@ -272,7 +271,8 @@ async def _keep(links: Links, endpoint: Endpoint, log: EventLog) -> None:
     peer: NodeId | None = None
     while True:
         try:
-            # Connections per pair are limited. Redialling after each replacement would evict the replacement.
+            # Reuse an existing link. Connections per peer are limited, so redialling would evict the link that replaced
+            # this one.
             link = links.live(peer) if peer is not None else None
             if link is None:
                 link = await links.dial(endpoint)
@@ -301,7 +301,7 @@ class Closable(Protocol):
 
 
 async def watch_bars(links: Closable, barred: Container[NodeId], log: EventLog) -> None:
-    """Close and log the links of barred nodes, until cancelled."""
+    """Close and log any links to blocked nodes, until cancelled."""
     while True:
         for node_id in links.peers:
             if node_id in barred:
@@ -322,7 +322,8 @@ KEY_POLL_S: Final = (
 
 async def watch_key(path: Path, ring: KeyRing, use: Callable[[KeyRing], None], log: EventLog) -> None:
     """Call ``use`` with each new ring, until cancelled. If ``use`` raises MeshdError, it must have changed nothing."""
-    seen: tuple[int, int] | None = (0, 0)  # matches no file: it may have changed since ``ring`` was read
+    # This value forces a first reload, because the file may have changed since ``ring`` was read.
+    seen: tuple[int, int] | None = (0, 0)
     said = ""
     while True:
         await trio.sleep(KEY_POLL_S)

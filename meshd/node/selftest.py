@@ -1,7 +1,7 @@
-"""The self-test: runs some layers of a model on the processor and on each GPU, as a node would, and measures them.
-Then it measures each dedicated GPU with half of those weights in RAM, as for a model that is too large for it.
+"""The self-test, which runs and benchmarks some of a model's layers on the CPU and on each GPU.
 
-It needs no node and no network. A failure is a result, and the next device is tried all the same.
+It then benchmarks each dedicated GPU with half of the weights in RAM, as for a model that exceeds its VRAM. It needs no
+running node or network. A failure is recorded as a result, and the remaining devices are still tested.
 """
 
 from __future__ import annotations
@@ -30,13 +30,14 @@ from meshd.models.storage.store import LocalModel, StoredModel
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
-MOST_BYTES: Final = 400 * MB  # of weights; a small board reads and computes so many in time
+# A single-board computer can load and run this many bytes of weights within the time limit.
+MOST_BYTES: Final = 400 * MB
 _PROMPT: Final = 64
 _ANSWER: Final = 8
-_OTHERS: Final = 3  # sessions beside the one that is compared
+_OTHERS: Final = 3  # The determinism check batches this many other sessions with the one that it compares.
 _KV_BYTES: Final = 128 * MB
-_CHOICE_S: Final = 10.0  # kept for the last step
-_LONG_PROMPT: Final = 512  # only for so many rows it pays to copy weights to a GPU
+_CHOICE_S: Final = 10.0  # This much time is reserved for the final step, which selects a device.
+_LONG_PROMPT: Final = 512  # Copying weights from RAM to a GPU pays off only for prompts of about this length.
 _LONG_PROMPT_S: Final = 10.0
 _SHARE_ON_GPU: Final = 0.5
 
@@ -53,11 +54,10 @@ class BesideMemory:
 
 @dataclass(slots=True)
 class DeviceReport:
-    """The self-test's results for one processor or GPU.
+    """The self-test's results for the CPU or one GPU.
 
-    A field is None if the test did not get so far, and ``failure`` then says why.
-
-    ``exact``: a row has the same bits alone, in a batch and in a replay. ``speedup`` is over the processor, in a GPU's trial.
+    A field is None if the test did not reach it, and ``failure`` then gives the reason. ``exact`` means that outputs
+    are bit-identical alone, in a batch and in a replay. ``speedup`` is a GPU's speed relative to the CPU.
     """
 
     name: str
@@ -80,7 +80,7 @@ class DeviceReport:
 
 
 def layers_to_try(model: StoredModel) -> LayerRange:
-    """Return the layers to test: the first on this disk, up to `MOST_BYTES` of weights but at least to the next cut.
+    """Return the first locally stored layers, up to `MOST_BYTES` of weights but at least to the next shard boundary.
 
     Raises MeshdError.
     """
@@ -95,9 +95,9 @@ def layers_to_try(model: StoredModel) -> LayerRange:
 
 
 class SelfTest:
-    """Tests and measures ``model`` on each device, until ``limit_s`` has passed.
+    """Tests and benchmarks ``model`` on each device within ``limit_s`` seconds.
 
-    ``on_device`` is told of each device before its turn. Raises MeshdError.
+    ``on_device`` is called with each device's name before its test. Raises MeshdError.
     """
 
     def __init__(self, config: Config, model: StoredModel, limit_s: float, on_device: Callable[[str], None]) -> None:
@@ -109,8 +109,8 @@ class SelfTest:
         self._expected = recorded_model(model.qspec, model.manifest.spec)
         self.layers = layers_to_try(model)
         self.devices = [DeviceReport("cpu", free_mb=device.memory().free // MB)]
-        self.no_gpus = ""  # why none could be listed
-        self.choice = ""  # what a node with these settings would do
+        self.no_gpus = ""  # This is the error message if the GPUs could not be listed.
+        self.choice = ""  # This describes the device that a node with these settings would use.
 
     async def run(self) -> None:
         """Fill the report. Each device gets an equal share of the time that is left."""
@@ -180,7 +180,7 @@ class SelfTest:
                 await fill(_Exercise(await self._proven_engine(nursery, gpus), self._expected), report)
             except MeshdError as error:
                 report.failure = error.message
-            nursery.cancel_scope.cancel()  # ends the worker
+            nursery.cancel_scope.cancel()  # Cancelling the nursery stops the worker process.
 
     async def _proven_engine(self, nursery: trio.Nursery, gpus: tuple[GpuLimit, ...]) -> Engine:
         spec = self._model.planned_spec
@@ -212,11 +212,11 @@ class SelfTest:
 
 
 def _ignore(*_: object) -> None:
-    """Discard a worker's output. A failure repeats the line of the worker that matters."""
+    """Discard a worker's output. If the worker fails, the error already includes the relevant line."""
 
 
 class _Exercise:
-    """Runs one text through an engine in several ways. The text repeats a prompt of the model's qspec."""
+    """Measures an engine's speed and determinism. The input is a repeated prompt from the model's qspec."""
 
     def __init__(self, engine: Engine, expected: Expected) -> None:
         self._engine = engine
@@ -277,9 +277,9 @@ class _Exercise:
         return alone == replayed == batched[0]
 
     async def _answer(self, shift: int) -> bytes:
-        """Prefill the test prompt, then decode token by token and return the output rows.
+        """Prefill the test prompt, then decode token by token and return the outputs.
 
-        The text begins ``shift`` rows later.
+        ``shift`` offsets the input by that many tokens.
         """
         session = next(self._sessions)
         await self._step(session, 0, _PROMPT, 0, shift=shift)

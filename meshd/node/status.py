@@ -1,4 +1,4 @@
-"""Node status reporting: its advert to peers, its status to the API, and its state and alarms in the event log."""
+"""Reports this node's status to peers (its advertisement), to the HTTP API and to the event log."""
 
 from __future__ import annotations
 
@@ -57,9 +57,9 @@ if TYPE_CHECKING:
 
 
 class ModelView:
-    """The API's view (`HostedModel`) of the model that this node serves in ``slot``, or of a node without a model.
+    """The API's view (`HostedModel`) of the model in ``slot``.
 
-    Without a host it only observes.
+    If there is no slot or the slot has no `ModelHost`, the view uses ``observer``, which serves no layers.
     """
 
     def __init__(self, node: ThisNode, slot: Slot | None, observer: Observer, *, sticky: bool) -> None:
@@ -95,7 +95,8 @@ class ModelView:
         return self._server.served.engine
 
     def deaf(self) -> bool:
-        host = self._slot.host if self._slot else None  # a stream may ask long after the model has got one
+        # Look up the host on each call, because a stream may have started before the model had one.
+        host = self._slot.host if self._slot else None
         return host is not None and host.chain.deaf
 
     def using(self, keep_s: float | None, deadline_s: float | None) -> AbstractAsyncContextManager[None]:
@@ -105,7 +106,7 @@ class ModelView:
 
 
 class ThisNode:
-    """Implements `ApiNode` over the services, and keeps the advert current. ``stopped`` is set by ``POST /admin/stop``."""
+    """Implements `ApiNode` and keeps the node's advertisement up to date. ``POST /admin/stop`` sets ``stopped``."""
 
     def __init__(
         self,
@@ -134,7 +135,7 @@ class ThisNode:
         self._yielding = yielding
         yielding.changed.subscribe(self._on_yield)
         self.stopped = trio.Event()
-        self.leaving = False  # its run ends, for good or for a restart
+        self.leaving = False  # This is true while the node is shutting down or restarting.
         self._left_out = left_out
         self._kv_types = kv_types
         self.savers: Sequence[Saver] = ()
@@ -167,7 +168,7 @@ class ThisNode:
         return [ModelView(self, slot, self._hosts.observer, sticky=sticky) for slot in self._slots()]
 
     def directory(self) -> Directory:
-        """Return the directory of members, each shown with its offer of this node's first model."""
+        """Return the member directory, showing what each member serves of this node's default model."""
         return self._hosts.directory
 
     def start_wait(self) -> readiness.StartWait:
@@ -199,9 +200,9 @@ class ThisNode:
         self._advertise()
 
     def facts_of(self, slot: Slot | None) -> NodeFacts:
-        """Gather this node's status for the model in ``slot``.
+        """Collect this node's status for the model in ``slot``.
 
-        The state is that of one model; work, warnings and counters are those of all.
+        The state refers to that model, while load, warnings and counters cover all models.
         """
         host = slot.host if slot else None
         served = (host or self._hosts.observer).served
@@ -284,7 +285,7 @@ class ThisNode:
         return replace(health, copies_behind=sum(host.copies.behind for host in self._hosts))
 
     def _slots(self) -> Sequence[Slot | None]:
-        """The node's models. None stands for a node that has none."""
+        """Return the node's model slots, or ``[None]`` if it has no models."""
         return self._hosts.shown() or [None]
 
     def _judge(self, slot: Slot | None) -> ModelStatus:
@@ -369,7 +370,7 @@ class ThisNode:
 
     async def _check_join(self) -> None:
         await self._network.join_check.run()
-        self._advertise()  # a node that has found no model by now is an entry
+        self._advertise()  # A node that has still found no model is now reported as ready, as an entry-only node.
 
     def _with_yield(self, health: Health) -> Health:
         return replace(health, yielding=bool(self._yielding.needs), jammed=bool(self._yielding.needs))
@@ -403,7 +404,7 @@ def _advert_warnings(advert: Advert) -> list[str]:
 
 
 def _context_warnings(host: ModelHost) -> list[str]:
-    """Warn if the room's memory holds a shorter conversation than ``--context`` asks for, and the model allows."""
+    """Return a warning if memory limits the context to less than both ``--context`` and the model's maximum."""
     spec, asked = host.served.spec, host.config.context
     if spec is None or asked is None or host.served.embedder or not best_route(host.roster.directory, spec)[0]:
         return []
@@ -434,14 +435,11 @@ _OPENING: Final = (
 
 
 class Announcer:
-    """Logs `listening` once, and `ready` for each new model or range."""
+    """Logs the `listening` event once, and a `ready` event for each new model or layer range."""
 
     def __init__(self, log: EventLog, where: Callable[[], tuple[Endpoint, Endpoint]], *, https: bool = False) -> None:
-        """Create an announcer that has logged nothing yet.
-
-        ``where``: the HTTP and the mesh address at which this node is reached now.
-        """
-        self._announced: dict[str, str] = {}  # by model
+        """Create an announcer. ``where`` returns the node's current HTTP and mesh addresses."""
+        self._announced: dict[str, str] = {}  # This dict holds the last announcement for each model.
         self._log = log
         self._where = where
         self._https = https
@@ -455,7 +453,7 @@ class Announcer:
         self._announced = {name: self._announced[name] for name in models if name in self._announced}
 
     def listening(self, *, alone: bool) -> None:
-        """Log `listening`. If no other device can reach this node (``alone``), add how to open it."""
+        """Log the `listening` event. If the node is local-only (``alone``), explain how to let other devices join."""
         hint = f"this device only, as it has no mesh key; {_OPENING}" if alone else None
         url, mesh = self._addresses()
         text = f"{url} mesh {mesh}" + (f" ({hint})" if hint else "")
@@ -474,9 +472,9 @@ class Announcer:
         *,
         expects: bool,
     ) -> None:
-        """Log `ready` if ``status`` is settled and the model or range has changed.
+        """Log the `ready` event if ``status`` is stable and the model or layer range has changed.
 
-        ``expects``: the node has a model or a room to join. Without either it has nothing to wait for.
+        ``expects`` is true if the node has a model to load or a room to join. Otherwise it has nothing to wait for.
         """
         is_settled = status.is_settled or (status.is_undecided and not expects)
         name = spec.name if spec else ""

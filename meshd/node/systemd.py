@@ -62,8 +62,9 @@ class Notifier:
 
 
 def _address(text: str) -> str:
-    """Return the notification socket's address: a path, or an abstract name (@ stands for the zero byte); "" for anything
-    else, such as a vsock.
+    """Return the notification socket's path or abstract name, or "" for an unsupported type such as vsock.
+
+    A leading @ stands for the zero byte of an abstract name.
     """
     if text.startswith("@"):
         return "\0" + text[1:]

@@ -25,7 +25,9 @@ from meshd import system
 from meshd.eventlog import is_writable
 
 PING_S: Final = 1.0
-LIMIT: Final = 60  # pings; peers replace a silent node within seconds, so this delays only its own return
+# The daemon restarts after this many missed pings. Peers fail over within seconds, so the wait only delays this node's
+# return.
+LIMIT: Final = 60
 _WRITE_S: Final = 5.0
 _DEBUGGERS: Final = {"bdb", "pydevd"}
 
@@ -72,9 +74,10 @@ def _restart(again: bool) -> NoReturn:
     try:
         writing = threading.Thread(target=_log_stacks, args=(again,), daemon=True)
         writing.start()
-        writing.join(_WRITE_S)  # the loop may be blocked on this output
+        writing.join(_WRITE_S)  # The wait is limited, because a blocked stderr may be why the loop is stuck.
         if again:
-            system.restart(after_s=2)  # the workers exit when their socket closes, and free their memory meanwhile
+            # The delay lets the workers notice their closed sockets, exit and free their memory.
+            system.restart(after_s=2)
     finally:
         os._exit(1)
 

@@ -173,7 +173,7 @@ class InviteApi:
         me = self._node.directory().me
         return me.advert.outside if me else None
 
-    # --- Routes for administrators ---
+    # --- routes for administrators ------------------------------------------------------------------------------------
 
     async def _invite(self, request: Request, _writer: Writer) -> Response:
         callers_key = _callers_key(request, self._table.ring)  # The key ring can change during the awaits below.
@@ -322,7 +322,7 @@ class InviteApi:
         self.anew = anew
         self.restart.set()
 
-    # --- Routes for joining devices ---
+    # --- routes for joining devices -----------------------------------------------------------------------------------
 
     async def _redeem(self, request: Request, _writer: Writer) -> Response:
         try:

@@ -224,7 +224,7 @@ def _table(rows: Sequence[_Line], step: float, *, is_mirrored: bool) -> Iterator
         yield text.rstrip()
 
 
-# --- Bidirectional text ---
+# --- bidirectional text -----------------------------------------------------------------------------------------------
 
 
 def _words(line: _Line, *, is_mirrored: bool) -> str:

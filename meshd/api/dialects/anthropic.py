@@ -193,7 +193,7 @@ def _tool_choice(fields: Fields) -> Json:
     return {"tool_choice": "required" if kind == "any" else kind, **serial}
 
 
-# --- Responses ---
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 class MessageEncoder(ReplyEncoder):

@@ -94,7 +94,7 @@ def is_own_template(template: str) -> bool:
     return bool(template) and not template.startswith(_STAND_IN)
 
 
-# --- Requests ---
+# --- requests ---------------------------------------------------------------------------------------------------------
 # In Ollama, a request without messages or a prompt loads or unloads a model. The functions below return its final
 # response instead of a translation.
 
@@ -241,7 +241,7 @@ def _call(call: Fields, default_id: str) -> Json:
     return tool_call(call.text("id") or default_id, function.text("name"), function.get("arguments") or {})
 
 
-# --- Responses ---
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 class LineEncoder(ReplyEncoder):

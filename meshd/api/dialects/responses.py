@@ -248,7 +248,7 @@ def _format(wanted: Fields) -> Json | None:
     return {"type": kind} if kind == "json_object" else None
 
 
-# --- Responses ---
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 class ResponseEncoder(ReplyEncoder):

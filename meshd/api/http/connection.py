@@ -540,7 +540,7 @@ class Connection:
         with trio.fail_after(self._limits.write_s):
             await self._stream.send_all(data or b"")
 
-    # --- Responding ---
+    # --- responding ---------------------------------------------------------------------------------------------------
 
     async def _run_handler(self, plan: RequestPlan, request: Request, out: Outgoing) -> None:
         """Run the handler. Cancel it if the client disconnects or loses access, or the shutdown grace period ends."""

@@ -132,7 +132,7 @@ def _last(request: Request) -> int:
     return min(int(text), QUEUE_EVENTS)
 
 
-# --- Keep-alives ---
+# --- keep-alives ------------------------------------------------------------------------------------------------------
 # A prefill can take minutes. Clients and proxies drop idle connections, and only a write detects a disconnect. An idle
 # stream therefore sends its status line and then SSE comments:
 # 1. By default, it sends one after every `QUIET_S` of silence.

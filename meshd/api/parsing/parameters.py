@@ -147,7 +147,7 @@ def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> 
     return fields.replaced(changes)
 
 
-# --- Aliases, reasoning options, and rejected or ignored parameters ---
+# --- aliases, reasoning options, and rejected or ignored parameters ---------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,1 +1,1 @@
-"""Where a node's certificates for HTTPS come from: its owner's files, or the room's authority. Loaded only with HTTPS."""
+"""Provides a node's TLS certificates, from user-supplied files or the room's CA. Start with `service.py`."""

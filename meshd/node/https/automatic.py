@@ -1,8 +1,9 @@
-"""The certificates of ``--tls auto``, which the node signs with the room's authority when a client calls.
+"""The certificates for ``--tls auto``, which the node signs with the room's CA when a client connects.
 
-A certificate is made for the host that was called. So a new address, a new mesh key and a renewal need no timer and no file.
-A client refuses a whole certificate for one host that its copy of the authority does not permit, so private and public hosts
-never share one. A name gets one without addresses, since some clients cannot check the authority's limits on those.
+Each certificate is issued on demand for the requested host, so address changes, key rotation and renewal need no timer
+or file. A client rejects the whole certificate if one host violates its CA's name constraints, so private and public
+hosts never share a certificate. Certificates for DNS names contain no IP addresses, because some clients cannot check
+IP constraints.
 """
 
 from __future__ import annotations
@@ -27,18 +28,19 @@ from meshd.links.identity.https_authority import is_private, spelled
 from meshd.links.identity.mesh_key import MeshKey
 from meshd.vocabulary import Endpoint
 
-RENEWAL_S: Final = 30 * 86400  # a certificate also begins so long before it is first shown, for clocks that differ
+# Certificates are renewed at this interval, and backdated by the same amount to tolerate clock skew.
+RENEWAL_S: Final = 30 * 86400
 _KEPT: Final = 32
-# A correct clock is past this date, at which the code already existed.
+# This code already existed on this date, so an earlier system time must be wrong.
 _KNOWN_PAST: Final = datetime.datetime(2026, 12, 1, tzinfo=datetime.UTC)
-# A node whose clock is behind by one more renewal period than this signs certificates that have already expired.
+# A larger clock lag triggers a warning. With one more renewal period of lag, new certificates would already be expired.
 _MAX_CLOCK_LAG_S: Final = https_authority.LEAF_DAYS * 86400 - 3 * RENEWAL_S
 
 _log = logging.getLogger(__name__)
 
 
 class RoomCertificates:
-    """Makes this node's certificates, and that of the authority. ``names`` are the host names that the node answers to."""
+    """Issues this node's certificates and the CA certificate. ``names`` are the node's host names."""
 
     def __init__(
         self,
@@ -76,7 +78,7 @@ class RoomCertificates:
         return is_literal(host) or not permitted.isdisjoint(spelled([host]))
 
     def choose(self, call: TlsCall) -> ServerCertificate:
-        """Return the certificate for the host that was called. Raises StateError."""
+        """Return the certificate for the host that the client requested. Raises StateError."""
         if (name := call.name.lower()) in self._unpermitted:
             self._unpermitted.remove(name)
             _log.warning(
@@ -93,14 +95,14 @@ class RoomCertificates:
             return called
         if not is_private(call.local):
             return (call.local,)
-        # A client outside reaches a private address only through a router, whose address it has called.
+        # A public client reaches this private address through NAT, so the certificate must cover the router's address.
         routers = tuple(host for host in own if is_literal(host) and host not in private)
         return routers if routers and not is_private(call.client) else private
 
     def authority(self, bound: Endpoint) -> bytes:
-        """Return the authority in PEM, for this node as it listens at ``bound``, and for the others that speak HTTPS."""
+        """Return the CA certificate as PEM. It covers this node's addresses at ``bound`` and the peers that use HTTPS."""
         hosts = list(self._given)
-        with suppress(OSError):  # gossip logs it
+        with suppress(OSError):  # The gossip service already logs errors from listing interfaces.
             hosts += [address.host for address in advertised(bound, None, interfaces())]
         for member in self._directory().peers:
             advert = member.advert

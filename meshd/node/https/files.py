@@ -1,7 +1,7 @@
-"""The certificate of ``--tls-cert`` and ``--tls-key``, which is loaded again when either file changes.
+"""Loads the certificate from ``--tls-cert`` and ``--tls-key``, and reloads it when either file changes.
 
-The files are compared by their content, so a new target of a symbolic link counts, and so does a copy that keeps its date.
-A pair that cannot be used, as between the two writes of a renewal, leaves the former one in use.
+The files are compared by content, which also detects a changed symlink target or a copy with a preserved timestamp. If
+the new pair is unusable, for example between the two writes of a renewal, the previous pair stays in use.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ _Parsed = TypeVar("_Parsed")
 class CertificatePair:
     """A certificate chain with its private key.
 
-    ``hosts`` are its subject alternative names, including wildcards. It ends when the certificate or its issuer expires.
+    ``hosts`` are its subject alternative names, including wildcards. ``end`` is when the certificate or its issuer
+    expires.
     """
 
     served: ServerCertificate
@@ -60,13 +61,13 @@ class CertificatePair:
         except ssl.SSLError as error:
             why = error.reason or "one is damaged"
             raise LocalError(f"--tls-cert, --tls-key: {chain} and {key} cannot be used: {why}") from None
-        # Above the issuer, clients may know another path to a root.
+        # Expiry further up the chain is ignored, because clients may have another path to a trusted root.
         end = min(each.not_valid_after_utc for each in ordered[:2] if each is leaf or each.subject == leaf.issuer)
         return cls(served, _hosts(leaf), leaf.not_valid_before_utc, end)
 
 
 class CertificateFiles:
-    """Keeps the certificate in use equal to the files. ``on_change`` is called for each new one. Raises LocalError."""
+    """Reloads the certificate when its files change, and then calls ``on_change``. Raises LocalError."""
 
     def __init__(self, chain: Path, key: Path, log: EventLog, on_change: Callable[[], None]) -> None:
         self._chain = chain
@@ -85,11 +86,11 @@ class CertificateFiles:
         return self._pair.hosts
 
     def choose(self, _call: TlsCall) -> ServerCertificate:
-        """Return the certificate, whichever host was called."""
+        """Return the loaded certificate, regardless of the requested host."""
         return self._pair.served
 
     async def run(self) -> None:
-        """Look at the files until cancelled."""
+        """Poll the certificate files until cancelled."""
         while True:
             self.look(datetime.datetime.now(datetime.UTC))
             await trio.sleep(POLL_S)
@@ -162,7 +163,7 @@ def _parse(parse: Callable[[bytes], _Parsed], path: Path, flag: str) -> _Parsed:
 def _read(path: Path, flag: str) -> bytes:
     try:
         status = path.stat()
-        if not stat.S_ISREG(status.st_mode):  # a pipe would block the node
+        if not stat.S_ISREG(status.st_mode):  # Reading from a pipe would block the node.
             raise LocalError(f"{flag}: {path} is not a file")
         if status.st_size > _MAX_BYTES:
             raise LocalError(f"{flag}: {path} is too large for a certificate or a key")

@@ -1,6 +1,6 @@
 """Parses certificates and private keys from PEM, DER, PKCS #7 and PKCS #12, and puts a chain in order.
 
-OpenSSL silently skips a PEM block that does not start its line, so it only gets what was parsed and encoded again here.
+OpenSSL silently skips a PEM block that is not at the start of a line, so all input is parsed and re-encoded here first.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from cryptography.hazmat.primitives.serialization import (
 _PEM_MARKER: Final = re.compile(rb"--\s*(?:BEGIN|END)")
 _PEM_BLOCK: Final = re.compile(rb"--\s*BEGIN ([A-Z0-9 ]+)-+([^-]*)-+\s*END \1--")
 _PEM_ENCRYPTED: Final = re.compile(rb"Proc-Type: *4,ENCRYPTED\s+DEK-Info: *\S+")
-# A SEQUENCE whose first item is the version number 3.
+# A PKCS #12 file starts with an ASN.1 SEQUENCE whose first item is the version number 3.
 _PKCS12: Final = re.compile(rb"\x30(\x80|\x82..|\x83...)\x02\x01\x03", re.DOTALL)
-# A SEQUENCE whose length takes one or two bytes. No text starts like this.
+# This pattern matches an ASN.1 SEQUENCE with a one- or two-byte length. Text files never start like this.
 _DER_SEQUENCE: Final = re.compile(rb"\x30(?:\x81(.)|\x82(..))", re.DOTALL)
 _RSA_PSS_OID: Final = bytes.fromhex("06092a864886f70d01010a")
 _PARSE_ERRORS: Final = (
@@ -52,7 +52,7 @@ def parse_certificates(data: bytes) -> list[x509.Certificate]:
             found = _parse_pkcs12(data)[1]
         else:
             found = [each for der in _der_objects(data, b"CERTIFICATE", b"PKCS7") for each in _parse_der(der)]
-        # The library parses these fields lazily, so reading them finds damage now.
+        # The cryptography package parses these fields lazily, so they are read here to detect corruption early.
         if [(each.subject, each.issuer, each.extensions, each.public_key()) for each in found]:
             return found
     raise FormatError("holds no certificate in PEM, or a damaged one; DER, .p7b and .pfx are accepted too")
@@ -68,13 +68,14 @@ def parse_private_key(data: bytes) -> tuple[PrivateKeyTypes, bytes]:
     is_pem = b"PRIVATE KEY" in text
     try:
         der = next(_der_objects(data, b"PRIVATE KEY"), b"") if is_pem else data
-        # The key is the owner's, and testing its primes would block a slow node for seconds.
+        # RSA validation is skipped, because the key is trusted and primality tests would block a slow node for seconds.
         key = load_der_private_key(der, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise FormatError(_NEEDS_PASSWORD) from None
     except _PARSE_ERRORS:
         raise FormatError("is damaged and cannot be used" if is_pem else "holds no private key") from None
-    if _RSA_PSS_OID in der:  # The library would write it as a plain RSA key, which does not match its certificate.
+    # The cryptography package would re-encode an RSA-PSS key as plain RSA, which would not match its certificate.
+    if _RSA_PSS_OID in der:
         return key, b"-----BEGIN PRIVATE KEY-----\n%b-----END PRIVATE KEY-----\n" % base64.encodebytes(der)
     return key, _as_pem(key)
 

@@ -15,10 +15,10 @@ def covers(patterns: Collection[str], host: str) -> bool:
 
 
 def own_host(patterns: Sequence[str], given: Sequence[str], names: Collection[str]) -> str | None:
-    """Return the host of a certificate that belongs to this node; None if that cannot be told.
+    """Return the certificate's host name that refers to this node, or None if that is ambiguous.
 
-    ``given`` are the hosts in the node's settings, and ``names`` all names that it answers to. A guest's link carries a key, so
-    this never guesses a name from a wildcard, nor picks one of several names.
+    ``given`` are the hosts in the node's settings, and ``names`` are all of its host names. Guest links contain an API
+    key, so this never guesses a name from a wildcard or from several candidates.
     """
     named_after_node = [pattern for pattern in patterns if pattern.partition(".")[0] in names]
     remote = [pattern for pattern in patterns if not Endpoint(pattern, 0).is_loopback]

@@ -1,4 +1,4 @@
-"""A node's HTTPS: it connects the source of its certificates with the server, the routes and the invites."""
+"""The HTTPS service, which connects a node's certificate source to the server, the routes and invites."""
 
 from __future__ import annotations
 
@@ -38,9 +38,10 @@ def check(config: Config) -> None:
 
 
 class HttpsService:
-    """HTTPS at the address ``http``. It implements `GuestHttps`. ``on_names`` is called when `with_own_names` has others.
+    """Provides HTTPS at the address ``http``, and implements `GuestHttps`.
 
-    With ``--tls auto``, a node without a mesh key has no ``acceptor``. Its first invite makes the key, and restarts it.
+    ``on_names`` is called when a certificate reload may have changed the host names. With ``--tls auto``, ``acceptor``
+    is None until the node has a mesh key. The first invite creates that key and restarts the node.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class HttpsService:
             self._log.emit("tls", level="warning", text="HTTPS begins once `meshd invite` has made a mesh key")
 
     def rekey(self) -> None:
-        """Warn if the mesh key in use, and so the authority, is another one now."""
+        """Log a warning if the active mesh key has changed, because that also changes the room's CA."""
         former = self._mesh_id
         self._mesh_id = ring.mesh_id() if (ring := self._ring()) else ""
         if isinstance(self._source, RoomCertificates) and former != self._mesh_id:
@@ -86,7 +87,7 @@ class HttpsService:
             self._log.emit("tls", level="warning", text=f"the room has a new certificate authority: {cure}")
 
     def with_own_names(self, guards: Guards) -> Guards:
-        """Return guards that also answer to the names in the certificate's file."""
+        """Return guards that also accept the host names in the certificate file."""
         hosts = self._source.hosts if isinstance(self._source, CertificateFiles) else ()
         return replace(guards, names=guards.names.union(host for host in hosts if "*" not in host))
 
@@ -125,9 +126,9 @@ class HttpsService:
         return [*self._source.warnings, *filter(None, [self.name_warning(http)])]
 
     def trust(self, http: Endpoint, bound: Endpoint) -> dict[str, str] | None:
-        """Return how a phone comes to trust this node at ``http``; None for a certificate from files.
+        """Return the steps, link and fingerprint for installing the room's CA, or None for a user-supplied certificate.
 
-        ``bound`` is where the node listens once the invite can be used.
+        ``bound`` is the address on which the node will listen when the invite is used.
         """
         if isinstance(self._source, CertificateFiles):
             return None

@@ -1,1 +1,1 @@
-"""``meshd remote``: whether members reach this device from the internet, and at which address."""
+"""Implements ``meshd remote``, which lets members connect from the internet. Start with `service.py`."""

@@ -20,7 +20,7 @@ class NotForwarded(Conflict):
 
 
 class NoRouter(NotForwarded):
-    """No router answers by UPnP."""
+    """No router responded to UPnP discovery."""
 
     def __init__(self, target: Endpoint) -> None:
         super().__init__("no router answers by UPnP", f"switch that on in its settings, or {by_hand(target)}")
@@ -54,7 +54,7 @@ def refused(error: RouterError, target: Endpoint) -> NotForwarded:
 
 
 def not_public(wan_host: str, target: Endpoint) -> NotForwarded:
-    """Explain a router whose own outer address is not public. Some routers report none in that case."""
+    """Return the error for a router whose WAN address is not public. Some routers report no address in that case."""
     if wan_host.startswith(("100.", "192.0.0.")) or is_overlay(wan_host):
         cause = f"the router is behind the provider's NAT (CGNAT, at {wan_host})"
         return NotForwarded(cause, f"ask for a public IPv4 address, or {_BY_VPN}")

@@ -20,18 +20,18 @@ EXCLUDED_FILE: Final = "remote-off"
 
 @dataclass(frozen=True, slots=True)
 class RemoteChoice:
-    """How remote access is set up: by a manual forward, by UPnP, or at the device's own public address.
+    """The remote access configuration: a manual port forward, UPnP, or the device's own public address.
 
-    An empty one means that it is on, and that the way has yet to be found.
+    If all fields are empty, remote access is on but the method has not been determined yet.
     """
 
-    address: Endpoint | None = None  # The outer end of a manual forward.
-    router: RouterId | None = None  # The only router at which a port may be opened.
-    mapped: Endpoint | None = None  # The outer end of the UPnP mapping. Its port never changes.
-    name: str = ""  # A DNS name to advertise in place of the router's public address.
-    is_direct: bool = False  # The device has a public address itself.
-    local_host: str = ""  # The LAN address to which the port is forwarded.
-    last_reached: int = 0  # The Unix time at which a member last connected from the internet.
+    address: Endpoint | None = None  # This is the public address of a manual port forward.
+    router: RouterId | None = None  # Ports may be opened only on this router.
+    mapped: Endpoint | None = None  # This is the public address of the UPnP mapping. Its port never changes.
+    name: str = ""  # This DNS name is advertised instead of the router's public address.
+    is_direct: bool = False  # This is true if the device has its own public address.
+    local_host: str = ""  # The port is forwarded to this LAN address.
+    last_reached: int = 0  # A member last connected from the internet at this Unix time.
 
     @property
     def outside(self) -> Endpoint | None:
@@ -42,7 +42,7 @@ class RemoteChoice:
 
 
 def load(state: Path) -> RemoteChoice | None:
-    """Return the saved choice; None for off. Raises StateError."""
+    """Return the saved configuration, or None if remote access is off. Raises StateError."""
     try:
         return _decode(msgspec.json.decode((state / FILE).read_bytes(), type=dict[str, str]))
     except FileNotFoundError:
@@ -52,7 +52,7 @@ def load(state: Path) -> RemoteChoice | None:
 
 
 def save(state: Path, choice: RemoteChoice | None) -> None:
-    """Save the choice; None for off. Raises StateError."""
+    """Save the configuration. None turns remote access off. Raises StateError."""
     with naming_the_folder(state):
         if choice is None:
             (state / FILE).unlink(missing_ok=True)

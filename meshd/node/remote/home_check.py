@@ -1,4 +1,4 @@
-"""Finds out why a travelling member cannot reach home, and lets its owner give it another address."""
+"""Diagnoses why a roaming node cannot reach its home network, and lets the user supply a new address."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ class _Unresolved(LinkLost):
 
 
 class HomeCheck:
-    """Dials home while no member answers, and keeps the result as a `finding` for ``status`` and ``doctor``.
+    """Dials the room's public address while no peer responds, and keeps a `finding` for ``status`` and ``doctor``.
 
-    ``lost_home`` returns the outside address through which this node has lost its room, if it has.
-    ``addresses`` returns this node's own. A successful ``dial`` also tells gossip the address.
+    ``lost_home`` returns that address if the node has lost contact, or else None. ``addresses`` returns this node's own
+    addresses. A successful ``dial`` also passes the address to gossip.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class HomeCheck:
 
     @property
     def finding(self) -> Finding | None:
-        """The cause and the remedy while home is unreachable."""
+        """The cause and suggested fix while the home network is unreachable, or else None."""
         home = self._lost_home()
         if home is None or not self._has_checked:
             return None
@@ -63,7 +63,7 @@ class HomeCheck:
             self._has_checked = True
 
     async def join(self, address: Endpoint) -> None:
-        """Connect to the member at ``address``, which then tells this node all others. Raises Conflict."""
+        """Connect to the member at ``address``, through which this node discovers the others. Raises Conflict."""
         error = await self._try(address)
         if isinstance(error, SameNodeId):
             raise Conflict(f"{address} is this device; give the address of another member")
@@ -75,7 +75,7 @@ class HomeCheck:
             raise Conflict(f"{error.message}; `meshd remote status` at home shows the address and the port")
 
     async def _try(self, address: Endpoint) -> MeshdError | None:
-        """Return why no link to ``address`` can be made, or None if one was."""
+        """Dial ``address``, and return the error, or None on success."""
         found: list[Endpoint] = []
         with trio.move_on_after(_LOOK_UP_S):
             found = [address] if is_literal(address.host) else await literals(address)

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from meshd.vocabulary import Endpoint
 
-# Error codes of UPnP's WANIPConnection service.
+# UPnP's WANIPConnection service defines these error codes.
 INVALID_ARGUMENTS: Final = 402
 ACTION_FAILED: Final = 501
 NOT_AUTHORIZED: Final = 606
@@ -53,7 +53,7 @@ class Router(Protocol):
     udn: str
 
     def wan_host(self) -> str:
-        """Return the router's own outer address, or "" if it has none."""
+        """Return the router's WAN address, or "" if it has none."""
 
     def look_up(self, port: int, protocol: str) -> Rule:
         """Return the rule for an external port. If there is none, the error's code is `NO_SUCH_ENTRY`."""
@@ -65,7 +65,7 @@ class Router(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RouterId:
-    """What was last seen of a router. An unknown field is empty."""
+    """The last observed identifiers of a router. Unknown fields are empty."""
 
     udn: str
     mac: str
@@ -73,9 +73,10 @@ class RouterId:
     wan_host: str
 
     def matches(self, other: RouterId) -> bool:
-        """Return whether both describe the router of the same home.
+        """Return whether both sets of identifiers describe the same home router.
 
-        The UDN is the last resort, because some firmware shares one among all units, and some makes a new one at each boot.
+        The unique device name (UDN) is the last resort, because some firmware shares it across units or regenerates it
+        at boot.
         """
         if self.wan_host == other.wan_host and is_routable(self.wan_host):
             return True

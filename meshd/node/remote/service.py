@@ -1,4 +1,4 @@
-"""The remote service: keeps the mesh port reachable from the internet while the owner wants that."""
+"""The remote access service, which keeps the mesh port reachable from the internet while it is enabled."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from meshd.vocabulary import Endpoint, NodeId
 
 # This interval bounds the outage after a router restart or a new DHCP lease.
 CHECK_S: Final = 5.0
-# Each check on another network is a multicast search, so those are rarer.
+# Checks are less frequent away from the home network, because each one is a multicast search.
 _PAUSED_CHECK_S: Final = 15.0
 _ROUTER_S: Final = 30.0
 _REMOVE_S: Final = 5.0
@@ -36,9 +36,10 @@ _REACHED_STEP_S: Final = 60
 
 
 class RemoteService:
-    """Opens and closes the mesh port to the internet. ``changed`` is emitted when ``outside`` or ``last_reached`` has.
+    """Opens and closes the mesh port to the internet.
 
-    ``addresses`` returns this node's own. A node that is not ``keyed`` stays closed, as anybody could join it.
+    ``changed`` is emitted when ``outside`` or ``last_reached`` changes. ``addresses`` returns this node's own
+    addresses. A node without a mesh key (``keyed`` is false) stays closed, because anybody could join it.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class RemoteService:
         self._saved = self._choice
         self._mapping = PortMapping(mesh, self._description, time.time, self._choice)
         self.last_reached = self._choice.last_reached if self._choice else 0
-        # Members would forget an address that is missing from the advert until the router answers.
+        # Advertise the saved address immediately. Otherwise peers would forget it while this node waits for the router.
         self.outside = self._choice.outside if self._choice and keyed and not mesh.is_loopback else None
 
     @property
@@ -88,7 +89,7 @@ class RemoteService:
         )
 
     def note_inbound(self, host: str) -> None:
-        """Record that a member has connected from ``host``. Only that proves that the port is reachable."""
+        """Record an inbound connection from ``host``, which is the only proof that the port is reachable."""
         if self._choice is None or self.outside is None:
             return
         is_hairpin = host == (self._choice.mapped or self.outside).host
@@ -98,9 +99,10 @@ class RemoteService:
             self.changed.emit()
 
     async def turn_on(self, address: Endpoint | None) -> str:
-        """Take members at ``address``, or else where the router says. A port of 0 stands for the one in use.
+        """Enable remote access at ``address``, or at the router's public address. Port 0 means the current port.
 
-        Return why UPnP is not used for a DNS name, or "". Raises Conflict or StateError, and is then as before.
+        Return the reason if UPnP could not be used for a DNS name, or else "". Raises Conflict or StateError without
+        changing the configuration.
         """
         self._checking.cancel()
         async with self._turn:
@@ -114,7 +116,7 @@ class RemoteService:
         return notice
 
     async def turn_off(self) -> None:
-        """Take no more members from outside. Raises StateError, and is then as before."""
+        """Disable remote access. Raises StateError without changing the configuration."""
         self._checking.cancel()
         async with self._turn:
             await self._save(None)
@@ -124,14 +126,15 @@ class RemoteService:
             await self._remove_unwanted_mapping()
 
     async def run(self) -> None:
-        """Keep the port open as chosen until cancelled, and then have the router close it."""
+        """Maintain the configured port forward until cancelled, and then remove the router's mapping."""
         try:
             while True:
                 if self._choice is None and not self._mapping.may_be_open:
                     self._chosen = trio.Event()
                     await self._chosen.wait()
                 else:
-                    with trio.CancelScope() as self._checking:  # A command need not wait for a slow router.
+                    # User commands cancel this scope, so that they need not wait for a slow router.
+                    with trio.CancelScope() as self._checking:
                         async with self._turn:
                             await self._check()
                 is_paused = self._choice is not None and self.outside is None
@@ -143,7 +146,7 @@ class RemoteService:
     # --- opening ------------------------------------------------------------------------------------------------------
 
     async def _set_up(self, address: Endpoint | None) -> tuple[PortForward, str]:
-        """Open the port as the owner asks. Return the forward, and the notice of `turn_on`."""
+        """Open the port as requested, and return the port forward and the notice that `turn_on` returns."""
         self._require_exposable()
         before = self._choice or RemoteChoice()
         wanted = RemoteChoice(router=before.router, mapped=before.mapped, local_host=before.local_host)
@@ -176,7 +179,7 @@ class RemoteService:
         except NoRouter as error:
             silence = f"{error.message}. A router that is only restarting needs nothing"
             self._warn(silence if self._addresses() else "this device has no network")
-        except Conflict as error:  # The last address stays, as the router may only be restarting.
+        except Conflict as error:  # Keep the last address, because the router may only be restarting.
             self._warn(error.message)
         await self._remove_unwanted_mapping()
 
@@ -189,7 +192,7 @@ class RemoteService:
             )
 
     async def _open(self, wanted: RemoteChoice, *, any_router: bool = False) -> PortForward:
-        """Open the port, or keep it open. The router comes before a public address of this device, which may be a VPN's."""
+        """Open the port or renew its mapping. UPnP is preferred to a local public address, which may belong to a VPN."""
         if wanted.address:
             return self._manual_forward(wanted, wanted.address)
         has_public_address = self._own_public_address() is not None
@@ -270,7 +273,7 @@ class RemoteService:
         self._saved = chosen
 
     async def _save_changes(self, chosen: RemoteChoice) -> str:
-        """Save what a check has learnt, and return the error, if any. A file that `meshd leave` has deleted stays deleted."""
+        """Save configuration changes and return any error message. A file deleted by `meshd leave` is not recreated."""
         chosen = replace(chosen, last_reached=self.last_reached)
         try:
             if chosen != self._saved and (self._state / choice.FILE).exists():
@@ -303,7 +306,7 @@ class RemoteService:
 
 
 async def _dns_problem(chosen: RemoteChoice) -> str:
-    """Return a warning if the DNS name does not lead to the router. A private answer is a local override, and says nothing."""
+    """Return a warning if the DNS name does not resolve to the router. Private results are ignored as local overrides."""
     if not chosen.name or chosen.mapped is None:
         return ""
     found: list[Endpoint] = []

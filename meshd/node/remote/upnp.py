@@ -1,9 +1,10 @@
-"""Keeps a port mapping at the home's router. Everything here blocks.
+"""Maintains a UPnP port mapping on the home router. All calls block.
 
 Invariants:
-* A port is free only if the router says so with error 714. Only rules with this node's description are replaced or deleted.
-* The external port never changes, because travelling members cannot learn a new one. While it is taken, one of the fallback
-  ports that they also try is mapped. That is usual after a new DHCP lease, as many routers let only the former address
+
+* A port is free only if the router reports error 714. Only rules with this node's description are replaced or deleted.
+* The external port never changes, because roaming members cannot learn a new one. While it is taken, a fallback port
+  that they also try is mapped. That is common after a new DHCP lease, because many routers let only the old address
   delete its rule.
 * A failed renewal deletes nothing.
 """
@@ -40,7 +41,7 @@ from meshd.vocabulary import Endpoint
 
 # A short lease frees the port soon after this device has died, left or changed its address.
 LEASE_S: Final = 120
-# This one is for routers that reject a short lease, or renew none before it has expired.
+# The long lease is for routers that reject short leases or refuse to renew a lease before it expires.
 LONG_LEASE_S: Final = 3600
 _PORTS_TRIED: Final = 8
 _PROTOCOLS: Final = ("TCP", "UDP")
@@ -48,7 +49,7 @@ _PROTOCOLS: Final = ("TCP", "UDP")
 
 @dataclass(frozen=True, slots=True)
 class PortForward:
-    """A working forward. ``choice`` is the state to save, and ``by_owner`` says that a rule is not meshd's."""
+    """A working port forward. ``choice`` is the state to save, and ``by_owner`` means that the user created the rule."""
 
     choice: RemoteChoice
     by_owner: bool = False
@@ -56,7 +57,7 @@ class PortForward:
 
 
 class _Taken(RouterError):
-    """An external port is not available to this device. ``is_listed``: the router shows the rule that has it."""
+    """An external port is unavailable. ``is_listed`` is true if the router reports the conflicting rule."""
 
     def __init__(self, message: str, code: int | None = CONFLICT, *, is_listed: bool = False) -> None:
         super().__init__(message, code)
@@ -82,22 +83,22 @@ class PortMapping:
         self._mesh = mesh
         self._description = description
         self._clock = clock
-        self._turn = threading.Lock()  # A call that nobody waits for any more may still run.
+        self._turn = threading.Lock()  # A thread from an abandoned call may still be running.
         self._router: Router | None = None
         self._router_id = saved.router if saved else None
         self._lease_s = LEASE_S
         self._renewed_at: dict[tuple[int, str], float] = {}
-        # The external ports at which the router may have rules of this node, and when those expire.
+        # This dict maps each external port that this node may have mapped to the mapping's expiry time.
         self._expiries = {saved.mapped.port: clock() + LEASE_S} if saved and saved.mapped else {}
 
     @property
     def may_be_open(self) -> bool:
-        """Whether the router may still have a rule of this node."""
+        """Whether the router may still have a port mapping for this node."""
         return bool(self._expiries)
 
     @property
     def has_live_lease(self) -> bool:
-        """Whether the lease of such a rule has not run out yet."""
+        """Whether any of this node's port mappings has an unexpired lease."""
         return max(self._expiries.values(), default=0.0) > self._clock()
 
     def keep(self, local_hosts: Sequence[str], choice: RemoteChoice, *, any_router: bool = False) -> PortForward:
@@ -218,7 +219,7 @@ class PortMapping:
         return PortForward(choice, by_owner)
 
     def _map(self, router: Router, port: int) -> bool:
-        """Forward ``port`` to this device, and return whether a rule of the owner does that. Raises _Taken, RouterError."""
+        """Forward ``port`` to this device, and return whether a user's rule already does. Raises `_Taken`, RouterError."""
         rules = {protocol: _look_up(router, port, protocol) for protocol in _PROTOCOLS}
         foreign = [rule for rule in rules.values() if rule and not self._is_ours(rule)]
         for other in foreign:
@@ -290,7 +291,7 @@ class PortMapping:
                 router.add(port, protocol, Rule(self._target(router), self._description, lease_s))
                 break
             except RouterError as error:
-                if error.code is None:  # Only the response may have been lost.
+                if error.code is None:  # The rule may have been added even though no response arrived.
                     self._expiries[port] = expiry
                 if lease_s == LEASE_S and error.code in (INVALID_ARGUMENTS, ACTION_FAILED):
                     lease_s = LONG_LEASE_S
@@ -316,7 +317,7 @@ def _look_up(router: Router, port: int, protocol: str) -> Rule | None:
 
 
 def _has_left(choice: RemoteChoice, local_hosts: Sequence[str]) -> bool:
-    """Return whether this device is evidently on another network than its router, which may otherwise be restarting."""
+    """Return whether this device has clearly moved to another network, as opposed to its router restarting."""
     if choice.router is None or not local_hosts:
         return False
     mac = mac_of(choice.router.host)

@@ -1,5 +1,5 @@
-"""Yielding: the node steps back while its owner's programs need the device (``--yield``).
+"""Implements ``--yield``: the node sheds work while other programs need the device.
 
-`usage` measures what other programs take, `policy` decides when the node steps back, and `service` tells the rest of the node.
-`logind`, `macos` and `windows` tell it when the device is about to sleep, and keep the device awake.
+Start with `service`, which notifies the rest of the node. `usage` measures other programs' resource use, and `policy`
+decides when to yield. `logind`, `macos` and `windows` report system sleep and keep the device awake.
 """

@@ -1,6 +1,7 @@
-"""Power management on Linux: systemd-logind or elogind, on the system D-Bus, and GNOME's session manager, on the user's.
+"""Power management on Linux, through systemd-logind or elogind (system D-Bus) and GNOME (session D-Bus).
 
-logind's inhibitor is a descriptor, and GNOME's belongs to a connection. Both end with the process, however it ends.
+logind's inhibitor is a file descriptor, and GNOME's is tied to a connection. Both are released even if the process
+crashes.
 """
 
 from __future__ import annotations
@@ -20,12 +21,13 @@ from meshd.node.yielding.power import WHY_AWAKE, OnSleep
 
 _MANAGER: Final = DBusAddress("/org/freedesktop/login1", "org.freedesktop.login1", "org.freedesktop.login1.Manager")
 _GNOME: Final = DBusAddress("/org/gnome/SessionManager", "org.gnome.SessionManager", "org.gnome.SessionManager")
-_AUTOMATIC_SUSPEND: Final = 4  # GNOME's flag; the one for "idle" would also keep the screen from locking
+# This is GNOME's flag to inhibit suspend. Its "idle" flag would also prevent screen locking.
+_AUTOMATIC_SUSPEND: Final = 4
 _CALL_S: Final = 5.0
 
 
 class Logind:
-    """The `PowerManager` of Linux, which hears of sleep and delays it through logind."""
+    """The Linux `PowerManager`, which uses logind to detect and delay system sleep."""
 
     async def watch(self, on_sleep: OnSleep) -> None:
         rule = MatchRule(
@@ -42,7 +44,7 @@ class Logind:
 
     @contextlib.asynccontextmanager
     async def awake(self) -> AsyncIterator[None]:
-        # A lock on "sleep" would also refuse the owner's own command to sleep.
+        # Only "idle" is inhibited, because a "sleep" lock would also block a suspend that the user requests.
         async with _inhibited("idle", WHY_AWAKE, "block"), _gnome_inhibited():
             yield
 
@@ -51,7 +53,7 @@ class Logind:
 async def _gnome_inhibited() -> AsyncIterator[None]:
     """Keep GNOME from suspending the device within this context.
 
-    GNOME suspends an idle device itself, and ignores logind's lock. Without a session of it, there is nothing to do.
+    GNOME suspends an idle device itself and ignores logind's lock. This does nothing if no GNOME session is running.
     """
     async with contextlib.AsyncExitStack() as held:
         try:
@@ -66,9 +68,10 @@ async def _gnome_inhibited() -> AsyncIterator[None]:
 
 
 def _session_bus() -> str:
-    """Return the address of the user's D-Bus.
+    """Return the address of the session D-Bus.
 
-    A node that was started over SSH or at boot lacks the variable, but its user's bus has a fixed place.
+    DBUS_SESSION_BUS_ADDRESS is unset for a node started over SSH or at boot, so the standard socket path is used
+    instead.
     """
     if sys.platform != "win32" and "DBUS_SESSION_BUS_ADDRESS" not in os.environ:
         folder = os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}"
@@ -88,7 +91,8 @@ async def _inhibited(what: str, why: str, mode: str) -> AsyncIterator[None]:
 async def _connected(address: str = "SYSTEM") -> AsyncIterator[DBusConnection]:
     whose = "system" if address == "SYSTEM" else "session"
     try:
-        with trio.fail_after(_CALL_S, shield=True):  # jeepney leaks the socket if it is cancelled
+        # The call is shielded, because jeepney leaks the socket if it is cancelled.
+        with trio.fail_after(_CALL_S, shield=True):
             bus = await open_dbus_connection(address, enable_fds=True)
     except Exception as error:  # noqa: BLE001 - jeepney has an error of another kind for each step
         raise LocalError(f"there is no {whose} D-Bus ({str(error) or type(error).__name__})") from None
@@ -98,7 +102,8 @@ async def _connected(address: str = "SYSTEM") -> AsyncIterator[DBusConnection]:
         except (OSError, trio.BrokenResourceError, trio.EndOfChannel):
             raise LocalError(f"the {whose} D-Bus has ended") from None
         finally:
-            for descriptor in bus.parser.fds:  # of a reply that was read in part; it may be an inhibitor
+            # Close descriptors from a partly read reply, because one may be an inhibitor lock.
+            for descriptor in bus.parser.fds:
                 descriptor.close()
 
 
@@ -115,7 +120,7 @@ async def _call(bus: DBusConnection, call: Message, callee: str = "logind") -> A
 
 
 async def _announced(bus: DBusConnection, *, sleeping: bool) -> None:
-    """Wait for logind's broadcast. Any local program could address a signal to us, so those do not count."""
+    """Wait for logind's sleep or wake broadcast. Unicast signals are ignored, because any local program can send them."""
     while True:
         message = await bus.receive()
         if HeaderFields.destination not in message.header.fields and message.body == (sleeping,):

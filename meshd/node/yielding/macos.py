@@ -15,13 +15,14 @@ import trio
 from meshd.errors import LocalError
 from meshd.node.yielding.power import OnSleep
 
-_CAN_SLEEP, _WILL_SLEEP, _HAS_POWERED_ON = 0xE0000270, 0xE0000280, 0xE0000300  # kIOMessage…
+# These are IOKit's kIOMessage constants for sleep and wake.
+_CAN_SLEEP, _WILL_SLEEP, _HAS_POWERED_ON = 0xE0000270, 0xE0000280, 0xE0000300
 _CALLBACK: Final = ctypes.CFUNCTYPE(None, c_void_p, c_uint32, c_uint32, c_void_p)
 _TURN_S: Final = 1.0
 
 
 class MacPower:
-    """The `PowerManager` of macOS, which hears of sleep from IOKit and prevents it with ``caffeinate``."""
+    """The macOS `PowerManager`, which detects sleep through IOKit and prevents it with ``caffeinate``."""
 
     async def watch(self, on_sleep: OnSleep) -> None:
         over, token = threading.Event(), trio.lowlevel.current_trio_token()
@@ -34,7 +35,7 @@ class MacPower:
 
     @contextlib.asynccontextmanager
     async def awake(self) -> AsyncIterator[None]:
-        try:  # with -w it ends with this process, also after a crash
+        try:  # The -w flag makes caffeinate exit with this process, even after a crash.
             process = await trio.lowlevel.open_process(["/usr/bin/caffeinate", "-i", "-w", str(os.getpid())])
         except OSError as error:
             raise LocalError(f"caffeinate does not start ({error})") from None
@@ -47,7 +48,7 @@ class MacPower:
 
 
 def _run_loop(on_sleep: OnSleep, token: trio.lowlevel.TrioToken, over: threading.Event) -> None:
-    """Take the notifications in this thread until ``over``."""
+    """Receive IOKit power notifications in this thread until ``over`` is set."""
     iokit = ctypes.CDLL("/System/Library/Frameworks/IOKit.framework/IOKit")
     core = ctypes.CDLL("/System/Library/Frameworks/CoreFoundation.framework/CoreFoundation")
     iokit.IORegisterForSystemPower.restype = c_uint32
@@ -60,7 +61,7 @@ def _run_loop(on_sleep: OnSleep, token: trio.lowlevel.TrioToken, over: threading
     def notified(_context: int, _service: int, kind: int, argument: int | None) -> None:
         if kind in (_WILL_SLEEP, _HAS_POWERED_ON):
             tell(kind == _WILL_SLEEP)
-        if kind in (_CAN_SLEEP, _WILL_SLEEP):  # the system waits 30 s for this answer
+        if kind in (_CAN_SLEEP, _WILL_SLEEP):  # macOS delays sleep for up to 30 s until it gets this acknowledgement.
             iokit.IOAllowPowerChange(c_uint32(root), c_long(argument or 0))
 
     port, notifier, callback = c_void_p(), c_uint32(), _CALLBACK(notified)

@@ -1,7 +1,8 @@
-"""When a node steps back for its owner's programs, and when it returns. Pure. Times are monotonic seconds.
+"""Decides when a node yields to other programs and when it resumes. Times are monotonic seconds.
 
-A need counts once it has lasted `PRESSED_S`, so that a program's start changes nothing. It is over after `FIRST_CALM_S` under a
-stricter limit. If it comes back soon after, as with a build that runs every minute, the next wait is twice as long.
+Resource pressure must last `PRESSED_S` before the node yields, so a program's startup spike is ignored. The node
+resumes after `FIRST_CALM_S` below a stricter threshold. If the pressure returns soon, as with a build that runs every
+minute, the cooldown doubles. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,21 +17,23 @@ from meshd.vocabulary import MB
 PRESSED_S: Final = 1.4
 FIRST_CALM_S: Final = 15.0
 LONGEST_CALM_S: Final = 240.0
-RELAPSE_S: Final = 120.0  # a need that comes back sooner than this after a return doubles the wait
-LONGEST_STEP_S: Final = 1.0  # a sample stands for no more than this: nothing is known of a pause or a sleep
+RELAPSE_S: Final = 120.0  # The cooldown doubles if pressure returns within this time after the node resumes.
+# One sample counts for at most this long, because usage during a pause or sleep is unknown.
+LONGEST_STEP_S: Final = 1.0
 
-# Shares of the processors. A busy program gets half of them even against a node of equal priority. A chat page or a video takes
-# less, and gets what it needs because the engine has a lower priority.
+# These thresholds are fractions of total CPU time. A busy program gets half even if meshd has equal priority. A web
+# page or video uses less, and is not slowed because the engine runs at a lower priority.
 BUSY_SHARE: Final = 0.4
 CALM_SHARE: Final = 0.3
 
-SHORT_SHARE: Final = 0.1  # of the memory, but at most `SHORT_BYTES`
+# Memory is low when less than this fraction is free. The threshold is capped at `SHORT_BYTES`.
+SHORT_SHARE: Final = 0.1
 SHORT_BYTES: Final = 1024 * MB
 CALM_FACTOR: Final = 1.5
 
 
 class OwnerNeed(StrEnum):
-    """A resource that the owner's programs need: the processor or memory."""
+    """A resource that other programs on the device need: CPU or memory."""
 
     PROCESSOR = "processor"
     MEMORY = "memory"
@@ -38,11 +41,10 @@ class OwnerNeed(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class DeviceUsage:
-    """One sample of the use of this device's processors and memory.
+    """One sample of this device's CPU and memory usage.
 
-    ``others_share``: what programs other than meshd took of the processors that this node may use, since the last sample.
-
-    ``own_bytes``: what this node's processes hold, and the system cannot take back by itself.
+    ``others_share`` is the fraction of this node's available CPU time that other programs used since the last sample.
+    ``own_bytes`` is the memory of this node's processes that the OS cannot reclaim.
     """
 
     others_share: float
@@ -73,16 +75,16 @@ class _Pressure:
 
 
 class YieldPolicy:
-    """Decides when the node steps back for its owner's programs.
+    """Decides when the node yields to other programs.
 
-    Give it a sample about twice a second. The node steps back while `needs` is not empty.
+    Call `see` about twice a second. The node yields while `needs` is not empty.
     """
 
     def __init__(self, now: float) -> None:
         self._seen_at = now
         self._processor, self._memory = _Pressure(), _Pressure()
         self._least_others_bytes = math.inf
-        self._own_bytes = 0  # what the node held when it stepped back
+        self._own_bytes = 0  # This is the node's memory usage at the time it started yielding.
 
     @property
     def needs(self) -> tuple[OwnerNeed, ...]:
@@ -94,14 +96,14 @@ class YieldPolicy:
         share = usage.others_share
         self._processor.see(now, step_s, pressed=share >= BUSY_SHARE, calm=share < CALM_SHARE)
 
-        # A model may fill the memory that was free. That is no need of other programs, unless they have grown.
+        # A model may fill all free memory by itself. That counts as pressure only if other programs' usage has grown.
         limit_bytes = min(SHORT_SHARE * usage.total_bytes, SHORT_BYTES)
         others_bytes = usage.total_bytes - usage.free_bytes - usage.own_bytes
         self._least_others_bytes = min(self._least_others_bytes, others_bytes)
         grown_bytes = others_bytes - self._least_others_bytes
         if not self._memory.on:
             self._own_bytes = usage.own_bytes
-        # What the node has given back is not free: it would take that again as soon as it returns.
+        # Memory that the node released does not count as free, because the node would take it again on resuming.
         left_bytes = usage.free_bytes - max(0, self._own_bytes - usage.own_bytes)
         pressed = left_bytes < limit_bytes and grown_bytes > limit_bytes / 2
         calm = left_bytes >= CALM_FACTOR * limit_bytes or grown_bytes <= limit_bytes / 4

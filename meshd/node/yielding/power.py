@@ -9,7 +9,7 @@ from typing import Final, Protocol
 WHY_AWAKE: Final = "computing an answer"
 
 OnSleep = Callable[[bool], Awaitable[None]]
-"""Called with True before the device sleeps, which waits for it for a few seconds, and with False once it has woken."""
+"""This callback gets True before system sleep, which it can delay by a few seconds, and False after waking."""
 
 
 class PowerManager(Protocol):
@@ -26,5 +26,5 @@ class PowerManager(Protocol):
         ...
 
     def awake(self) -> AbstractAsyncContextManager[None]:
-        """Keep the device from sleeping for idleness. Its owner can still close the lid or send it to sleep."""
+        """Prevent idle sleep within this context. The user can still close the lid or suspend manually."""
         ...

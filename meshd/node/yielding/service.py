@@ -1,7 +1,8 @@
-"""The yield service: watches the owner's programs and the device's sleep, and says what this node should do about them.
+"""The yield service, which monitors other programs and system sleep, and signals when this node should yield.
 
-It moves no work itself. While other programs need the device, the node's health says ``yielding``, and entries use its layers
-only where no other node has them. So no answer ends for it, and two nodes may step back at once. Before a sleep the node drains.
+It moves no work itself. While other programs need the device, the node reports ``yielding``, and entry nodes use its
+layers only if no other node has them. Yielding therefore never fails a request, and several nodes can yield at once.
+Before system sleep, the node drains.
 """
 
 from __future__ import annotations
@@ -21,9 +22,10 @@ from meshd.node.yielding.usage import UsageMeter, process_table
 from meshd.signals import Signal
 
 SAMPLE_S: Final = 0.5
-HAND_OVER_S: Final = 4.0  # logind waits for 5 s
-ASLEEP_S: Final = 60.0  # a node that still runs so long after a sleep was announced has missed its end
-LINGER_S: Final = 30.0  # the device stays awake between the answers of a conversation
+HAND_OVER_S: Final = 4.0  # Requests get this long to move to other nodes, because logind delays sleep for only 5 s.
+# If the node is still running this long after a sleep notification, it has missed the wake notification.
+ASLEEP_S: Final = 60.0
+LINGER_S: Final = 30.0  # The device stays awake this long after a request, to cover the gaps in a conversation.
 RETRY_S: Final = 60.0
 
 _log = logging.getLogger(__name__)
@@ -41,9 +43,10 @@ def power_manager() -> PowerManager:
 
 
 class YieldService:
-    """Watches the owner's programs and the device's sleep.
+    """Monitors other programs' resource use and system sleep.
 
-    ``changed`` is emitted when `needs` or ``sleeping`` has. ``computing`` says whether answers depend on this node.
+    ``changed`` is emitted when `needs` or ``sleeping`` changes. ``computing`` returns whether any request is using this
+    node.
     """
 
     def __init__(self, log: EventLog, computing: Callable[[], bool]) -> None:
@@ -56,7 +59,7 @@ class YieldService:
 
     @property
     def reason(self) -> str:
-        """Why the node steps back; "" while it does not."""
+        """The reason why the node is yielding, or "" if it is not."""
         return f"other programs need the {' and the '.join(self.needs)}" if self.needs else ""
 
     @property
@@ -64,7 +67,7 @@ class YieldService:
         return [f"this node cannot {what}: {why}" for what, why in self._troubles.items() if why]
 
     async def run(self) -> None:
-        """Watch the device's use and sleep until cancelled."""
+        """Monitor resource usage and system sleep until cancelled."""
         power = power_manager()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.watch_sleep, power)
@@ -77,7 +80,7 @@ class YieldService:
             now = trio.current_time()
             try:
                 policy.see(await trio.to_thread.run_sync(meter.sample, now), now)
-            except OSError as error:  # such as a lack of descriptors
+            except OSError as error:  # For example, file descriptors may have run out.
                 _log.info("the use of this device cannot be read: %s", error)
             self._troubles["see whether other programs need the CPU"] = meter.trouble
             if policy.needs != self.needs:
@@ -97,7 +100,7 @@ class YieldService:
             self._set_sleeping(sleeping)
             with trio.move_on_after(HAND_OVER_S):
                 while sleeping:
-                    await trio.sleep(0.1)  # at least once, so that the news leaves the device
+                    await trio.sleep(0.1)  # Wait at least once, so that the drain announcement is sent to peers.
                     if not self._computing():
                         break
 

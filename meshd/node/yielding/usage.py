@@ -1,7 +1,7 @@
-"""Measures the processor time and memory that programs other than meshd use.
+"""Measures the CPU time and memory that programs other than meshd use.
 
-Every process of meshd counts as ours, also those of a second node and commands such as `meshd chat`. Otherwise two nodes on one
-machine would step back for each other. Linux and Android are read from /proc, other systems by psutil.
+All meshd processes are excluded from the CPU time, including a second node and commands such as `meshd chat`. Otherwise
+two nodes on one machine would yield to each other. Linux and Android use /proc, and other systems use psutil.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if sys.platform not in ("linux", "android"):
     import psutil
 
 _PROGRAM: Final = re.compile(r"(?:^|[/\\])meshd(?:\.exe)?$")
-_CHECKS: Final = 2  # at a new process: between fork and exec it still has its parent's command line
+_CHECKS: Final = 2  # A new process is checked twice, because it has its parent's command line between fork and exec.
 
 
 def is_meshd(words: Sequence[str]) -> bool:
@@ -34,19 +34,19 @@ def is_meshd(words: Sequence[str]) -> bool:
 
 
 class ProcessTable(Protocol):
-    """The interface to the operating system's processor and memory counters.
+    """The interface to the operating system's CPU and memory counters.
 
-    Seconds are of processor time since some start. Each call may raise OSError.
+    Times are cumulative CPU seconds. Any call may raise OSError.
     """
 
     def cpus(self, pid: int) -> Set[int]:
-        """The processors that a process may use."""
+        """Return the CPUs that a process may run on."""
         ...
 
     def busy_s(self) -> dict[int, float]:
-        """Return the seconds that each processor has spent running programs.
+        """Return the seconds that each CPU has spent running programs.
 
-        Interrupts are left out, because a node's own traffic causes them.
+        Interrupt time is excluded, because the node's own network traffic causes it.
         """
         ...
 
@@ -57,30 +57,31 @@ class ProcessTable(Protocol):
     def used_s(self, pid: int) -> float: ...
 
     def private_bytes(self, pid: int) -> int:
-        """Resident memory without the pages of files."""
+        """Return a process's resident memory, excluding file-backed pages."""
         ...
 
 
 class UsageMeter:
-    """Measures what other programs take of the processors and the memory. Each `sample` covers the time since the last one."""
+    """Measures other programs' CPU and memory usage. Each `sample` covers the time since the previous one."""
 
     def __init__(self, table: ProcessTable) -> None:
         self._table = table
-        self._checks: dict[int, tuple[int, bool]] = {}  # by pid: how often it was looked at, and whether it is meshd
+        # This dict maps each pid to the number of checks so far and whether it is a meshd process.
+        self._checks: dict[int, tuple[int, bool]] = {}
         self._busy_s: dict[int, float] = {}
         self._used_s: dict[int, float] = {}
         self._at: float | None = None
-        self.trouble = ""  # why the processor's use is not known
+        self.trouble = ""  # This is the error message if CPU usage cannot be read.
 
     def sample(self, now: float) -> DeviceUsage:
         """Measure the device's use since the last sample. Runs in a thread. Raises OSError if the memory cannot be read."""
         try:
             share, self.trouble = self._others_share(now), ""
-        except OSError as error:  # Android hides the counters
+        except OSError as error:  # Android denies access to the CPU counters.
             share, self.trouble, self._at = 0.0, str(error), None
         own_bytes = 0
         for pid in (os.getpid(), *system.descendants(os.getpid())):
-            with contextlib.suppress(OSError):  # it has ended
+            with contextlib.suppress(OSError):  # The process may have exited.
                 own_bytes += self._table.private_bytes(pid)
         memory = device.memory()
         return DeviceUsage(share, memory.free, memory.total, own_bytes)
@@ -88,11 +89,11 @@ class UsageMeter:
     def _others_share(self, now: float) -> float:
         table, before, self._at = self._table, self._at, now
         mine, busy_s = table.cpus(os.getpid()), table.busy_s()
-        cpus = mine & busy_s.keys() or busy_s.keys()  # a container may number its processors anew
+        cpus = mine & busy_s.keys() or busy_s.keys()  # A container may renumber its CPUs.
         others_s = sum(busy_s[cpu] - self._busy_s.get(cpu, busy_s[cpu]) for cpu in cpus)
         used_s: dict[int, float] = {}
         for pid in self._ours():
-            with contextlib.suppress(OSError):  # it has ended
+            with contextlib.suppress(OSError):  # The process may have exited.
                 used_s[pid], theirs = table.used_s(pid), table.cpus(pid)
                 others_s -= (used_s[pid] - self._used_s.get(pid, used_s[pid])) * len(theirs & mine) / len(theirs)
         self._busy_s, self._used_s = busy_s, used_s
@@ -107,7 +108,7 @@ class UsageMeter:
     def _classify(self, pid: int) -> tuple[int, bool]:
         checks, ours = self._checks.get(pid, (0, False))
         if checks < _CHECKS:
-            with contextlib.suppress(OSError):  # it has ended, or is hidden
+            with contextlib.suppress(OSError):  # The process may have exited or be inaccessible.
                 ours = is_meshd(self._table.words(pid))
         return checks + 1, ours
 
@@ -123,7 +124,8 @@ if sys.platform in ("linux", "android"):
 
         def busy_s(self) -> dict[int, float]:
             rows = re.findall(rb"^cpu(\d+) (\d+) (\d+) (\d+)", Path("/proc/stat").read_bytes(), re.MULTILINE)
-            return {int(cpu): sum(map(int, ticks)) * self._tick_s for cpu, *ticks in rows}  # user, nice, system
+            # The three columns are user, nice and system time.
+            return {int(cpu): sum(map(int, ticks)) * self._tick_s for cpu, *ticks in rows}
 
         def pids(self) -> Iterable[int]:
             return [int(name) for name in os.listdir("/proc") if name.isdigit()]  # noqa: PTH208 - ten times as fast
@@ -154,7 +156,7 @@ else:
 
     class _PsutilTable:
         def cpus(self, pid: int) -> Set[int]:
-            with _process(pid) as process:  # macOS has no affinity
+            with _process(pid) as process:  # macOS does not support CPU affinity.
                 return set(getattr(process, "cpu_affinity", lambda: range(os.cpu_count() or 1))())
 
         def busy_s(self) -> dict[int, float]:
@@ -173,7 +175,7 @@ else:
                 return float(sum(process.cpu_times()[:2]))
 
         def private_bytes(self, pid: int) -> int:
-            with _process(pid) as process:  # macOS does not tell the pages of files apart
+            with _process(pid) as process:  # macOS does not report file-backed pages separately.
                 found = process.memory_info()
                 return int(min(found.rss, getattr(found, "private", found.rss)))
 

@@ -48,7 +48,8 @@ class WindowsPower:
             await on_sleep(False)
             await trio.sleep_forever()
         finally:
-            with trio.CancelScope(shield=True):  # in a thread, because it waits for a callback that waits for us
+            # Unregister in a thread to avoid a deadlock: the call waits for callbacks, which wait for the event loop.
+            with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(library.PowerUnregisterSuspendResumeNotification, handle)
 
     @contextlib.asynccontextmanager
