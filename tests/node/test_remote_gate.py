@@ -1,5 +1,7 @@
 """Whom a node refuses after `remote off`."""
 
+import socket
+from contextlib import suppress
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -23,7 +25,8 @@ def gate(state, *, own=LAN, theirs=LAN, outside=None, seeds=()):
     roster.set_self(Advert(ME, "desk", 1, 0, (own,)))
     roster.set_peers([Member(Advert(PEER, "laptop", 1, 0, (theirs,), outside=outside))])
     roster.build()
-    return RemoteGate(roster, Mock(), Mock(ways={}, last_way=lambda _node: None), state=state, seeds=seeds)
+    links = Mock(ways={}, last_way=lambda _node: None, close_where=Mock(return_value=[]))
+    return RemoteGate(roster, Mock(), links, state=state, seeds=seeds)
 
 
 def admits(gate, source):
@@ -76,3 +79,20 @@ def test_a_damaged_file_keeps_members_and_invites_out(tmp_path):
 def test_another_open_port_is_reported(tmp_path):
     assert gate(tmp_path).other_ways_in() == []
     assert gate(tmp_path, outside=PUBLIC).other_ways_in() == ["laptop"]
+
+
+@pytest.mark.parametrize(
+    ("source", "is_invite", "is_ended"), [(PUBLIC, True, True), (LAN, True, False), (PUBLIC, False, False)]
+)
+def test_closing_ends_open_invite_connections_from_the_internet(tmp_path, source, is_invite, is_ended):
+    opened = gate(tmp_path)
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
+        stream.socket = Mock(wraps=stream.socket, getpeername=lambda: (source.host, 40000))
+        assert trio.run(opened.divert, AsyncMock(return_value=is_invite), stream) == is_invite
+        trio.run(opened.close)
+        with suppress(OSError):
+            ours.send(b"x")
+        assert theirs.recv(1) == (b"" if is_ended else b"x")
+    trio.run(opened.close)  # A connection that has closed meanwhile causes no error.

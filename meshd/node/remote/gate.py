@@ -6,9 +6,12 @@ command was never run filters nothing, since a room can span the internet withou
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
+from weakref import WeakSet
 
 import trio
 
@@ -40,6 +43,7 @@ class RemoteGate:
         self._links = links
         self._state = state
         self._seed_hosts = {seed.host for seed in seeds}
+        self._remote_invites: WeakSet[trio.SocketStream] = WeakSet()
         self._muted_hosts: set[str] = set()  # A NAT would still deliver datagrams to the members there.
         self._has_logged_refusal = False
         self._excluded: set[NodeId] | None = set()  # None while the gate is open.
@@ -58,6 +62,7 @@ class RemoteGate:
         excluded = self._excluded or set()
         self._excluded = excluded
         self._has_logged_refusal = False
+        self._end_remote_invites()
         peers = self._close_refused_links()
         excluded |= peers
         self._close_refused_links()  # These are the connections that this node has dialled to the same members.
@@ -112,8 +117,21 @@ class RemoteGate:
 
     async def divert(self, take: Callable[[trio.SocketStream], Awaitable[bool]], stream: trio.SocketStream) -> bool:
         """Offer a new connection to ``take``, which serves invites, unless it is from the internet and the gate is closed."""
-        is_refused = self._excluded is not None and is_routable(endpoint_of(stream.socket.getpeername()).host)
-        return not is_refused and await take(stream)
+        if not is_routable(endpoint_of(stream.socket.getpeername()).host):
+            return await take(stream)
+        is_taken = self._excluded is None and await take(stream)
+        if is_taken:
+            self._remote_invites.add(stream)
+            self._end_remote_invites()  # The gate may have closed during `take`.
+        return is_taken
+
+    def _end_remote_invites(self) -> None:
+        """Shut down the invite connections from the internet if the gate is closed. Their server then closes them."""
+        if self._excluded is None:
+            return
+        for stream in self._remote_invites:
+            with suppress(OSError):  # The connection has already ended.
+                stream.socket.shutdown(socket.SHUT_RDWR)
 
     def _refuses(self, node: NodeId, host: str, *, is_inbound: bool, advertised: Sequence[Endpoint] = ()) -> bool:
         if self._excluded is None or not is_routable(host) or host in self._seed_hosts:
