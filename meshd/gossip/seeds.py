@@ -38,8 +38,11 @@ class Seeds:
         self._owner: dict[Endpoint, NodeId] = {}  # This maps each seed to the node that responded there.
 
     def add(self, endpoints: Iterable[Endpoint], via: str) -> list[Endpoint]:
-        """Add seeds; return the new ones worth trying."""
-        new = [e for e in dict.fromkeys(endpoints) if e not in self._via]
+        """Add seeds; return the new ones worth trying. ``join`` replaces the source of a known seed."""
+        given = dict.fromkeys(endpoints)
+        if via == "join":
+            self._via.update({e: via for e in given if e in self._via})
+        new = [e for e in given if e not in self._via]
         for endpoint in new:
             if len(self._via) >= MAX_CANDIDATES and not self._evict_oldest():
                 break

@@ -200,6 +200,16 @@ def test_a_loop_that_did_not_run_is_a_pause() -> None:
 # --- candidates
 
 
+def test_a_discovered_seed_is_kept_once_the_user_names_it() -> None:
+    candidates = Seeds()
+    asked = Endpoint("10.0.0.1", 8091)
+    candidates.add([asked], "mdns")
+    assert candidates.add([asked], "join") == []
+    candidates.add([asked], "mdns")
+    candidates.remove([asked], "mdns")
+    assert candidates.via([asked]) == "join"
+
+
 def test_candidates_are_bounded_and_joins_are_kept() -> None:
     candidates = Seeds()
     asked = Endpoint("10.0.0.1", 8091)
