@@ -21,7 +21,7 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from meshd.cli.room.status import behind_gateways
+from meshd.cli.room.status import behind_gateways, gateway_loss_words, sole_gateways
 from meshd.cli.room.tables import headline
 from meshd.cli.shared import speed
 from meshd.cli.shared.common import Json, NodeUrl, StateDir, console
@@ -93,9 +93,12 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
             lost = f"layers {in_words(sole.get(name, hive.missing))}{of}"
             effect = f"{loss} ({lost})" if (loss := hive.loss_words(name)) else f"{lost} would be unavailable"
             gone.append(f"  without {name}: {effect}")
-    for gateway, names in behind_gateways(documents.peers).items():
+    behind = behind_gateways(documents.peers)
+    for gateway, names in behind.items():
         cure = "unless a second device has `meshd remote on`"
         gone.append(f"  without {gateway}: no connection to {', '.join(names)}, reached through it now, {cure}")
+    gateways = sole_gateways(documents.status, documents.peers)
+    gone += [f"  {gateway_loss_words(name)}" for name in gateways if name not in behind]
     if not gone:
         loaded = [hive for hive in hives if not hive.idle] or hives
         whole = all(hive.is_whole for hive in loaded)

@@ -59,6 +59,22 @@ def status_summary(
     return table
 
 
+def sole_gateways(status: StatusDocument, peers: Sequence[PeerEntry]) -> list[str]:
+    """Return the gateways that remote devices depend on, with no known replacement. The dashboard has the same rule."""
+    present = [peer for peer in peers if peer.is_present]
+    names = {status.name, *(peer.name for peer in present)}
+    exposed = {port.node for port in status.open_ports or ()} & names
+    has_remote_peers = any(peer.reached_through or peer.behind_nat for peer in present)
+    if not has_remote_peers or len(exposed) > 1:
+        return []
+    return sorted({*exposed, *behind_gateways(present)})
+
+
+def gateway_loss_words(gateway: str) -> str:
+    """Return the line that says what the failure of a sole gateway would do."""
+    return f"without {gateway}: remote devices may be disconnected"
+
+
 def behind_gateways(peers: Sequence[PeerEntry]) -> dict[str, list[str]]:
     """Map each gateway's name to the names of the peers that are reached through it."""
     behind: dict[str, list[str]] = {}

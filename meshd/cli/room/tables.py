@@ -13,7 +13,7 @@ from rich.measure import Measurement
 from rich.table import Column, Table
 from rich.text import Text
 
-from meshd.cli.room.status import status_summary
+from meshd.cli.room.status import gateway_loss_words, sole_gateways, status_summary
 from meshd.cli.shared.common import Json, NodeUrl, StateDir, Watch, show
 from meshd.cli.shared.reach import connect
 from meshd.cli.shared.reports import room_of
@@ -75,7 +75,9 @@ def hive(
         def draw(found: Mapping[str, Any]) -> RenderableType:
             first = read(HiveDocument, found)
             others = room_of(client).other_hives if first.others and not model else ()
-            return Group(hive_table(first), *(Group("", hive_table(other)) for other in others))
+            members = read(PeersDocument, client.get("/mesh/peers")).peers
+            gateways = sole_gateways(read(StatusDocument, client.get("/status")), members)
+            return Group(hive_table(first, gateways), *(Group("", hive_table(other, gateways)) for other in others))
 
         document = show(lambda: client.get(path), draw, as_json=as_json, watch=watch)
     if check:
@@ -188,7 +190,7 @@ def headline(hive: HiveDocument) -> Text:
     return Text(f"{hive.model}: {hive.summary}" if hive.model else hive.summary, style="bold")
 
 
-def hive_table(document: HiveDocument) -> RenderableType:
+def hive_table(document: HiveDocument, gateways: Sequence[str] = ()) -> RenderableType:
     """Render the status, a row per stage and a line per problem."""
     table = Table(box=None, pad_edge=False)
     for heading in ("layers", "replicas"):
@@ -206,7 +208,7 @@ def hive_table(document: HiveDocument) -> RenderableType:
             "if a device has just joined or left, the room needs a moment; otherwise `meshd doctor` names the cause"
         )
     notes += [f"{start}..{end} only on {name}" for start, end, name in document.single]
-    notes += _without_each(document)
+    notes += _without_each(document, gateways)
     notes += [spare.words() for spare in document.spares or ()]
     notes += document.no_spare_words()
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
@@ -224,12 +226,13 @@ def hive_table(document: HiveDocument) -> RenderableType:
     return Group(headline(document), *shown, *map(Text, notes))
 
 
-def _without_each(hive: HiveDocument) -> list[str]:
+def _without_each(hive: HiveDocument, gateways: Sequence[str]) -> list[str]:
     """Return lines that describe the effect of each device's failure, or no lines if the model is already unavailable."""
     if not hive.stages or not (hive.is_whole or hive.runs_from_disk):
         return []
     lines = [f"without {name}: {hive.loss_words(name) or 'the model would be unavailable'}" for name in hive.slowdowns]
-    if hive.is_whole and hive.nodes > len(lines):
+    lines += map(gateway_loss_words, gateways)
+    if hive.is_whole and hive.nodes > len({*hive.slowdowns, *gateways}):
         lines.append(f"without any {'other' if lines else 'one'} device: nothing changes")
     return lines
 

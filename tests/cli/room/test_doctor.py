@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from dataclasses import replace
 
 import pytest
 
@@ -14,7 +15,7 @@ from meshd.cli.shared import speed
 from meshd.directory import Directory
 from meshd.status.documents import PeersDocument
 from meshd.status.reader import read
-from meshd.vocabulary import NodeId
+from meshd.vocabulary import Endpoint, NodeId
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1, N2
 from tests.status.doctor.documents import findings, hive, peer, view
@@ -109,6 +110,18 @@ def test_a_running_node_with_the_memory_is_told_to_run_the_model(capacity_mb: in
     assert single.command.startswith(command)
     assert "meshd invite" in single.remedy
     assert ("on n2" in single.remedy) == (command == "meshd run tiny")
+
+
+@pytest.mark.parametrize("command", [["hive"], ["doctor", "--no-probe"]])
+@pytest.mark.parametrize("is_sole", [True, False])
+def test_what_if_names_a_sole_gateway(capsys: pytest.CaptureFixture[str], command: list[str], is_sole: bool) -> None:
+    desk = member(N1, "n1", (0, 30), outside=Endpoint("203.0.113.7", 8091))
+    laptop = member(N2, "n2", (0, 30), outside=None if is_sole else Endpoint("203.0.113.8", 8091))
+    with served(Rig(directory=Directory(N1).replace([desk, replace(laptop, behind_nat=True)]))) as url:
+        run([*command, "--url", url])
+    text = capsys.readouterr().out
+    assert ("without n1: remote devices may be disconnected" in text) == is_sole
+    assert ("any one" in text) != is_sole
 
 
 def test_what_if_covers_every_model(capsys: pytest.CaptureFixture[str]) -> None:
