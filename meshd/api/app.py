@@ -36,7 +36,7 @@ from meshd.api.generation.openai import CHAT, COMPLETION, answer_openai
 from meshd.api.generation.overflow import log_truncated
 from meshd.api.http.budget import Budget
 from meshd.api.http.connection import RequestPlan, ResponseStyle
-from meshd.api.http.guards import Access, Guards, Right, stranger
+from meshd.api.http.guards import Access, Guards, Right, anonymous_tenant
 from meshd.api.http.intake import Intake, read_body
 from meshd.api.http.message import (
     Handler,
@@ -60,10 +60,10 @@ from meshd.hosting.hosted_model import HostedModel
 from meshd.vocabulary import HTTPS_HEADER, Endpoint
 
 MAX_EVENT_STREAMS = 32
-_CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
-_RUNNING = Response(200, b"Ollama is running", (("Content-Type", "text/plain; charset=utf-8"),))
+_CHAT_PATHS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
+_OLLAMA_BANNER = Response(200, b"Ollama is running", (("Content-Type", "text/plain; charset=utf-8"),))
 # Clients append these paths to a configured base URL.
-_FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")
+_CLIENT_PATH_PREFIXES = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +209,7 @@ class App:
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
         """Return a request's handler and body limit. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
         if allowed := self.guards.preflight(head):
-            return RequestPlan(0, partial(_preflight, allowed), tenant=stranger(head))
+            return RequestPlan(0, partial(_preflight, allowed), tenant=anonymous_tenant(head))
         # A health check may come from any origin if its challenge was derived from a valid API key.
         allows_any_origin = ("Access-Control-Allow-Origin", "*") in self._proof_headers(head, self.guards.access)
         if not allows_any_origin:
@@ -229,13 +229,13 @@ class App:
         def recheck() -> None:
             self.guards.access.confirm(caller, head, route.needs)
 
-        with_pictures = path in _CHATS and self._room_sees()
+        with_pictures = path in _CHAT_PATHS and self._room_sees()
         return RequestPlan(
             PICTURE_BODY_BYTES if with_pictures else route.body_bytes,
             answer,
             health=route.health or route.needs is Right.ADMIN,
             live=route.live,
-            tenant=caller.tenant if route.needs or caller.keyed else stranger(head),
+            tenant=caller.tenant if route.needs or caller.keyed else anonymous_tenant(head),
             recheck=recheck if caller.keyed else None,
         )
 
@@ -268,7 +268,7 @@ class App:
         """Correct a path whose base URL has an extra or missing slash or ``/v1``. Other paths are returned unchanged."""
         bare = "/" + "/".join(dropwhile("v1".__eq__, filter(None, path.split("/"))))
         for meant in (bare, f"/v1{bare}"):
-            if meant in self._routes and f"{meant}/".startswith(_FOR_APPS):
+            if meant in self._routes and f"{meant}/".startswith(_CLIENT_PATH_PREFIXES):
                 return meant
         return f"/v1{bare}" if f"/v1{bare}".startswith(MODEL_PATH) else path
 
@@ -374,7 +374,7 @@ class App:
         is_browser = "text/html" in request.headers.get("accept", "")
         if is_browser and request.exposed:  # Redirect to HTTPS before the page can send an API key.
             return Response(307, headers=(("Location", f"{self._url(request)}/"),))
-        page = await self._asset(request, writer) if is_browser else _RUNNING
+        page = await self._asset(request, writer) if is_browser else _OLLAMA_BANNER
         return replace(page, headers=(*page.headers, ("Vary", "Accept")))
 
     async def _asset(self, request: Request, _writer: Writer) -> Response:

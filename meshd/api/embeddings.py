@@ -34,9 +34,9 @@ from meshd.vocabulary import MB
 
 MAX_INPUTS: Final = 32_768
 MAX_REQUEST_BYTES: Final = 64 * MB  # This limits the memory for one request's token ids and results.
-_ALL_BYTES: Final = 256 * MB
-_PART_BYTES: Final = 64 << 10
-_USUAL: Final[Mapping[str, tuple[object, ...]]] = {
+_MEMORY_BUDGET_BYTES: Final = 256 * MB
+_RESPONSE_CHUNK_BYTES: Final = 64 << 10
+_DEFAULT_FIELD_VALUES: Final[Mapping[str, tuple[object, ...]]] = {
     "truncation_direction": ("right", "Right"),
     "encoding_format": ("float",),
     "output_dtype": ("float",),
@@ -97,7 +97,7 @@ class EmbeddingRoutes:
     """One node's handlers for embeddings and reranking. Its tenants share the memory for results."""
 
     def __init__(self) -> None:
-        self._memory = Budget(_ALL_BYTES, "memory for embeddings")
+        self._memory = Budget(_MEMORY_BUDGET_BYTES, "memory for embeddings")
 
     async def openai(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
@@ -218,9 +218,9 @@ class EmbeddingRoutes:
 # --- requests ---------------------------------------------------------------------------------------------------------
 
 # Batches are small, because the tokenizer runs one job at a time and chat requests must not be starved.
-_TEXTS_AT_ONCE: Final = 128
-_CHARS_AT_ONCE: Final = 128 << 10
-_MOST_RANK_FIELDS: Final = 16
+_TOKENIZE_BATCH_TEXTS: Final = 128
+_TOKENIZE_BATCH_CHARS: Final = 128 << 10
+_MAX_RANK_FIELDS: Final = 16
 _TRIED_INPUTS, _TRIED_IDS = 16, 64
 # These thresholds detect ids from another tokenizer. Decoding and re-encoding OpenAI's ids loses 40% of them with
 # BERT's vocabulary, and 4% with XLM-R's.
@@ -250,7 +250,7 @@ def _inputs(fields: Fields) -> Sequence[Any]:
 
 def _documents(fields: Fields, param: str) -> list[str]:
     """Return each document's text. For an object, use the fields in Cohere's ``rank_fields``, by default ``text``."""
-    given, names = fields.get(param), dict.fromkeys(fields.strings("rank_fields", _MOST_RANK_FIELDS) or ["text"])
+    given, names = fields.get(param), dict.fromkeys(fields.strings("rank_fields", _MAX_RANK_FIELDS) or ["text"])
     if not isinstance(given, list):
         raise CallerError(f"{param} must be a list of texts, not {shown(given)}", param=param)
 
@@ -293,7 +293,7 @@ def _slices(items: Sequence[Any]) -> Iterator[tuple[int, Sequence[Any]]]:
     first, size = 0, 0
     for end, item in enumerate(items, 1):
         size += len(item) if isinstance(item, str | list) else 0
-        if end == len(items) or end - first == _TEXTS_AT_ONCE or size >= _CHARS_AT_ONCE:
+        if end == len(items) or end - first == _TOKENIZE_BATCH_TEXTS or size >= _TOKENIZE_BATCH_CHARS:
             yield first, items[first:end]
             first, size = end, 0
 
@@ -311,9 +311,9 @@ async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
         ids = _checked_ids(item, f"input[{at}]", own)
         if (before or after) and ids[: len(before)] == before and ids[len(ids) - len(after) :] == after:
             return  # Only the model's own tokenizer adds these special tokens.
-        spelled = await _spelled(ids, own)
+        spelled = await _decodable_prefix(ids, own)
         changed, again = await _round_trip(spelled, own)
-        if changed and (await _round_trip(await _spelled(again[len(before) :], own), own))[0]:
+        if changed and (await _round_trip(await _decodable_prefix(again[len(before) :], own), own))[0]:
             continue  # Skip this input, because even the model's own ids for it fail the round trip.
         tried, lost = tried + len(spelled), lost + changed
     if tried >= _FEWEST_IDS and lost >= max(_FEWEST_LOST, _LOST_SHARE * tried):
@@ -322,7 +322,7 @@ async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
         )
 
 
-async def _spelled(ids: Sequence[int], own: EntryModel) -> list[int]:
+async def _decodable_prefix(ids: Sequence[int], own: EntryModel) -> list[int]:
     """Return the first token ids, at most `_TRIED_IDS`, stopping before any that decodes to no text."""
     pieces = [(token, await own.text.piece(token)) for token in ids[:_TRIED_IDS]]
     return [token for token, _ in takewhile(itemgetter(1), pieces)]
@@ -367,7 +367,7 @@ def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> Toke
 
 def _headers(fields: Fields) -> Headers:
     """Return the response headers. ``X-Mesh-Ignored`` lists unused fields, unless they request default behaviour."""
-    usual = [name for name, values in _USUAL.items() if fields.document.get(name) in values]
+    usual = [name for name, values in _DEFAULT_FIELD_VALUES.items() if fields.document.get(name) in values]
     ignored = [name for name in unread(fields) if name not in ("model", "keep_alive", *usual)]
     return ("Content-Type", "application/json"), *ignored_headers(ignored)
 
@@ -402,7 +402,7 @@ async def _send_list(
     """Answer with the JSON object ``rest`` plus ``items`` under ``name``, streamed in parts if it is large."""
     part = bytearray(b'%b,"%b":[' % (dump_json(rest).rstrip()[:-1], name.encode()))
     for index, item in enumerate(items):
-        if len(part) >= _PART_BYTES:
+        if len(part) >= _RESPONSE_CHUNK_BYTES:
             if not writer.started:
                 await writer.start(200, headers)
             await writer.send(bytes(part))

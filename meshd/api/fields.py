@@ -29,12 +29,12 @@ MAX_BRACKETS: Final = 1 << 16
 MAX_COMMAS: Final = 1 << 19
 MAX_QUOTES: Final = 1 << 19
 # Each row has the characters, their name, their maximum count, and the estimated bytes of memory per occurrence.
-_MARKS: Final = (
+_PUNCTUATION_LIMITS: Final = (
     (b"[{", "opening brackets", MAX_BRACKETS, 128),
     (b",", "commas", MAX_COMMAS, 32),
     (b'"', "quotation marks", MAX_QUOTES, 16),
 )
-ESCAPED_MARK: Final = re.compile(rb"\\u00(?:[57][bB]|2[2cC])")
+ESCAPED_PUNCTUATION: Final = re.compile(rb"\\u00(?:[57][bB]|2[2cC])")
 MAX_FIELDS: Final = 1 << 14  # This limit applies to each JSON object.
 # Floats have their own limit, because serialising one costs as much as serialising twenty token ids.
 MAX_FRACTIONS: Final = 1 << 14
@@ -43,7 +43,7 @@ _MAX_DIGITS: Final = 400
 _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 # This pattern matches an escaped surrogate, a raw one, or a UTF-16 body, which may contain one.
-_MAY_SPELL_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\0")
+_POSSIBLE_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\0")
 
 _T = TypeVar("_T")
 
@@ -51,8 +51,8 @@ _T = TypeVar("_T")
 def parsed_bytes(body: bytes) -> int:
     """Estimate the memory that a body takes once it is parsed. Raises CallerError if it holds too many values."""
     total, plain = 2 * len(body), body.replace(b"\0", b"")  # UTF-16 has zero bytes between ASCII characters.
-    escaped = plain.lower() if ESCAPED_MARK.search(plain) else b""
-    for marks, name, most, each in _MARKS:
+    escaped = plain.lower() if ESCAPED_PUNCTUATION.search(plain) else b""
+    for marks, name, most, each in _PUNCTUATION_LIMITS:
         count = sum(body.count(mark) + escaped.count(b"\\u%04x" % mark) for mark in marks)
         if count > most:
             raise CallerError(f"the body holds too many values: it has {count} {name}, and at most {most} are allowed")
@@ -75,7 +75,7 @@ def read_json(body: bytes) -> Fields:
     if not isinstance(document, dict):
         raise CallerError("the body must be a JSON object")
     _check_shape(document)
-    return Fields(well_formed(document) if _MAY_SPELL_SURROGATE.search(body) else document)
+    return Fields(well_formed(document) if _POSSIBLE_SURROGATE.search(body) else document)
 
 
 def well_formed(value: _T) -> _T:

@@ -31,7 +31,7 @@ from meshd.api.generation.instructions import AGENT_HEADER
 from meshd.api.http.budget import Budget
 from meshd.api.http.message import Headers, Request, Response, Writer, error_response
 from meshd.api.http.sse import is_comment, refusal_event, send_error
-from meshd.api.journal import ALL_NOTES_BYTES, Journal, JournalKeeper, Recorder
+from meshd.api.journal import JOURNAL_BUDGET_BYTES, Journal, JournalKeeper, Recorder
 from meshd.api.parsing.parameters import SUPPORTED_PARAMETERS
 from meshd.api.resume import EntriesLost
 from meshd.chain.entry.request_clock import PAUSED_S
@@ -58,12 +58,14 @@ from meshd.planning.away import can_answer_alone
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.vocabulary import F16, NodeId
 
-LATE_S: Final = 0.25  # Wait this long past the deadline, so that the entry node's own timeout error can arrive.
-JOURNAL_S: Final = 30.0  # This timeout lets the largest journal cross a slow link.
+DEADLINE_GRACE_S: Final = (
+    0.25  # Wait this long past the deadline, so that the entry node's own timeout error can arrive.
+)
+JOURNAL_TIMEOUT_S: Final = 30.0  # This timeout lets the largest journal cross a slow link.
 # Only these headers are forwarded, because the entry node needs no others.
-_FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL, AGENT_HEADER)
+_FORWARDED_HEADERS: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL, AGENT_HEADER)
 # Older releases accept a narrower range of values for these parameters.
-_WIDENED: Final = (*SUPPORTED_PARAMETERS, "max_completion_tokens", "logit_bias")
+_VERSION_DEPENDENT_PARAMETERS: Final = (*SUPPORTED_PARAMETERS, "max_completion_tokens", "logit_bias")
 
 
 _HeaderText = Annotated[str, Meta(pattern=r"\A[^\x00-\x1f]*\Z")]
@@ -124,17 +126,17 @@ class RequestForwarder:
         self._prompts = prompts or PromptBoard()
         self._links = links
         self._directory = directory
-        self._journals = Budget(ALL_NOTES_BYTES, "journals")
+        self._journals = Budget(JOURNAL_BUDGET_BYTES, "journals")
 
     async def __call__(
         self, request: Request, writer: Writer, *, digest: str, deadline_s: float | None
     ) -> Response | None:
-        wait_s = math.inf if deadline_s is None else deadline_s + LATE_S
+        wait_s = math.inf if deadline_s is None else deadline_s + DEADLINE_GRACE_S
         with trio.move_on_after(wait_s), self._journals.share(request.tenant) as memory:
-            return await self._ask_each(request, _ToClient(writer, JournalKeeper(memory)), digest)
+            return await self._ask_each(request, _ClientRelay(writer, JournalKeeper(memory)), digest)
         raise DeadlineExceeded(f"no node of this room responded within the request's deadline of {deadline_s:g} s")
 
-    async def _ask_each(self, request: Request, way_out: _ToClient, digest: str) -> Response | None:
+    async def _ask_each(self, request: Request, way_out: _ClientRelay, digest: str) -> Response | None:
         began = trio.current_time()
         last: MeshdError | None = None
         busy: Busy | None = None
@@ -150,7 +152,7 @@ class RequestForwarder:
             try:
                 link = await self._links.get(entry)
                 waited_s = request.waited_s + trio.current_time() - began
-                response = await _hand_over(link, replace(request, waited_s=waited_s), way_out, self._prompts)
+                response = await _forward_over_link(link, replace(request, waited_s=waited_s), way_out, self._prompts)
                 if not _lacks_parameter(response, request.path):
                     return await way_out.whole(response)
                 unsupported = response
@@ -226,7 +228,7 @@ def _lacks_parameter(response: Response | None, path: str) -> bool:
     refusal = _refusal_untrusted(response)
     if refusal.get("code") == NotFound.code:
         raise NotReady(f"the nodes that take requests for this model run a version without {path}; upgrade one")
-    return refusal.get("code") == UnsupportedParameter.code or refusal.get("param") in _WIDENED
+    return refusal.get("code") == UnsupportedParameter.code or refusal.get("param") in _VERSION_DEPENDENT_PARAMETERS
 
 
 def _refusal_untrusted(response: Response | None) -> Json:
@@ -236,7 +238,7 @@ def _refusal_untrusted(response: Response | None) -> Json:
     return json_untrusted(response.body, Completion).error or {}
 
 
-class _ToClient:
+class _ClientRelay:
     """Relays a forwarded response to the client across failovers. ``kept`` records the parts that were sent."""
 
     def __init__(self, writer: Writer, kept: JournalKeeper) -> None:
@@ -314,8 +316,10 @@ def _trusted(member: Member, ours: str) -> bool:
     return member.advert.offer.layers is None or member.proven(judged=member.advert.offer.digest == ours)
 
 
-async def _hand_over(link: Link, request: Request, way_out: _ToClient, prompts: PromptBoard) -> Response | None:
-    headers = {name: request.headers[name] for name in _FORWARDED if name in request.headers}
+async def _forward_over_link(
+    link: Link, request: Request, way_out: _ClientRelay, prompts: PromptBoard
+) -> Response | None:
+    headers = {name: request.headers[name] for name in _FORWARDED_HEADERS if name in request.headers}
     waited_ms = int(request.waited_s * 1000)
     resume, recorded = way_out.kept.parts > 0, False
     forwarded = ForwardedRequest(
@@ -358,9 +362,9 @@ async def _hand_over(link: Link, request: Request, way_out: _ToClient, prompts: 
 
 
 async def _send_journal(stream: Stream, journal: Journal) -> None:
-    with trio.move_on_after(JOURNAL_S):
+    with trio.move_on_after(JOURNAL_TIMEOUT_S):
         return await stream.send(journal.message())
-    raise LinkLost(f"the response's failover journal was not accepted within {JOURNAL_S:g} s")
+    raise LinkLost(f"the response's failover journal was not accepted within {JOURNAL_TIMEOUT_S:g} s")
 
 
 async def _next(link: Link, stream: Stream) -> Message | None:
@@ -458,7 +462,7 @@ async def _answer(app: App, peer: NodeId, message: Message, stream: Stream, prom
 
 
 async def _receive_journal(stream: Stream) -> Journal:
-    with trio.move_on_after(JOURNAL_S):
+    with trio.move_on_after(JOURNAL_TIMEOUT_S):
         if (message := await stream.receive()) is not None:
             return Journal.read_untrusted(message)
     raise NotReady("the failover journal of the response did not arrive")
@@ -484,7 +488,7 @@ def _request(read: ForwardedRequest, peer: NodeId, recorder: Recorder | None) ->
     return Request(
         method=read.method,
         path=read.path,
-        headers={name: read.headers[name] for name in _FORWARDED if name in read.headers},
+        headers={name: read.headers[name] for name in _FORWARDED_HEADERS if name in read.headers},
         body=read.body,
         client=f"node {peer}",
         request_id=read.id,

@@ -14,8 +14,8 @@ from meshd.links.codec import Packed
 from meshd.links.interface import Message, Stream
 from meshd.status.documents import ReadingRow, ReadPrompt
 
-EVERY_S: Final = 1.0
-_MOST_BYTES: Final = 16 << 10
+REPORT_INTERVAL_S: Final = 1.0
+_MAX_MESSAGE_BYTES: Final = 16 << 10
 
 
 class PromptNews(Packed, frozen=True):
@@ -40,7 +40,7 @@ class ProgressSender:
     async def run(self) -> None:
         """Send the changes until cancelled."""
         while True:
-            await trio.sleep(EVERY_S)
+            await trio.sleep(REPORT_INTERVAL_S)
             self.send()
 
     def send(self) -> None:
@@ -61,8 +61,8 @@ class ProgressReceiver:
 
     def take_untrusted(self, message: Message) -> None:
         """Apply a `PromptNews` progress message. Raises BadFrame."""
-        if len(message.body) > _MOST_BYTES:
-            raise BadFrame(f"the progress of a prompt exceeds {_MOST_BYTES} bytes")
+        if len(message.body) > _MAX_MESSAGE_BYTES:
+            raise BadFrame(f"the progress of a prompt exceeds {_MAX_MESSAGE_BYTES} bytes")
         news = PromptNews.read_untrusted(message)
         self._reading = news.reading
         self._board.show(self._rows)

@@ -28,8 +28,8 @@ from meshd.errors import BadFrame, Busy, NotReady
 from meshd.links.codec import Count, Packed, pack, unpack_untrusted
 from meshd.vocabulary import SessionId
 
-MAX_NOTES_BYTES: Final = 8 << 20  # This fits about 100,000 tokens, or 20,000 with 20 top logprobs each.
-ALL_NOTES_BYTES: Final = 4 * MAX_NOTES_BYTES  # All streams that a node forwards share this budget.
+MAX_JOURNAL_BYTES: Final = 8 << 20  # This fits about 100,000 tokens, or 20,000 with 20 top logprobs each.
+JOURNAL_BUDGET_BYTES: Final = 4 * MAX_JOURNAL_BYTES  # All streams that a node forwards share this budget.
 
 _Generate = Callable[[GenerationRequest], AbstractAsyncContextManager[Events]]
 
@@ -91,7 +91,7 @@ class JournalKeeper:
         self._checksum = _checksum(self._checksum, part)
         if notes is None:
             self._give_up("that node's version keeps no journal")
-        elif self._memory.taken + len(notes) > MAX_NOTES_BYTES:
+        elif self._memory.taken + len(notes) > MAX_JOURNAL_BYTES:
             self._give_up("it is too long for a journal")
         elif notes and not self.gap:
             try:
@@ -224,8 +224,8 @@ class _Replay:
 
 
 def _answers_untrusted(journal: Journal) -> deque[_Recorded]:
-    if sum(map(len, journal.notes)) > MAX_NOTES_BYTES:
-        raise BadFrame(f"a journal exceeds {MAX_NOTES_BYTES} bytes")
+    if sum(map(len, journal.notes)) > MAX_JOURNAL_BYTES:
+        raise BadFrame(f"a journal exceeds {MAX_JOURNAL_BYTES} bytes")
     answers = deque[_Recorded]()
     for notes in journal.notes:
         for note in unpack_untrusted(notes, list[_Note]):

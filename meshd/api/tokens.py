@@ -11,7 +11,7 @@ from meshd.hosting.hosted_model import HostedModel
 
 # /detokenize accepts up to this many context lengths. The tokenizer runs one job at a time, so more would stall other
 # requests.
-_CONTEXTS = 8
+_MAX_CONTEXT_MULTIPLE = 8
 
 
 async def tokenize(fields: Fields, own: EntryModel, _node: HostedModel, _request: Request, _writer: Writer) -> Response:
@@ -37,7 +37,10 @@ async def detokenize(
     fields: Fields, own: EntryModel, _node: HostedModel, _request: Request, _writer: Writer
 ) -> Response:
     """Return the text of ``tokens``, without control tokens. Raises CallerError."""
-    tokens, most = token_ids(fields.get("tokens"), "tokens", own.spec.vocab_size), _CONTEXTS * own.spec.context
+    tokens, most = (
+        token_ids(fields.get("tokens"), "tokens", own.spec.vocab_size),
+        _MAX_CONTEXT_MULTIPLE * own.spec.context,
+    )
     if len(tokens) > most:
         raise CallerError(f"tokens must have at most {most} ids, not {len(tokens)}", param="tokens")
     text = await own.text.decode(tokens)

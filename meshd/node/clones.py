@@ -17,8 +17,8 @@ from meshd.links.identity.node_key import Identity
 from meshd.vocabulary import Endpoint, NodeId
 
 # Uptimes closer than this count as equal. The value exceeds handshake latency, but is less than a node's startup time.
-TOGETHER_S: Final = 0.5
-SHOWN_S: Final = 300.0
+SIMULTANEOUS_START_S: Final = 0.5
+WARNING_DURATION_S: Final = 300.0
 
 
 def keeps_identity_untrusted(hello: Mapping[str, Any], identity: Identity, age_s: float) -> bool:
@@ -34,7 +34,7 @@ def keeps_identity_untrusted(hello: Mapping[str, Any], identity: Identity, age_s
     theirs, boot = hello.get("age_s"), hello.get("boot")
     if not isinstance(theirs, int | float) or not isinstance(boot, bytes):
         return True
-    return boot > identity.boot if abs(theirs - age_s) < TOGETHER_S else theirs > age_s
+    return boot > identity.boot if abs(theirs - age_s) < SIMULTANEOUS_START_S else theirs > age_s
 
 
 class CloneWatch:
@@ -71,7 +71,7 @@ class CloneWatch:
     @property
     def warnings(self) -> tuple[str, ...]:
         """The latest conflict of each identity, for ``/status``."""
-        since = self._wall_clock() - SHOWN_S
+        since = self._wall_clock() - WARNING_DURATION_S
         latest = {e["node"]: e for e in self._log.recent if e["ev"] == "conflict" and e["t"] > since}
         return tuple(f"{event['name']}: {event['text']}" for event in latest.values())
 

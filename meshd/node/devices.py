@@ -26,10 +26,10 @@ from meshd.node.network import BLOCKED
 from meshd.saver import Saver
 from meshd.vocabulary import NodeId, NodeStatus
 
-ASK_S: Final = 5.0
-_PRESENT: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
+COMMAND_TIMEOUT_S: Final = 5.0
+_REACHABLE_STATES: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
 # Several early releases report this version. The first of them would mistake a command for an inference step.
-_UNNUMBERED: Final = "0.1.0"
+_LEGACY_VERSION: Final = "0.1.0"
 
 OrderKind = Literal[DeviceAction, "block"]
 
@@ -102,7 +102,7 @@ class DeviceControl:
         try:
             if member.node_id == self._roster.self_id:
                 await self._follow(order, member.node_id)
-            elif member.advert.version == _UNNUMBERED:
+            elif member.advert.version == _LEGACY_VERSION:
                 raise _too_old(name, member)
             else:
                 await self._send_untrusted(member.node_id, order)
@@ -114,7 +114,7 @@ class DeviceControl:
             raise NotReady(f"{name} does not answer; try again, or wait until it is shown as offline") from None
 
     async def _send_untrusted(self, node: NodeId, order: DeviceOrder) -> None:
-        with trio.fail_after(ASK_S):
+        with trio.fail_after(COMMAND_TIMEOUT_S):
             DeviceOrder.read_untrusted(await ask_peer(self._links, node, order.message()) or Message("end"))
 
     # --- executing commands -------------------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class DeviceControl:
         if (order.node == self._roster.self_id) == (order.action == "block"):
             raise BadFrame(f"the order to {order.action} names the wrong node")
         await self._follow(order, peer)
-        with trio.move_on_after(ASK_S):
+        with trio.move_on_after(COMMAND_TIMEOUT_S):
             await stream.send(order.message())
             await stream.end()
             return
@@ -162,4 +162,4 @@ def _too_old(name: str, member: Member) -> Conflict:
 
 
 def _is_reachable(member: Member) -> bool:
-    return member.state in _PRESENT and not member.blocked
+    return member.state in _REACHABLE_STATES and not member.blocked

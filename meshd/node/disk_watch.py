@@ -15,9 +15,9 @@ from meshd.models.storage.store import ModelStore
 from meshd.system.full_disk import has_no_space
 
 POLL_S: Final = 2.0
-SILENT_S: Final = 10.0
+DISK_TIMEOUT_S: Final = 10.0
 # Smaller changes in free space are not published, because each update makes every node recompute its forecasts.
-_LEAST_CHANGE: Final = 0.01
+_MIN_RELATIVE_CHANGE: Final = 0.01
 
 
 class DiskWatch:
@@ -32,7 +32,7 @@ class DiskWatch:
 
     async def run(self) -> None:
         while True:
-            with trio.move_on_after(SILENT_S) as waiting:
+            with trio.move_on_after(DISK_TIMEOUT_S) as waiting:
                 self.warnings = await trio.to_thread.run_sync(
                     self._find_faults, abandon_on_cancel=True, limiter=self._reader
                 )
@@ -46,7 +46,7 @@ class DiskWatch:
         try:
             found += [describe(each.document()) for each in self._store.downloads.all() if not each.running]
             free_mb = store_free_mb(self._store.root)
-            if self.free_mb is None or not math.isclose(free_mb, self.free_mb, rel_tol=_LEAST_CHANGE):
+            if self.free_mb is None or not math.isclose(free_mb, self.free_mb, rel_tol=_MIN_RELATIVE_CHANGE):
                 self.free_mb = free_mb
         except MeshdError as error:
             found.append(error.message)

@@ -120,13 +120,13 @@ def sample() -> Health:
 
 # --- draining ---------------------------------------------------------------------------------------------------------
 # 1. A node drains after two consecutive samples on battery power and below ``below_pct``.
-# 2. It resumes on AC power, or `BACK_PCT` points above the threshold (hysteresis).
+# 2. It resumes on AC power, or `BATTERY_HYSTERESIS_PCT` points above the threshold (hysteresis).
 # 3. Only threshold crossings count, so a node that is resumed manually on a low battery serves until the next crossing.
 # 4. A recharged battery does not end a drain that an operator requested.
 # 5. An unknown battery or AC state never causes a drain.
 
-BACK_PCT: Final = 5
-_SAMPLES: Final = 2
+BATTERY_HYSTERESIS_PCT: Final = 5
+_BATTERY_DEBOUNCE_SAMPLES: Final = 2
 
 
 class Draining:
@@ -159,7 +159,7 @@ class Draining:
         """Update the drain state from a sample's battery level, and return whether `reason` changed."""
         before = self.reason
         self._against = self._against + 1 if self._is_low(health) != self._low else 0
-        if self._against >= _SAMPLES:
+        if self._against >= _BATTERY_DEBOUNCE_SAMPLES:
             self._low, self._against = not self._low, 0
             self._battery = f"battery at {health.battery_pct} %, not on mains" if self._low else ""
         return self.reason != before
@@ -167,4 +167,4 @@ class Draining:
     def _is_low(self, health: Health) -> bool:
         if health.battery_pct is None or health.on_ac is not False:
             return False
-        return health.battery_pct < self._below_pct + (BACK_PCT if self._low and self._below_pct else 0)
+        return health.battery_pct < self._below_pct + (BATTERY_HYSTERESIS_PCT if self._low and self._below_pct else 0)

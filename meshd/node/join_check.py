@@ -1,7 +1,7 @@
 """Join diagnostics: rejects an HTTP port given to ``--join``, and logs what was tried if no peer is found.
 
 People often paste the HTTP port, where a join would wait forever. The default one is rejected when the flag is parsed. Other
-ports need a test request. It is sent only after `PATIENCE_S` without any peer, so a working join costs nothing. Silence is not a
+ports need a test request. It follows `HTTP_PROBE_DELAY_S` without any peer, so a working join costs nothing. Silence is not a
 failure: the first node of a room may name nodes that start later.
 """
 
@@ -18,12 +18,12 @@ from meshd.errors import MeshdError, UsageError
 from meshd.links.handshake import ClosedWithoutKey, NoPlainLink
 from meshd.vocabulary import MESH_PORT, Endpoint
 
-PATIENCE_S: Final = 1.0
-ANSWER_S: Final = 2.0
-SILENT_S: Final = 5.0
-ALONE_S: Final = 15.0
+HTTP_PROBE_DELAY_S: Final = 1.0
+HTTP_PROBE_TIMEOUT_S: Final = 2.0
+JOIN_WARNING_DELAY_S: Final = 5.0
+DISCOVERY_WARNING_DELAY_S: Final = 15.0
 MAX_BYTES: Final = 64 * 1024
-_BLOCKED_BY: Final = {
+_FIREWALL_HINTS: Final = {
     "Darwin": " (macOS must allow it: System Settings > Privacy & Security > Local Network)",
     "Windows": " (Windows Firewall must allow Python, and the network's profile must be Private)",
 }
@@ -32,8 +32,8 @@ _BLOCKED_BY: Final = {
 class JoinCheck:
     """Logs warnings while no peer has responded, that is, while ``heard`` returns False.
 
-    1. After `SILENT_S`, ``tell`` receives the errors from calling ``dial`` on each address.
-    2. After `ALONE_S`, it receives the per-interface mDNS results from ``survey``, which is None if mDNS is off.
+    1. After `JOIN_WARNING_DELAY_S`, ``tell`` receives the errors from calling ``dial`` on each address.
+    2. After `DISCOVERY_WARNING_DELAY_S`, it receives per-interface results from ``survey``, which is None if mDNS is off.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class JoinCheck:
         self._tell = tell
         self._dial = dial
         self._survey = survey
-        self.looking = survey is not None  # This stays true until `ALONE_S` seconds have passed.
+        self.looking = survey is not None  # This stays true until `DISCOVERY_WARNING_DELAY_S` seconds have passed.
         self._silent = False
         self._searched = ""
         self._failures: list[MeshdError] = []
@@ -66,7 +66,7 @@ class JoinCheck:
 
         Raises UsageError naming the mesh port where an HTTP port was given.
         """
-        alone_at = trio.current_time() + ALONE_S
+        alone_at = trio.current_time() + DISCOVERY_WARNING_DELAY_S
         if self._endpoints:
             await self._try_endpoints()
         if self._survey is not None:
@@ -83,13 +83,13 @@ class JoinCheck:
         self._searched = (
             f"no other node is found. mDNS packets by interface: {tried}. If a node runs on another device, does `meshd key show`"
             " print the same there? Where the network drops mDNS, name that node: meshd start --join HOST:8091"
-        ) + _BLOCKED_BY.get(platform.system(), "")
+        ) + _FIREWALL_HINTS.get(platform.system(), "")
         if not self._heard():
             self._tell(self._searched)
 
     async def _try_endpoints(self) -> None:
-        silent_at = trio.current_time() + SILENT_S
-        await trio.sleep(PATIENCE_S)
+        silent_at = trio.current_time() + JOIN_WARNING_DELAY_S
+        await trio.sleep(HTTP_PROBE_DELAY_S)
         for endpoint in self._endpoints:
             if self._heard():
                 return
@@ -118,7 +118,7 @@ class JoinCheck:
         return (  # The hint mentions the mesh key, because a node with a different key does not respond at all.
             f"no node answered at {where} (--join); still trying{reasons and ': '}{reasons}. Is a node there, is its mesh port"
             " open for UDP and TCP, and does `meshd key show` say the same on both?"
-        ) + _BLOCKED_BY.get(platform.system(), "")
+        ) + _FIREWALL_HINTS.get(platform.system(), "")
 
 
 async def _refuse_http_port(endpoint: Endpoint) -> None:
@@ -141,7 +141,7 @@ def mesh_port_untrusted(answer: bytes) -> int | None:
 async def _ask(endpoint: Endpoint) -> bytes:
     """Return the raw response to ``GET /status``; b"" if none arrives in time."""
     got = b""
-    with trio.move_on_after(ANSWER_S):
+    with trio.move_on_after(HTTP_PROBE_TIMEOUT_S):
         try:
             async with await trio.open_tcp_stream(endpoint.host, endpoint.port) as stream:
                 host = str(endpoint).encode("ascii", "replace")

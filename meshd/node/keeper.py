@@ -49,18 +49,18 @@ from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, NodeId, stored_name
 
 KIND: Final = "keep.request"
-ASK_S: Final = 20.0  # This timeout applies to queries for a storage node's state.
-WORK_S: Final = 300.0  # Other requests get a long timeout, because an SD card may take minutes to flush.
+QUERY_TIMEOUT_S: Final = 20.0  # This timeout applies to queries for a storage node's state.
+WORK_TIMEOUT_S: Final = 300.0  # Other requests get a long timeout, because an SD card may take minutes to flush.
 LEASE_S: Final = 30.0  # A download stays locked against other devices for this long after its last request.
-_MOST_TURNS: Final = 4
-_CHECKING: Final = 0.1  # Hash verification accounts for this fraction of a recording job's progress.
+_MAX_RECORDINGS: Final = 4
+_HASH_PROGRESS_FRACTION: Final = 0.1  # Hash verification accounts for this fraction of a recording job's progress.
 # Several early releases report this version. The first of them would mistake these requests for inference steps.
-_UNNUMBERED: Final = "0.1.0"
+_LEGACY_VERSION: Final = "0.1.0"
 _TOO_OLD: Final = "it runs an older meshd; `meshd upgrade` changes that"
 
 
 @dataclass(slots=True)
-class _Turn:
+class _QspecRecordingJob:
     """The state of a job that records the qspec (reference outputs) for one range of layers."""
 
     layers: LayerRange
@@ -102,7 +102,7 @@ class KeeperService:
         self._disk = trio.Lock()  # This lock prevents a retried request from overtaking the original.
         # This dict maps each model version to the downloading node and its lease's expiry.
         self._leases: dict[str, tuple[NodeId, float]] = {}
-        self._turns: dict[str, _Turn] = {}  # Recording jobs are indexed by model version.
+        self._turns: dict[str, _QspecRecordingJob] = {}  # Recording jobs are indexed by model version.
 
     def delete_everywhere(self, name: str) -> None:
         """Tell all reachable peers to delete their unfinished downloads of a model."""
@@ -131,9 +131,9 @@ class KeeperService:
         member = self._roster.directory.get(node)
         if member is None or not member.is_here:
             raise NotReady("it is not in the room")
-        if member.advert.version == _UNNUMBERED:
+        if member.advert.version == _LEGACY_VERSION:
             raise LocalError(_TOO_OLD)
-        limit_s = ASK_S if isinstance(request, messages.AskShare) else WORK_S
+        limit_s = QUERY_TIMEOUT_S if isinstance(request, messages.AskShare) else WORK_TIMEOUT_S
         try:
             with trio.fail_after(limit_s):
                 answer = await self._ask_through_hiccups(node, Message(KIND, {}, pack(request)))
@@ -165,7 +165,7 @@ class KeeperService:
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a ``keep.*`` stream."""
         answer = await self._follow(messages.request_untrusted(message.body), peer)
-        with trio.move_on_after(WORK_S):
+        with trio.move_on_after(WORK_TIMEOUT_S):
             await stream.send(Message(KIND, {}, pack(answer)))
             await stream.end()
             return
@@ -261,11 +261,11 @@ class KeeperService:
         turn = self._turns.get(request.version)
         if turn is None or turn.layers != request.layers:
             await self._end_turn(request.version)
-            if len(self._turns) >= _MOST_TURNS:
+            if len(self._turns) >= _MAX_RECORDINGS:
                 self._turns = {version: each for version, each in self._turns.items() if not each.ended.is_set()}
-            if len(self._turns) >= _MOST_TURNS:
-                raise Busy(f"it is already doing trial runs of {_MOST_TURNS} other models")
-            turn = self._turns[request.version] = _Turn(request.layers)
+            if len(self._turns) >= _MAX_RECORDINGS:
+                raise Busy(f"it is already doing trial runs of {_MAX_RECORDINGS} other models")
+            turn = self._turns[request.version] = _QspecRecordingJob(request.layers)
             self._nursery.start_soon(self._take_turn, share, turn)
         if turn.error is not None:
             raise turn.error
@@ -276,7 +276,7 @@ class KeeperService:
             turn.scope.cancel()
             await turn.ended.wait()
 
-    async def _take_turn(self, share: KeptShare, turn: _Turn) -> None:
+    async def _take_turn(self, share: KeptShare, turn: _QspecRecordingJob) -> None:
         try:
             with turn.scope:
                 await self._check_and_record(share, turn)
@@ -287,14 +287,14 @@ class KeeperService:
         finally:
             turn.ended.set()
 
-    async def _check_and_record(self, share: KeptShare, turn: _Turn) -> None:
+    async def _check_and_record(self, share: KeptShare, turn: _QspecRecordingJob) -> None:
         def checked(_stage: str, done_bytes: int, total_bytes: int) -> None:
             trio.from_thread.check_cancelled()
-            turn.progress = _CHECKING * done_bytes / max(total_bytes, 1)
+            turn.progress = _HASH_PROGRESS_FRACTION * done_bytes / max(total_bytes, 1)
 
         def recorded(line: JobLine) -> None:
             if line.stage:
-                turn.progress = _CHECKING + (1 - _CHECKING) * line.percent / 100
+                turn.progress = _HASH_PROGRESS_FRACTION + (1 - _HASH_PROGRESS_FRACTION) * line.percent / 100
 
         folder = await trio.to_thread.run_sync(share.check, turn.layers, checked)
         command = module_command(

@@ -29,7 +29,7 @@ from meshd.vocabulary import Endpoint
 
 READ_KEY_POLL_S: Final = 2.0
 # This environment variable passes the HTTP sockets across a restart, as an address followed by file descriptors.
-_HELD: Final = "_MESHD_HTTP_SOCKETS"
+_INHERITED_SOCKETS_ENV: Final = "_MESHD_HTTP_SOCKETS"
 
 
 @dataclass(frozen=True)
@@ -75,18 +75,18 @@ def hold(config: Config, sockets: Sockets) -> None:
         numbers = [os.dup(listener.socket.fileno()) for listener in sockets.web]
         for number in numbers:
             os.set_inheritable(number, True)
-        os.environ[_HELD] = " ".join(map(str, (config.http, *numbers)))
+        os.environ[_INHERITED_SOCKETS_ENV] = " ".join(map(str, (config.http, *numbers)))
 
 
 def held_descriptors() -> list[int]:
     """Return the file descriptors of the HTTP sockets that `hold` keeps open across a restart."""
-    return [int(word) for word in os.environ.get(_HELD, "").split()[1:]]
+    return [int(word) for word in os.environ.get(_INHERITED_SOCKETS_ENV, "").split()[1:]]
 
 
 def _inherit(http: Endpoint) -> list[trio.SocketListener]:
     held = [socket.socket(fileno=number) for number in held_descriptors()]
     # The configured address has changed, so the old sockets cannot be reused.
-    if os.environ.pop(_HELD, "").partition(" ")[0] != str(http):
+    if os.environ.pop(_INHERITED_SOCKETS_ENV, "").partition(" ")[0] != str(http):
         for each in held:
             each.close()
         return []

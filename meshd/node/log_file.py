@@ -28,7 +28,7 @@ from meshd.links.rpc import ask_peer
 from meshd.system.state_folder import LOG_BYTES, LOG_FILE
 from meshd.vocabulary import NodeId, NodeStatus
 
-ASK_S: Final = 10.0
+LOG_REQUEST_TIMEOUT_S: Final = 10.0
 
 
 class LogCopy(logging.Handler):
@@ -103,7 +103,7 @@ class LogService:
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a ``log.*`` stream."""
         found = await self._read(AskLog.read_untrusted(message))
-        with trio.move_on_after(ASK_S):
+        with trio.move_on_after(LOG_REQUEST_TIMEOUT_S):
             await stream.send(found.message())
             await stream.end()
             return
@@ -128,5 +128,5 @@ class LogService:
         return found.lines, found.cursor
 
     async def _ask_untrusted(self, node: NodeId, asked: AskLog) -> LogLines:
-        with trio.fail_after(ASK_S):
+        with trio.fail_after(LOG_REQUEST_TIMEOUT_S):
             return LogLines.read_untrusted(await ask_peer(self._links, node, asked.message()) or Message("end"))

@@ -152,7 +152,7 @@ class Network:
             nursery.start_soon(watch_key, self._config.mesh_key_path, self.ring, self._on_key, self._log)
         nursery.start_soon(self.remote.run)
         nursery.start_soon(self.home_check.run)
-        nursery.start_soon(watch_bars, self.links, self.barred, self._log)
+        nursery.start_soon(watch_block_list, self.links, self.barred, self._log)
         nursery.start_soon(keep_links, self.links, self._config.next, self._log)
 
     @property
@@ -292,7 +292,7 @@ BLOCK_LIST_POLL_S: Final = 2.0
 
 
 class Closable(Protocol):
-    """The part of the link pool that `watch_bars` uses."""
+    """The part of the link pool that `watch_block_list` uses."""
 
     @property
     def peers(self) -> Sequence[NodeId]: ...
@@ -300,7 +300,7 @@ class Closable(Protocol):
     def close(self, node_id: NodeId, reason: str = ...) -> None: ...
 
 
-async def watch_bars(links: Closable, barred: Container[NodeId], log: EventLog) -> None:
+async def watch_block_list(links: Closable, barred: Container[NodeId], log: EventLog) -> None:
     """Close and log any links to blocked nodes, until cancelled."""
     while True:
         for node_id in links.peers:

@@ -31,19 +31,19 @@ from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
 # A single-board computer can load and run this many bytes of weights within the time limit.
-MOST_BYTES: Final = 400 * MB
-_PROMPT: Final = 64
-_ANSWER: Final = 8
-_OTHERS: Final = 3  # The determinism check batches this many other sessions with the one that it compares.
+MAX_WEIGHT_BYTES: Final = 400 * MB
+_PROMPT_TOKENS: Final = 64
+_DECODE_TOKENS: Final = 8
+_CONCURRENT_SESSIONS: Final = 3  # The determinism check batches this many other sessions with the one that it compares.
 _KV_BYTES: Final = 128 * MB
-_CHOICE_S: Final = 10.0  # This much time is reserved for the final step, which selects a device.
-_LONG_PROMPT: Final = 512  # Copying weights from RAM to a GPU pays off only for prompts of about this length.
-_LONG_PROMPT_S: Final = 10.0
-_SHARE_ON_GPU: Final = 0.5
+_PLACEMENT_TIMEOUT_S: Final = 10.0  # This much time is reserved for the final step, which selects a device.
+_LONG_PROMPT_TOKENS: Final = 512  # Copying weights from RAM to a GPU pays off only for prompts of about this length.
+_MAX_LONG_PREFILL_S: Final = 10.0
+_GPU_WEIGHT_FRACTION: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class BesideMemory:
+class PartialOffloadResult:
     """The prefill and decode speeds of a GPU that holds part of the weights, with the rest in RAM."""
 
     placement: tuple[DeviceShare, ...]
@@ -66,7 +66,7 @@ class DeviceReport:
     free_mb: int | None = None
     speedup: float | None = None
     mb_per_s: int | None = None
-    beside_memory: BesideMemory | None = None
+    beside_memory: PartialOffloadResult | None = None
     proven: bool | None = None
     exact: bool | None = None
     prompt_tokens_per_s: float | None = None
@@ -80,7 +80,7 @@ class DeviceReport:
 
 
 def layers_to_try(model: StoredModel) -> LayerRange:
-    """Return the first locally stored layers, up to `MOST_BYTES` of weights but at least to the next shard boundary.
+    """Return the first locally stored layers, up to `MAX_WEIGHT_BYTES` of weights but at least to the next shard boundary.
 
     Raises MeshdError.
     """
@@ -90,7 +90,9 @@ def layers_to_try(model: StoredModel) -> LayerRange:
         inside = [edge for edge in edges if held.start <= edge <= held.end]
         ranges = [LayerRange(inside[0], end) for end in inside[1:]]
         if ranges:
-            return max((each for each in ranges if spec.weight_bytes(each) <= MOST_BYTES), key=len, default=ranges[0])
+            return max(
+                (each for each in ranges if spec.weight_bytes(each) <= MAX_WEIGHT_BYTES), key=len, default=ranges[0]
+            )
     raise ModelRefused(f"no layers of {model.name} are on this disk: `meshd pull {model.name}` fetches them")
 
 
@@ -114,7 +116,7 @@ class SelfTest:
 
     async def run(self) -> None:
         """Fill the report. Each device gets an equal share of the time that is left."""
-        end = trio.current_time() + self._limit_s - _CHOICE_S
+        end = trio.current_time() + self._limit_s - _PLACEMENT_TIMEOUT_S
         await self._list_gpus((end - trio.current_time()) / 4)
         for done, report in enumerate(self.devices):
             self._on_device(report.name)
@@ -130,11 +132,11 @@ class SelfTest:
             if self._kind.offloads and report.kind == "dedicated" and not report.failure:
                 self._on_device(f"{report.name} beside the memory")
                 with trio.move_on_at(end) as limit:
-                    await self._exercise(report, _Exercise.fill_beside_memory, _SHARE_ON_GPU)
+                    await self._exercise(report, _EngineBenchmark.fill_beside_memory, _GPU_WEIGHT_FRACTION)
                 if limit.cancelled_caught:
                     report.warnings.append("no time was left to measure it with weights in RAM")
         if not self.no_gpus:
-            with trio.move_on_at(end + _CHOICE_S):
+            with trio.move_on_at(end + _PLACEMENT_TIMEOUT_S):
                 self.choice = await self._choice()
 
     async def _list_gpus(self, limit_s: float) -> None:
@@ -167,17 +169,20 @@ class SelfTest:
             if report.name != PROCESSOR:
                 speedup = report.mb_per_s / await placement.tried(trial, PROCESSOR, self._config)
                 report.speedup = float(f"{speedup:.2g}")
-        await self._exercise(report, _Exercise.fill)
+        await self._exercise(report, _EngineBenchmark.fill)
 
     async def _exercise(
-        self, report: DeviceReport, fill: Callable[[_Exercise, DeviceReport], Awaitable[None]], share: float = 1.0
+        self,
+        report: DeviceReport,
+        fill: Callable[[_EngineBenchmark, DeviceReport], Awaitable[None]],
+        share: float = 1.0,
     ) -> None:
         free_mb = report.free_mb or 0
         size_mb = min(free_mb, self._config.gpu_mb or free_mb)
         gpus = () if report.name == PROCESSOR else (GpuLimit(report.name, size_mb, share),)
         async with trio.open_nursery() as nursery:
             try:
-                await fill(_Exercise(await self._proven_engine(nursery, gpus), self._expected), report)
+                await fill(_EngineBenchmark(await self._proven_engine(nursery, gpus), self._expected), report)
             except MeshdError as error:
                 report.failure = error.message
             nursery.cancel_scope.cancel()  # Cancelling the nursery stops the worker process.
@@ -215,14 +220,14 @@ def _ignore(*_: object) -> None:
     """Discard a worker's output. If the worker fails, the error already includes the relevant line."""
 
 
-class _Exercise:
+class _EngineBenchmark:
     """Measures an engine's speed and determinism. The input is a repeated prompt from the model's qspec."""
 
     def __init__(self, engine: Engine, expected: Expected) -> None:
         self._engine = engine
         case = expected.cases(engine.info.layers, engine.info.dtype, random.Random(1))[0]  # noqa: S311 - test data
         self._row_bytes = len(case.rows) // len(case.prompt.ids)
-        self._text = case.rows * (1 + (_LONG_PROMPT + _ANSWER) // len(case.prompt.ids))
+        self._text = case.rows * (1 + (_LONG_PROMPT_TOKENS + _DECODE_TOKENS) // len(case.prompt.ids))
         self._sessions = (SessionId(f"selftest-{number}") for number in itertools.count())
 
     async def fill(self, report: DeviceReport) -> None:
@@ -233,15 +238,15 @@ class _Exercise:
         report.kernels = info.kernels
         report.arith = info.arith
         report.warnings = list(info.warnings)
-        report.prompt_tokens_per_s, report.tokens_per_s = await self._speeds(_PROMPT)
+        report.prompt_tokens_per_s, report.tokens_per_s = await self._speeds(_PROMPT_TOKENS)
         report.exact = await self._is_exact()
         if info.deterministic and not report.exact:
             report.failure = "it should be deterministic, but its results depend on how a token is computed"
 
     async def fill_beside_memory(self, report: DeviceReport) -> None:
-        is_quick = (report.prompt_tokens_per_s or 0.0) * _LONG_PROMPT_S >= _LONG_PROMPT
-        prompt = _LONG_PROMPT if is_quick else _PROMPT
-        report.beside_memory = BesideMemory(self._engine.info.placement, prompt, *await self._speeds(prompt))
+        is_quick = (report.prompt_tokens_per_s or 0.0) * _MAX_LONG_PREFILL_S >= _LONG_PROMPT_TOKENS
+        prompt = _LONG_PROMPT_TOKENS if is_quick else _PROMPT_TOKENS
+        report.beside_memory = PartialOffloadResult(self._engine.info.placement, prompt, *await self._speeds(prompt))
 
     async def _speeds(self, prompt: int) -> tuple[float, float]:
         """Measure the prefill and the decode speed in tokens a second, with a prompt of ``prompt`` tokens."""
@@ -251,15 +256,15 @@ class _Exercise:
         began = time.perf_counter()
         await self._step(session, 0, prompt, 0, prompt=prompt)
         prompted = time.perf_counter()
-        for position in range(prompt, prompt + _ANSWER):
+        for position in range(prompt, prompt + _DECODE_TOKENS):
             await self._step(session, position, 1, 1, sampling=sampling, prompt=prompt)
         answered = time.perf_counter()
         self._engine.drop(session)
-        return round(prompt / (prompted - began), 1), round(_ANSWER / (answered - prompted), 1)
+        return round(prompt / (prompted - began), 1), round(_DECODE_TOKENS / (answered - prompted), 1)
 
     async def _is_exact(self) -> bool:
         alone = await self._answer(0)
-        replayed = await self._step(next(self._sessions), 0, _PROMPT + _ANSWER, _ANSWER)
+        replayed = await self._step(next(self._sessions), 0, _PROMPT_TOKENS + _DECODE_TOKENS, _DECODE_TOKENS)
         batched: dict[int, bytes] = {}
         errors: list[MeshdError] = []
 
@@ -270,7 +275,7 @@ class _Exercise:
                 errors.append(error)
 
         async with trio.open_nursery() as nursery:
-            for shift in range(1 + _OTHERS):
+            for shift in range(1 + _CONCURRENT_SESSIONS):
                 nursery.start_soon(beside_others, shift)
         if errors:
             raise errors[0]
@@ -282,8 +287,8 @@ class _Exercise:
         ``shift`` offsets the input by that many tokens.
         """
         session = next(self._sessions)
-        await self._step(session, 0, _PROMPT, 0, shift=shift)
-        positions = range(_PROMPT, _PROMPT + _ANSWER)
+        await self._step(session, 0, _PROMPT_TOKENS, 0, shift=shift)
+        positions = range(_PROMPT_TOKENS, _PROMPT_TOKENS + _DECODE_TOKENS)
         return b"".join([await self._step(session, position, 1, 1, shift=shift) for position in positions])
 
     async def _step(
@@ -295,10 +300,10 @@ class _Exercise:
         *,
         shift: int = 0,
         sampling: Sampling | None = None,
-        prompt: int = _PROMPT,
+        prompt: int = _PROMPT_TOKENS,
     ) -> bytes:
         first = (start + shift) * self._row_bytes
         rows = self._text[first : first + n * self._row_bytes]
         layers = self._engine.info.layers
-        run = Run(session, layers, start, n, emit, prompt, rows, prompt + _ANSWER, sampling)
+        run = Run(session, layers, start, n, emit, prompt, rows, prompt + _DECODE_TOKENS, sampling)
         return (await compute(self._engine, run)).rows

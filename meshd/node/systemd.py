@@ -15,8 +15,8 @@ from typing import Final
 
 import trio
 
-_LONGEST_STATUS: Final = 200
-_STATUS_S: Final = 5.0
+_MAX_STATUS_CHARS: Final = 200
+_STATUS_INTERVAL_S: Final = 5.0
 
 
 class Notifier:
@@ -42,7 +42,7 @@ class Notifier:
         """Send fields such as ``READY=1``, ``STATUS=…`` or ``STOPPING=1`` to systemd; never waits, never fails."""
         self.stopping = self.stopping or "STOPPING" in fields
         if self._socket is not None:
-            text = "\n".join(f"{key}={str(value)[:_LONGEST_STATUS]}" for key, value in fields.items())
+            text = "\n".join(f"{key}={str(value)[:_MAX_STATUS_CHARS]}" for key, value in fields.items())
             with contextlib.suppress(OSError):
                 self._socket.sendto(text.encode(), self._address)
 
@@ -58,7 +58,7 @@ class Notifier:
                 self.send(STATUS=line)
             if self.watchdog_s is not None:
                 self.send(WATCHDOG=1)
-            await trio.sleep(min(_STATUS_S, (self.watchdog_s or 2 * _STATUS_S) / 2))
+            await trio.sleep(min(_STATUS_INTERVAL_S, (self.watchdog_s or 2 * _STATUS_INTERVAL_S) / 2))
 
 
 def _address(text: str) -> str:

@@ -28,7 +28,7 @@ PING_S: Final = 1.0
 # The daemon restarts after this many missed pings. Peers fail over within seconds, so the wait only delays this node's
 # return.
 LIMIT: Final = 60
-_WRITE_S: Final = 5.0
+_STACK_DUMP_TIMEOUT_S: Final = 5.0
 _DEBUGGERS: Final = {"bdb", "pydevd"}
 
 _log = logging.getLogger(__name__)
@@ -74,7 +74,9 @@ def _restart(again: bool) -> NoReturn:
     try:
         writing = threading.Thread(target=_log_stacks, args=(again,), daemon=True)
         writing.start()
-        writing.join(_WRITE_S)  # The wait is limited, because a blocked stderr may be why the loop is stuck.
+        writing.join(
+            _STACK_DUMP_TIMEOUT_S
+        )  # The wait is limited, because a blocked stderr may be why the loop is stuck.
         if again:
             # The delay lets the workers notice their closed sockets, exit and free their memory.
             system.restart(after_s=2)

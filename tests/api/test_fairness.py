@@ -53,7 +53,7 @@ def test_a_guest_leaves_event_streams_for_the_next_guest_and_the_owner():
 @pytest.mark.parametrize("path", ["/events", "/v1/completions", "/api/generate"])
 @pytest.mark.parametrize("passed_on", [False, True])
 def test_work_and_streams_end_with_their_key(path, passed_on, monkeypatch):
-    monkeypatch.setattr("meshd.api.http.connection._RECHECK_S", 0.01)
+    monkeypatch.setattr("meshd.api.http.connection._KEY_RECHECK_INTERVAL_S", 0.01)
     invites, ended = ["mesh-ask-1"], []
 
     async def elsewhere(_request, writer, **_):

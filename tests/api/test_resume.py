@@ -161,9 +161,9 @@ def test_the_next_entry_goes_on_from_the_same_ids_with_the_same_seed():
 def test_a_stream_that_cannot_be_continued_fails_and_repeats_nothing(why, monkeypatch):
     second = saying("a quiet night")
     if why == "too long":
-        monkeypatch.setattr(journal, "MAX_NOTES_BYTES", 10)
+        monkeypatch.setattr(journal, "MAX_JOURNAL_BYTES", 10)
     if why == "no memory":
-        monkeypatch.setattr(forward, "ALL_NOTES_BYTES", 10)
+        monkeypatch.setattr(forward, "JOURNAL_BUDGET_BYTES", 10)
     if why == "other words":
         monkeypatch.setattr(second.text, "decode", lambda *_, **__: trio.to_thread.run_sync(lambda: "?"))
     older = {"first is older": N2, "next is older": N3}.get(why)

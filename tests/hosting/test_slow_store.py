@@ -57,7 +57,7 @@ def test_models_are_looked_up_beside_the_event_loop(hanging, tmp_path):
 @pytest.mark.usefixtures("hanging")
 def test_the_node_starts_and_names_the_store(tmp_path, monkeypatch):
     monkeypatch.setattr("meshd.daemon.STORE_SWEEP_TIMEOUT_S", 0.01)
-    monkeypatch.setattr("meshd.node.disk_watch.SILENT_S", 0.01)
+    monkeypatch.setattr("meshd.node.disk_watch.DISK_TIMEOUT_S", 0.01)
     store = ModelStore.under(tmp_path)
     assert start(store) == []
     watch = DiskWatch(store, tmp_path)

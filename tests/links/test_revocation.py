@@ -10,7 +10,7 @@ from meshd.errors import LinkLost, PeerError
 from meshd.links.handshake import BULK, HelloExchange, LinkTls, prove
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.interface import Message
-from meshd.node.network import watch_bars
+from meshd.node.network import watch_block_list
 from tests.links.gateways import DESK, LAPTOP, MINI, SETTINGS, knows, nodes, reach
 from tests.links.pools import NEW, OLD, RING, Node, ask, room, run, until
 
@@ -173,7 +173,7 @@ def test_a_blocked_node_loses_a_transfer_that_outlived_its_main_connection(path)
             _, transfer = await open_streams(path, desk, laptop, mini)
             mini.pool.live(laptop.node_id).close("reset")
             assert mini.pool.newest(laptop.node_id, BULK) is not None
-            nursery.start_soon(watch_bars, mini.pool, {laptop.node_id}, Mock())
+            nursery.start_soon(watch_block_list, mini.pool, {laptop.node_id}, Mock())
             await assert_cut([transfer])
             nursery.cancel_scope.cancel()
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import trio
 import trio.testing
 
-from meshd.node.network import watch_bars
+from meshd.node.network import watch_block_list
 from meshd.vocabulary import NodeId
 
 A, B = NodeId("a" * 32), NodeId("b" * 32)
@@ -27,7 +27,7 @@ def test_only_the_barred_lose_their_links_and_it_is_told_once() -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                watch_bars, links, barred, SimpleNamespace(emit=lambda _ev, **fields: told.append(fields["peer"]))
+                watch_block_list, links, barred, SimpleNamespace(emit=lambda _ev, **fields: told.append(fields["peer"]))
             )
             await trio.sleep(10)
             assert links.peers == [A, B]

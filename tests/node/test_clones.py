@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
 from meshd.links.identity.node_key import Identity, NodeKey
-from meshd.node.clones import SHOWN_S, CloneWatch, keeps_identity_untrusted
+from meshd.node.clones import WARNING_DURATION_S, CloneWatch, keeps_identity_untrusted
 from meshd.vocabulary import Advert, Endpoint, NodeId
 
 KEY = NodeKey.generate()
@@ -58,5 +58,5 @@ def test_the_two_and_no_other_are_shown_for_some_minutes() -> None:
     assert event["addresses"] == ["10.0.0.1:0", "10.0.0.1:1"]
     (warning,) = watch.warnings
     assert all(address in warning for address in event["addresses"])
-    now += SHOWN_S + 1
+    now += WARNING_DURATION_S + 1
     assert watch.warnings == ()

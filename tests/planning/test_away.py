@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshd.api.dispatch import _goes_home
+from meshd.api.dispatch import _should_forward_to_remote_site
 from meshd.api.forward import entries
 from meshd.directory import Directory, Member
 from meshd.planning.away import is_away, runs_far_away
@@ -76,4 +76,4 @@ def test_it_stays_here_if_home_would_understand_less_of_it(version, goes):
     directory = room(LAPTOP, node("b", source=VPN, layers=LayerRange(0, 30), version=version, **FAR))
     local, own = Mock(directory=lambda: directory), Mock()
     own.spec = Mock(digest="d")
-    assert _goes_home(Mock(task=""), Mock(passed_on=False), local, own) == goes
+    assert _should_forward_to_remote_site(Mock(task=""), Mock(passed_on=False), local, own) == goes

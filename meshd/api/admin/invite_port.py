@@ -17,7 +17,7 @@ import trio
 
 from meshd.api.app import Route
 from meshd.api.http.connection import HttpLimits, RequestPlan, ResponseStyle
-from meshd.api.http.guards import stranger
+from meshd.api.http.guards import anonymous_tenant
 from meshd.api.http.message import Request
 from meshd.api.http.server import HttpServer
 from meshd.api.http.tls import ServerCertificate, TlsAcceptor, TlsCall
@@ -34,7 +34,7 @@ _LIMITS: Final = HttpLimits(connections=16, reserve=1)
 
 
 @dataclass
-class _Served:
+class _ServedInvite:
     """An invite's certificate, and the last time at which the invite was known to be valid."""
 
     certificate: InviteCertificate
@@ -58,7 +58,7 @@ class InvitePort:
     def __init__(self, routes: Iterable[Route], is_withdrawn: Callable[[bytes], bool] = lambda _key: False) -> None:
         self._is_withdrawn = is_withdrawn
         self._routes = {(route.method, route.path): route for route in routes}
-        self._served: dict[bytes, _Served] = {}  # The dict is indexed by invite key.
+        self._served: dict[bytes, _ServedInvite] = {}  # The dict is indexed by invite key.
         self._server = HttpServer(self, [], _LIMITS, tls=TlsAcceptor(self._certificate))
 
     def pin(self, key: bytes) -> str:
@@ -69,7 +69,7 @@ class InvitePort:
         """Serve the given invites and those that were valid within `LINGER_S`. Return whether any are served."""
         for key in open_keys:
             if key not in self._served:
-                self._served[key] = _Served(certificate_of(key), now)
+                self._served[key] = _ServedInvite(certificate_of(key), now)
             self._served[key].open_at = now
         self._served = {
             key: each
@@ -113,5 +113,8 @@ class InvitePort:
         if route is None:
             raise NotFound("the mesh port serves only what an invited device needs")
         return RequestPlan(
-            route.body_bytes or 0, route.handler, tenant=stranger(head), recheck=partial(self._check_invite, head)
+            route.body_bytes or 0,
+            route.handler,
+            tenant=anonymous_tenant(head),
+            recheck=partial(self._check_invite, head),
         )

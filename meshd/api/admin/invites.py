@@ -48,30 +48,32 @@ if TYPE_CHECKING:
 DEFAULT_TTL_S: Final = 3600
 # Kernel compilation stops this long before an invite expires, so that the device can still redeem it.
 _REDEEM_MARGIN_S: Final = 20.0
-_LOOK_UP_S: Final = 3.0
+_DNS_TIMEOUT_S: Final = 3.0
 
-_DEVICE_MAY: Final = (
+_DEVICE_RIGHTS_TEXT: Final = (
     "One device may join, once. It gets the mesh key, the room's shared secret: it can then read prompts that pass through it,"
     " control every node and invite others."
 )
-_GUEST_MAY: Final = (
+_GUEST_RIGHTS_TEXT: Final = (
     "Anyone with this link may send requests to the room and see its devices. They cannot join it or change it."
 )
-_OPENED: Final = "The room had no key. This node made one, and restarts to open itself to the network."
-_KEYED: Final = "The room had no key. This node made one, and restarts to use it."
+_NETWORK_OPENED_NOTICE: Final = "The room had no key. This node made one, and restarts to open itself to the network."
+_KEY_CREATED_NOTICE: Final = "The room had no key. This node made one, and restarts to use it."
 _NO_VPN: Final = "this device has no address of WireGuard or Tailscale; bring the VPN up, or invite without --vpn"
 _NOT_IN_VPN: Final = "This invite is not for the VPN, because --http names another address: start the node without it."
 _NO_COMPILER: Final = (
     "This node lacks the kernels of other kinds of devices, and is set to fetch no compiler."
     " Such a device will fetch one itself, or else compute more slowly."
 )
-_OTHER_KEY: Final = "Your API key belongs to a mesh key that is not in use. This invite ends when that key is dropped."
-_ENDED: Final = "this invite was used, has expired or was revoked; `meshd invite` makes a new one"
-_LOCAL: Final = (
+_INACTIVE_KEY_NOTICE: Final = (
+    "Your API key belongs to a mesh key that is not in use. This invite ends when that key is dropped."
+)
+_INVALID_INVITE_MESSAGE: Final = "this invite was used, has expired or was revoked; `meshd invite` makes a new one"
+_LOCAL_ONLY_NOTICE: Final = (
     "The invite works on this device only. For others, connect this device to a network, and start its node without a"
     " loopback address in --http and --mesh."
 )
-_OUTSIDE_RECIPES: Final = 'For a VPN or Caddy, see "A phone away from home" in docs/network.md.'
+_REMOTE_ACCESS_HINT: Final = 'For a VPN or Caddy, see "A phone away from home" in docs/network.md.'
 
 
 class GuestHttps(Protocol):
@@ -189,7 +191,7 @@ class InviteApi:
             raise Conflict(_NO_VPN)
         wheel = b"" if ask_only else await self._own_wheel()
         lacks_kernels = not (ask_only or self._config.may_install or await trio.to_thread.run_sync(_can_supply_all))
-        advertises_router = await _is_routers(self._config.advertise, present)
+        advertises_router = await _is_router_address(self._config.advertise, present)
         ring = self._table.ring or self._make_key()
         if callers_key is not None and callers_key not in ring.keys:
             raise key_refused("this key was dropped")
@@ -220,15 +222,15 @@ class InviteApi:
         works_outside = bool(mesh or proxy)
         local = (http.is_loopback and not works_outside) or (self._mesh.is_loopback and not ask_only)
         notices = (
-            (self._keyless, _KEYED if self._http.is_loopback else _OPENED),
-            (local, _LOCAL),
-            (room_key != ring.first, _OTHER_KEY),
+            (self._keyless, _KEY_CREATED_NOTICE if self._http.is_loopback else _NETWORK_OPENED_NOTICE),
+            (local, _LOCAL_ONLY_NOTICE),
+            (room_key != ring.first, _INACTIVE_KEY_NOTICE),
             (mesh, f"This invite works at home, and from outside through {outside}."),
             (mesh, "A browser opens its link at home only: from outside, paste the line or use `meshd join`."),
             (name_warning, name_warning),
             (
                 is_direct_guest and outside and not vpn,
-                f"This link works at home only: the HTTP port is closed to the internet. {_OUTSIDE_RECIPES}",
+                f"This link works at home only: the HTTP port is closed to the internet. {_REMOTE_ACCESS_HINT}",
             ),
             (
                 others and str(http) in link and not works_outside,
@@ -252,7 +254,7 @@ class InviteApi:
                 "short_link": typed and str(typed),
                 "ask_only": ask_only,
                 "expires_s": ttl_s,
-                "allows": _GUEST_MAY if ask_only else _DEVICE_MAY,
+                "allows": _GUEST_RIGHTS_TEXT if ask_only else _DEVICE_RIGHTS_TEXT,
                 "notice": " ".join(text for applies, text in notices if applies),
                 "restarts": self._keyless,
                 "qr": qr_rows(link),
@@ -329,7 +331,7 @@ class InviteApi:
             asked = msgspec.json.decode(request.body, type=JoinRequest)
             invite = self._table.open(self._invites.now()).get(asked.digest)
             if invite is None or invite.key is None or not exchange.is_proven(invite.key, asked):
-                raise Forbidden(_ENDED)
+                raise Forbidden(_INVALID_INVITE_MESSAGE)
             welcome = Welcome(invite.mesh_key.secret, self._seeds())
             reply = exchange.seal(invite.key, secrets.token_bytes(32), asked, welcome)
         except (ValueError, RecursionError, BadFrame) as error:
@@ -376,7 +378,7 @@ class InviteApi:
         invites = {digest.hex(): invite for digest, invite in self._table.open(self._invites.now()).items()}
         invite = invites.get(request.query.get("invite", ""))
         if invite is None or invite.key is None:
-            raise Forbidden(_ENDED)
+            raise Forbidden(_INVALID_INVITE_MESSAGE)
         target = build.BY_FILE.get(request.query.get("file", ""))
         if target is None or request.query.get("source") != await trio.to_thread.run_sync(build.source_mark):
             raise NotFound("its meshd has other kernels")
@@ -431,7 +433,7 @@ def _callers_key(request: Request, ring: KeyRing | None) -> MeshKey | None:
     return None
 
 
-async def _is_routers(advertise: Endpoint | None, present: list[Interface]) -> bool:
+async def _is_router_address(advertise: Endpoint | None, present: list[Interface]) -> bool:
     """Return whether ``--advertise`` is a router's address: public, but not assigned to this device.
 
     The router forwards only the mesh port.
@@ -440,7 +442,7 @@ async def _is_routers(advertise: Endpoint | None, present: list[Interface]) -> b
         return False
     found = [advertise]
     if not is_literal(advertise.host):
-        with trio.move_on_after(_LOOK_UP_S):
+        with trio.move_on_after(_DNS_TIMEOUT_S):
             found = await literals(advertise)
     own = {address for interface in present for address in interface.addresses}
     return any(each.is_public for each in found) and own.isdisjoint(each.host for each in found)
@@ -467,7 +469,7 @@ def join_page(line: str) -> Response:
     for tag, text in re.findall(r"<(script|style)>(.*?)</\1>", page, re.DOTALL):
         policy += f"; {tag}-src 'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
     page = page.replace("@BARE_LINE@", html.escape(fetching_python(line))).replace("@WINGET@", PYTHON_BY_WINGET)
-    body = page.replace("@LINE@", html.escape(line)).replace("@ALLOWS@", _DEVICE_MAY).encode()
+    body = page.replace("@LINE@", html.escape(line)).replace("@ALLOWS@", _DEVICE_RIGHTS_TEXT).encode()
     return Response(200, body, (("Content-Type", "text/html; charset=utf-8"), ("Content-Security-Policy", policy)))
 
 

@@ -26,9 +26,9 @@ from meshd.models.names import with_tag
 from meshd.status.documents import ModelsDocument, to_json
 from meshd.vocabulary import KV_TYPES
 
-QUICK_S: Final = 2.0  # A load request waits this long, which is enough to list a model that needs no download.
-PROGRESS_S: Final = 0.5
-_NAME_CHARS: Final = 500
+LOAD_WAIT_S: Final = 2.0  # A load request waits this long, which is enough to list a model that needs no download.
+PROGRESS_INTERVAL_S: Final = 0.5
+_MAX_NAME_CHARS: Final = 500
 _STATUS: Final = {  # This table maps the phases of `meshd pull` to Ollama's status strings.
     **dict.fromkeys(("", "waiting", "download"), "pulling manifest"),
     **dict.fromkeys(("hash", "check"), "verifying sha256 digest"),
@@ -74,7 +74,7 @@ class ModelRoutes:
             origin = Origin.OWN if fields.get("room") is None else Origin.HERE
             return json_response({"model": await self._orders.load(model, origin)})
         addition = self._editor.add(model, ask=True, digest=_digest(fields), from_disk=from_disk, kv_type=kv_type)
-        with trio.move_on_after(QUICK_S):
+        with trio.move_on_after(LOAD_WAIT_S):
             await addition.done.wait()
         if isinstance(addition.error, CallerError) and addition.error.param == "kv_type":
             self._editor.forget(addition)
@@ -164,7 +164,7 @@ async def _stream_progress(addition: Addition, writer: Writer) -> None:
     await writer.send(_line({"status": "pulling manifest"}))
     size_bytes = 0
     while True:
-        with trio.move_on_after(PROGRESS_S):
+        with trio.move_on_after(PROGRESS_INTERVAL_S):
             await addition.done.wait()
         state = addition.state
         if addition.model is not None:
@@ -211,6 +211,6 @@ def _ollama_name(fields: Fields) -> str:
 
 
 def _name(fields: Fields, key: str) -> str:
-    if not 0 < len(model := fields.text(key).strip()) <= _NAME_CHARS:
+    if not 0 < len(model := fields.text(key).strip()) <= _MAX_NAME_CHARS:
         raise CallerError(f'{key} must be a name, as in {{"{key}": "smollm2-135m"}}', param=key)
     return model

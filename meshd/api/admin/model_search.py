@@ -31,7 +31,7 @@ from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 
 # The Hugging Face Hub gets 5 s to respond. The rest lets a slow device start the Python subprocess.
-HUB_S: Final = 20.0
+HUB_SEARCH_TIMEOUT_S: Final = 20.0
 
 
 def needs(room: Room, model: Footprint | Estimate | None) -> dict[str, int | str | None]:
@@ -129,11 +129,11 @@ class ModelSearch:
             raise LocalError("the setting `offline` forbids it")
         command, asked = module_command(search.__name__), " ".join(words).encode(errors="replace")
         try:
-            with trio.fail_after(HUB_S):
+            with trio.fail_after(HUB_SEARCH_TIMEOUT_S):
                 async with self._turn:
                     done = await run_job(command, stdin=asked)
         except (OSError, trio.TooSlowError) as error:
-            raise LocalError(str(error) or f"it takes more than {HUB_S:g} s") from None
+            raise LocalError(str(error) or f"it takes more than {HUB_SEARCH_TIMEOUT_S:g} s") from None
         if done.status:
             raise LocalError(done.last_words or "the search process has crashed")
         return msgspec.json.decode(done.output, type=list[search.SearchHit])

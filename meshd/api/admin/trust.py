@@ -13,7 +13,7 @@ from meshd.links.identity import key_proof
 from meshd.vocabulary import AUTHORITY_PATH
 
 # This content type makes iOS offer to install the certificate, and the file name lets Android's settings find it.
-_AS_A_FILE = (
+_CA_DOWNLOAD_HEADERS = (
     ("Content-Type", "application/x-x509-ca-cert"),
     ("Content-Disposition", 'attachment; filename="meshd-room.crt"'),
 )
@@ -37,7 +37,7 @@ class TrustRoutes:
         ]
 
     async def _download(self, _request: Request, _writer: Writer) -> Response:
-        return Response(200, self._authority(), _AS_A_FILE)
+        return Response(200, self._authority(), _CA_DOWNLOAD_HEADERS)
 
     async def _prove(self, request: Request, _writer: Writer) -> Response:
         if not request.certificate:

@@ -18,20 +18,20 @@ from meshd.api.fields import Fields, shown
 from meshd.errors import CallerError
 
 # In a translated block, this field stores the block's path in the client's original request.
-_ORIGIN: Final = "meshd_param"
+_ORIGINAL_PARAM_FIELD: Final = "meshd_param"
 _KIND: Final = re.compile(r"[\w.-]{1,48}", re.ASCII)
 _TEXT_KINDS: Final = ("text", "input_text", "output_text", "refusal")
 
 # These field names come from the OpenAI, Anthropic and Google APIs, MCP, LangChain and Vercel's AI SDK.
-_HOLDERS: Final = ("source", "file", "image_url", "image", "resource", "inline_data", "inlineData")
-_FILES: Final = ("data", "file_data", "blob", "base64", "url", "image_url", "image", "file_url", "document_url")
-_MEDIA_TYPES: Final = ("media_type", "mediaType", "mime_type", "mimeType")
-_TEXTS: Final = ("text", "refusal")
-_LABELS: Final = ("title", "filename", "source", "url", "uri", "context", "stdout", "stderr")
-_BOOKKEEPING: Final = re.compile(
+_CONTAINER_FIELDS: Final = ("source", "file", "image_url", "image", "resource", "inline_data", "inlineData")
+_FILE_FIELDS: Final = ("data", "file_data", "blob", "base64", "url", "image_url", "image", "file_url", "document_url")
+_MEDIA_TYPE_FIELDS: Final = ("media_type", "mediaType", "mime_type", "mimeType")
+_TEXT_FIELDS: Final = ("text", "refusal")
+_LABEL_FIELDS: Final = ("title", "filename", "source", "url", "uri", "context", "stdout", "stderr")
+_METADATA_FIELD: Final = re.compile(
     r"type|(.*_)?id|index|status|signature|encrypted.*|cache_control|citations|annotations|_meta"
 )
-_PICTURE_BEGINNINGS: Final = ("iVBORw0K", "/9j/", "R0lGOD")  # These are the PNG, JPEG and GIF signatures in base64.
+_IMAGE_BASE64_PREFIXES: Final = ("iVBORw0K", "/9j/", "R0lGOD")  # These are the PNG, JPEG and GIF signatures in base64.
 _DATA_URL: Final = re.compile(r"\s{0,80}data:([\w/+.-]{0,100})[^,]{0,200},", re.IGNORECASE)
 
 
@@ -55,7 +55,11 @@ class Attachment:
         """
         media_type = "image/*" if self.is_picture else "application/octet-stream"
         holder = "source" if self.kind == "image" or not self.is_picture else "image_url"
-        return {"type": self.kind, holder: {"data": self.data, "media_type": media_type}, _ORIGIN: self.param}
+        return {
+            "type": self.kind,
+            holder: {"data": self.data, "media_type": media_type},
+            _ORIGINAL_PARAM_FIELD: self.param,
+        }
 
 
 Part = str | Attachment
@@ -76,7 +80,7 @@ def read_images(message: Fields) -> list[Part]:
     param = message.param("images")
     if not isinstance(images, list) or not all(isinstance(image, str | dict) for image in images):
         raise CallerError(f"{param} must be a list of images in base64, not {shown(images)}", param=param)
-    files = (image if isinstance(image, str) else _first(_flat(image), _FILES) for image in images)
+    files = (image if isinstance(image, str) else _first(_flat(image), _FILE_FIELDS) for image in images)
     return [Attachment("image", f"{param}[{at}]", data, is_picture=True) for at, data in enumerate(files)]
 
 
@@ -110,19 +114,21 @@ def _parts(block: object, param: str, notes: Notes) -> list[Part]:
     if kind == "tool_reference":
         notes.name(f"content.{kind}")
         return [f"[The tool {fields.text('tool_name')} is available.]"]
-    return _held(block, kind, _first(block, (_ORIGIN,))[:200] or param, notes) or [notes.for_kind(kind, param)]
+    return _readable_parts(block, kind, _first(block, (_ORIGINAL_PARAM_FIELD,))[:200] or param, notes) or [
+        notes.for_kind(kind, param)
+    ]
 
 
 def _is_block(value: Mapping[str, Any]) -> bool:
     """Whether an object is a content block. Google's and Bedrock's blocks have no type, and only one field."""
-    return "type" in value or (len(value) == 1 and not value.keys().isdisjoint((*_HOLDERS, *_TEXTS)))
+    return "type" in value or (len(value) == 1 and not value.keys().isdisjoint((*_CONTAINER_FIELDS, *_TEXT_FIELDS)))
 
 
-def _held(block: Mapping[str, Any], kind: str, param: str, notes: Notes) -> list[Part]:
+def _readable_parts(block: Mapping[str, Any], kind: str, param: str, notes: Notes) -> list[Part]:
     """Return the readable texts and attachments of a content block, preceded by its labels."""
     flat = _flat(block)
     is_plain = "text" in (flat.get("type"), flat.get("source_type"))
-    text = _first(flat, (*_TEXTS, "data") if is_plain else _TEXTS)
+    text = _first(flat, (*_TEXT_FIELDS, "data") if is_plain else _TEXT_FIELDS)
     attachment = None if is_plain else _attachment(flat, kind, param)
     if attachment is not None and attachment.is_picture:
         return [attachment, text] if text else [attachment]
@@ -131,25 +137,27 @@ def _held(block: Mapping[str, Any], kind: str, param: str, notes: Notes) -> list
         parts.append(attachment)
     parts += read_content(Fields(flat, f"{param}."), "content", notes)
     if parts:
-        labels = (_first(flat, (name,)) for name in _LABELS)
+        labels = (_first(flat, (name,)) for name in _LABEL_FIELDS)
         file = attachment.data if attachment else ""
         return [*(label for label in labels if label not in ("", file)), *parts]
-    rest = {name: value for name, value in block.items() if value and not _BOOKKEEPING.fullmatch(name)}
+    rest = {name: value for name, value in block.items() if value and not _METADATA_FIELD.fullmatch(name)}
     is_opaque = bool(MEDIA_KIND.search(kind)) or "redacted" in kind
     return [_as_json(rest)] if rest and not is_opaque else []
 
 
 def _flat(block: Mapping[str, Any]) -> dict[str, Any]:
     """Flatten a content block by merging in the nested object that holds its file or text."""
-    inner: Mapping[str, Any] = next((block[name] for name in _HOLDERS if isinstance(block.get(name), dict)), {})
+    inner: Mapping[str, Any] = next(
+        (block[name] for name in _CONTAINER_FIELDS if isinstance(block.get(name), dict)), {}
+    )
     return {**block, **inner}
 
 
 def _attachment(flat: Mapping[str, Any], kind: str, param: str) -> Attachment | None:
-    data = _first(flat, _FILES)
+    data = _first(flat, _FILE_FIELDS)
     url = _DATA_URL.match(data)
-    media_type = (_first(flat, _MEDIA_TYPES) or (url[1] if url else "")).lower()
-    begins_as_picture = data.startswith(_PICTURE_BEGINNINGS, url.end() if url else 0)
+    media_type = (_first(flat, _MEDIA_TYPE_FIELDS) or (url[1] if url else "")).lower()
+    begins_as_picture = data.startswith(_IMAGE_BASE64_PREFIXES, url.end() if url else 0)
     is_drawing = media_type.startswith("image/svg")  # An SVG file is treated as text.
     if begins_as_picture or "image" in kind or (media_type.startswith("image/") and not is_drawing):
         is_pdf = media_type == "application/pdf"

@@ -27,7 +27,7 @@ ReadPdf = Callable[[bytes], Awaitable[PdfText]]
 _DATA_URL: Final = re.compile(r"(?:\s{0,80}data:[^,]{0,200}base64 ?,){1,2}", re.IGNORECASE)
 _TEXT_URL: Final = re.compile(r"data:text/[^,]{0,200},", re.IGNORECASE)
 _URL: Final = re.compile(r"[A-Za-z][\w+.-]{0,20}:")
-_PIECE_CHARS: Final = 256 << 10  # Decoding a chunk of this size holds the GIL for about a millisecond.
+_DECODE_CHUNK_CHARS: Final = 256 << 10  # Decoding a chunk of this size holds the GIL for about a millisecond.
 _URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
 
 
@@ -77,8 +77,8 @@ def file_bytes(text: str, what: str) -> bytes:
     file = io.BytesIO()
     rest = b""
     try:
-        for at in range(header.end() if header else 0, len(text), _PIECE_CHARS):
-            rest = unquote_to_bytes(rest + text[at : at + _PIECE_CHARS].encode("ascii"))
+        for at in range(header.end() if header else 0, len(text), _DECODE_CHUNK_CHARS):
+            rest = unquote_to_bytes(rest + text[at : at + _DECODE_CHUNK_CHARS].encode("ascii"))
             rest = rest.translate(_URL_SAFE, b" \t\r\n=")
             whole = max(len(rest) - 2, 0) // 4 * 4  # The last two characters may start an escape such as %2B.
             file.write(binascii.a2b_base64(rest[:whole], strict_mode=True))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshd.api.app import Route
-from meshd.api.attachments.pdf_service import READ_S, PdfService
+from meshd.api.attachments.pdf_service import READ_TIMEOUT_S, PdfService
 from meshd.api.http.message import Request, Response, Right, Writer
 from meshd.vocabulary import MB
 
@@ -23,5 +23,5 @@ class PdfRoute:
         return [Route("POST", "/pdf", Right.INFER, self._read, body_bytes=BODY_BYTES)]
 
     async def _read(self, request: Request, _writer: Writer) -> Response:
-        text = await self._pdfs.answer(request.tenant, request.body, READ_S)
+        text = await self._pdfs.answer(request.tenant, request.body, READ_TIMEOUT_S)
         return Response(200, text, (("Content-Type", "application/json"),))

@@ -18,23 +18,23 @@ from statistics import median
 from typing import Final
 
 # The next three lengths are multiples of the font size.
-_SPACE: Final = 0.15  # A wider gap separates two words.
+_MIN_WORD_GAP: Final = 0.15  # A wider gap separates two words.
 _CELL_GAP: Final = 1.2  # A wider gap marks the line as a table row.
-_LINE: Final = 0.5  # The baseline may shift this much within a line, as in a subscript.
+_MAX_BASELINE_SHIFT: Final = 0.5  # The baseline may shift this much within a line, as in a subscript.
 
 _PROSE_GLYPHS: Final = 22  # A column whose median line has this many glyphs is treated as prose instead of table cells.
-_MOST_COLUMNS: Final = 400
+_MAX_COLUMNS: Final = 400
 # Cells are not merged into rows on a page with more lines, which is probably a map or a chart.
-_MOST_LINES: Final = 2000
+_MAX_LINES: Final = 2000
 
-_CLASSES: Final = {"R": "R", "AL": "R", "L": "L", "EN": "D", "AN": "D", "CS": "s", "ES": "s", "ET": "t"}
+_BIDI_CLASSES: Final = {"R": "R", "AL": "R", "L": "L", "EN": "D", "AN": "D", "CS": "s", "ES": "s", "ET": "t"}
 # In Arabic text, signs such as + and % are not part of a number.
-_ARABIC_CLASSES: Final = _CLASSES | {"ES": "n", "ET": "n"}
+_ARABIC_CLASSES: Final = _BIDI_CLASSES | {"ES": "n", "ET": "n"}
 _NUMBER: Final = r"t{0,2}D+(?:sD+)*t{0,2}"
 _LEFT_TO_RIGHT: Final = re.compile(rf"D{{0,20}}L(?:[^R]*[LD])?|{_NUMBER}")
 _RIGHT_TO_LEFT: Final = re.compile(r"R(?:[^L]*R)?")
-_OPENS: Final = re.compile(r"(?<!\S)[)\]}](?=\w)")
-_CLOSES: Final = re.compile(r"(?<=\S)[(\[{](?!\w)")
+_MIRRORED_OPENING_BRACKET: Final = re.compile(r"(?<!\S)[)\]}](?=\w)")
+_MIRRORED_CLOSING_BRACKET: Final = re.compile(r"(?<=\S)[(\[{](?!\w)")
 _MIRRORED: Final = str.maketrans("()[]{}", ")(][}{")
 
 
@@ -99,7 +99,9 @@ def page_text(glyphs: Sequence[Glyph], typed: Iterable[TypedText] = ()) -> str:
 
 
 def _is_level(one: Glyph, other: Glyph) -> bool:
-    return one.angle == other.angle and abs(one.baseline - other.baseline) <= _LINE * max(one.size, other.size)
+    return one.angle == other.angle and abs(one.baseline - other.baseline) <= _MAX_BASELINE_SHIFT * max(
+        one.size, other.size
+    )
 
 
 def _drawn_lines(glyphs: Sequence[Glyph]) -> list[_Line]:
@@ -117,7 +119,7 @@ def _with_late_cells(drawn: list[_Line]) -> list[_Line]:
 
     Some programs draw a table column by column, or a form's values after its labels.
     """
-    if len(drawn) > _MOST_LINES:
+    if len(drawn) > _MAX_LINES:
         return drawn
     lines: list[_Line] = []
     for column in _columns(drawn):
@@ -179,7 +181,7 @@ def _from_left(line: _Line) -> _Line:
         else:
             gap = (glyph.left - reach) / glyph.size
             is_known = glyph.spaced is not None and not has_both_directions and gap < _CELL_GAP
-            spaced = after_space or (bool(glyph.spaced) if is_known else gap > _SPACE)
+            spaced = after_space or (bool(glyph.spaced) if is_known else gap > _MIN_WORD_GAP)
             reach = max(reach, glyph.right) if ordered else glyph.right
             ordered.append(glyph if glyph.spaced is spaced else replace(glyph, spaced=spaced))
             after_space = False
@@ -210,7 +212,7 @@ def _table(rows: Sequence[_Line], step: float, *, is_mirrored: bool) -> Iterator
     """
     left = min(row[0].left for row in rows)
     right = max(row[-1].right for row in rows)
-    step = max(step, (right - left) / _MOST_COLUMNS, 0.01)
+    step = max(step, (right - left) / _MAX_COLUMNS, 0.01)
     for row in rows:
         cells = [[row[0]]]
         for gap, glyph in _gaps(row):
@@ -244,7 +246,7 @@ def _words(line: _Line, *, is_mirrored: bool) -> str:
             _reverse(pieces, start, end)
     text = " ".join("".join(pieces).split())
     if "R" in classes:  # PDF producers disagree on whether brackets are stored in visual or logical form.
-        for pattern in (_OPENS, _CLOSES):
+        for pattern in (_MIRRORED_OPENING_BRACKET, _MIRRORED_CLOSING_BRACKET):
             text = pattern.sub(lambda bracket: bracket[0].translate(_MIRRORED), text)
     return text
 
@@ -259,5 +261,5 @@ def _classes(pieces: Sequence[str]) -> str:
     The classes are Right to left, Left to right, Digit, a number's separator or terminator, and neutral.
     """
     kinds = [unicodedata.bidirectional((piece.strip() or " ")[0]) for piece in pieces]
-    table = _ARABIC_CLASSES if "AL" in kinds else _CLASSES
+    table = _ARABIC_CLASSES if "AL" in kinds else _BIDI_CLASSES
     return "".join([table.get(kind, "n") for kind in kinds])

@@ -29,8 +29,8 @@ _HIDDEN: Final = raw.FPDF_ANNOT_FLAG_HIDDEN | raw.FPDF_ANNOT_FLAG_NOVIEW
 _BUTTONS: Final = (raw.FPDF_FORMFIELD_CHECKBOX, raw.FPDF_FORMFIELD_RADIOBUTTON)
 # These code points are ligatures such as "fi" and the positional forms of Arabic letters. They are normalised to the
 # plain letters that models know.
-_SHAPES: Final = (*range(0xFB00, 0xFDFC), *range(0xFE70, 0xFEFD))
-_LETTERS: Final = {code: unicodedata.normalize("NFKC", chr(code)).strip() for code in _SHAPES}
+_PRESENTATION_FORMS: Final = (*range(0xFB00, 0xFDFC), *range(0xFE70, 0xFEFD))
+_LETTERS: Final = {code: unicodedata.normalize("NFKC", chr(code)).strip() for code in _PRESENTATION_FORMS}
 _LIGATURES: Final = frozenset(_LETTERS.values())
 
 
@@ -91,7 +91,7 @@ class Document:
             is_hidden = raw.FPDFAnnot_GetFlags(annotation) & _HIDDEN
             raw.FPDFPage_CloseAnnot(annotation)
             if text.strip() and not is_hidden:
-                left, right, bottom, top = _turned_box(box, angle)
+                left, right, bottom, top = _rotated_box(box, angle)
                 yield TypedText(" ".join(text.split()), left, right, bottom, top, label)
 
     def _flatten_drawn_text(self, page: Any) -> bool:
@@ -216,8 +216,8 @@ class _Glyphs:
         raw.FPDFText_GetMatrix(self._characters, index, matrix)
         size = abs(raw.FPDFText_GetFontSize(self._characters, index)) * math.hypot(matrix.c, matrix.d)
         angle = round(math.degrees(math.atan2(matrix.b, matrix.a)))
-        left, right, _, _ = _turned_box(self._box, angle)
-        return Glyph(text, left, right, _turned(*origin, angle)[1], max(size, 0.1), spaced, angle)
+        left, right, _, _ = _rotated_box(self._box, angle)
+        return Glyph(text, left, right, _rotated(*origin, angle)[1], max(size, 0.1), spaced, angle)
 
     def _as_stated(self, glyph: Glyph, mark: int, text: str) -> Glyph:
         """Return the glyph with the text of its ``ActualText`` mark, and the width of all objects under that mark."""
@@ -276,7 +276,7 @@ def _joined_surrogates(text: str) -> str:
     return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
-def _turned(x: float, y: float, angle: int) -> tuple[float, float]:
+def _rotated(x: float, y: float, angle: int) -> tuple[float, float]:
     """Return a point's coordinates along and across a line at ``angle`` degrees."""
     if not angle:
         return x, y
@@ -284,10 +284,10 @@ def _turned(x: float, y: float, angle: int) -> tuple[float, float]:
     return place.real, place.imag
 
 
-def _turned_box(box: Any, angle: int) -> tuple[float, float, float, float]:
+def _rotated_box(box: Any, angle: int) -> tuple[float, float, float, float]:
     """Return a box's left, right, bottom and top, measured along and across a line at this angle."""
-    x0, y0 = _turned(box.left, box.bottom, angle)
-    x1, y1 = _turned(box.right, box.top, angle)
+    x0, y0 = _rotated(box.left, box.bottom, angle)
+    x1, y1 = _rotated(box.right, box.top, angle)
     return min(x0, x1), max(x0, x1), min(y0, y1), max(y0, y1)
 
 

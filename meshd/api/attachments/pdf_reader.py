@@ -24,8 +24,8 @@ MAX_CHARS: Final = 2_000_000
 _MEMORY_BYTES: Final = 512 << 20
 _NICE: Final = 5  # The reader runs at a lower CPU priority than inference.
 # A PDF is rejected if a larger fraction of its glyphs has no Unicode mapping. Formulas and bullets stay far below this.
-_MOST_UNKNOWN: Final = 0.3
-_CURE: Final = "run text recognition (OCR) on it, or send images"
+_MAX_UNMAPPED_FRACTION: Final = 0.3
+_OCR_HINT: Final = "run text recognition (OCR) on it, or send images"
 
 
 class PdfText(msgspec.Struct):
@@ -62,9 +62,9 @@ def read_untrusted(body: bytes) -> dict[str, Any]:
     except (ValueError, OverflowError):  # For example, a glyph's coordinate may be NaN.
         raise CallerError("the PDF is cut off or damaged") from None
     if not any(page.text for page in pages):
-        raise CallerError(f"the PDF has no text, as with a scan: {_CURE}")
-    if sum(page.unknown for page in pages) > _MOST_UNKNOWN * sum(page.glyphs for page in pages):
-        raise CallerError(f"the PDF's fonts have no character mapping, so it has no text, as with a scan: {_CURE}")
+        raise CallerError(f"the PDF has no text, as with a scan: {_OCR_HINT}")
+    if sum(page.unknown for page in pages) > _MAX_UNMAPPED_FRACTION * sum(page.glyphs for page in pages):
+        raise CallerError(f"the PDF's fonts have no character mapping, so it has no text, as with a scan: {_OCR_HINT}")
     return {"pages": [page.text[:MAX_CHARS] for page in pages], "total_pages": total}
 
 

@@ -21,10 +21,10 @@ from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import MB
 
-READ_S: Final = 60.0
-_WAITING: Final = 8
-_KEPT_BYTES: Final = 16 * MB
-_KEPT_FILES: Final = 256
+READ_TIMEOUT_S: Final = 60.0
+_MAX_QUEUED_PDFS: Final = 8
+_MAX_CACHE_BYTES: Final = 16 * MB
+_MAX_CACHED_FILES: Final = 256
 
 _Outcome = tuple[int, bytes]  # The tuple holds the PDF reader's exit status and output.
 
@@ -36,7 +36,7 @@ class PdfService:
     """
 
     def __init__(self) -> None:
-        self._queue = FairQueue(_WAITING, "PDFs", owner=OWNER)
+        self._queue = FairQueue(_MAX_QUEUED_PDFS, "PDFs", owner=OWNER)
         self._kept: OrderedDict[tuple[str, bytes], _Outcome] = OrderedDict()  # The cache is in LRU order.
 
     async def answer(self, tenant: str, body: bytes, limit_s: float) -> bytes:
@@ -56,14 +56,17 @@ class PdfService:
         outcome = self._kept.get(key)
         if outcome is None:
             async with self._queue.turn(tenant):
-                outcome = self._kept.get(key) or await _run_reader(body, READ_S)
+                outcome = self._kept.get(key) or await _run_reader(body, READ_TIMEOUT_S)
         self._keep(key, outcome)
         return msgspec.json.decode(_output(outcome), type=PdfText)
 
     def _keep(self, key: tuple[str, bytes], outcome: _Outcome) -> None:
         self._kept[key] = outcome
         self._kept.move_to_end(key)
-        while len(self._kept) > _KEPT_FILES or sum(len(output) for _, output in self._kept.values()) > _KEPT_BYTES:
+        while (
+            len(self._kept) > _MAX_CACHED_FILES
+            or sum(len(output) for _, output in self._kept.values()) > _MAX_CACHE_BYTES
+        ):
             self._kept.popitem(last=False)
 
 

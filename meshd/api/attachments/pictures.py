@@ -22,13 +22,15 @@ from meshd.inference.text.text import Text, encode_piece
 
 PICTURE_BODY_BYTES: Final = MAX_FILE_BYTES * 3 // 2  # Base64 encoding adds a third to a file's size.
 MAX_PICTURES: Final = 128
-_BLIND: Final = "this model reads only text. Images need a GGUF model with a projector (mmproj), such as SmolVLM"
-_OWN: Final = "an assistant's message cannot hold an image"
+_TEXT_ONLY_MESSAGE: Final = (
+    "this model reads only text. Images need a GGUF model with a projector (mmproj), such as SmolVLM"
+)
+_ASSISTANT_IMAGE_MESSAGE: Final = "an assistant's message cannot hold an image"
 _TOO_MANY: Final = f"a request may have at most {MAX_PICTURES} images"
 
 
 @dataclass(frozen=True, slots=True)
-class _Given:
+class _RequestImage:
     """An image from a request. ``fallback`` is set if a placeholder note may replace the image when it is unreadable."""
 
     picture: Attachment
@@ -41,7 +43,7 @@ class RequestPictures:
     def __init__(self, vision: Vision | None = None, tenant: str = "") -> None:
         self._vision, self._tenant = vision, tenant
         self._word = f"picture{secrets.token_hex(8)}"
-        self._given: dict[str, _Given] = {}
+        self._given: dict[str, _RequestImage] = {}
         self._ids: dict[str, Sequence[int]] = {}
         self._pictures: list[Picture] = []
 
@@ -57,15 +59,17 @@ class RequestPictures:
             # The placeholder must be stable, because the same messages are rendered again to predict the next turn's
             # prompt.
             word = self._word + place
-            self._given[word] = _Given(picture, notes if may_be_note else None)
+            self._given[word] = _RequestImage(picture, notes if may_be_note else None)
             return word
         if self._vision is None and may_be_note:
             return notes.for_kind(picture.kind, picture.param)
         # Assistant turns are computed one token at a time, which is not possible for an image.
-        why = _OWN if role == "assistant" else _TOO_MANY
+        why = _ASSISTANT_IMAGE_MESSAGE if role == "assistant" else _TOO_MANY
         if may_be_note:
             return notes.for_kind(picture.kind, picture.param, why)
-        raise UnsupportedParameter(f"{picture.param}: {_BLIND if self._vision is None else why}", param=picture.param)
+        raise UnsupportedParameter(
+            f"{picture.param}: {_TEXT_ONLY_MESSAGE if self._vision is None else why}", param=picture.param
+        )
 
     async def ids(self, text: Text) -> dict[str, Sequence[int]]:
         """Return the token ids that replace each image's placeholder. Raises CallerError or an error from `Vision`."""

@@ -58,10 +58,12 @@ _OPTIONS: Final = {  # This table maps chat completion parameters to Ollama's op
     "max_tokens": "num_predict",
 }
 # These are the minimum values of the options that count tokens.
-_LEAST: Final = {"num_predict": -1, "top_k": 0, "repeat_last_n": -1}
-_NAMES: Final = {ours: f"options.{theirs}" for ours, theirs in _OPTIONS.items()} | {"response_format": "format"}
-_STAND_IN: Final = "{{/* A stand-in: meshd applies the model's own chat template. */}}"
-_SIGNS: Final = {  # Clients detect each model capability by looking for these variables in the template.
+_OPTION_MINIMUMS: Final = {"num_predict": -1, "top_k": 0, "repeat_last_n": -1}
+_CLIENT_FIELD_NAMES: Final = {ours: f"options.{theirs}" for ours, theirs in _OPTIONS.items()} | {
+    "response_format": "format"
+}
+_PLACEHOLDER_TEMPLATE: Final = "{{/* A stand-in: meshd applies the model's own chat template. */}}"
+_CAPABILITY_MARKERS: Final = {  # Clients detect each model capability by looking for these variables in the template.
     "tools": "{{ if .Tools }}{{ .Tools }}{{ range .Messages }}{{ .ToolCalls }}{{ end }}{{ end }}",
     "thinking": "{{ if .Think }}{{ range .Messages }}{{ .Thinking }}{{ end }}{{ end }}",
     "completion": "{{ .System }}{{ .Prompt }}",
@@ -85,13 +87,13 @@ def timestamp(unix_s: float) -> str:
 
 def shown_template(capabilities: Sequence[str]) -> str:
     """Return the ``template`` of ``/api/show``, in which clients such as LiteLLM and Continue look for what a model can do."""
-    signs = "".join(sign for capability, sign in _SIGNS.items() if capability in capabilities)
-    return _STAND_IN + signs if signs else ""
+    signs = "".join(sign for capability, sign in _CAPABILITY_MARKERS.items() if capability in capabilities)
+    return _PLACEHOLDER_TEMPLATE + signs if signs else ""
 
 
 def is_own_template(template: str) -> bool:
     """Return whether this is a custom template, as opposed to the placeholder that ``/api/show`` returns."""
-    return bool(template) and not template.startswith(_STAND_IN)
+    return bool(template) and not template.startswith(_PLACEHOLDER_TEMPLATE)
 
 
 # --- requests ---------------------------------------------------------------------------------------------------------
@@ -109,7 +111,7 @@ def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     messages = _messages(objects(fields, "messages"), notes)
     body = _settings(fields) | present(messages=messages, tools=tools or None) | continuing(messages)
     body["truncate"] = fields.flag("truncate", default=True)
-    return Translation(body, encoder, _NAMES, notes.names) if messages else encoder.loaded()
+    return Translation(body, encoder, _CLIENT_FIELD_NAMES, notes.names) if messages else encoder.loaded()
 
 
 def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
@@ -126,10 +128,10 @@ def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     if is_own_template(fields.text("template")):
         if fields.flag("raw"):
             refuse(fields, "raw takes the prompt as it is, so leave out one of them", "template")
-        return Translation(_text_completion(fields, body) | {"prompt": rendered(fields)}, encoder, _NAMES)
+        return Translation(_text_completion(fields, body) | {"prompt": rendered(fields)}, encoder, _CLIENT_FIELD_NAMES)
     if suffix or fields.flag("raw"):
         body = _text_completion(fields, body) | present(prompt=prompt, suffix=suffix or None)
-        return Translation(body, encoder, _NAMES)
+        return Translation(body, encoder, _CLIENT_FIELD_NAMES)
     earlier = with_system(read_context(fields), fields.text("system"))
     encoder.conversation = [*earlier, {"role": "user", "content": prompt}]
     images = read_images(fields)
@@ -138,7 +140,7 @@ def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
         body["metadata"] = PLAIN_IF_BASE
     if fields.get("context"):
         body["truncate"] = fields.flag("truncate", default=True)
-    return Translation(body, encoder, _NAMES | {"messages": "prompt"})
+    return Translation(body, encoder, _CLIENT_FIELD_NAMES | {"messages": "prompt"})
 
 
 def _text_completion(fields: Fields, settings: Json) -> Json:
@@ -174,9 +176,15 @@ def _parameters(function: Fields) -> Json | None:
 def _options(fields: Fields) -> Fields:
     """Return the request's ``options``. As in Ollama, integer options are truncated and token counts are clamped."""
     options = fields.object("options")
-    numbers = {name: options.get(name) for name in ("seed", *_LEAST) if type(options.get(name)) in (int, float)}
+    numbers = {
+        name: options.get(name) for name in ("seed", *_OPTION_MINIMUMS) if type(options.get(name)) in (int, float)
+    }
     integers = {name: int(value) for name, value in numbers.items() if abs(value) != math.inf}
-    counts = {name: min(max(integers[name], least), MAX_TOKENS) for name, least in _LEAST.items() if name in integers}
+    counts = {
+        name: min(max(integers[name], least), MAX_TOKENS)
+        for name, least in _OPTION_MINIMUMS.items()
+        if name in integers
+    }
     return options.replaced(integers | counts)
 
 

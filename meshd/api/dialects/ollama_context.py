@@ -16,10 +16,10 @@ from meshd.api.dialects.reply import Json
 from meshd.api.dialects.request import invalid, system_message
 from meshd.api.fields import Fields
 
-_WIDTH: Final = 3
+_BYTES_PER_INTEGER: Final = 3
 # The oldest turns are dropped above these limits, so that a context always fits in a request.
-_MOST_BYTES: Final = 1 << 20
-_MOST_MESSAGES: Final = 2000
+_MAX_BYTES: Final = 1 << 20
+_MAX_MESSAGES: Final = 2000
 
 _Messages = list[tuple[Literal["system", "user", "assistant"], str]]
 
@@ -27,12 +27,12 @@ _Messages = list[tuple[Literal["system", "user", "assistant"], str]]
 def as_context(messages: Sequence[Json]) -> list[int]:
     """Encode messages of plain text as the numbers of a ``context``."""
     system = [message for message in messages if message["role"] == "system"]
-    turns = messages[len(system) :][-_MOST_MESSAGES:]
+    turns = messages[len(system) :][-_MAX_MESSAGES:]
     sizes = accumulate(len(msgspec.json.encode(turn)) for turn in reversed(turns))
-    kept = max(sum(size <= _MOST_BYTES for size in sizes) // 2, 1) * 2
+    kept = max(sum(size <= _MAX_BYTES for size in sizes) // 2, 1) * 2
     data = msgspec.json.encode([(message["role"], message["content"]) for message in (*system, *turns[-kept:])])
-    data += b" " * (-len(data) % _WIDTH)
-    return [int.from_bytes(data[at : at + _WIDTH]) for at in range(0, len(data), _WIDTH)]
+    data += b" " * (-len(data) % _BYTES_PER_INTEGER)
+    return [int.from_bytes(data[at : at + _BYTES_PER_INTEGER]) for at in range(0, len(data), _BYTES_PER_INTEGER)]
 
 
 def read_context(fields: Fields) -> list[Json]:
@@ -40,7 +40,7 @@ def read_context(fields: Fields) -> list[Json]:
     if not fields.get("context"):
         return []
     try:
-        data = b"".join([int.to_bytes(number, _WIDTH) for number in fields.get("context")])
+        data = b"".join([int.to_bytes(number, _BYTES_PER_INTEGER) for number in fields.get("context")])
         return [{"role": role, "content": text} for role, text in msgspec.json.decode(data, type=_Messages)]
     except (TypeError, OverflowError, ValueError, msgspec.DecodeError):
         raise invalid(fields, "context", "that of an earlier answer of meshd") from None

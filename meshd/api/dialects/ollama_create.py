@@ -17,7 +17,7 @@ PULL_FIRST: Final = (
     "FROM must name a model of the room: `meshd pull FILE` or `meshd pull NAME` adds one, and prints its name"
 )
 
-_NOT_KEPT: Final = ("renderer", "parser", "license")
+_IGNORED_FIELDS: Final = ("renderer", "parser", "license")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ def read_create(fields: Fields) -> Creation:
     modelfile = Modelfile(fields.text("system"), turns, mapping(fields, "parameters") or {})
     left_out = [
         *([OWN_TEMPLATE] if is_own_template(fields.text("template")) else []),
-        *(f"its {name.upper()}" for name in _NOT_KEPT if fields.get(name)),
+        *(f"its {name.upper()}" for name in _IGNORED_FIELDS if fields.get(name)),
         *modelfile.left_out(),
     ]
     return Creation(source, modelfile, [f"meshd leaves out {each}" for each in left_out])

@@ -40,11 +40,11 @@ from meshd.api.dialects.request import (
 from meshd.api.fields import Fields
 from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat
 
-_NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
+_CLIENT_FIELD_NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
 _STATELESS: Final = "nothing is stored, so send the whole conversation as input"
-_ONE_STRING: Final = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+_CUSTOM_TOOL_SCHEMA: Final = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 _SEARCH: Final = "tool_search"
-_QUERY: Final = {"type": "object", "properties": {"query": {"type": "string"}}, "required": ["query"]}
+_TOOL_SEARCH_SCHEMA: Final = {"type": "object", "properties": {"query": {"type": "string"}}, "required": ["query"]}
 _ECHOED: Final[Json] = {  # The response echoes these request fields. The values here are their defaults.
     **dict.fromkeys(("instructions", "max_output_tokens", "reasoning", "temperature", "top_p")),
     "metadata": {},
@@ -103,7 +103,7 @@ def read_response(fields: Fields, stamp: ReplyStamp) -> Translation:
     if fields.choice("truncation", ("auto", "disabled")) == "auto":
         ignored.append("truncation")
     encoder = ResponseEncoder(stamp, _ECHOED | copied(fields, *_ECHOED), {tool.function: tool for tool, _ in tools})
-    return Translation(body, encoder, _NAMES, (*ignored, *notes.names))
+    return Translation(body, encoder, _CLIENT_FIELD_NAMES, (*ignored, *notes.names))
 
 
 def _input(fields: Fields, notes: Notes) -> list[Json]:
@@ -222,13 +222,17 @@ def _functions(entries: Iterable[Fields]) -> Iterator[tuple[_Tool, Json]]:
 def _tool(entry: Fields, namespace: str) -> tuple[_Tool, Json]:
     kind = entry.get("type")
     if kind == _SEARCH:
-        return _Tool(_SEARCH, kind=kind), function_tool(_SEARCH, entry, mapping(entry, "parameters") or _QUERY)
+        return _Tool(_SEARCH, kind=kind), function_tool(
+            _SEARCH, entry, mapping(entry, "parameters") or _TOOL_SEARCH_SCHEMA
+        )
     if kind not in ("function", "custom"):
         raise unsupported(entry, "type", "only function, custom, namespace and tool_search are")
     tool = _Tool(required(entry, "name"), namespace, kind)
     if grammar := entry.object("format").text("definition"):
         entry = entry.replaced({"description": f"{entry.text('description')}\nThe grammar of input:\n{grammar}"})
-    return tool, function_tool(tool.function, entry, _ONE_STRING if kind == "custom" else mapping(entry, "parameters"))
+    return tool, function_tool(
+        tool.function, entry, _CUSTOM_TOOL_SCHEMA if kind == "custom" else mapping(entry, "parameters")
+    )
 
 
 def _tool_choice(fields: Fields) -> tuple[Json | str | None, set[str] | None]:

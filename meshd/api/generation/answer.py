@@ -33,7 +33,7 @@ from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.text import Text
 from meshd.vocabulary import SessionId
 
-_REPORT_S = 1.0  # After an early stop, wait this long for the pipeline's final report.
+_REPORT_TIMEOUT_S = 1.0  # After an early stop, wait this long for the pipeline's final report.
 
 
 class TextDelta(Struct, frozen=True):
@@ -171,7 +171,7 @@ class AnswerStream:
         self.finish_reason = "stop"
         self._events.stop()
         # The text is complete, so a timeout or chain error no longer matters.
-        with trio.move_on_after(_REPORT_S), suppress(MeshdError):
+        with trio.move_on_after(_REPORT_TIMEOUT_S), suppress(MeshdError):
             async for event in self._events:
                 if isinstance(event, Finished):
                     self.report = event

@@ -27,7 +27,7 @@ from meshd.inference.text.tool_parser import MessageParser
 # This many tokens at the end of a prompt cover a reasoning tag and line breaks, even at one byte per token.
 _TAIL_TOKENS: Final = 64
 # This token ends constrained output for a model without EOS tokens, such as the synthetic test model.
-_FALLBACK_END: Final = frozenset({0})
+_FALLBACK_EOS_IDS: Final = frozenset({0})
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ async def read_text_form(fields: Fields, owner: EntryModel) -> AnswerForm:
 def _ends(fields: Fields, eos_ids: frozenset[int], grammar: bytes) -> frozenset[int]:
     ignored = fields.flag("ignore_eos")
     if grammar:
-        return eos_ids or _FALLBACK_END
+        return eos_ids or _FALLBACK_EOS_IDS
     return frozenset() if ignored else eos_ids
 
 

@@ -213,7 +213,7 @@ class _Reply:
         self._text: list[str] = []
         seed = answer.origin.seed
         self.head = {"id": answer.session, "seed": seed, "model": owner.spec.name, "digest": owner.spec.digest}
-        self.message = AssistantMessage(asked.form.parser(), _lasting_id(asked.request, seed) if asked.chat else "")
+        self.message = AssistantMessage(asked.form.parser(), _stable_call_id(asked.request, seed) if asked.chat else "")
         self.message.push(answer.resumed_text)
 
     def push(self, text: str, *, last: bool = False) -> dict[str, Any]:
@@ -247,6 +247,6 @@ class _Reply:
         }
 
 
-def _lasting_id(request: GenerationRequest, seed: int) -> str:
+def _stable_call_id(request: GenerationRequest, seed: int) -> str:
     """Return a base id for tool calls that, unlike the session id, is the same on every entry node."""
     return hashlib.sha256(b"%d %b" % (seed, pack_ids(list(request.prompt)))).hexdigest()

@@ -32,9 +32,9 @@ from meshd.hosting.hosted_model import HostedModel
 from meshd.inference.engine import MAX_TOP
 from meshd.inference.text.grammar import dropped_rules
 
-COMPLETION_TOKENS: Final = 16
+DEFAULT_COMPLETION_TOKENS: Final = 16
 MAX_N: Final = 128
-MAX_ANSWERS: Final = 1024  # This limits the number of prompts multiplied by ``n``.
+MAX_CHOICES: Final = 1024  # This limits the number of prompts multiplied by ``n``.
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, 
     alternatives = fields.integer("logprobs", 0, 0, MAX_TOP) if fields.given("logprobs") else None
     max_tokens = read_max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
     prompts = [await _encoded(prompt, fields.text("suffix"), owner) for prompt in _prompts(fields.get("prompt"))]
-    most = COMPLETION_TOKENS if max_tokens is None else max(1, max_tokens)
+    most = DEFAULT_COMPLETION_TOKENS if max_tokens is None else max(1, max_tokens)
     specific = _EndpointFields("prompt", prompts, most, alternatives, form)
     return replace(_read_common(fields, owner, node, tenant, specific), echo=echo, prompt_only=max_tokens == 0)
 
@@ -96,8 +96,8 @@ async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, 
 def _prompts(value: object) -> list[object]:
     """Return the prompts in a string, a list of ids, or a list of these."""
     several = value if isinstance(value, list) and not {str, list}.isdisjoint(map(type, value)) else [value]
-    if len(several) > MAX_ANSWERS:
-        raise CallerError(f"prompt may list at most {MAX_ANSWERS} prompts", param="prompt")
+    if len(several) > MAX_CHOICES:
+        raise CallerError(f"prompt may list at most {MAX_CHOICES} prompts", param="prompt")
     return several
 
 
@@ -137,7 +137,7 @@ def _read_common(
 ) -> CompletionRequest:
     fields = with_model_defaults(fields, owner.text.sampling)
     sampling = read_sampling(fields, node, temperature=1.0, logprobs=specific.logprobs)
-    n = fields.integer("n", 1, 1, min(MAX_N, MAX_ANSWERS // len(specific.prompts)))
+    n = fields.integer("n", 1, 1, min(MAX_N, MAX_CHOICES // len(specific.prompts)))
     bias = read_bias(fields, owner.spec.vocab_size)
     min_tokens = fields.integer("min_tokens", 0, 0, specific.max_tokens or MAX_TOKENS)
     echoed = [len(prompt) if fields.flag("echo") else 0 for prompt in specific.prompts]

@@ -26,9 +26,9 @@ from meshd.inference.schedule import same_ids
 
 AGENT_HEADER: Final = "x-mesh-agent"  # Agents started by `meshd launch` send their name in this header.
 
-_LONG_TOKENS: Final = 2 * FIRST_MARK  # Shorter prompts are not worth probing for cache breakpoints.
+_MIN_PROMPT_TOKENS: Final = 2 * FIRST_MARK  # Shorter prompts are not worth probing for cache breakpoints.
 # No real message starts with this text, so a probe diverges from the prompt here.
-_CUT: Final = "\N{REFERENCE MARK}\N{DAGGER}"
+_PROBE_SENTINEL: Final = "\N{REFERENCE MARK}\N{DAGGER}"
 # This pattern matches the context that coding agents insert into user messages. Only known tags match, because users
 # also wrap their own text in tags.
 _CONTEXT: Final = re.compile(
@@ -38,9 +38,9 @@ _CONTEXT: Final = re.compile(
 # This heading starts the most volatile part of Claude Code's context, which may be longer than the range that the
 # regular cache breakpoints cover.
 _GIT_STATUS: Final = "gitStatus"
-_MOST_CONTEXTS: Final = 32  # This limit applies to each message.
+_MAX_CONTEXT_BLOCKS: Final = 32  # This limit applies to each message.
 _EXAMPLES_END: Final = "I switched to a new code base."  # aider's few-shot examples end with this message and a reply.
-_MOST_EXAMPLES: Final = 8  # Only this many messages are searched for the end of the examples.
+_MAX_EXAMPLE_MESSAGES: Final = 8  # Only this many messages are searched for the end of the examples.
 # After its examples, aider describes the project in turns that start with these phrases.
 _PROJECT_TURNS: Final = ("Here are summaries of some files", "Don't try and edit any existing code")
 
@@ -65,7 +65,7 @@ class Instructions:
 
 async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[int], agent: str) -> Instructions:
     """Return the system prompt prefix of a valid chat request, or an empty result if the prefix is short."""
-    if len(prompt) < _LONG_TOKENS:
+    if len(prompt) < _MIN_PROMPT_TOKENS:
         return Instructions()
     messages = fields.get("messages")
     before, context = _before_question(messages, agent)
@@ -96,7 +96,7 @@ def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence
 
     Every chat has some user input. If all messages look like instructions, the last one is treated as that input.
     """
-    first = _after_made_up_turns(messages) if agent == "aider" else 0
+    first = _after_synthetic_turns(messages) if agent == "aider" else 0
     turns = [at for at in range(first, len(messages)) if not is_instruction(messages[at])]
     for at, following in zip_longest(turns, turns[1:]):
         message = messages[at]
@@ -110,9 +110,13 @@ def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence
     return messages[:-1], ""
 
 
-def _after_made_up_turns(messages: Sequence[_Message]) -> int:
+def _after_synthetic_turns(messages: Sequence[_Message]) -> int:
     """Return the index of the first message after aider's examples and its turns about the project."""
-    ends = (at + 2 for at, message in enumerate(messages[:_MOST_EXAMPLES]) if _text(message).startswith(_EXAMPLES_END))
+    ends = (
+        at + 2
+        for at, message in enumerate(messages[:_MAX_EXAMPLE_MESSAGES])
+        if _text(message).startswith(_EXAMPLES_END)
+    )
     end = next(ends, int(is_instruction(messages[0])))
     for opening in _PROJECT_TURNS:
         if end < len(messages) and _text(messages[end]).startswith(opening):
@@ -123,7 +127,7 @@ def _after_made_up_turns(messages: Sequence[_Message]) -> int:
 def _context_end(text: str) -> int:
     """Return the length of the agent-inserted context at the start of a user message."""
     end = 0
-    for _ in range(_MOST_CONTEXTS):
+    for _ in range(_MAX_CONTEXT_BLOCKS):
         opening = _CONTEXT.match(text, end)
         if opening is None:
             break
@@ -154,7 +158,7 @@ def _inner_probes(before: Sequence[_Message], context: str) -> list[list[_Messag
 
 
 def _cut_off(role: str, text: str = "") -> _Message:
-    return {"role": role, "content": text + _CUT}
+    return {"role": role, "content": text + _PROBE_SENTINEL}
 
 
 def _text(message: _Message) -> str:

@@ -16,7 +16,7 @@ from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.inference.marks import marks_up_to
 from meshd.inference.schedule import Schedule, same_ids
 
-FEW_TOKENS: Final = 8  # Prewarming is skipped unless more than this many tokens are uncached.
+PREWARM_THRESHOLD_TOKENS: Final = 8  # Prewarming is skipped unless more than this many tokens are uncached.
 
 
 def prepare_next_turn(
@@ -51,7 +51,7 @@ async def _history_request(
     end, generated = answers[-1][1], pack_ids([*asked.prompt, *tokens])
     same = same_ids(generated, pack_ids(list(ids)))
     held = Schedule(len(asked.prompt), asked.answers or ()).shared(Schedule(end + 1, answers), same, BLOCK_TOKENS)
-    if end - held <= FEW_TOKENS:
+    if end - held <= PREWARM_THRESHOLD_TOKENS:
         return None
     route = tuple(hop.node_id for hop in report.route)
     prompt = tuple(ids[: end + 1])

@@ -22,7 +22,7 @@ from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.text import Text
 from meshd.inference.text.thoughts import ThoughtMarks, ThoughtSplitter
 
-_TAG_TOKENS: Final = 32  # A reasoning tag takes at most this many tokens, even at one byte per token.
+_MAX_TAG_TOKENS: Final = 32  # A reasoning tag takes at most this many tokens, even at one byte per token.
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +39,12 @@ async def generate_within(
     budget: ThinkingBudget, chain: Chain, text: Text, request: GenerationRequest
 ) -> AsyncIterator[Events]:
     """Run a request as `Chain.generate` does, but close its reasoning when the budget is spent."""
-    events = _BudgetedEvents(_Meter(budget, text), chain, request)
+    events = _BudgetedEvents(_ReasoningTokenCounter(budget, text), chain, request)
     async with aclosing(events):
         yield events
 
 
-class _Meter:
+class _ReasoningTokenCounter:
     """Counts reasoning tokens. ``due`` holds the closing tokens that must be emitted next."""
 
     def __init__(self, budget: ThinkingBudget, text: Text) -> None:
@@ -68,7 +68,7 @@ class _Meter:
     def _check(self) -> None:
         """Queue the closing tokens once the budget is spent, but let a partial character or tag finish first."""
         is_spent = self._splitter.thinking and self._left <= 0
-        may_end_itself = self._splitter.within_tag and self._left > -_TAG_TOKENS
+        may_end_itself = self._splitter.within_tag and self._left > -_MAX_TAG_TOKENS
         can_close = self._detokenizer.complete and not may_end_itself
         self.due = self._budget.closing if is_spent and can_close else ()
 
@@ -76,7 +76,7 @@ class _Meter:
 class _BudgetedEvents:
     """Joins the generations before and after the reasoning cutoff into one `Events` stream."""
 
-    def __init__(self, meter: _Meter, chain: Chain, request: GenerationRequest) -> None:
+    def __init__(self, meter: _ReasoningTokenCounter, chain: Chain, request: GenerationRequest) -> None:
         self._meter = meter
         self._chain = chain
         self._request = request

@@ -15,7 +15,7 @@ from typing import Final
 from meshd.errors import Busy
 
 OWNER: Final = ""  # This is the tenant name of the room's own API key.
-_RESERVE: Final = 8  # One eighth of each budget is reserved for the owner.
+_OWNER_RESERVE_DIVISOR: Final = 8  # One eighth of each budget is reserved for the owner.
 
 
 class Budget:
@@ -49,7 +49,7 @@ class Budget:
         free = self._limit - self.used - amount
         if free < 0:
             raise Busy(f"this node has run out of {self._what}; try again later")
-        if amount and tenant != OWNER and self._held[tenant] + amount > free - self._limit // _RESERVE:
+        if amount and tenant != OWNER and self._held[tenant] + amount > free - self._limit // _OWNER_RESERVE_DIVISOR:
             raise Busy(f"this client has used its share of the node's {self._what}; the rest is reserved for others")
         self.used += amount
         self._held[tenant] += amount

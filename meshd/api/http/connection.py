@@ -207,10 +207,10 @@ _log = logging.getLogger(__name__)
 _READ_BYTES = 64 * 1024
 _READ_AHEAD_BYTES = 64 * 1024  # A client that pipelines more than this many bytes during a response is disconnected.
 _TLS_HANDSHAKE = b"\x16\x03"
-_FIRST_S = 0.25  # A client that stalls for longer than this may lose its connection slot.
-_CROWDED_HEADER_S = 2.0  # Connections on a reserve slot have this shorter header timeout.
-_RECHECK_S = 1.0  # A running request's API key is revalidated at this interval.
-_CHUNKS_A_TURN = 32  # Yield to the event loop this often, because one read may hold thousands of tiny chunks.
+_EVICTION_GRACE_S = 0.25  # A client that stalls for longer than this may lose its connection slot.
+_RESERVE_HEADER_TIMEOUT_S = 2.0  # Connections on a reserve slot have this shorter header timeout.
+_KEY_RECHECK_INTERVAL_S = 1.0  # A running request's API key is revalidated at this interval.
+_CHUNKS_PER_CHECKPOINT = 32  # Yield to the event loop this often, because one read may hold thousands of tiny chunks.
 ERROR_WRITE_S = 1.0  # This is the timeout for sending the error that aborts a response.
 
 
@@ -264,7 +264,7 @@ class _InternalError(MeshdError):
     """A bug in meshd. The traceback is logged under the request id that the client receives."""
 
 
-class _Gone(Exception):
+class _ClientDisconnected(Exception):
     """The client disconnected during its request."""
 
 
@@ -326,18 +326,18 @@ class Connection:
             self._running.deadline = self._handler_ends()
         if self.idle_since is not None:
             self.idle_since = None
-            self._waiting.deadline = min(self._waiting.deadline, trio.current_time() + self._first * _FIRST_S)
+            self._waiting.deadline = min(self._waiting.deadline, trio.current_time() + self._first * _EVICTION_GRACE_S)
 
     def is_evictable(self, now: float) -> bool:
         """True if the connection can be evicted: it is between requests, or its client is late in sending or in reading."""
         if (due := self._client_due) is not None:
             return now > due
-        return self.idle_since is not None and (not self._first or now - self.idle_since > _FIRST_S)
+        return self.idle_since is not None and (not self._first or now - self.idle_since > _EVICTION_GRACE_S)
 
     @property
     def _client_due(self) -> float | None:
         blocked_since = None if self._out is None or self._for_owner else self._out.blocked_since
-        return self._due if blocked_since is None else blocked_since + _FIRST_S
+        return self._due if blocked_since is None else blocked_since + _EVICTION_GRACE_S
 
     @property
     def waits(self) -> bool:
@@ -365,7 +365,7 @@ class Connection:
             while await self._exchange():
                 self._h11.start_next_cycle()
             self._end_tls()
-        except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, _Gone):
+        except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, _ClientDisconnected):
             pass  # The client has disconnected or is not reading, so no error can be sent.
         finally:
             await trio.aclose_forcefully(self._stream)
@@ -380,7 +380,7 @@ class Connection:
                 b"",
             )
         if self._waiting.cancelled_caught or self.dropped:
-            raise _Gone
+            raise _ClientDisconnected
 
     def _end_tls(self) -> None:
         if isinstance(self._stream, TlsTransport):
@@ -396,7 +396,7 @@ class Connection:
 
     @property
     def _head_s(self) -> float:
-        return _CROWDED_HEADER_S if self.crowded or (self._finishing and self._first) else self._limits.header_s
+        return _RESERVE_HEADER_TIMEOUT_S if self.crowded or (self._finishing and self._first) else self._limits.header_s
 
     async def _exchange(self) -> bool:
         """Serve one request, and return whether the connection can be reused."""
@@ -478,7 +478,7 @@ class Connection:
                     if not begun:
                         begun = True
                         self.idle_since = None
-                        self._due = trio.current_time() + _FIRST_S
+                        self._due = trio.current_time() + _EVICTION_GRACE_S
                         self._waiting.deadline = trio.current_time() + head_s
                     self._h11.receive_data(data)
             if begun:
@@ -497,9 +497,9 @@ class Connection:
         self._waiting = trio.CancelScope(deadline=started + self._limits.body_s)
         with self._waiting, self._expecting():
             for turn in itertools.count(1):
-                if turn % _CHUNKS_A_TURN == 0:
+                if turn % _CHUNKS_PER_CHECKPOINT == 0:
                     await trio.lowlevel.checkpoint()
-                self._due = started + _FIRST_S + len(body) / self._limits.body_rate
+                self._due = started + _EVICTION_GRACE_S + len(body) / self._limits.body_rate
                 event = self._next_event()
                 if isinstance(event, h11.Data):
                     if len(body) + len(event.data) > limit:
@@ -514,7 +514,7 @@ class Connection:
                         await self._send_continue()
                     self._h11.receive_data(await self._stream.receive_some(_READ_BYTES))
                 else:
-                    raise _Gone
+                    raise _ClientDisconnected
         raise RequestTimeout("the request's body came too slowly")
 
     @contextlib.contextmanager
@@ -558,7 +558,7 @@ class Connection:
                 nonlocal ended
                 try:
                     while True:
-                        await trio.sleep(_RECHECK_S)
+                        await trio.sleep(_KEY_RECHECK_INTERVAL_S)
                         check()
                 except MeshdError as error:
                     ended = error
@@ -579,7 +579,7 @@ class Connection:
                     out, ended or NotReady("this node is shutting down; another node can continue the response")
                 )
         if left or not usable or out.unfinished:
-            raise _Gone
+            raise _ClientDisconnected
 
     def _handler_ends(self) -> float:
         return -math.inf if self._finishing and self._live else self._end_by
@@ -605,13 +605,13 @@ class Connection:
     async def _refuse(self, out: Outgoing, error: MeshdError) -> None:
         """Send the error. If the client is still sending, close in a way that lets it read the answer first."""
         if out.started:
-            raise _Gone
+            raise _ClientDisconnected
         unread = self._h11.their_state is not h11.DONE
         out.close = out.close or unread
         await out.respond_error(error)
         if not unread or self.dropped:
             return
-        self._due = trio.current_time() + _FIRST_S
+        self._due = trio.current_time() + _EVICTION_GRACE_S
         with trio.move_on_after(self._limits.linger_s) as self._waiting, self._expecting():
             self._end_tls()
             await self._socket.send_eof()

@@ -31,9 +31,17 @@ from meshd.chain.steps import LOCAL_USER
 from meshd.errors import Forbidden, Unauthorized, UsageError
 from meshd.system.socket_owner import ROOT
 
-_PROXY_SIGNS = ("via", "forwarded", "x-forwarded-", "x-real-ip", "x-client-ip", "true-client-ip", "cf-connecting-ip")
+_PROXY_HEADER_PREFIXES = (
+    "via",
+    "forwarded",
+    "x-forwarded-",
+    "x-real-ip",
+    "x-client-ip",
+    "true-client-ip",
+    "cf-connecting-ip",
+)
 # The dashboard sends this header. Other sites cannot send it unless their CORS preflight is allowed.
-_OWN_PAGE = "x-mesh-page"
+_DASHBOARD_HEADER = "x-mesh-page"
 _HEADER_NAMES = re.compile(r"[\w, -]+", re.ASCII)
 # This pattern matches Tailscale's DEVICE.TAILNET.ts.net names, where a duplicate device name gets a suffix such as
 # "-1". Only Tailscale controls what these names resolve to.
@@ -119,12 +127,14 @@ def _is_own_page(headers: Mapping[str, str]) -> bool:
 
     Script loads lack the dashboard's header, but browsers mark them as same-origin over HTTPS and on localhost.
     """
-    return _OWN_PAGE in headers or headers.get("sec-fetch-site") == "same-origin"
+    return _DASHBOARD_HEADER in headers or headers.get("sec-fetch-site") == "same-origin"
 
 
 def _is_proxied(headers: Mapping[str, str]) -> bool:
     """True if a proxy has added a header, or has replaced the Host of our own page."""
-    return any(name.startswith(_PROXY_SIGNS) for name in headers) or (_is_own_page(headers) and _is_foreign(headers))
+    return any(name.startswith(_PROXY_HEADER_PREFIXES) for name in headers) or (
+        _is_own_page(headers) and _is_foreign(headers)
+    )
 
 
 # --- keys -------------------------------------------------------------------------------------------------------------
@@ -226,7 +236,7 @@ class Access:
         return Caller(Right.INFER, f"{LOCAL_USER}{request.user} of {self.device}")
 
     def _stranger(self, request: Request) -> Caller:
-        return Caller(Right.READ if self.open_read else Right.NONE, stranger(request))
+        return Caller(Right.READ if self.open_read else Right.NONE, anonymous_tenant(request))
 
     def key_of(self, request: Request) -> ApiKey | None:
         """Return the request's valid key, if it has one."""
@@ -249,7 +259,7 @@ class Access:
         return found
 
 
-def stranger(request: Request) -> str:
+def anonymous_tenant(request: Request) -> str:
     """Return the tenant name for an unauthenticated caller, which is made of its IP address."""
     return f"address {request.client}"
 

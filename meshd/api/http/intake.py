@@ -20,17 +20,17 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from meshd.api.fields import ESCAPED_MARK, Fields, parsed_bytes, read_json, well_formed
+from meshd.api.fields import ESCAPED_PUNCTUATION, Fields, parsed_bytes, read_json, well_formed
 from meshd.api.http.budget import Budget
 from meshd.api.http.message import Request
 from meshd.errors import CallerError
 from meshd.vocabulary import MB
 
-ALL_PARSED_BYTES: Final = 256 * MB
+PARSED_BUDGET_BYTES: Final = 256 * MB
 _SMALL_BYTES: Final = 8 * 1024  # Bodies up to this size parse in under a millisecond, so they are not throttled.
 _PAUSE_S_PER_MB: Final = 0.1
-_USUAL_PAUSE_S: Final = 0.05
-_LONGEST_PAUSE_S: Final = 1.0
+_MAX_SIZE_BASED_PAUSE_S: Final = 0.05
+_MAX_LOAD_BASED_PAUSE_S: Final = 1.0
 _PIECE_BYTES: Final = 256 * 1024  # Scanning a chunk of this size takes under a millisecond.
 # The backslash is included, because JSON may escape the line breaks, / and + in base64.
 _BASE64: Final = f"{string.ascii_letters}{string.digits}+/=-_\\".encode()
@@ -43,7 +43,7 @@ class Intake:
     """Limits how many request bodies a node parses and holds at a time."""
 
     def __init__(self) -> None:
-        self._parsed = Budget(ALL_PARSED_BYTES, "memory for requests")
+        self._parsed = Budget(PARSED_BUDGET_BYTES, "memory for requests")
         self._turn = trio.Lock()
         self._released_at = -math.inf
         # These per-tenant locks let only one request of each tenant queue for the shared lock.
@@ -57,12 +57,12 @@ class Intake:
             yield
             return
         line, came = self._lines.setdefault(request.tenant, trio.Lock()), trio.current_time()
-        pause_s = min(size / MB * _PAUSE_S_PER_MB, _USUAL_PAUSE_S)
+        pause_s = min(size / MB * _PAUSE_S_PER_MB, _MAX_SIZE_BASED_PAUSE_S)
         async with line, self._turn:
             # Pause for as long as the previous body blocked the event loop. This gives token streams more time on slow
             # devices.
             busy_s = trio.current_time() - self._released_at if self._released_at > came else 0.0
-            await trio.sleep(min(busy_s, _LONGEST_PAUSE_S))
+            await trio.sleep(min(busy_s, _MAX_LOAD_BASED_PAUSE_S))
             try:
                 rest, _ = await _without_base64(request.body, b"")
                 memory = parsed_bytes(rest) + 2 * (size - len(rest))
@@ -110,7 +110,7 @@ async def _without_base64(body: bytes, word: bytes) -> tuple[bytes, list[memoryv
     rest, runs, view = [], list[memoryview](), memoryview(body)
     for at in range(0, len(body), _PIECE_BYTES):
         piece = body[at : at + _PIECE_BYTES]
-        if len(piece) == _PIECE_BYTES and not piece.translate(None, _BASE64) and not ESCAPED_MARK.search(piece):
+        if len(piece) == _PIECE_BYTES and not piece.translate(None, _BASE64) and not ESCAPED_PUNCTUATION.search(piece):
             first = _AFTER_ESCAPES.search(piece, 0, _EDGE_BYTES)
             last = _AFTER_ESCAPES.search(piece, _PIECE_BYTES - _EDGE_BYTES)
             if first and last:

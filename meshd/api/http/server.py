@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 # A request waits this long for a connection slot. Stalled connections become evictable in a quarter of this time.
-_PLACE_S = 1.0
+_SLOT_TIMEOUT_S = 1.0
 _POLL_S = 0.05
 
-_WHY_NOT = {
+_BIND_ERROR_MESSAGES = {
     errno.EADDRINUSE: "the port is in use; choose others, such as --http :8092 --mesh :8093",
     errno.EADDRNOTAVAIL: "this device has no such address",
     errno.EACCES: "no permission to bind this port",
@@ -61,7 +61,7 @@ async def _bind(endpoint: Endpoint, flag: str) -> list[trio.SocketListener]:
         while isinstance(cause, BaseExceptionGroup):
             cause = cause.exceptions[0]
         number = cause.errno if isinstance(cause, OSError) else None
-        why = _WHY_NOT.get(number or 0, str(cause))
+        why = _BIND_ERROR_MESSAGES.get(number or 0, str(cause))
         raise LocalError(f"cannot listen on {endpoint} ({flag}): {why}") from error
 
 
@@ -152,7 +152,7 @@ class HttpServer:
 
     async def _place(self) -> bool:
         """Take a slot for a pending request, waiting until silent connections can be evicted."""
-        give_up = trio.current_time() + _PLACE_S
+        give_up = trio.current_time() + _SLOT_TIMEOUT_S
         while not self._take_place():
             silent = any(connection.waits for connection in self._connections if not connection.crowded)
             if not silent or trio.current_time() >= give_up:

@@ -18,10 +18,10 @@ from meshd.api.http.message import Headers, Request, Response, Writer, dump_json
 from meshd.errors import CallerError, MeshdError
 from meshd.eventlog import EventLog
 
-_TYPE = "text/event-stream"
-SSE_HEADERS: Headers = (("Content-Type", f"{_TYPE}; charset=utf-8"), ("X-Accel-Buffering", "no"))
-_LINES = "application/x-ndjson"
-NDJSON_HEADERS: Headers = (("Content-Type", _LINES), ("X-Accel-Buffering", "no"))
+_SSE_MEDIA_TYPE = "text/event-stream"
+SSE_HEADERS: Headers = (("Content-Type", f"{_SSE_MEDIA_TYPE}; charset=utf-8"), ("X-Accel-Buffering", "no"))
+_NDJSON_MEDIA_TYPE = "application/x-ndjson"
+NDJSON_HEADERS: Headers = (("Content-Type", _NDJSON_MEDIA_TYPE), ("X-Accel-Buffering", "no"))
 DONE = b"data: [DONE]\n\n"
 KEEP_ALIVE = b": still here\n\n"
 
@@ -38,7 +38,10 @@ def is_comment(data: bytes) -> bool:
 
 def are_events(headers: Headers) -> bool:
     """Return whether the headers describe an SSE or NDJSON stream."""
-    return any(name.lower() == "content-type" and value.startswith((_TYPE, _LINES)) for name, value in headers)
+    return any(
+        name.lower() == "content-type" and value.startswith((_SSE_MEDIA_TYPE, _NDJSON_MEDIA_TYPE))
+        for name, value in headers
+    )
 
 
 async def send_error(writer: Writer, error: MeshdError) -> None:
@@ -148,13 +151,13 @@ def _last(request: Request) -> int:
 HEADER: Final = "x-mesh-beat"
 BEAT_S: Final = 0.25
 QUIET_S: Final = 10.0
-LISTEN_S: Final = 0.1
+ISOLATION_POLL_S: Final = 0.1
 PAD_AFTER_S: Final = 45.0  # Most proxies time out after 60 s.
 PADDING: Final = b" "  # A newline would break Ollama's Go client, which parses each line as JSON.
 _PADDED_HEADERS: Final = (("Content-Type", "application/json"), ("X-Accel-Buffering", "no"))
 
 
-class _Beating:
+class _KeepAliveWriter:
     """A `Writer` that sends keep-alives while idle. If it has already sent a status line, the handler's is dropped."""
 
     def __init__(self, writer: Writer, every_s: float, deaf: Callable[[], bool]) -> None:
@@ -195,7 +198,7 @@ class _Beating:
             if trio.current_time() < self._due:
                 continue
             if self._every_s < QUIET_S and self._deaf():
-                self._due = trio.current_time() + LISTEN_S
+                self._due = trio.current_time() + ISOLATION_POLL_S
             else:
                 await self.start(200, SSE_HEADERS)
                 await self.send(KEEP_ALIVE)
@@ -205,7 +208,7 @@ class _Beating:
         await self._lock.acquire()
 
 
-class _Padding:
+class _PaddingWriter:
     """A `Writer` that transparently sends spaces as keep-alives until the handler starts its response."""
 
     def __init__(self, writer: Writer) -> None:
@@ -251,16 +254,16 @@ async def beating(
 
     Errors from ``run`` propagate. A disconnect cancels the handler and raises the writer's error.
     """
-    return await _kept_alive(_Beating(writer, every_s, deaf), run)
+    return await _kept_alive(_KeepAliveWriter(writer, every_s, deaf), run)
 
 
 async def padded(writer: Writer, run: Callable[[Writer], Awaitable[Response | None]]) -> Response | None:
     """Run a non-streaming handler, sending spaces as keep-alives if it is slow. Errors behave as in `beating`."""
-    return await _kept_alive(_Padding(writer), run)
+    return await _kept_alive(_PaddingWriter(writer), run)
 
 
 async def _kept_alive(
-    beating_writer: _Beating | _Padding, run: Callable[[Writer], Awaitable[Response | None]]
+    beating_writer: _KeepAliveWriter | _PaddingWriter, run: Callable[[Writer], Awaitable[Response | None]]
 ) -> Response | None:
     failure: Exception | None = None
     response: Response | None = None

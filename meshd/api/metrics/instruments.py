@@ -17,13 +17,46 @@ from meshd.chain.request import Closed, Finished, GenerationRequest, Observation
 from meshd.errors import MeshdError
 from meshd.inference.engine import Ran, Run
 
-_SHORT_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-_TOKEN_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.02, 0.03, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-_FIRST_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
-_ANSWER_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 180.0, 600.0)
-_STALL_S: Final = (0.01, 0.025, 0.05, 0.1, 0.2, 0.3, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0)
-_MS: Final = 0.001
-_BATCH: Final = (1, 2, 4, 8, 16, 32, 64, 128)
+_HOP_BUCKETS_S: Final = (
+    0.0001,
+    0.00025,
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+)
+_INTER_TOKEN_BUCKETS_S: Final = (
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.02,
+    0.03,
+    0.05,
+    0.075,
+    0.1,
+    0.15,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+)
+_TTFT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
+_REQUEST_BUCKETS_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 180.0, 600.0)
+_STALL_BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.2, 0.3, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0)
+_SECONDS_PER_MS: Final = 0.001
+_BATCH_SIZE_BUCKETS: Final = (1, 2, 4, 8, 16, 32, 64, 128)
 
 
 class Instruments:
@@ -48,26 +81,26 @@ class Instruments:
             "meshd_embedded_inputs", "Texts embedded or ranked for requests owned here.", "model"
         )
         self.first_token_s = HistogramSeries(
-            "meshd_time_to_first_token_seconds", "From a request's arrival to its first token.", bounds=_FIRST_S
+            "meshd_time_to_first_token_seconds", "From a request's arrival to its first token.", bounds=_TTFT_BUCKETS_S
         )
         self.inter_token_s = HistogramSeries(
             "meshd_inter_token_seconds",
             "Inter-token latency, including failovers.",
-            bounds=_TOKEN_S,
+            bounds=_INTER_TOKEN_BUCKETS_S,
         )
         self.request_s = HistogramSeries(
-            "meshd_request_duration_seconds", "Duration of responses, finished or not.", bounds=_ANSWER_S
+            "meshd_request_duration_seconds", "Duration of responses, finished or not.", bounds=_REQUEST_BUCKETS_S
         )
         self.hop_wire_s = HistogramSeries(
             "meshd_hop_wire_seconds",
             "Time per token and hop of a finished response, excluding compute.",
-            bounds=_SHORT_S,
+            bounds=_HOP_BUCKETS_S,
         )
         self.stall_s = HistogramSeries(
             "meshd_failover_stall_seconds",
             "How long a response stalled during a failover.",
             "reason",
-            bounds=_STALL_S,
+            bounds=_STALL_BUCKETS_S,
         )
 
     def _work(self) -> None:
@@ -77,13 +110,13 @@ class Instruments:
         for phase in ("prefill", "decode"):  # Prometheus needs an initial zero to compute a rate.
             self.layer_tokens.add(phase, amount=0)
         self.hop_compute_s = HistogramSeries(
-            "meshd_hop_compute_seconds", "One step of this node's engine.", bounds=_SHORT_S
+            "meshd_hop_compute_seconds", "One step of this node's engine.", bounds=_HOP_BUCKETS_S
         )
         self.hop_queue_s = HistogramSeries(
-            "meshd_hop_queue_seconds", "How long a step waited for this node's engine.", bounds=_SHORT_S
+            "meshd_hop_queue_seconds", "How long a step waited for this node's engine.", bounds=_HOP_BUCKETS_S
         )
         self.batch_sessions = HistogramSeries(
-            "meshd_engine_batch_sessions", "Sessions computed together with a step.", bounds=_BATCH
+            "meshd_engine_batch_sessions", "Sessions computed together with a step.", bounds=_BATCH_SIZE_BUCKETS
         )
         self.refused = CounterSeries(
             "meshd_engine_refusals", "Steps that this node's engine did not compute, by reason.", "reason"
@@ -122,8 +155,8 @@ class Instruments:
         prefill = max(0, min(run.start + run.n, run.prompt_len) - run.start)
         self.layer_tokens.add("prefill", amount=prefill * len(run.layers))
         self.layer_tokens.add("decode", amount=(run.n - prefill) * len(run.layers))
-        self.hop_compute_s.observe(ran.compute_ms * _MS)
-        self.hop_queue_s.observe(ran.queue_ms * _MS)
+        self.hop_compute_s.observe(ran.compute_ms * _SECONDS_PER_MS)
+        self.hop_queue_s.observe(ran.queue_ms * _SECONDS_PER_MS)
         self.batch_sessions.observe(ran.batch)
 
     def embedding(self, model: str, done: EmbeddingRecord) -> None:
@@ -158,9 +191,9 @@ class _RequestTimer:
                 self._last, self._first = now, False
             case Finished():
                 for hop in event.route:
-                    instruments.hop_wire_s.observe(hop.wire_ms * _MS)
+                    instruments.hop_wire_s.observe(hop.wire_ms * _SECONDS_PER_MS)
                 for recovery in event.recoveries:
-                    instruments.stall_s.observe(recovery.stall_ms * _MS, recovery.reason)
+                    instruments.stall_s.observe(recovery.stall_ms * _SECONDS_PER_MS, recovery.reason)
             case Closed(outcome):
                 instruments.requests.add(outcome)
                 instruments.request_s.observe(now - self._began)

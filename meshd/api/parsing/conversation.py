@@ -21,7 +21,7 @@ MAX_MESSAGES: Final = 4096
 # Total extracted text is limited, because a small PDF can expand to megabytes and a request can repeat it.
 MAX_DOCUMENT_CHARS: Final = 16 << 20
 ROLES: Final = ("system", "user", "assistant", "developer", "tool")
-_THOUGHT_KINDS: Final = ("thinking", "reasoning")
+_REASONING_BLOCK_TYPES: Final = ("thinking", "reasoning")
 _BILLING: Final = "x-anthropic-billing-header:"
 # Some gateways join blocks without a line break, so the line ends with its last NAME=VALUE.
 _BILLING_LINE: Final = re.compile(rf"^{_BILLING}(?:(?: *+[\w.-]++=[^;\s]*+;?)++ *|.*)[\r\n]*", re.MULTILINE)
@@ -136,7 +136,7 @@ def _assistant_turn(fields: Fields, message: dict[str, Any], notes: Notes) -> _T
     parts = read_images(fields)
     for at, block in enumerate(content if isinstance(content, list) else [content or fields.get("refusal") or ""]):
         param = fields.param(f"content[{at}]")
-        if isinstance(block, dict) and block.get("type") in _THOUGHT_KINDS:
+        if isinstance(block, dict) and block.get("type") in _REASONING_BLOCK_TYPES:
             thought = block.get(block["type"]) or block.get("text")
             written = read_content(Fields({"thought": thought}, f"{param}."), "thought", notes)
             thoughts += [part for part in written if isinstance(part, str)]

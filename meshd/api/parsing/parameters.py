@@ -46,7 +46,9 @@ BUDGET_PARAMETERS: Final = (
 # At most this many unknown fields are reported, because proxies accept only about 4 kB of headers.
 _MAX_UNKNOWN: Final = 24
 _NOT_IN_HEADER: Final = re.compile(r"[^\w.-]", re.ASCII)
-_FORMS: Final = frozenset({"tools", "tool_choice", *STRUCTURE_PARAMETERS})  # The `answer_form` module handles these.
+_OUTPUT_FORMAT_PARAMETERS: Final = frozenset(
+    {"tools", "tool_choice", *STRUCTURE_PARAMETERS}
+)  # The `answer_form` module handles these.
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,7 @@ class Dialect:
 
     temperature: float | None = None
     any_seed: int | None = -1
-    reads: frozenset[str] = _FORMS | {
+    reads: frozenset[str] = _OUTPUT_FORMAT_PARAMETERS | {
         "max_completion_tokens",
         "n",
         "echo",
@@ -70,7 +72,7 @@ class Dialect:
     }
 
 
-CHAIN: Final = Dialect(temperature=0.0, any_seed=None, reads=_FORMS)
+CHAIN: Final = Dialect(temperature=0.0, any_seed=None, reads=_OUTPUT_FORMAT_PARAMETERS)
 OPENAI: Final = Dialect()
 
 
@@ -151,7 +153,7 @@ def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> 
 
 
 @dataclass(frozen=True, slots=True)
-class _Spelling:
+class _ParameterAlias:
     """An alias of the supported parameter ``of``."""
 
     of: str
@@ -205,7 +207,7 @@ def _is_greedy(fields: Fields) -> bool:
     return _at_most(0)(fields.get("temperature"))
 
 
-def _draws(fields: Fields, _template: TemplateFacts) -> bool:
+def _is_sampled(fields: Fields, _template: TemplateFacts) -> bool:
     """True if tokens are sampled. Sampler options do not affect greedy decoding."""
     return not _is_greedy(fields)
 
@@ -218,14 +220,14 @@ def _thinks(_fields: Fields, template: TemplateFacts) -> bool:
     return template.thinks
 
 
-_Row = _Spelling | _Reasoning | _Refused | _Ignored
+_Row = _ParameterAlias | _Reasoning | _Refused | _Ignored
 
-_ROWS: Final[Mapping[str, _Row]] = {
-    **dict.fromkeys(("repeat_penalty", "rep_pen"), _Spelling("repetition_penalty")),
-    **dict.fromkeys(("max_completion_tokens", "n_predict", "num_predict"), _Spelling("max_tokens")),
-    **dict.fromkeys(("max_new_tokens", "max_output_tokens"), _Spelling("max_tokens")),
-    **dict.fromkeys(("stop_sequences", "stop_sequence", "stopping_strings", "stop_strings"), _Spelling("stop")),
-    **dict.fromkeys(("random_seed", "sampler_seed"), _Spelling("seed")),
+_PARAMETER_RULES: Final[Mapping[str, _Row]] = {
+    **dict.fromkeys(("repeat_penalty", "rep_pen"), _ParameterAlias("repetition_penalty")),
+    **dict.fromkeys(("max_completion_tokens", "n_predict", "num_predict"), _ParameterAlias("max_tokens")),
+    **dict.fromkeys(("max_new_tokens", "max_output_tokens"), _ParameterAlias("max_tokens")),
+    **dict.fromkeys(("stop_sequences", "stop_sequence", "stopping_strings", "stop_strings"), _ParameterAlias("stop")),
+    **dict.fromkeys(("random_seed", "sampler_seed"), _ParameterAlias("seed")),
     **dict.fromkeys(("enable_thinking", "thinking", "think", "reasoning", "reasoning_effort"), _Reasoning()),
     **dict.fromkeys(BUDGET_PARAMETERS, _Reasoning()),
     # These OpenAI parameters are rejected.
@@ -247,11 +249,11 @@ _ROWS: Final[Mapping[str, _Row]] = {
     **dict.fromkeys(("mirostat", "dry_multiplier", "xtc_probability"), _Refused(_off)),
     "typical_p": _Refused(_one),
     # These unsupported samplers are ignored.
-    **dict.fromkeys(("dynatemp_range", "top_n_sigma"), _Ignored(_at_most(0), _draws)),
-    "adaptive_target": _Ignored(lambda value: _at_most(0)(value) and value != 0, _draws),
-    "tfs_z": _Ignored(_one, _draws),
-    "min_keep": _Ignored(_at_most(1), _draws),
-    "samplers": _Ignored(_off, _draws),
+    **dict.fromkeys(("dynatemp_range", "top_n_sigma"), _Ignored(_at_most(0), _is_sampled)),
+    "adaptive_target": _Ignored(lambda value: _at_most(0)(value) and value != 0, _is_sampled),
+    "tfs_z": _Ignored(_one, _is_sampled),
+    "min_keep": _Ignored(_at_most(1), _is_sampled),
+    "samplers": _Ignored(_off, _is_sampled),
     # These token constraints and stop conditions are ignored.
     **dict.fromkeys(("guided_json_object", "structural_tag", "format"), _Ignored(_off)),
     **dict.fromkeys(("n_indent", "t_max_predict_ms"), _Ignored(_at_most(0))),
@@ -267,14 +269,16 @@ _ROWS: Final[Mapping[str, _Row]] = {
 }
 
 
-_INERT: Final = frozenset(  # These metadata, caching and hardware options are ignored without being reported.
-    {"user", "metadata", "store", "service_tier", "safety_identifier", "prediction", "ttl", "draft_model"}
-    | {"prompt_cache_key", "prompt_cache_retention", "cache_prompt", "id_slot", "timings_per_token"}
-    | {"num_ctx", "num_gpu", "num_thread", "num_batch", "num_keep", "main_gpu", "use_mmap", "use_mlock", "numa"}
-    | {"include", "client_metadata", "stream_options", "cache_control"}
+_NO_EFFECT_PARAMETERS: Final = (
+    frozenset(  # These metadata, caching and hardware options are ignored without being reported.
+        {"user", "metadata", "store", "service_tier", "safety_identifier", "prediction", "ttl", "draft_model"}
+        | {"prompt_cache_key", "prompt_cache_retention", "cache_prompt", "id_slot", "timings_per_token"}
+        | {"num_ctx", "num_gpu", "num_thread", "num_batch", "num_keep", "main_gpu", "use_mmap", "use_mlock", "numa"}
+        | {"include", "client_metadata", "stream_options", "cache_control"}
+    )
 )
 _KNOWN: Final = frozenset(
-    {*_SUPPORTED, *_ROWS}
+    {*_SUPPORTED, *_PARAMETER_RULES}
     # The route handlers read these fields.
     | {"model", "messages", "prompt", "stream", "stream_options", "logprobs", "top_logprobs", "parallel_tool_calls"}
     | {
@@ -288,7 +292,7 @@ _KNOWN: Final = frozenset(
         "parse_special",
     }
     | {"tokens", "route", "kv", "drafts", "deadline_ms", "wait", "digest", "resume"}
-    | _INERT
+    | _NO_EFFECT_PARAMETERS
     # These options only tune unsupported samplers, which are already rejected or reported when enabled.
     | {"mirostat_tau", "mirostat_eta", "xtc_threshold", "dynatemp_exponent", "adaptive_decay", "length_penalty"}
     | {"dry_base", "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers"}
@@ -313,14 +317,16 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
     changes: dict[str, Any] = {name: None for name in OPENAI.reads - {"tool_choice"} if _is_harmless(fields, name)}
     variables = _asked_variables(fields, template)
     lost = [
-        name for name, row, value in rows if isinstance(row, _Spelling) and not _take(row.of, value, fields, changes)
+        name
+        for name, row, value in rows
+        if isinstance(row, _ParameterAlias) and not _take(row.of, value, fields, changes)
     ]
     options = _reasoning_options(fields, rows)
     is_off = reasons(template) and _turns_reasoning_off(options)
     lost += [name for name, value in options.items() if not _take_reasoning(value, template, variables, is_off=is_off)]
     changes[THINKING_BUDGET], lost_budgets = _read_budget(fields, rows)
     lost += lost_budgets if reasons(template) else []
-    if is_off and template.variables.isdisjoint(_SWITCHES):
+    if is_off and template.variables.isdisjoint(_REASONING_SWITCHES):
         changes[THINKING_BUDGET] = 0
         variables = _off_without_switch(template) | variables
     if dialect.any_seed is not None and changes.get("seed", fields.get("seed")) == dialect.any_seed:
@@ -351,7 +357,7 @@ def has_unlimited_num_predict(fields: Fields) -> bool:
 
 def unread(fields: Fields) -> tuple[str, ...]:
     """Return the fields that an API translation did not read and that might have changed the output."""
-    return _others(fields.document, fields.asked | _INERT)
+    return _others(fields.document, fields.asked | _NO_EFFECT_PARAMETERS)
 
 
 def _unknown(fields: Fields) -> tuple[str, ...]:
@@ -373,7 +379,7 @@ def refuse(fields: Fields, *names: str) -> None:
 
 
 def _is_harmless(fields: Fields, name: str) -> bool:
-    return isinstance(row := _ROWS.get(name), _Refused) and row.harmless(fields.get(name))
+    return isinstance(row := _PARAMETER_RULES.get(name), _Refused) and row.harmless(fields.get(name))
 
 
 def _is_strict_unforced(fields: Fields) -> bool:
@@ -389,13 +395,13 @@ def _is_strict_unforced(fields: Fields) -> bool:
 
 def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:
     """Yield the name, the row in the parameter table and the value of each listed parameter that a request sets."""
-    for name, row in _ROWS.items():
+    for name, row in _PARAMETER_RULES.items():
         if fields.given(name) and name not in dialect.reads:
             yield name, row, int_if_whole(fields.get(name))
     # Ollama clients nest parameters in ``options``. Unsupported ones are ignored there instead of rejected.
     options = fields.get("options")
     for name, value in options.items() if isinstance(options, dict) else ():
-        found = _Spelling(name) if name in _SUPPORTED else _ROWS.get(name)
+        found = _ParameterAlias(name) if name in _SUPPORTED else _PARAMETER_RULES.get(name)
         if value is not None and found is not None:
             row = _Ignored(found.harmless) if isinstance(found, _Refused) else found
             yield f"options.{name}", row, int_if_whole(value)
@@ -423,7 +429,7 @@ def _take(name: str, value: Any, fields: Fields, changes: dict[str, Any]) -> boo
 def _asked_variables(fields: Fields, template: TemplateFacts) -> dict[str, Any]:
     """Return the request's ``chat_template_kwargs`` that the chat template uses."""
     asked = fields.object("chat_template_kwargs")
-    for name, row in _ROWS.items():
+    for name, row in _PARAMETER_RULES.items():
         if isinstance(row, _Refused) and asked.given(name) and not row.harmless(asked.get(name)):
             raise UnsupportedParameter(f"{asked.param(name)} is not supported here", param=asked.param(name))
     return {name: asked.get(name) for name in template.variables if asked.given(name)}
@@ -442,13 +448,13 @@ def will_think(fields: Fields, template: TemplateFacts) -> bool:
 def is_switched_off(fields: Fields) -> bool:
     """Return whether the request disables reasoning in the chat template. ``fields`` must come from `read_parameters`."""
     variables = fields.object("chat_template_kwargs")
-    return any(variables.get(name) is False for name in _SWITCHES)
+    return any(variables.get(name) is False for name in _REASONING_SWITCHES)
 
 
 def _reasoning_options(fields: Fields, rows: Sequence[tuple[str, _Row, Any]]) -> dict[str, Any]:
     """Return a request's reasoning options by name, in order of precedence."""
     asked = fields.object("chat_template_kwargs")
-    variables = {asked.param(name): asked.get(name) for name in (*_SWITCHES, _EFFORT) if asked.given(name)}
+    variables = {asked.param(name): asked.get(name) for name in (*_REASONING_SWITCHES, _EFFORT) if asked.given(name)}
     return variables | {name: value for name, row, value in rows if isinstance(row, _Reasoning)}
 
 
@@ -515,9 +521,9 @@ def _reasoning(value: Any) -> dict[str, Any]:
     if value in _SWITCH_WORDS:
         value = value == "enabled"
     if isinstance(value, str) and value not in _DEFAULT_WORDS:
-        return {_EFFORT: value, **dict.fromkeys(_SWITCHES, value != "none")}
+        return {_EFFORT: value, **dict.fromkeys(_REASONING_SWITCHES, value != "none")}
     if isinstance(value, bool) or value == 0:
-        return dict.fromkeys(_SWITCHES, bool(value))
+        return dict.fromkeys(_REASONING_SWITCHES, bool(value))
     return {THINKING_BUDGET: value} if isinstance(value, int) and value > 0 else {}
 
 
@@ -525,6 +531,6 @@ _EFFORT: Final = "reasoning_effort"
 _SWITCH_WORDS: Final = ("enabled", "disabled")
 _DEFAULT_WORDS: Final = ("", "auto", "adaptive", "default")
 REASONING_WORDS: Final = (*EFFORTS, *_SWITCH_WORDS, *_DEFAULT_WORDS)
-_SWITCHES: Final = ("enable_thinking", "thinking")
+_REASONING_SWITCHES: Final = ("enable_thinking", "thinking")
 # Anthropic uses the first name, and OpenRouter uses the second.
 _NESTED_BUDGETS: Final = ("budget_tokens", "max_tokens")

@@ -21,7 +21,7 @@ _FAMILY: Final = (
     # real name.
     "mesh"
 )
-_NEVER: Final = 7_258_118_400  # This timestamp is in the year 2200.
+_NEVER_EXPIRES_UNIX_S: Final = 7_258_118_400  # This timestamp is in the year 2200.
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ class ModelCard:
     def running(self) -> dict[str, Any]:
         """Return the model's entry for ``/api/ps``."""
         return self.tag() | {
-            "expires_at": timestamp(min(self.expires, _NEVER)),
+            "expires_at": timestamp(min(self.expires, _NEVER_EXPIRES_UNIX_S)),
             "size_vram": 0,
             "context_length": self._context,
         }

@@ -1,6 +1,6 @@
 """``GET /mesh/room`` and ``GET /mesh/targets``: the whole room in one document, for dashboards and for Prometheus.
 
-A dashboard polls every second, and ten of them may be open: the document is cached for `FRESH_S`.
+A dashboard polls every second, and ten of them may be open: the document is cached for `CACHE_TTL_S`.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from meshd.status.doctor.evidence import Documents
 from meshd.status.documents import RoomDocument, StatusDocument, to_json
 from meshd.vocabulary import NodeStatus
 
-FRESH_S: Final = 0.5
-EVENTS: Final = 60
+CACHE_TTL_S: Final = 0.5
+MAX_RECENT_EVENTS: Final = 60
 
 
 class RoomDocumentCache:
@@ -38,7 +38,7 @@ class RoomDocumentCache:
     def body(self, digest: str = "", *, events: bool) -> bytes:
         """Return the document as JSON, with or without the latest ``events``."""
         now = trio.current_time()
-        self._made = {key: made for key, made in self._made.items() if now - made[0] < FRESH_S}
+        self._made = {key: made for key, made in self._made.items() if now - made[0] < CACHE_TTL_S}
         if (digest, events) not in self._made:
             self._made[digest, events] = now, dump_json(to_json(self._document(digest, events=events)))
         return self._made[digest, events][1]
@@ -63,7 +63,7 @@ class RoomDocumentCache:
             events=recent,
         )
         findings = diagnose(Documents.of(room, usual_weights_mb))
-        return structs.replace(room, findings=findings, events=recent[-EVENTS:] if events else UNSET)
+        return structs.replace(room, findings=findings, events=recent[-MAX_RECENT_EVENTS:] if events else UNSET)
 
 
 def targets(members: Sequence[Member], label: Callable[[Member], str]) -> list[dict[str, Any]]:

@@ -30,7 +30,7 @@ from meshd.vocabulary import Endpoint
 
 # Certificates are renewed at this interval, and backdated by the same amount to tolerate clock skew.
 RENEWAL_S: Final = 30 * 86400
-_KEPT: Final = 32
+_MAX_CACHED_CERTIFICATES: Final = 32
 # This code already existed on this date, so an earlier system time must be wrong.
 _KNOWN_PAST: Final = datetime.datetime(2026, 12, 1, tzinfo=datetime.UTC)
 # A larger clock lag triggers a warning. With one more renewal period of lag, new certificates would already be expired.
@@ -114,7 +114,7 @@ class RoomCertificates:
 _authority = lru_cache(maxsize=1)(https_authority.authority_pem)
 
 
-@lru_cache(maxsize=_KEPT)
+@lru_cache(maxsize=_MAX_CACHED_CERTIFICATES)
 def _signed(mesh_key: MeshKey, hosts: tuple[str, ...], period: int) -> ServerCertificate:
     begin = datetime.datetime.fromtimestamp(max(period - 1, 0) * RENEWAL_S, datetime.UTC)
     pem = https_authority.leaf_with_key(mesh_key, hosts, begin)

@@ -21,7 +21,7 @@ from meshd.node.https.files import CertificateFiles, CertificatePair
 from meshd.node.https.names import covers, own_host
 from meshd.vocabulary import AUTHORITY_PATH, Endpoint
 
-_STEPS: Final = (
+_CA_INSTALL_STEPS: Final = (
     "First, a phone must trust the room's certificate authority (CA), once. Scan this code, or open the "
     "address below, and install the file.\niPhone: Settings > Profile Downloaded, then General > About > "
     'Certificate Trust Settings.\nAndroid: search the settings for "CA certificate".\nKeep it only if its '
@@ -133,7 +133,7 @@ class HttpsService:
         if isinstance(self._source, CertificateFiles):
             return None
         return {
-            "steps": _STEPS,
+            "steps": _CA_INSTALL_STEPS,
             "link": f"http://{http}{AUTHORITY_PATH}",
             "sha256": fingerprint(self._authority(bound)),
         }

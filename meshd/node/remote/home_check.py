@@ -15,9 +15,9 @@ from meshd.status.documents import Finding
 from meshd.vocabulary import Endpoint
 
 CHECK_S: Final = 5.0
-_LOOK_UP_S: Final = 5.0
+_DNS_TIMEOUT_S: Final = 5.0
 _JOIN: Final = "meshd join ADDRESS"
-_ASK_HOME: Final = (
+_NEW_ADDRESS_HINT: Final = (
     f"Get the present address from `meshd remote status` at home or the router's app, and run `{_JOIN}` here"
 )
 
@@ -77,7 +77,7 @@ class HomeCheck:
     async def _try(self, address: Endpoint) -> MeshdError | None:
         """Dial ``address``, and return the error, or None on success."""
         found: list[Endpoint] = []
-        with trio.move_on_after(_LOOK_UP_S):
+        with trio.move_on_after(_DNS_TIMEOUT_S):
             found = [address] if is_literal(address.host) else await literals(address)
         failure: MeshdError = _Unresolved(f"the name {address.host} does not resolve")
         for each in found:
@@ -108,10 +108,14 @@ def _explain(home: Endpoint, error: MeshdError | None, *, has_network: bool) -> 
     if not has_network:
         return "this device has no network", "connect it, and it finds the room by itself", "meshd status"
     if isinstance(error, _Unresolved):
-        return error.message, f"check this device's internet connection, and the name's DNS record. {_ASK_HOME}", _JOIN
+        return (
+            error.message,
+            f"check this device's internet connection, and the name's DNS record. {_NEW_ADDRESS_HINT}",
+            _JOIN,
+        )
     stale = "the public address has changed" if is_literal(home.host) else "the name still leads to a former address"
     cause = (
         f"no member answers on this network, nor at home's public address {home}. Either {stale},"
         " or the device with remote access is off or has closed its port"
     )
-    return cause, f"check that this network lets you reach the internet. {_ASK_HOME}", _JOIN
+    return cause, f"check that this network lets you reach the internet. {_NEW_ADDRESS_HINT}", _JOIN

@@ -30,8 +30,8 @@ from meshd.vocabulary import Endpoint
 _DEVICE_TYPES: Final = tuple(f"urn:schemas-upnp-org:device:InternetGatewayDevice:{version}" for version in (1, 2))
 _SERVICE_TYPES: Final = tuple(f"urn:schemas-upnp-org:service:WAN{kind}Connection:" for kind in ("IP", "PPP"))
 _SEARCH_S: Final = 1  # A device may delay its response by this long.
-_REQUEST_S: Final = 4.0
-_DESCRIPTION_S: Final = 10.0
+_REQUEST_TIMEOUT_S: Final = 4.0
+_DESCRIPTION_TIMEOUT_S: Final = 10.0
 _MAX_DEVICES: Final = 16
 _MAX_RESPONSE_BYTES: Final = 256 << 10
 
@@ -121,7 +121,7 @@ async def _describe(url: str, local_host: str) -> list[Igd]:
             if Endpoint(local_host, 0).is_any:
                 local_host = get_local_ip(url)
             factory = UpnpFactory(_Requester(local_host), non_strict=True, on_post_receive_service_spec=_or_empty)
-            device = await asyncio.wait_for(factory.async_create_device(url), _DESCRIPTION_S)
+            device = await asyncio.wait_for(factory.async_create_device(url), _DESCRIPTION_TIMEOUT_S)
     except RouterError as error:
         _log.info("the UPnP device at %r cannot be read: %s", url, error)
         return []
@@ -140,7 +140,7 @@ class _Requester(UpnpRequester):
     async def async_http_request(self, http_request: HttpRequest) -> HttpResponse:
         connector = aiohttp.TCPConnector(local_addr=(self._local_host, 0))
         async with (
-            aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(_REQUEST_S)) as session,
+            aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(_REQUEST_TIMEOUT_S)) as session,
             session.request(
                 http_request.method,
                 http_request.url,

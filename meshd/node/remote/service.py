@@ -28,9 +28,9 @@ from meshd.vocabulary import Endpoint, NodeId
 CHECK_S: Final = 5.0
 # Checks are less frequent away from the home network, because each one is a multicast search.
 _PAUSED_CHECK_S: Final = 15.0
-_ROUTER_S: Final = 30.0
-_REMOVE_S: Final = 5.0
-_LOOK_UP_S: Final = 3.0
+_ROUTER_TIMEOUT_S: Final = 30.0
+_REMOVE_TIMEOUT_S: Final = 5.0
+_DNS_TIMEOUT_S: Final = 3.0
 # Each update of `last_reached` is saved and gossiped, so updates are at least this far apart.
 _REACHED_STEP_S: Final = 60
 
@@ -212,10 +212,10 @@ class RemoteService:
 
     async def _ask_router(self, wanted: RemoteChoice, *, any_router: bool) -> PortForward:
         keep = partial(self._mapping.keep, self._local_hosts(), wanted, any_router=any_router)
-        with trio.move_on_after(_ROUTER_S):
+        with trio.move_on_after(_ROUTER_TIMEOUT_S):
             return await trio.to_thread.run_sync(keep, abandon_on_cancel=True)
         remedy = f"restart it, or {advice.by_hand(self._target())}"
-        raise NotForwarded(f"the router has not answered within {_ROUTER_S:g} s", remedy)
+        raise NotForwarded(f"the router has not answered within {_ROUTER_TIMEOUT_S:g} s", remedy)
 
     def _manual_forward(self, wanted: RemoteChoice, address: Endpoint) -> PortForward:
         """Return a manual forward, with a warning if this device no longer has the address that it leads to."""
@@ -236,7 +236,7 @@ class RemoteService:
 
     async def _remove_mapping(self) -> None:
         if self._mapping.may_be_open:
-            with trio.move_on_after(_REMOVE_S):
+            with trio.move_on_after(_REMOVE_TIMEOUT_S):
                 await trio.to_thread.run_sync(self._mapping.remove, self._local_hosts(), abandon_on_cancel=True)
         problem = (
             f"the router has not confirmed that the port is closed; look for {self._description!r} in its settings"
@@ -310,7 +310,7 @@ async def _dns_problem(chosen: RemoteChoice) -> str:
     if not chosen.name or chosen.mapped is None:
         return ""
     found: list[Endpoint] = []
-    with trio.move_on_after(_LOOK_UP_S):
+    with trio.move_on_after(_DNS_TIMEOUT_S):
         found = await literals(Endpoint(chosen.name, chosen.mapped.port))
     if chosen.mapped in found or not all(each.is_public for each in found):
         return ""

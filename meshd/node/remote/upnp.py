@@ -56,7 +56,7 @@ class PortForward:
     warning: str = ""
 
 
-class _Taken(RouterError):
+class _ExternalPortTaken(RouterError):
     """An external port is unavailable. ``is_listed`` is true if the router reports the conflicting rule."""
 
     def __init__(self, message: str, code: int | None = CONFLICT, *, is_listed: bool = False) -> None:
@@ -189,13 +189,13 @@ class PortMapping:
         """Choose the external port: one that already has a rule of this node, else the first free one from the mesh port on."""
         ports = range(self._mesh.port, min(self._mesh.port + _PORTS_TRIED, 1 << 16))
         for port in ports:
-            with suppress(_Taken):
+            with suppress(_ExternalPortTaken):
                 if self._is_ours(_look_up(router, port, "TCP")):
                     return port
         for port in ports:
             try:
                 self._map(router, port)
-            except _Taken as taken:
+            except _ExternalPortTaken as taken:
                 if has_name and not taken.is_listed:  # The owner has probably forwarded it here by hand.
                     raise
                 code = taken.code
@@ -207,9 +207,9 @@ class PortMapping:
         """Map ``port``, or a fallback port while that is taken. Then release all others."""
         try:
             by_owner = self._map(router, port)
-        except _Taken as taken:
+        except _ExternalPortTaken as taken:
             for fallback in sorted(fallback_ports(port), key=lambda each: each not in self._expiries):
-                with suppress(_Taken):
+                with suppress(_ExternalPortTaken):
                     by_owner = self._map(router, fallback)
                     effect = f"Until it is free, members come in through port {fallback}, and invites work only at home"
                     remedy = "If this lasts, remove that rule in the router"
@@ -219,13 +219,13 @@ class PortMapping:
         return PortForward(choice, by_owner)
 
     def _map(self, router: Router, port: int) -> bool:
-        """Forward ``port`` to this device, and return whether a user's rule already does. Raises `_Taken`, RouterError."""
+        """Forward ``port`` to this device. Return whether a user's rule does. Raises `_ExternalPortTaken`, RouterError."""
         rules = {protocol: _look_up(router, port, protocol) for protocol in _PROTOCOLS}
         foreign = [rule for rule in rules.values() if rule and not self._is_ours(rule)]
         for other in foreign:
             if other.target != self._target(router) or not other.enabled:
                 message = f"the router keeps port {port} for {other.target} ({other.description!r})"
-                raise _Taken(message, is_listed=True)
+                raise _ExternalPortTaken(message, is_listed=True)
         for protocol, rule in rules.items():
             if rule is None:
                 self._create(router, port, protocol)
@@ -253,7 +253,7 @@ class PortMapping:
             self._add(router, port, protocol)
         except RouterError as error:
             if error.code in (CONFLICT, CONFLICT_WITH_STATIC_RULE):
-                raise _Taken(f"another rule in the router has port {port}") from None
+                raise _ExternalPortTaken(f"another rule in the router has port {port}") from None
             raise
 
     def _update(self, router: Router, port: int, protocol: str, rule: Rule) -> None:
@@ -268,7 +268,7 @@ class PortMapping:
                 if error.code is None:
                     raise
                 message = f"the router still forwards port {port} to this device's former address, {rule.target}"
-                raise _Taken(message, is_listed=True) from None
+                raise _ExternalPortTaken(message, is_listed=True) from None
             self._create(router, port, protocol)
             return
         age_s = self._clock() - self._renewed_at.get((port, protocol), -math.inf)
@@ -312,7 +312,7 @@ def _look_up(router: Router, port: int, protocol: str) -> Rule | None:
         if error.code == NO_SUCH_ENTRY:
             return None
         if error.code == NOT_AUTHORIZED:  # Some routers hide the rules of other devices.
-            raise _Taken(f"the router hides its rule for port {port}", error.code) from None
+            raise _ExternalPortTaken(f"the router hides its rule for port {port}", error.code) from None
         raise
 
 

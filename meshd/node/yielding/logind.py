@@ -23,7 +23,7 @@ _MANAGER: Final = DBusAddress("/org/freedesktop/login1", "org.freedesktop.login1
 _GNOME: Final = DBusAddress("/org/gnome/SessionManager", "org.gnome.SessionManager", "org.gnome.SessionManager")
 # This is GNOME's flag to inhibit suspend. Its "idle" flag would also prevent screen locking.
 _AUTOMATIC_SUSPEND: Final = 4
-_CALL_S: Final = 5.0
+_DBUS_TIMEOUT_S: Final = 5.0
 
 
 class Logind:
@@ -92,7 +92,7 @@ async def _connected(address: str = "SYSTEM") -> AsyncIterator[DBusConnection]:
     whose = "system" if address == "SYSTEM" else "session"
     try:
         # The call is shielded, because jeepney leaks the socket if it is cancelled.
-        with trio.fail_after(_CALL_S, shield=True):
+        with trio.fail_after(_DBUS_TIMEOUT_S, shield=True):
             bus = await open_dbus_connection(address, enable_fds=True)
     except Exception as error:  # noqa: BLE001 - jeepney has an error of another kind for each step
         raise LocalError(f"there is no {whose} D-Bus ({str(error) or type(error).__name__})") from None
@@ -109,7 +109,7 @@ async def _connected(address: str = "SYSTEM") -> AsyncIterator[DBusConnection]:
 
 async def _call(bus: DBusConnection, call: Message, callee: str = "logind") -> Any:
     serial = next(bus.outgoing_serial)
-    with trio.move_on_after(_CALL_S):
+    with trio.move_on_after(_DBUS_TIMEOUT_S):
         await bus.send(call, serial=serial)
         while (reply := await bus.receive()).header.fields.get(HeaderFields.reply_serial) != serial:
             pass

@@ -18,7 +18,7 @@ from meshd.node.yielding.power import OnSleep
 # These are IOKit's kIOMessage constants for sleep and wake.
 _CAN_SLEEP, _WILL_SLEEP, _HAS_POWERED_ON = 0xE0000270, 0xE0000280, 0xE0000300
 _CALLBACK: Final = ctypes.CFUNCTYPE(None, c_void_p, c_uint32, c_uint32, c_void_p)
-_TURN_S: Final = 1.0
+_RUN_LOOP_INTERVAL_S: Final = 1.0
 
 
 class MacPower:
@@ -72,7 +72,7 @@ def _run_loop(on_sleep: OnSleep, token: trio.lowlevel.TrioToken, over: threading
         core.CFRunLoopAddSource(c_void_p(core.CFRunLoopGetCurrent()), c_void_p(source), mode)
         tell(False)
         while not over.is_set():
-            core.CFRunLoopRunInMode(mode, c_double(_TURN_S), False)
+            core.CFRunLoopRunInMode(mode, c_double(_RUN_LOOP_INTERVAL_S), False)
     finally:
         iokit.IODeregisterForSystemPower(byref(notifier))
         iokit.IOServiceClose(c_uint32(root))

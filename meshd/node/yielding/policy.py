@@ -1,7 +1,7 @@
 """Decides when a node yields to other programs and when it resumes. Times are monotonic seconds.
 
-Resource pressure must last `PRESSED_S` before the node yields, so a program's startup spike is ignored. The node
-resumes after `FIRST_CALM_S` below a stricter threshold. If the pressure returns soon, as with a build that runs every
+Resource pressure must last `MIN_PRESSURE_S` before the node yields, so a program's startup spike is ignored. The node
+resumes after `INITIAL_COOLDOWN_S` below a stricter threshold. If the pressure returns soon, as with a build that runs every
 minute, the cooldown doubles. This module does no I/O.
 """
 
@@ -14,22 +14,22 @@ from typing import Final
 
 from meshd.vocabulary import MB
 
-PRESSED_S: Final = 1.4
-FIRST_CALM_S: Final = 15.0
-LONGEST_CALM_S: Final = 240.0
-RELAPSE_S: Final = 120.0  # The cooldown doubles if pressure returns within this time after the node resumes.
+MIN_PRESSURE_S: Final = 1.4
+INITIAL_COOLDOWN_S: Final = 15.0
+MAX_COOLDOWN_S: Final = 240.0
+BACKOFF_WINDOW_S: Final = 120.0  # The cooldown doubles if pressure returns within this time after the node resumes.
 # One sample counts for at most this long, because usage during a pause or sleep is unknown.
-LONGEST_STEP_S: Final = 1.0
+MAX_SAMPLE_SPAN_S: Final = 1.0
 
 # These thresholds are fractions of total CPU time. A busy program gets half even if meshd has equal priority. A web
 # page or video uses less, and is not slowed because the engine runs at a lower priority.
-BUSY_SHARE: Final = 0.4
-CALM_SHARE: Final = 0.3
+YIELD_CPU_FRACTION: Final = 0.4
+RESUME_CPU_FRACTION: Final = 0.3
 
-# Memory is low when less than this fraction is free. The threshold is capped at `SHORT_BYTES`.
-SHORT_SHARE: Final = 0.1
-SHORT_BYTES: Final = 1024 * MB
-CALM_FACTOR: Final = 1.5
+# Memory is low when less than this fraction is free. The threshold is capped at `LOW_MEMORY_CAP_BYTES`.
+LOW_MEMORY_FRACTION: Final = 0.1
+LOW_MEMORY_CAP_BYTES: Final = 1024 * MB
+RESUME_MEMORY_FACTOR: Final = 1.5
 
 
 class OwnerNeed(StrEnum):
@@ -59,14 +59,14 @@ class _Pressure:
     def __init__(self) -> None:
         self.on = False
         self._pressed_s = self._calm_s = 0.0
-        self._wait_s, self._ended_at = FIRST_CALM_S, -math.inf
+        self._wait_s, self._ended_at = INITIAL_COOLDOWN_S, -math.inf
 
     def see(self, now: float, step_s: float, *, pressed: bool, calm: bool) -> None:
-        self._pressed_s = min(PRESSED_S, max(0.0, self._pressed_s + (step_s if pressed else -step_s)))
-        if pressed and self._pressed_s >= PRESSED_S:
+        self._pressed_s = min(MIN_PRESSURE_S, max(0.0, self._pressed_s + (step_s if pressed else -step_s)))
+        if pressed and self._pressed_s >= MIN_PRESSURE_S:
             if not self.on:
-                relapse = now - self._ended_at < RELAPSE_S
-                self._wait_s = min(2 * self._wait_s, LONGEST_CALM_S) if relapse else FIRST_CALM_S
+                relapse = now - self._ended_at < BACKOFF_WINDOW_S
+                self._wait_s = min(2 * self._wait_s, MAX_COOLDOWN_S) if relapse else INITIAL_COOLDOWN_S
             self.on, self._calm_s = True, 0.0
         elif self.on and calm:
             self._calm_s += step_s
@@ -92,12 +92,12 @@ class YieldPolicy:
         return tuple(need for need, pressure in found if pressure.on)
 
     def see(self, usage: DeviceUsage, now: float) -> None:
-        step_s, self._seen_at = min(now - self._seen_at, LONGEST_STEP_S), now
+        step_s, self._seen_at = min(now - self._seen_at, MAX_SAMPLE_SPAN_S), now
         share = usage.others_share
-        self._processor.see(now, step_s, pressed=share >= BUSY_SHARE, calm=share < CALM_SHARE)
+        self._processor.see(now, step_s, pressed=share >= YIELD_CPU_FRACTION, calm=share < RESUME_CPU_FRACTION)
 
         # A model may fill all free memory by itself. That counts as pressure only if other programs' usage has grown.
-        limit_bytes = min(SHORT_SHARE * usage.total_bytes, SHORT_BYTES)
+        limit_bytes = min(LOW_MEMORY_FRACTION * usage.total_bytes, LOW_MEMORY_CAP_BYTES)
         others_bytes = usage.total_bytes - usage.free_bytes - usage.own_bytes
         self._least_others_bytes = min(self._least_others_bytes, others_bytes)
         grown_bytes = others_bytes - self._least_others_bytes
@@ -106,5 +106,5 @@ class YieldPolicy:
         # Memory that the node released does not count as free, because the node would take it again on resuming.
         left_bytes = usage.free_bytes - max(0, self._own_bytes - usage.own_bytes)
         pressed = left_bytes < limit_bytes and grown_bytes > limit_bytes / 2
-        calm = left_bytes >= CALM_FACTOR * limit_bytes or grown_bytes <= limit_bytes / 4
+        calm = left_bytes >= RESUME_MEMORY_FACTOR * limit_bytes or grown_bytes <= limit_bytes / 4
         self._memory.see(now, step_s, pressed=pressed, calm=calm)

@@ -24,7 +24,7 @@ from meshd.signals import Signal
 SAMPLE_S: Final = 0.5
 HAND_OVER_S: Final = 4.0  # Requests get this long to move to other nodes, because logind delays sleep for only 5 s.
 # If the node is still running this long after a sleep notification, it has missed the wake notification.
-ASLEEP_S: Final = 60.0
+MISSED_WAKE_TIMEOUT_S: Final = 60.0
 LINGER_S: Final = 30.0  # The device stays awake this long after a request, to cover the gaps in a conversation.
 RETRY_S: Final = 60.0
 
@@ -114,7 +114,7 @@ class YieldService:
 
     def _set_sleeping(self, sleeping: bool) -> None:
         if sleeping != self.sleeping:
-            self.sleeping, self._asleep_until = sleeping, trio.current_time() + ASLEEP_S
+            self.sleeping, self._asleep_until = sleeping, trio.current_time() + MISSED_WAKE_TIMEOUT_S
             self.changed.emit()
 
     async def stay_awake(self, power: PowerManager) -> None:

@@ -22,7 +22,9 @@ if sys.platform not in ("linux", "android"):
     import psutil
 
 _PROGRAM: Final = re.compile(r"(?:^|[/\\])meshd(?:\.exe)?$")
-_CHECKS: Final = 2  # A new process is checked twice, because it has its parent's command line between fork and exec.
+_COMMAND_LINE_CHECKS: Final = (
+    2  # A new process is checked twice, because it has its parent's command line between fork and exec.
+)
 
 
 def is_meshd(words: Sequence[str]) -> bool:
@@ -107,7 +109,7 @@ class UsageMeter:
 
     def _classify(self, pid: int) -> tuple[int, bool]:
         checks, ours = self._checks.get(pid, (0, False))
-        if checks < _CHECKS:
+        if checks < _COMMAND_LINE_CHECKS:
             with contextlib.suppress(OSError):  # The process may have exited or be inaccessible.
                 ours = is_meshd(self._table.words(pid))
         return checks + 1, ours

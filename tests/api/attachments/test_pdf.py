@@ -117,7 +117,7 @@ def test_a_damaged_file_is_read_or_refused(start, length, noise):
 def test_the_route_answers_from_a_process_that_may_not_take_too_long(monkeypatch):
     with client(Rig(routes=route.PdfRoute().routes())) as http:
         assert http.post("/pdf", content=body(THREE), timeout=60).json()["total_pages"] == 3
-        monkeypatch.setattr(route, "READ_S", 0.001)
+        monkeypatch.setattr(route, "READ_TIMEOUT_S", 0.001)
         late = http.post("/pdf", content=body(THREE))
     assert (late.status_code, "send fewer pages" in late.text) == (400, True)
 

@@ -358,7 +358,7 @@ def test_an_idle_connection_makes_room() -> None:
 
 def test_a_request_waits_for_the_place_of_those_that_say_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many connect at once and none has had the time to prove itself silent; the one with a request is served all the same."""
-    monkeypatch.setattr("meshd.api.http.connection._FIRST_S", 0.2)
+    monkeypatch.setattr("meshd.api.http.connection._EVICTION_GRACE_S", 0.2)
 
     async def test(server: HttpServer, app: Echo) -> None:
         async with await connect(server) as silent, await connect(server), await connect(server) as asks:
@@ -434,7 +434,7 @@ def test_shutdown_lets_a_running_answer_finish_and_closes_idle_connections() -> 
 
 
 def test_a_client_that_connected_just_before_a_shutdown_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshd.api.http.connection._FIRST_S", 10)
+    monkeypatch.setattr("meshd.api.http.connection._EVICTION_GRACE_S", 10)
 
     async def test(server: HttpServer, _app: Echo) -> None:
         async with await connect(server) as stream:
@@ -542,7 +542,7 @@ def test_ipv6() -> None:
 )
 def test_a_request_that_does_not_come_makes_room(begun: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """As many as there are places send half a request: who has something to say is served all the same."""
-    monkeypatch.setattr("meshd.api.http.connection._FIRST_S", 0.05)
+    monkeypatch.setattr("meshd.api.http.connection._EVICTION_GRACE_S", 0.05)
 
     async def test(server: HttpServer, app: Echo) -> None:
         async with await connect(server) as slow, await connect(server) as slower:

@@ -14,7 +14,7 @@ import trio.testing
 
 from meshd.api.app import App
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
-from meshd.api.room.room_document import FRESH_S, RoomDocumentCache, targets
+from meshd.api.room.room_document import CACHE_TTL_S, RoomDocumentCache, targets
 from meshd.directory import Directory
 from meshd.hosting.reports import views
 from meshd.hosting.reports.views import status_document
@@ -60,7 +60,7 @@ def test_many_dashboards_cost_one_document() -> None:
         view = RoomDocumentCache(node, lambda: status_document(node.models(), 0))
         bodies = {view.body(events=True) for _ in range(10)}
         assert (len(bodies), asked) == (1, 1)
-        await trio.sleep(FRESH_S)
+        await trio.sleep(CACHE_TTL_S)
         view.body(events=True)
         assert asked == 2
 

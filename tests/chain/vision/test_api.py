@@ -94,7 +94,7 @@ def test_a_picture_that_cannot_be_had_is_an_error_in_a_question_and_a_note_in_a_
 )
 @pytest.mark.parametrize("piece_chars", [1, 100])
 def test_base64_is_read_in_its_usual_spellings(url, piece_chars, monkeypatch):
-    monkeypatch.setattr("meshd.api.attachments.files._PIECE_CHARS", piece_chars)
+    monkeypatch.setattr("meshd.api.attachments.files._DECODE_CHUNK_CHARS", piece_chars)
     assert b"[cat\xfb\xff]" in asked(CHAT, {"messages": [user(linked(url))]}, seeing())[1]
 
 

@@ -10,7 +10,8 @@ def sample(_meter, _now):
     need = Path(__file__).with_name("need").read_text()
     return policy.DeviceUsage(float(need == "processor"), 1 if need == "memory" else 500, 1000, 0)
 
-usage.UsageMeter.sample, policy.FIRST_CALM_S, policy.LONGEST_CALM_S, policy.PRESSED_S = sample, 0.5, 0.5, 0.1
+usage.UsageMeter.sample = sample
+policy.INITIAL_COOLDOWN_S, policy.MAX_COOLDOWN_S, policy.MIN_PRESSURE_S = 0.5, 0.5, 0.1
 """
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.node.yielding.policy import FIRST_CALM_S, LONGEST_CALM_S, DeviceUsage, OwnerNeed, YieldPolicy
+from meshd.node.yielding.policy import INITIAL_COOLDOWN_S, MAX_COOLDOWN_S, DeviceUsage, OwnerNeed, YieldPolicy
 from meshd.vocabulary import MB
 
 STEP_S = 0.5
@@ -31,7 +31,7 @@ def test_a_busy_program_counts_within_two_seconds_and_a_short_burst_does_not():
     assert device.runs(1, share=1.0) == ()
     assert device.runs(5) == ()
     assert device.runs(1.5, share=0.5) == (OwnerNeed.PROCESSOR,)
-    assert device.runs(FIRST_CALM_S - 1)
+    assert device.runs(INITIAL_COOLDOWN_S - 1)
     assert device.runs(1) == ()
 
 
@@ -70,7 +70,7 @@ def test_memory_that_the_node_gave_back_does_not_call_it_back():
     device.runs(1)
     assert device.runs(2, others_mb=4500) == (OwnerNeed.MEMORY,)
     assert device.runs(600, others_mb=4500, own_mb=60)
-    assert device.runs(FIRST_CALM_S, others_mb=3000, own_mb=60) == ()
+    assert device.runs(INITIAL_COOLDOWN_S, others_mb=3000, own_mb=60) == ()
 
 
 def test_a_model_that_fills_the_memory_is_no_need_of_others():
@@ -78,7 +78,7 @@ def test_a_model_that_fills_the_memory_is_no_need_of_others():
     device.runs(1)
     assert device.runs(60, own_mb=5700) == ()
     assert device.runs(2, others_mb=2500, own_mb=5300) == (OwnerNeed.MEMORY,)
-    assert device.runs(FIRST_CALM_S, own_mb=60) == ()
+    assert device.runs(INITIAL_COOLDOWN_S, own_mb=60) == ()
 
 
 PHASES = st.lists(
@@ -94,10 +94,10 @@ def test_whatever_happens_it_does_not_flap_and_returns_in_the_end(phases):
     device.runs(1)
     for phase in phases:
         device.runs(*phase)
-    assert device.runs(LONGEST_CALM_S + 2) == ()
+    assert device.runs(MAX_COOLDOWN_S + 2) == ()
     for need in OwnerNeed:
         spans = [len(list(samples)) for on, samples in groupby(need in each for each in device.history) if on]
-        assert all(span * STEP_S >= FIRST_CALM_S for span in spans)
+        assert all(span * STEP_S >= INITIAL_COOLDOWN_S for span in spans)
 
 
 @given(PHASES, st.floats(0.4, 1))
