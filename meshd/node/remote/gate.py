@@ -44,14 +44,15 @@ class RemoteGate:
         self._state = state
         self._seed_hosts = {seed.host for seed in seeds}
         self._remote_invites: WeakSet[trio.SocketStream] = WeakSet()
-        self._muted_hosts: set[str] = set()  # A NAT would still deliver datagrams to the members there.
+        # No datagrams are sent to these hosts, because NAT would still deliver them to disconnected members.
+        self._muted_hosts: set[str] = set()
         self._has_logged_refusal = False
-        self._excluded: set[NodeId] | None = set()  # None while the gate is open.
+        self._excluded: set[NodeId] | None = set()  # This is None while connections are not filtered.
         try:
             self._excluded = choice.load_excluded(state)
         except StateError as error:
             log.emit("remote", level="warning", text=error.message)
-        # This catches a handshake that was under way, and an exemption that has ended.
+        # Recheck on membership changes, to catch handshakes that were in progress and exemptions that no longer apply.
         roster.changed.subscribe(lambda _directory: self._close_refused_links())
 
     async def close(self) -> list[str]:
@@ -65,7 +66,7 @@ class RemoteGate:
         self._end_remote_invites()
         peers = self._close_refused_links()
         excluded |= peers
-        self._close_refused_links()  # These are the connections that this node has dialled to the same members.
+        self._close_refused_links()  # A second pass closes this node's outbound connections to the same members.
         names = sorted(map(self._roster.directory.label, peers))
         if names:
             self._log.emit("remote", text=f"disconnected {', '.join(names)}")
@@ -73,7 +74,7 @@ class RemoteGate:
         return names
 
     def open(self) -> None:
-        """Stop filtering. The saved choice of `meshd remote on` makes that last."""
+        """Stop filtering connections. This persists because `meshd remote on` saves its configuration."""
         self._excluded = None
         self._muted_hosts.clear()
 
