@@ -50,7 +50,7 @@ from meshd.hosting.lifecycle.observer import Observer
 from meshd.hosting.lifecycle.residency import ResidencyService
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.lifecycle.slot import Slot
-from meshd.hosting.replica.placement import on_processor
+from meshd.hosting.replica.placement import cpu_placement
 from meshd.hosting.replica.replica import NodeMemory
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.room_list.list_editor import ListEditor
@@ -262,7 +262,7 @@ class Daemon:
         self.room_list = ListService(*common, state=config.state, epoch=identity.epoch, ring=ring)
         left_out = LeftOut(roster, self.room_list)
         # The CPU's capability is measured once, before any model uses memory.
-        self.hosts = HostTable(roster, Observer(*common, config=config, planner=self.planner), on_processor(config))
+        self.hosts = HostTable(roster, Observer(*common, config=config, planner=self.planner), cpu_placement(config))
         roster.verdict = self.hosts.verdict
         self.residency = ResidencyService(
             roster, config=config, hosts=self.hosts, memory=memory, others_join=left_out.more_will_join
@@ -337,7 +337,7 @@ class Daemon:
             self.node, config=config, model_list=self.room_list, hosting=self.hosting, editor=editor, left_out=left_out
         )
         self.upgrades = UpgradeService(
-            *common, nursery, config=config, argv=argv, keyed=ring is not None, failure=failure, trouble=self._trouble
+            *common, nursery, config=config, argv=argv, keyed=ring is not None, failure=failure, trouble=self._problem
         )
         keeper = KeeperService(
             roster,
@@ -448,7 +448,7 @@ class Daemon:
 
         return scrape(self._instruments, RoomCollector(self.node, self.app, self.network.gossip))
 
-    def _trouble(self) -> str:
+    def _problem(self) -> str:
         judged = (self.node.facts_of(slot).status for slot in self.hosts.shown())
         return next((status.reason.text for status in judged if status.state == ModelState.FAILED), "")
 

@@ -229,7 +229,7 @@ class App:
         def recheck() -> None:
             self.guards.access.confirm(caller, head, route.needs)
 
-        with_pictures = path in _CHAT_PATHS and self._room_sees()
+        with_pictures = path in _CHAT_PATHS and self._room_accepts_images()
         return RequestPlan(
             PICTURE_BODY_BYTES if with_pictures else route.body_bytes,
             answer,
@@ -250,7 +250,7 @@ class App:
             return origin
         return self._https.url(called, Endpoint(request.local, called.port))
 
-    def _room_sees(self) -> bool:
+    def _room_accepts_images(self) -> bool:
         """Return whether any model accepts images, including unloaded models and those on other nodes.
 
         The body size limit must be chosen before the request's model is known.

@@ -163,7 +163,7 @@ class Dispatcher:
                 return with_headers(response, tuple(call.headers))
             every_s = sse.every_s(request.headers)
             local = self._lookup.local(self._lookup.meant(call.model)) or self._lookup.first
-            return await sse.beating(headed, answer, every_s=every_s, deaf=local.deaf)
+            return await sse.beating(headed, answer, every_s=every_s, deaf=local.seems_partitioned)
 
     async def _read(self, operation: _Operation, request: Request) -> _Call:
         """Parse the request body. Defaults and restrictions are written back into it, in case it is forwarded."""
@@ -200,7 +200,7 @@ class Dispatcher:
             left_s = call.left_s(request)
             local = self._lookup.local(meant)
             if local and (own := owner(local, request.tenant)):
-                if _goes_home(operation, request, local, own):
+                if _should_forward_to_remote_site(operation, request, local, own):
                     try:
                         return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
                     except (NoOtherEntry, StageUnavailable):
@@ -214,7 +214,7 @@ class Dispatcher:
             try:
                 return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
             except (NoOtherEntry, StageUnavailable):
-                if request.passed_on or not await start.until_news(meant, local, left_s):
+                if request.passed_on or not await start.wait_for_change(meant, local, left_s):
                     raise
 
     async def _run_here(
@@ -237,7 +237,7 @@ class Dispatcher:
     ) -> Response | None:
         """Finish a request that was forwarded to a site which is now unreachable. Raises ``lost`` if this node cannot."""
         own = owner(local, call.request.tenant)
-        if own is None or _goes_home(operation, call.request, local, own):
+        if own is None or _should_forward_to_remote_site(operation, call.request, local, own):
             raise lost
         resumed = ResumedWriter(writer, lost.journal)
         call = replace(call, request=replace(call.request, recorder=resumed.recorder))
@@ -290,7 +290,9 @@ class Dispatcher:
             raise not_ready(local) from None  # Report why this node is not ready, because that is the problem to fix.
 
 
-def _goes_home(operation: _Operation, request: Request, local: HostedModel, own: EntryModel) -> bool:
+def _should_forward_to_remote_site(
+    operation: _Operation, request: Request, local: HostedModel, own: EntryModel
+) -> bool:
     """Return whether to forward a request to the remote site that holds its layers, instead of running it here.
 
     Requests that need no layers, such as tokenization, always run locally.

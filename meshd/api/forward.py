@@ -25,7 +25,7 @@ from msgspec import Meta
 from meshd.api.app import App
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
 from meshd.api.dispatch import TYPED_MODEL
-from meshd.api.forward_progress import ProgressReceiver, ProgressSender, PromptNews
+from meshd.api.forward_progress import PrefillUpdate, ProgressReceiver, ProgressSender
 from meshd.api.generation.chain_api import MAX_DEADLINE_MS
 from meshd.api.generation.instructions import AGENT_HEADER
 from meshd.api.http.budget import Budget
@@ -86,7 +86,7 @@ class ForwardedRequest(Payload, frozen=True):
     waited_ms: Annotated[int, Meta(ge=0, le=MAX_DEADLINE_MS)] = 0
     record: bool = False  # If true, the entry node may attach journal records to the response parts.
     resume: bool = False  # If true, the next message is a `Journal` to resume from.
-    progress: bool = False  # If true, the entry node may interleave `PromptNews` messages.
+    progress: bool = False  # If true, the entry node may interleave `PrefillUpdate` messages.
 
 
 class _Start(Payload, frozen=True):
@@ -145,7 +145,7 @@ class RequestForwarder:
         gone = ""
         hope = ReconnectDeadline()
         left = deque(entries(self._directory(), digest))
-        while left or (busy is None and (left := await self._after_hiccup(again, hope, digest))):
+        while left or (busy is None and (left := await self._wait_for_lost_entries(again, hope, digest))):
             member, had = left.popleft(), way_out.kept.parts
             entry, tried_at = member.node_id, trio.current_time()
             link = None
@@ -188,7 +188,9 @@ class RequestForwarder:
             raise NotReady(last.message)
         raise NoOtherEntry("no node of this room can take requests for this model now")
 
-    async def _after_hiccup(self, lost: Collection[NodeId], hope: ReconnectDeadline, digest: str) -> deque[Member]:
+    async def _wait_for_lost_entries(
+        self, lost: Collection[NodeId], hope: ReconnectDeadline, digest: str
+    ) -> deque[Member]:
         """Wait for ``lost`` entry nodes to come back, and return those that are worth retrying.
 
         The result is empty after the timeout, or once this node has loaded the model itself.
@@ -348,7 +350,7 @@ async def _forward_over_link(
                     start = _Start.read_untrusted(message)
                     recorded = start.recorded
                     await way_out.start(start.status, start.headers)
-                elif message.kind == PromptNews.KIND:
+                elif message.kind == PrefillUpdate.KIND:
                     progress.take_untrusted(message)
                 elif resume and not recorded:
                     raise NotReady(f"{link.peer[:8]} runs a version that would restart the response from the beginning")

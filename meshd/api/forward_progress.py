@@ -18,7 +18,7 @@ REPORT_INTERVAL_S: Final = 1.0
 _MAX_MESSAGE_BYTES: Final = 16 << 10
 
 
-class PromptNews(Packed, frozen=True):
+class PrefillUpdate(Packed, frozen=True):
     """A request's running prefills, and those that have finished since the last such message."""
 
     KIND = "prompts"
@@ -35,7 +35,7 @@ class ProgressSender:
         self._sessions = sessions
         self._stream = stream
         self._reading: tuple[ReadingRow, ...] = ()
-        self._told: set[ReadPrompt] = set()
+        self._reported: set[ReadPrompt] = set()
 
     async def run(self) -> None:
         """Send the changes until cancelled."""
@@ -46,10 +46,12 @@ class ProgressSender:
     def send(self) -> None:
         """Send any progress changes. Skip them if the stream's buffer is full, because the response has priority."""
         reading = tuple(row for row in self._board.reading() if row.request in self._sessions)[:MAX_FINISHED_PREFILLS]
-        read = tuple(row for row in self._board.last_read if row.request in self._sessions and row not in self._told)
-        if (read or reading != self._reading) and self._stream.offer(PromptNews(reading, read).message()):
+        read = tuple(
+            row for row in self._board.last_read if row.request in self._sessions and row not in self._reported
+        )
+        if (read or reading != self._reading) and self._stream.offer(PrefillUpdate(reading, read).message()):
             self._reading = reading
-            self._told.update(read)
+            self._reported.update(read)
 
 
 class ProgressReceiver:
@@ -60,10 +62,10 @@ class ProgressReceiver:
         self._reading: Sequence[ReadingRow] = ()
 
     def take_untrusted(self, message: Message) -> None:
-        """Apply a `PromptNews` progress message. Raises BadFrame."""
+        """Apply a `PrefillUpdate` progress message. Raises BadFrame."""
         if len(message.body) > _MAX_MESSAGE_BYTES:
             raise BadFrame(f"the progress of a prompt exceeds {_MAX_MESSAGE_BYTES} bytes")
-        news = PromptNews.read_untrusted(message)
+        news = PrefillUpdate.read_untrusted(message)
         self._reading = news.reading
         self._board.show(self._rows)
         self._board.last_read.extend(news.read)

@@ -89,7 +89,7 @@ class OnDemand(Protocol):
 class RequestWait(Protocol):
     """Lets a request wait while no node can take it yet."""
 
-    async def until_news(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
+    async def wait_for_change(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
         """Wait until a retry is worthwhile. Return False immediately if no node is about to become available.
 
         ``local`` is this node's instance of the model ``meant``, and ``left_s`` is the time until the deadline. If

@@ -337,7 +337,7 @@ class Reply(_OfAttempt, frozen=True):
     drafts_follow: bool = False
 
     @property
-    def only_guesses(self) -> bool:
+    def is_draft_only(self) -> bool:
         """Whether this is a follow-up to the step's reply, carrying only an extended list of draft tokens."""
         return bool(self.drafts) and not self.choices
 

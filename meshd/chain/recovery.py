@@ -42,13 +42,13 @@ class Replicas(Protocol):
         """Return whether ``hop`` runs from disk on a spare that still accepts work."""
         ...
 
-    def unwell(self) -> set[NodeId]:
+    def unhealthy_nodes(self) -> set[NodeId]:
         """Return the nodes whose status in gossip is not alive."""
         ...
 
     def member(self, node: NodeId) -> Member | None: ...
 
-    def with_some(self, layers: LayerRange) -> list[Member]:
+    def members_overlapping(self, layers: LayerRange) -> list[Member]:
         """Return the members that have some of ``layers``, in memory or as a spare, whatever their state."""
         ...
 
@@ -266,13 +266,13 @@ class NodeFailures:
         """Return the nodes that are excluded for this token because they were full."""
         return {node for node in self.hopeless() if self._cases[node].why is LossReason.FULL}
 
-    def forgive_full(self) -> None:
+    def allow_retry_of_full(self) -> None:
         """Allow full nodes to be retried."""
         for case in self._cases.values():
             if case.why is LossReason.FULL:
                 case.times = 0
 
-    def forgive(self, node: NodeId) -> None:
+    def allow_retry(self, node: NodeId) -> None:
         """Allow a node to be retried."""
         self._cases.pop(node, None)
 
@@ -316,7 +316,7 @@ class HopLiveness:
             self._reached.add(node)
             self._heard[node] = max(at, self._heard[node])
 
-    def excuse(self, now: float) -> None:
+    def discount_suspension(self, now: float) -> None:
         """Reset all timers after this process was paused."""
         for node in self._heard:
             self._heard[node] = now
@@ -374,14 +374,14 @@ class ReplacementPolicy:
         if why is not LossReason.FULL:
             self._replicas.penalise(node, reporter=reporter, now=now)
 
-    def came_through(self, nodes: Iterable[NodeId]) -> None:
+    def record_success(self, nodes: Iterable[NodeId]) -> None:
         """Clear the failures of ``nodes``, which produced a token or a chunk of the prefill."""
         self._failures.progressed(nodes)
 
     def returned(self, nodes: Iterable[NodeId]) -> None:
         """Clear the failures of ``nodes``, which have returned from a brief network outage."""
         for node in nodes:
-            self._failures.forgive(node)
+            self._failures.allow_retry(node)
             self._tried.discard(node)
 
     def next_token(self) -> None:
@@ -389,9 +389,9 @@ class ReplacementPolicy:
         self._tried.clear()
         self._bypassed = False
 
-    def forgive_full(self) -> None:
+    def allow_retry_of_full(self) -> None:
         """Allow full nodes to be retried."""
-        self._failures.forgive_full()
+        self._failures.allow_retry_of_full()
 
     def full(self, route: Route, bad: Set[NodeId], now: float, *, spares: bool = True) -> bool:
         """True if a route around ``bad`` would exist if the full nodes had space."""
@@ -462,12 +462,12 @@ class ReplacementPolicy:
         def without(hops: Collection[Hop]) -> Rerouted:
             return reroute(route, hops, reason="memory", replicas=self._replicas, tiers=[avoid], now=now)
 
-        def will_do(found: Rerouted) -> bool:
+        def is_acceptable(found: Rerouted) -> bool:
             return bool(found.swaps) and (not exactly or all(swap.exact for swap in found.swaps))
 
-        avoid = self._replicas.unwell() | self._failures.full()
-        found = without([hop for hop in route if hop.from_disk and will_do(without([hop]))])
-        if not will_do(found):
+        avoid = self._replicas.unhealthy_nodes() | self._failures.full()
+        found = without([hop for hop in route if hop.from_disk and is_acceptable(without([hop]))])
+        if not is_acceptable(found):
             self._memory_since = None
             return None
         if self._memory_since is None:

@@ -133,9 +133,9 @@ class ChainService:
         return self._entry.in_flight
 
     @property
-    def deaf(self) -> bool:
+    def seems_partitioned(self) -> bool:
         """True while requests wait for several peers and all are silent."""
-        return self._entry.deaf
+        return self._entry.seems_partitioned
 
     @property
     def sessions(self) -> int:

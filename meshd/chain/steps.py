@@ -142,12 +142,12 @@ class Attempt:
             self.answered = self.unacked.pop(0)
             self.reports.clear()
 
-    def came_true(self, count: int) -> None:
+    def commit_drafts(self, count: int) -> None:
         """Commit the first ``count`` draft tokens, which were accepted."""
         self.sent += count
         del self.guesses[:count], self.chances[:count]
 
-    def take_back(self, position: int) -> int | None:
+    def roll_back_to(self, position: int) -> int | None:
         """Roll the attempt back so that positions from ``position`` on count as unsent.
 
         If steps begin there or later, return the seq of the last.
@@ -162,7 +162,7 @@ class Attempt:
         """Roll back a speculative step that a hop dropped, along with all later steps."""
         for sent in self.unacked:
             if sent.seq == seq and sent.overlapped:
-                self.take_back(sent.end - 1)
+                self.roll_back_to(sent.end - 1)
                 self.skipped = True
                 return
 
@@ -178,7 +178,7 @@ class Attempt:
             return None if silent else Phase.UNSEEN
         return report.phase
 
-    def held_up(self) -> tuple[Hop | None, Hop | None]:
+    def stalled_hop(self) -> tuple[Hop | None, Hop | None]:
         """Return the first hop that has not forwarded the oldest step, and its predecessor."""
         before: Hop | None = None
         for hop in self.route:
@@ -221,7 +221,7 @@ class StepBuilder:
         self._rank = request.rank  # This is the request's wound-wait priority when memory is short.
         self._seq = 0  # This is the sequence number of the latest step.
         self._planned: Plan | None = None  # The latest step's plan is cached here.
-        self._guessed = range(0)  # This range spans all positions that were ever sent as draft tokens.
+        self._drafted = range(0)  # This range spans all positions that were ever sent as draft tokens.
 
     @property
     def left(self) -> int:
@@ -354,8 +354,8 @@ class StepBuilder:
         # A speculative step assumes the draft tokens up to its first row.
         assumed = () if n else guess[: start - final + 1]
         if guess:
-            self._guessed = range(self._guessed.start or len(self.ids), max(self._guessed.stop, start + len(ids)))
-        doubted = max(self._guessed.start, final - MAX_DRAFTS_IN_FLIGHT)
+            self._drafted = range(self._drafted.start or len(self.ids), max(self._drafted.stop, start + len(ids)))
+        doubted = max(self._drafted.start, final - MAX_DRAFTS_IN_FLIGHT)
         targets = tuple(self.ids[start + 1 : min(start + n + 1, self.prompt_len)]) if self.scoring else ()
         emit += len(targets)
         guide = None
@@ -373,7 +373,7 @@ class StepBuilder:
             history=self._history(assumed) if needs_history else (),
             rows=self._rows(ids, start),
             guess=guess,
-            recent=tuple(self.ids[doubted:final]) if doubted < self._guessed.stop else (),
+            recent=tuple(self.ids[doubted:final]) if doubted < self._drafted.stop else (),
             guide=guide,
             drafts=drafts,
             draft_width=draft_width,

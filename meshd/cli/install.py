@@ -79,12 +79,12 @@ def add_engine(choice: str | None, settings: Config) -> InstalledEngine:
 
     sources = LlamaSources.of(settings, os.environ.get(OFFER_VARIABLE))
     with reported():
-        added = install_engine(choice, replace(sources, neighbours=_neighbours(settings.state)))
+        added = install_engine(choice, replace(sources, neighbours=_peer_urls(settings.state)))
     forget_installed()
     return added
 
 
-def _neighbours(state: Path) -> tuple[str, ...]:
+def _peer_urls(state: Path) -> tuple[str, ...]:
     """Return the URLs of a few live peers, starting with those that run llama.cpp."""
     room = background.peers(state)
     alive = [peer for peer in (room.peers if room else ()) if peer.is_alive]

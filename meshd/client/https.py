@@ -5,7 +5,7 @@
 * A certificate without a public CA is accepted if the node authenticates it with the client's API key (`key_proof`). A
   client without a key uses the key of this device's room for that check.
 
-`Securer` contains the logic, as a generator of requests. The two transports send those requests.
+`HttpsNegotiator` contains the logic, as a generator of requests. The two transports send those requests.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _Result = TypeVar("_Result")
 _Steps = Generator[tuple[httpx.Request, ssl.SSLContext], httpx.Response, _Result]
 
 
-class Securer:
+class HttpsNegotiator:
     """Negotiates transport security, and remembers which nodes use HTTPS and their verified certificates."""
 
     def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
@@ -200,14 +200,14 @@ def _only(certificate: bytes) -> ssl.SSLContext:
 
 
 class SecuringTransport(httpx.BaseTransport):
-    """An httpx.Client transport that sends each request through `Securer`."""
+    """An httpx.Client transport that sends each request through `HttpsNegotiator`."""
 
     def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
-        self._securer = Securer(key, urls)
+        self._negotiator = HttpsNegotiator(key, urls)
         self._pools: dict[ssl.SSLContext, httpx.HTTPTransport] = {}
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
-        steps = self._securer.steps(request)
+        steps = self._negotiator.steps(request)
         step = next(steps)
         while True:
             try:
@@ -234,14 +234,14 @@ class SecuringTransport(httpx.BaseTransport):
 
 
 class AsyncSecuringTransport(httpx.AsyncBaseTransport):
-    """An httpx.AsyncClient transport that sends each request through `Securer`."""
+    """An httpx.AsyncClient transport that sends each request through `HttpsNegotiator`."""
 
     def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
-        self._securer = Securer(key, urls)
+        self._negotiator = HttpsNegotiator(key, urls)
         self._pools: dict[ssl.SSLContext, httpx.AsyncHTTPTransport] = {}
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        steps = self._securer.steps(request)
+        steps = self._negotiator.steps(request)
         step = next(steps)
         while True:
             try:

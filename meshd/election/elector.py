@@ -337,7 +337,7 @@ class Elector:
             return True
         if planned == self.held:
             return False
-        if self._gives_way(self._plan(self.held, now)[1]):
+        if self._should_yield(self._plan(self.held, now)[1]):
             return True
         if self._answers() or not self._is_obtainable(planned):
             return False
@@ -346,7 +346,7 @@ class Elector:
         expected = [self.held, *(other.layers for other in self._others(now) if other.layers)]
         return 0 in counts(expected, self._sizes.num_layers) and not self.held.covers(planned)
 
-    def _gives_way(self, goal: Layout) -> bool:
+    def _should_yield(self, goal: Layout) -> bool:
         """Return whether to unload the layers, because other replicas cover them or a waiting model needs the memory."""
         assert self.held is not None, "only holders leave"  # noqa: S101 - checked by the callers
         planned = {(part.node, part.layers) for part in goal.parts if part.digest == self._spec.digest}
@@ -364,7 +364,9 @@ class Elector:
             expected = [move.layers, *(other.layers for other in self._others(now) if other.layers)]
             if 0 not in counts(expected, self._sizes.num_layers):
                 return self._claim(move.layers, move.why, move, now)
-        self._task = ReplicaTask(held, "", began=now, due=now + self._stand_s(), release=True, renew_at=NEVER)
+        self._task = ReplicaTask(
+            held, "", began=now, due=now + self._objection_window_s(), release=True, renew_at=NEVER
+        )
         return []
 
     def _may_yield(self, now: float) -> bool:
@@ -416,7 +418,7 @@ class Elector:
         # old range.
         if self._resume is not None and not self.shares and self._useful(self._resume, self._others(now)):
             return self._within_disk(Decision(self._resume, "resume"))
-        return self._within_disk(self._seat(None, now))
+        return self._within_disk(self._planned_assignment(None, now))
 
     def _is_obtainable(self, layers: LayerRange) -> bool:
         """Whether this node's disk has these layers, or can free the space for them."""
@@ -446,7 +448,7 @@ class Elector:
             self._planned = layout, plan(layout, self._settings)
         return self._planned
 
-    def _seat(self, mine: LayerRange | None, now: float) -> Decision:
+    def _planned_assignment(self, mine: LayerRange | None, now: float) -> Decision:
         """Return the layers that the plan assigns to this node, with the reason.
 
         New layers are returned only after the layers that are evicted for them are no longer advertised.
@@ -479,7 +481,7 @@ class Elector:
         part = layout.part(self.me, self._spec.digest)
         return layout.free_bytes.get(self.me, 0) + (part.size_bytes if part else 0)
 
-    def _stand_s(self) -> float:
+    def _objection_window_s(self) -> float:
         """Return the seconds to wait before loading or releasing layers, so that other nodes can object."""
         if self._pinned is not None or self._takes_whole_anyway():
             return 0.0
@@ -488,7 +490,7 @@ class Elector:
     def _request_waits(self) -> bool:
         return self.shares and any(model.demand >= Demand.WAITING for model in self._around.layout.models)
 
-    def _hurries(self) -> bool:
+    def _should_unload_early(self) -> bool:
         """Whether to unload sooner: a request waits for another model, and this one is not busy anywhere."""
         return self._request_waits() and self.demand < Demand.BUSY
 
@@ -508,7 +510,7 @@ class Elector:
         replicas = counts((d.layers for d in others if d.layers), self._sizes.num_layers)
         return 0 not in replicas or 0 in replicas[layers.start : layers.end]
 
-    def _still(self, task: ReplicaTask, now: float) -> Move | None:
+    def _move_if_still_useful(self, task: ReplicaTask, now: float) -> Move | None:
         """Return the task's move if it still improves the room and this node is not draining, else None."""
         if self._watch.mine is None or (mover := self._mover(now)) is None:
             return None
@@ -548,7 +550,7 @@ class Elector:
         if self._watch.mine is None:
             return self._give_up(now, self._settings.retry_s)  # This node has started draining since it made the claim.
         if task.move is not None and self.held is not None:
-            move = self._still(task, now)
+            move = self._move_if_still_useful(task, now)
             if move is None or self._grants.forbids(move.leaves, now):
                 return self._give_up(now, self._rng.uniform(0.5, 2.0))
             task.move = move
@@ -568,7 +570,7 @@ class Elector:
         patient = now - task.began < 3 * self._settings.claim_s
         occupied = self.shares and self._footprint.size_bytes(choice.layers) > self._around.vacant_bytes
         if choice.layers != task.layers and (patient or occupied):
-            task.layers, task.why, task.due = choice.layers, choice.why, now + self._stand_s()
+            task.layers, task.why, task.due = choice.layers, choice.why, now + self._objection_window_s()
             return self._announce(task, now)
         if occupied:  # The evicted layers are still draining.
             task.due = now + _POLL_S
@@ -593,7 +595,7 @@ class Elector:
     # --- Actions ---
 
     def _claim(self, layers: LayerRange, why: str, move: Move | None, now: float) -> list[Effect]:
-        wait_s = self._settings.claim_s + self._watch.allowance_s if move else self._stand_s()
+        wait_s = self._settings.claim_s + self._watch.allowance_s if move else self._objection_window_s()
         self._task = ReplicaTask(layers, why, began=now, due=now + wait_s, move=move)
         return self._announce(self._task, now)
 
@@ -681,7 +683,7 @@ class Elector:
             return []
         if self._loads_first(task):
             return [Drop(old), *self._hold(task, now)]
-        if self._still(task, now) is None:  # The room changed while the hold requests were in flight.
+        if self._move_if_still_useful(task, now) is None:  # The room changed while the hold requests were in flight.
             return self._give_up(now, self._rng.uniform(0.5, 2.0))
         if self._in_place(task):
             return self._load(task, beside=True, now=now)
@@ -732,7 +734,7 @@ class Elector:
             return self._give_up(now, self._settings.move_every_s)
         elif self._around.busy:
             task.began = now
-        if now - task.began < self._settings.quiet_s * (0.5 if self._hurries() else 1.0):
+        if now - task.began < self._settings.quiet_s * (0.5 if self._should_unload_early() else 1.0):
             task.due = now + _POLL_S
             return []
         task.enter(TaskPhase.DROPPING, due=NEVER)
@@ -744,10 +746,10 @@ class Elector:
         They are kept if the plan assigns them here again, or if they complete the model before this node has loaded its
         new range.
         """
-        if self._seat(None, now).layers == self.held:
+        if self._planned_assignment(None, now).layers == self.held:
             return True
         _, goal = self._plan(None, now)
-        return goal.part(self.me, self._spec.digest) is not None and self._answers() and not self._gives_way(goal)
+        return goal.part(self.me, self._spec.digest) is not None and self._answers() and not self._should_yield(goal)
 
     def _hold(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Mark the range as held. The claim expires after all peers have seen the new advertisement."""

@@ -86,7 +86,7 @@ class SshSession:
     def __init__(self) -> None:
         if shutil.which("ssh") is None:
             raise LocalError("there is no ssh here; install OpenSSH's client")
-        self._askers: dict[Device, SshTransport] = {}
+        self._transports: dict[Device, SshTransport] = {}
         # Raise the open-file limit: each connection takes three descriptors, and macOS allows 256 by default.
         if sys.platform != "win32":
             import resource  # noqa: PLC0415 - Windows has none
@@ -96,7 +96,7 @@ class SshSession:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 10_240)), hard))
 
     def asker(self, device: Device) -> SshTransport:
-        return self._askers.setdefault(device, SshTransport(command_line(device)))
+        return self._transports.setdefault(device, SshTransport(command_line(device)))
 
     def connect(self, devices: Iterable[Device]) -> None:
         """Start logging in to all devices, so that their connection timeouts run concurrently."""
@@ -106,7 +106,7 @@ class SshSession:
                 time.sleep(_JUMP_PAUSE_S)
 
     def close(self) -> None:
-        for asker in list(self._askers.values()):
+        for asker in list(self._transports.values()):
             asker.close()
 
 

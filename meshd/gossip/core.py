@@ -73,10 +73,10 @@ class GossipCore:
         self._recall = SuspectProber(self._room, self._refutation)
         self._reach = PathTracker(self._room, self._refutation)
         self._table = MemberTable(
-            self._room, verify, joined=self._joined, fell_silent=self._recall.fell_silent, accused=self._accused
+            self._room, verify, joined=self._joined, fell_silent=self._recall.fell_silent, accused=self._on_suspected
         )
         if settings.detector == "swim":
-            self._detector = SwimDetector(self._room, self._accuse)
+            self._detector = SwimDetector(self._room, self._raise_suspicion)
         else:
             self._detector = WindowDetector(self._room, self._table.judged)
         self._pushpull = PushPull(self._room, self._local, self._table, verify)
@@ -171,7 +171,7 @@ class GossipCore:
         if advert.addresses != self._local.advert.addresses:
             self._dialer.candidates.moved()
         if self._local.change(replace(advert, site=self._sites.own), now) and drained:
-            self._spreader.everybody(self._room.own_word(advert=True), now)
+            self._spreader.everybody(self._room.packed_own_statement(advert=True), now)
         return self._done(now)
 
     def set_health(self, health: Health, now: float) -> list[Effect]:
@@ -189,7 +189,7 @@ class GossipCore:
         """Announce to all members that this node is leaving. Call this 2 or 3 times, 100 ms apart, to cover packet loss."""
         self._enter(now)
         self._local.leave(now)
-        self._spreader.everybody(self._room.own_word(advert=False), now)
+        self._spreader.everybody(self._room.packed_own_statement(advert=False), now)
         return self._done(now)
 
     def heard(self, node_id: NodeId, now: float) -> list[Effect]:
@@ -216,7 +216,7 @@ class GossipCore:
         """Suspect a node at once after a hop to it failed, and notify it."""
         self._enter(now)
         record = self._room.records.get(node_id)
-        if record is not None and record.live and not self._reach.excuses(record, now):
+        if record is not None and record.live and not self._reach.may_blame_gateway(record, now):
             if self.settings.detector == "swim":
                 self._table.accuse(record, now)
             elif record.belief.rank is Rank.ALIVE:
@@ -236,7 +236,7 @@ class GossipCore:
         self._enter(now)
         record = self._room.records.get(node_id)
         if ok and record is not None:
-            self._detector.vouched(node_id)
+            self._detector.confirm_reachable(node_id)
             self._reach.checked(record)
             self._answered(record, now)
         return self._done(now)
@@ -261,7 +261,7 @@ class GossipCore:
         self._refutation.cloned(source, now)
         return self._done(now)
 
-    def doubled(self, node_id: NodeId, source: Endpoint, now: float) -> list[Effect]:
+    def on_member_cloned(self, node_id: NodeId, source: Endpoint, now: float) -> list[Effect]:
         """Handle a clone of a member at another address, by sending it the original's advertisement."""
         self._enter(now)
         record = self._room.records.get(node_id)
@@ -269,7 +269,7 @@ class GossipCore:
         if record is not None and now >= record.doubled_at + self.settings.period_s / 4:
             record.doubled_at = now
             self._requests.give([node_id], source, now)
-            self._refutation.doubled(record, source, now)
+            self._refutation.on_member_cloned(record, source, now)
         return self._done(now)
 
     # --- time
@@ -296,7 +296,7 @@ class GossipCore:
         elif kind == "reconnect":
             self._dialer.timer(now)
             for record in self._requests.silent_foreigners(now):
-                self._accuse(record, now)
+                self._raise_suspicion(record, now)
         elif kind == "sightings":
             self.sightings.timer(now)
         elif kind == "survey":
@@ -324,10 +324,10 @@ class GossipCore:
         self._room.awareness.change(1)
         if gap >= self.settings.tombstone_s:
             self._table.doubt()
-        self._regain(gap, now)
+        self._recover_from_isolation(gap, now)
         self._room.effects.append(Event("pause", self.node_id, self._local.advert.name, {"gap_s": round(gap, 3)}))
 
-    def _regain(self, gap: float, now: float) -> None:
+    def _recover_from_isolation(self, gap: float, now: float) -> None:
         """Recover from isolation or a pause: extend suspicion timeouts, stop gossiping our suspicions, and resync."""
         self._table.give_time(gap)
         self._room.rumours.drop_label(self.node_id)
@@ -346,14 +346,14 @@ class GossipCore:
             self._room.effects.append(Changed())
             return self._done(now)
         for rumour in datagram.rumours:
-            self._rumour(rumour, source, now)
+            self._apply_update(rumour, source, now)
         for health in datagram.health:
             self._room.heard_health(health, now)
         record = self._room.records.get(sender)
         if record is None:
-            self._requests.ask_stranger(sender, source, now)
+            self._requests.query_unknown_sender(sender, source, now)
         else:
-            self._spoke(record, datagram, source, now)
+            self._on_heard_from(record, datagram, source, now)
         self._detector.received(datagram, sender, source, now)
         if datagram.kind is Kind.ACK and record is not None:
             self._sites.answered(record, datagram.seq, now)
@@ -361,7 +361,7 @@ class GossipCore:
             self._requests.give(datagram.wants, source, now)
         return self._done(now)
 
-    def _spoke(self, record: Record, datagram: Datagram, source: Endpoint, now: float) -> None:
+    def _on_heard_from(self, record: Record, datagram: Datagram, source: Endpoint, now: float) -> None:
         record.wire_seen = None
         statement = record.belief.statement
         current = statement is not None and statement.digest == datagram.digest
@@ -385,17 +385,17 @@ class GossipCore:
         record.doubted = record.refuses = False
         gap = self._room.guard.heard(now, self._room.live_peers)
         if gap:
-            self._regain(gap, now)
+            self._recover_from_isolation(gap, now)
         self._refutation.tell(record, now)
 
-    def _rumour(self, rumour: GossipUpdate, source: Endpoint, now: float) -> None:
+    def _apply_update(self, rumour: GossipUpdate, source: Endpoint, now: float) -> None:
         match rumour:
             case SignedAdvert():
                 self._word(rumour, source, now)
             case SuspicionReport() if rumour.subject == self.node_id:
                 self._refutation.answer(rumour, source, now)
             case SuspicionReport():
-                self._table.heard_accusation(rumour, now)
+                self._table.receive_suspicion(rumour, now)
             case Jam():
                 self._jam(rumour, now)
 
@@ -435,14 +435,14 @@ class GossipCore:
     def _via(self, *endpoints: Endpoint) -> str:
         return self._dialer.candidates.via(endpoints) or "gossip"
 
-    def _accuse(self, record: Record, now: float) -> None:
+    def _raise_suspicion(self, record: Record, now: float) -> None:
         """Suspect a member that failed a probe, unless this node or the member's gateway may be at fault."""
-        is_excused = self._reach.excuses(record, now)
+        is_excused = self._reach.may_blame_gateway(record, now)
         if not is_excused and self._room.guard.isolated_until(now, self._room.live_peers) is None:
             self._table.accuse(record, now)
             self._refutation.tell(record, now)
 
-    def _accused(self, record: Record) -> None:
+    def _on_suspected(self, record: Record) -> None:
         self._detector.accused(record)
 
     def _joined(self, record: Record, now: float) -> None:

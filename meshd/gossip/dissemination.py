@@ -76,7 +76,9 @@ class PushPull:
     # --- Initiator
 
     def begin(self) -> bytes:
-        return encode_exchange(ExchangeMessage(ExchangeStep.SUM, (self._own_word(),), fingerprint=self._fingerprint()))
+        return encode_exchange(
+            ExchangeMessage(ExchangeStep.SUM, (self._own_signed_advert(),), fingerprint=self._fingerprint())
+        )
 
     def reply_untrusted(self, data: bytes, peer: NodeId, now: float) -> bytes | None:
         """Handle a peer's answer, and return the exchange's next message; None at the end."""
@@ -108,7 +110,9 @@ class PushPull:
             return encode_exchange(ExchangeMessage(ExchangeStep.SAME))
         entries = tuple(DigestEntry(node, version) for node, version in self._versions())
         return encode_exchange(
-            ExchangeMessage(ExchangeStep.ENTRIES, (self._own_word(),), entries=entries, accusations=self._suspicions())
+            ExchangeMessage(
+                ExchangeStep.ENTRIES, (self._own_signed_advert(),), entries=entries, accusations=self._suspicions()
+            )
         )
 
     # --- Helpers for both sides
@@ -123,9 +127,9 @@ class PushPull:
                 if accusation.incarnation >= self._local.advert.incarnation and not self._local.left:
                     self._local.refute(accusation.incarnation, accusation.accuser, now)
             else:
-                self._table.heard_accusation(accusation, now)
+                self._table.receive_suspicion(accusation, now)
 
-    def _own_word(self) -> SignedAdvert:
+    def _own_signed_advert(self) -> SignedAdvert:
         assert self._room.statement is not None  # noqa: S101 - a core has one from the start
         return SignedAdvert(self._room.statement.encoded, self._room.blob)
 
@@ -160,7 +164,7 @@ class PushPull:
         for node_id in wanted:
             record = self._room.records.get(node_id)
             if node_id == self._room.node_id:
-                words.append(self._own_word())
+                words.append(self._own_signed_advert())
             elif record is not None and record.belief.statement is not None:
                 words.append(
                     SignedAdvert(record.belief.statement.encoded, None if record.wants_advert else record.blob)
@@ -198,7 +202,7 @@ class AdvertRequests:
 
     def __init__(self, room: GossipState) -> None:
         self._room = room
-        self._strangers: OrderedDict[NodeId, _UnknownSender] = OrderedDict()
+        self._unknown_senders: OrderedDict[NodeId, _UnknownSender] = OrderedDict()
         self._again_s = _PULL_RETRY_PERIODS * room.settings.period_s
 
     def ask(self, record: Record, source: Endpoint, now: float) -> None:
@@ -207,18 +211,20 @@ class AdvertRequests:
             record.asked_at = now
             self._room.send(Kind.PULL, source, now, wants=[record.node_id])
 
-    def ask_stranger(self, sender: NodeId, source: Endpoint, now: float) -> None:
+    def query_unknown_sender(self, sender: NodeId, source: Endpoint, now: float) -> None:
         """Request an unknown sender's advertisement, and send it ours."""
-        stranger = self._stranger(sender, source, now)
+        stranger = self._unknown_sender(sender, source, now)
         if now >= stranger.asked_at + self._again_s:
             stranger.asked_at = now
-            self._room.send(Kind.PULL, source, now, wants=[sender], first=[self._room.own_word(advert=True)])
+            self._room.send(
+                Kind.PULL, source, now, wants=[sender], first=[self._room.packed_own_statement(advert=True)]
+            )
 
     def give(self, wants: Iterable[NodeId], source: Endpoint, now: float) -> None:
         """Send the requested statements and advertisements, batched into a bounded number of datagrams."""
         page: list[bytes] = []
         pages = 0
-        for packed in [p for p in (self._packed_word(node) for node in wants) if p is not None]:
+        for packed in [p for p in (self._packed_statement(node) for node in wants) if p is not None]:
             if page and sum(map(len, page)) + len(packed) > PAYLOAD_BYTES - 64:
                 self._room.send(Kind.NEWS, source, now, first=page, riders=False)
                 page, pages = [], pages + 1
@@ -235,11 +241,11 @@ class AdvertRequests:
             record.wire_seen = version
             record.last_heard_at = now
         else:
-            self._stranger(sender, source, now).wire = version
+            self._unknown_sender(sender, source, now).wire = version
 
     def met(self, node_id: NodeId) -> None:
         """Stop tracking an unknown sender once it has become a member."""
-        self._strangers.pop(node_id, None)
+        self._unknown_senders.pop(node_id, None)
 
     def silent_foreigners(self, now: float) -> list[Record]:
         """Return the incompatible members that have timed out. The failure detector does not probe them."""
@@ -259,21 +265,21 @@ class AdvertRequests:
                 via=via(s.source),
                 source=s.source,
             )
-            for node_id, s in self._strangers.items()
+            for node_id, s in self._unknown_senders.items()
             if s.wire is not None and now - s.heard_at < INCOMPATIBLE_TIMEOUT_S
         ]
 
-    def _stranger(self, sender: NodeId, source: Endpoint, now: float) -> _UnknownSender:
-        stranger = self._strangers.setdefault(sender, _UnknownSender(source, now))
+    def _unknown_sender(self, sender: NodeId, source: Endpoint, now: float) -> _UnknownSender:
+        stranger = self._unknown_senders.setdefault(sender, _UnknownSender(source, now))
         stranger.source, stranger.heard_at = source, now
-        self._strangers.move_to_end(sender)
-        while len(self._strangers) > MAX_UNKNOWN_SENDERS:
-            self._strangers.popitem(last=False)
+        self._unknown_senders.move_to_end(sender)
+        while len(self._unknown_senders) > MAX_UNKNOWN_SENDERS:
+            self._unknown_senders.popitem(last=False)
         return stranger
 
-    def _packed_word(self, node_id: NodeId) -> bytes | None:
+    def _packed_statement(self, node_id: NodeId) -> bytes | None:
         if node_id == self._room.node_id:
-            return self._room.own_word(advert=True)
+            return self._room.packed_own_statement(advert=True)
         record = self._room.records.get(node_id)
         if record is None or record.belief.statement is None:
             return None
@@ -314,6 +320,6 @@ class Broadcaster:
 
     def everybody(self, word: bytes, now: float) -> None:
         """Send a statement directly to all members."""
-        for record in self._room.talkable():
+        for record in self._room.compatible_members():
             for endpoint in record.endpoints()[:2]:
                 self._room.send(Kind.NEWS, endpoint, now, first=[word], riders=False)

@@ -59,8 +59,8 @@ class SwimDetector:
 
     def __init__(self, room: GossipState, accuse: Callable[[Record, float], None]) -> None:
         self._room = room
-        self._accuse = accuse
-        self._accused_at = -1e9
+        self._raise_suspicion = accuse
+        self._suspected_at = -1e9
         self._urgent: deque[NodeId] = deque(maxlen=8)
         self._probes: dict[int, _Probe] = {}
         # This maps a ping's sequence number to its probe and send time.
@@ -143,7 +143,7 @@ class SwimDetector:
                 endpoints[probe.repeat % len(endpoints)],
                 now,
                 seq=seq,
-                first=self._accusation(record),
+                first=self._suspicion_message(record),
                 receiver=record.node_id,
                 others=settings.health_others if probe.repeat == 0 else 0,
                 round_=self._room.ring.round,
@@ -152,7 +152,7 @@ class SwimDetector:
         if probe.repeat < len(settings.ping_repeats_s):
             self._room.timers.set(("repeat", probe.number), probe.started + settings.ping_repeats_s[probe.repeat])
 
-    def _accusation(self, record: Record) -> list[bytes]:
+    def _suspicion_message(self, record: Record) -> list[bytes]:
         """Return the suspicion message to attach to a suspect's ping, so that the suspect can refute it."""
         b = record.belief
         if b.rank is not Rank.SUSPECT:
@@ -173,7 +173,7 @@ class SwimDetector:
             self._room.send(Kind.PING_REQ, helper.endpoints()[0], now, seq=seq, subject=record.node_id)
 
     def _judge(self, probe: _Probe, now: float) -> None:
-        allowed = self._accused_at + self._room.settings.period_s
+        allowed = self._suspected_at + self._room.settings.period_s
         if now < allowed:
             self._room.timers.set(("verdict", probe.number), allowed)
             return
@@ -186,8 +186,8 @@ class SwimDetector:
             return
         if len(probe.nacks) < probe.helpers or not probe.helpers:
             self._room.awareness.change(1)  # The helpers did not reply either, so the fault may be local.
-        self._accused_at = now
-        self._accuse(record, now)
+        self._suspected_at = now
+        self._raise_suspicion(record, now)
 
     def _finish(self, probe: _Probe) -> None:
         del self._probes[probe.number]
@@ -212,18 +212,18 @@ class SwimDetector:
             case Kind.PING_REQ if datagram.subject is not None:
                 self._help(datagram.subject, datagram.seq, source, now)
             case Kind.RELAYED if (probe := self._asked(datagram)) is not None:
-                self._vouched(probe)
+                self._confirm_indirectly(probe)
             case Kind.NACK if (probe := self._asked(datagram)) is not None:
                 probe.nacks.add(sender)
             case _:
                 pass
 
-    def vouched(self, node_id: NodeId) -> None:
+    def confirm_reachable(self, node_id: NodeId) -> None:
         """End a node's probes because TCP reached it, and count a direct UDP failure."""
         for probe in [p for p in self._probes.values() if p.target == node_id]:
-            self._vouched(probe)
+            self._confirm_indirectly(probe)
 
-    def _vouched(self, probe: _Probe) -> None:
+    def _confirm_indirectly(self, probe: _Probe) -> None:
         if (record := self._room.records.get(probe.target)) is not None:
             record.direct_failures += 1
         self._succeed(probe)
@@ -235,7 +235,7 @@ class SwimDetector:
 
     def _answer(self, datagram: Datagram, sender: NodeId, source: Endpoint, now: float) -> None:
         introduced = any(isinstance(r, SignedAdvert) and r.advert is not None for r in datagram.rumours)
-        first = [self._room.own_word(advert=True)] if introduced or sender not in self._room.records else []
+        first = [self._room.packed_own_statement(advert=True)] if introduced or sender not in self._room.records else []
         self._room.send(Kind.ACK, source, now, seq=datagram.seq, first=first, receiver=sender)
 
     def _answered(self, seq: int, sender: NodeId, now: float) -> None:
@@ -262,7 +262,7 @@ class SwimDetector:
             seq = self._next_seq()
             self._relays[seq] = _Relay(target, source, their_seq)
             self._room.timers.set(("relay", seq), now + self._room.settings.nack_after_s + record.far_ms / 1000)
-            self._room.send(Kind.PING, endpoint, now, seq=seq, first=self._accusation(record), receiver=target)
+            self._room.send(Kind.PING, endpoint, now, seq=seq, first=self._suspicion_message(record), receiver=target)
 
     def _give_up(self, seq: object, now: float) -> None:
         relay = self._relays.pop(seq, None) if isinstance(seq, int) else None

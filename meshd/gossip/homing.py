@@ -36,7 +36,7 @@ class PublicAddressTracker:
         self._remembered = list(remembered)[:_MAX_PUBLIC_ADDRESSES]
         self._known: dict[NodeId, Endpoint] = {}
 
-    def sought(self, peers: Sequence[Member]) -> list[Endpoint]:
+    def addresses_to_dial(self, peers: Sequence[Member]) -> list[Endpoint]:
         """Update the known public addresses from the peers' advertisements, and return those to dial now."""
         for peer in peers:
             if peer.advert.outside is None:

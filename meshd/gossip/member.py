@@ -303,9 +303,9 @@ class Record:
         on_link = on_link and self.way is not None and self.way.takes_circuits
         if on_link != self.carried:
             self.carried = on_link
-            self.measure_anew()
+            self.reset_rtt_samples()
 
-    def measure_anew(self) -> None:
+    def reset_rtt_samples(self) -> None:
         """Discard the round-trip samples after a path change. ``far_ms`` is kept until the new path is measured."""
         self.trips_ms = ()
         self.surveyed = 0

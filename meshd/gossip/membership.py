@@ -37,7 +37,7 @@ class MemberTable:
         self._verify = verify
         self._joined = joined
         self._fell_silent = fell_silent
-        self._accused = accused
+        self._on_suspected = accused
         # Indexing records by encoded statement gives a fast path, since most gossip updates are duplicates.
         self._newest: dict[bytes, Record] = {}
         self.forged = 0  # This counts the statements with an invalid signature.
@@ -108,21 +108,25 @@ class MemberTable:
         """Record and spread our own suspicion of a live member."""
         b = record.belief
         if b.live and self._room.node_id not in b.accusers:
-            self._merge_accusation(
+            self._merge_suspicion(
                 record, SuspicionReport(record.node_id, b.epoch, b.incarnation, self._room.node_id), now
             )
 
-    def heard_accusation(self, accusation: SuspicionReport, now: float) -> None:
+    def receive_suspicion(self, accusation: SuspicionReport, now: float) -> None:
         """Merge another node's report that a member is suspect or dead."""
         record = self._room.records.get(accusation.subject)
-        if record is None or self._room.settings.detector == "window" or self._old_news(record, accusation):
+        if (
+            record is None
+            or self._room.settings.detector == "window"
+            or self._is_redundant_suspicion(record, accusation)
+        ):
             return
         was_suspect = record.belief.rank is not Rank.ALIVE
-        self._merge_accusation(record, accusation, now)
+        self._merge_suspicion(record, accusation, now)
         if record.belief.rank is Rank.SUSPECT and not was_suspect:
-            self._accused(record)
+            self._on_suspected(record)
 
-    def _old_news(self, record: Record, accusation: SuspicionReport) -> bool:
+    def _is_redundant_suspicion(self, record: Record, accusation: SuspicionReport) -> bool:
         """Return whether a suspicion can be ignored, as most can: it is known, fully confirmed or implausible."""
         b = record.belief
         if not is_plausible_incarnation(
@@ -140,16 +144,16 @@ class MemberTable:
         record.belief = replace(before, rank=rank)
         self._settle(record, before, now)
 
-    def _merge_accusation(self, record: Record, accusation: SuspicionReport, now: float) -> None:
+    def _merge_suspicion(self, record: Record, accusation: SuspicionReport, now: float) -> None:
         before = record.belief
         after = merge(before, from_suspicion(accusation))
         if after == before:
             return
         record.belief = after
-        self._spread_accusation(record, before, accusation)
+        self._spread_suspicion(record, before, accusation)
         self._settle(record, before, now)
 
-    def _spread_accusation(self, record: Record, before: Belief, accusation: SuspicionReport) -> None:
+    def _spread_suspicion(self, record: Record, before: Belief, accusation: SuspicionReport) -> None:
         """Gossip a suspect or dead report. Dead reports replace queued updates; suspicions spread until fully confirmed."""
         room, after = self._room, record.belief
         if (accusation.epoch, accusation.incarnation) != (after.epoch, after.incarnation):
@@ -183,7 +187,7 @@ class MemberTable:
             return
         b = record.belief
         verdict = SuspicionReport(node_id, b.epoch, b.incarnation, self._room.node_id, dead=True)
-        self._merge_accusation(record, verdict, now)
+        self._merge_suspicion(record, verdict, now)
 
     def forgotten(self, node_id: NodeId) -> None:
         """Remove an expired tombstone."""
@@ -265,11 +269,11 @@ class MemberTable:
     def _time(self, record: Record) -> None:
         assert record.suspicion is not None  # noqa: S101 - both callers have just looked
         accusers = record.belief.accusers
-        heard_already = sum(self._unaccused(node) for node in accusers)
+        heard_already = sum(self._is_unsuspected(node) for node in accusers)
         deadline = record.suspicion.deadline(len(accusers), self._room.unaccused - heard_already)
         self._room.timers.set(("suspect", record.node_id), deadline)
 
-    def _unaccused(self, node_id: NodeId) -> bool:
+    def _is_unsuspected(self, node_id: NodeId) -> bool:
         record = self._room.records.get(node_id)
         return record is not None and record.belief.rank is Rank.ALIVE
 

@@ -50,7 +50,7 @@ class PathTracker:
         record.is_linked = way is not None
         if way is not None:
             if record.carried and way.gateway != record.gateway:
-                record.measure_anew()
+                record.reset_rtt_samples()
             record.way = way
             record.dialled = way.dialled or record.dialled
             record.udp_tried_at = -math.inf
@@ -79,7 +79,7 @@ class PathTracker:
             for endpoint in record.addresses()[:_MAX_UDP_RETRY_ADDRESSES]:
                 self._room.send(Kind.PING, endpoint, now, receiver=record.node_id, riders=False)
 
-    def excuses(self, record: Record, now: float) -> bool:
+    def may_blame_gateway(self, record: Record, now: float) -> bool:
         """Record that a member failed to respond, and return whether its gateway may still be the cause."""
         if record.gateway is None or record.belief.rank is not Rank.ALIVE:
             return False

@@ -99,7 +99,7 @@ class LocalAdvert:
             advert.node_id, advert.epoch, advert.incarnation, short_hash(blob), left=self.left, sign=self._sign
         )
         self._advertised_at = now
-        room.rumours.add(advert.node_id, "word", room.own_word(advert=news))
+        room.rumours.add(advert.node_id, "word", room.packed_own_statement(advert=news))
 
 
 def _without_progress(advert: Advert) -> Advert:
@@ -147,7 +147,7 @@ class Refutation:
             return
         if accusation.epoch == mine.epoch and accusation.incarnation >= mine.incarnation:
             self._local.refute(accusation.incarnation, accusation.accuser, now)
-        self._room.send(Kind.NEWS, source, now, first=[self._room.own_word(advert=False)], riders=False)
+        self._room.send(Kind.NEWS, source, now, first=[self._room.packed_own_statement(advert=False)], riders=False)
 
     def cloned(self, source: Endpoint, now: float) -> None:
         """Handle a clone of this node at ``source``, and log it at most once a minute.
@@ -168,7 +168,7 @@ class Refutation:
             self._knocked_at = now
             self._room.effects.append(Exchange(None, (endpoints[0],)))
 
-    def doubled(self, record: Record, source: Endpoint, now: float) -> None:
+    def on_member_cloned(self, record: Record, source: Endpoint, now: float) -> None:
         """Warn once a minute that two devices use a member's key, unless they resolve the conflict within one period."""
         if record.advert is None or source in record.endpoints():
             return

@@ -126,7 +126,7 @@ class SeedDialer:
         settings = self._room.settings
         self._room.timers.set(("reconnect", None), now + (settings.period_s if alone else settings.reconnect_s))
         self._try_dead(now)
-        unmet = self.candidates.unmet(self._met(), self._lives)
+        unmet = self.candidates.unmet(self._met(), self._is_live)
         for endpoint in self._room.rng.sample(unmet, min(_MAX_PINGS_PER_ROUND, len(unmet))):
             self.greet(endpoint, now)
         recalled = {e for r in self._room.records.values() if r.awaited(now) for e in r.endpoints()}
@@ -135,7 +135,7 @@ class SeedDialer:
         if undialled and (alone or self._room.rng.random() < _DIAL_PROBABILITY):
             self._room.effects.append(Exchange(None, (self._room.rng.choice(undialled),)))
 
-    def _lives(self, node_id: NodeId) -> bool:
+    def _is_live(self, node_id: NodeId) -> bool:
         record = self._room.records.get(node_id)
         return record is not None and record.live
 
@@ -155,7 +155,7 @@ class SeedDialer:
 
     def greet(self, endpoint: Endpoint, now: float) -> None:
         """Ping an address, attaching this node's statement and advertisement."""
-        self._room.send(Kind.PING, endpoint, now, first=[self._room.own_word(advert=True)], riders=False)
+        self._room.send(Kind.PING, endpoint, now, first=[self._room.packed_own_statement(advert=True)], riders=False)
 
 
 # Remembered peers let a room re-form after a restart without mDNS or ``--join``. They are stored as a short JSON list,

@@ -323,8 +323,8 @@ class GossipService:
                     self._core.echo(source) if boot == self._boot else self.cloned(source)
                 elif not self.accepts_datagram(sender, source):
                     self.rejected["remote_off"] += 1
-                elif self._links.keeps_to_another(sender, boot):
-                    self._perform(self._core.doubled(sender, source, trio.current_time()))
+                elif self._links.has_other_live_run(sender, boot):
+                    self._perform(self._core.on_member_cloned(sender, source, trio.current_time()))
                 else:
                     self._perform(self._core.receive(payload, sender, source, trio.current_time()))
                     self._links.heard(sender)
@@ -383,7 +383,7 @@ class GossipService:
         heard_at = trio.current_time()
         dialled_at = heard_at
         while True:
-            sought = homing.sought(self._roster.directory.peers)
+            sought = homing.addresses_to_dial(self._roster.directory.peers)
             found = []
             for address in sought:
                 with trio.move_on_after(_LOOK_UP_S):

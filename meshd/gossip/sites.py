@@ -47,7 +47,9 @@ class Sites:
         The lowest ids are measured first, so that the name does not change as more results arrive.
         """
         room = self._room
-        unknown = (r for r in room.talkable() if not r.distance_known and r.surveyed < _MAX_ATTEMPTS_PER_MEMBER)
+        unknown = (
+            r for r in room.compatible_members() if not r.distance_known and r.surveyed < _MAX_ATTEMPTS_PER_MEMBER
+        )
         for record in nsmallest(_MAX_MEMBERS_PER_ROUND, unknown, key=lambda r: r.node_id):
             record.surveyed += 1
             seq = room.rng.randrange(1, 1 << 32)

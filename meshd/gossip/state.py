@@ -369,7 +369,7 @@ class GossipState:
         self._whose.pop(id_prefix(node_id), None)
         self.rumours.drop(node_id)
 
-    def talkable(self) -> list[Record]:
+    def compatible_members(self) -> list[Record]:
         """Return the live members whose protocol version is compatible with this node's."""
         return [r for r in self.records.values() if r.live and r.incompatible is None]
 
@@ -430,7 +430,7 @@ class GossipState:
 
     # --- sending
 
-    def own_word(self, *, advert: bool) -> bytes:
+    def packed_own_statement(self, *, advert: bool) -> bytes:
         """Return this node's newest signed statement, packed for gossip."""
         assert self.statement is not None  # noqa: S101 - a core sets its advert before it sends anything
         return pack_statement(SignedAdvert(self.statement.encoded, self.blob if advert else None))

@@ -34,7 +34,7 @@ class WindowDetector:
             if record.last_heard_at is not None:
                 record.last_heard_at = max(record.last_heard_at, now - self._room.settings.period_s)
 
-    def vouched(self, node_id: NodeId) -> None:
+    def confirm_reachable(self, node_id: NodeId) -> None:
         """No-op: indirect evidence does not count."""
 
     def timer(self, _key: tuple[str, object], now: float) -> None:
@@ -52,7 +52,9 @@ class WindowDetector:
             record.belief = replace(record.belief, accusers=())
             self._judged(record, Rank.ALIVE, now)
         if datagram.kind is Kind.PING:
-            self._room.send(Kind.ACK, source, now, seq=datagram.seq, first=[self._room.own_word(advert=True)])
+            self._room.send(
+                Kind.ACK, source, now, seq=datagram.seq, first=[self._room.packed_own_statement(advert=True)]
+            )
 
     def _judge(self, record: Record, now: float) -> None:
         settings = self._room.settings

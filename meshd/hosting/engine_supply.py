@@ -161,10 +161,10 @@ class EngineSupply:
             obstacle = await trio.to_thread.run_sync(engines.known_obstacle, archive)
             if obstacle or not archive.is_pinned:
                 continue
-            if all([await self._from_neighbours(file.sha256) for file in archive.files]):
+            if all([await self._from_peers(file.sha256) for file in archive.files]):
                 return
 
-    async def _from_neighbours(self, sha256: str) -> bool:
+    async def _from_peers(self, sha256: str) -> bool:
         if await trio.to_thread.run_sync(_downloads().find, sha256):
             return True
         for peer in [peer.node_id for peer in self._roster.directory.peers if peer.state is NodeStatus.ALIVE]:

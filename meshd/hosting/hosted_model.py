@@ -109,7 +109,7 @@ class HostedModel(Protocol):
 
     def engine(self) -> Engine | None: ...
 
-    def deaf(self) -> bool:
+    def seems_partitioned(self) -> bool:
         """Return whether requests are waiting for peers while this node receives nothing from any of them."""
         ...
 

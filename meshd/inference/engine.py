@@ -148,7 +148,7 @@ class Run(Packed, frozen=True):
             raise ValueError("emit: more than the run has rows")
 
     @property
-    def only_guesses(self) -> bool:
+    def is_draft_only(self) -> bool:
         """Whether this run has no rows and only asks the draft head to extend its last draft to ``drafts`` tokens."""
         return self.n == 0 < self.drafts
 

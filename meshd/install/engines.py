@@ -288,7 +288,7 @@ class _LibraryInstaller:
         note(f"fetching {archive.name}")
         hashed = with_hashes(archive)
         for file in hashed.files:
-            self._ask_neighbours(file.sha256)
+            self._download_from_peers(file.sha256)
             self._downloads.fetch(file.place(self._sources.mirror), file.sha256)
         try:
             llama.install_archive(hashed)
@@ -297,7 +297,7 @@ class _LibraryInstaller:
             raise
         return f"from {archive.name}"
 
-    def _ask_neighbours(self, sha256: str) -> None:
+    def _download_from_peers(self, sha256: str) -> None:
         """Try to download the file with this hash from a peer into the cache."""
         for url in self._sources.neighbours:
             with contextlib.suppress(InstallFailed):

@@ -25,7 +25,7 @@ from meshd.system.python import module_command
 VERSION: Final = "1.0.0"  # The llama.cpp of `location.RELEASE` reports this version.
 
 
-def check_processor() -> None:
+def check_cpu() -> None:
     """Load the library and run a test computation on the CPU. Exit with the reason on failure."""
     *_, llama = [devices.shared_library(name) for name in ("ggml-base", "ggml", "llama")]
     if not hasattr(llama, "llama_version"):
@@ -60,7 +60,7 @@ def _cause(done: shell.CommandResult) -> str:
 
 if __name__ == "__main__":
     os.environ["LLAMA_CPP_LIB_PATH"] = str(Path(sys.argv[1]).absolute())
-    check_processor()
+    check_cpu()
     if "--bindings" in sys.argv:  # Importing the bindings checks that the library exports every function.
         importlib.import_module("meshd.inference.llama_engine.bindings")
     faults = list(gpu_faults())

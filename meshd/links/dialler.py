@@ -76,7 +76,7 @@ class Dialler:
         on_refused: Callable[[NodeId], None],
     ) -> None:
         self._pool = pool
-        self._door = door
+        self._handshake = door
         self._settings = settings
         self._addresses = addresses
         self._gateways = gateways
@@ -135,7 +135,7 @@ class Dialler:
 
     def heard(self, node_id: NodeId) -> None:
         """Reset the backoff of a node that is known to be alive. A dial in progress also tries the node's new address."""
-        self._forgive(node_id)
+        self._reset_backoffs(node_id)
         dial = self._dials.get((node_id, MAIN))
         if dial is None:
             return
@@ -145,14 +145,14 @@ class Dialler:
 
     def adopted(self, link: PeerLink, role: str) -> None:
         """Wake the callers that are waiting for this connection, whether it is inbound or outbound."""
-        self._forgive(link.peer)
+        self._reset_backoffs(link.peer)
         is_direct = role == MAIN and link.way.gateway is None
         for each in (role, DIRECT) if is_direct else (role,):
             if (dial := self._dials.pop((link.peer, each), None)) is not None:
                 dial.error = None
                 dial.done.set()
 
-    def _forgive(self, node_id: NodeId) -> None:
+    def _reset_backoffs(self, node_id: NodeId) -> None:
         for backoff in self._backoffs.values():
             backoff.heard(node_id)
 
@@ -162,7 +162,7 @@ class Dialler:
         dial = self._dials.get((node_id, role))
         if dial is None:
             nursery = self._pool.running()
-            self._door.admit(node_id, None)
+            self._handshake.admit(node_id, None)
             addresses = tuple(self._addresses(node_id))
             now = trio.current_time()
             failure = self._backoffs[role].blocks(node_id, addresses, now)
@@ -228,7 +228,7 @@ class Dialler:
             return direct
         for attempt in direct:
             attempt.head_start_s = min(attempt.head_start_s, self._settings.stagger_s)
-        return [*direct[:1], _Attempt("its call", partial(self._be_called, main), 0.0), *direct[1:]]
+        return [*direct[:1], _Attempt("its call", partial(self._request_dial_back, main), 0.0), *direct[1:]]
 
     def _through(self, gateways: Iterable[NodeId], node_id: NodeId, role: str) -> list[_Attempt]:
         return [
@@ -251,7 +251,9 @@ class Dialler:
         self._pool.running()
         transport = await connect(endpoint)
         try:
-            return self._pool.adopt(await self._door.call(transport, LinkPath(endpoint.host, endpoint), expect, role))
+            return self._pool.adopt(
+                await self._handshake.call(transport, LinkPath(endpoint.host, endpoint), expect, role)
+            )
         except BaseException:
             await trio.aclose_forcefully(transport)
             raise
@@ -264,7 +266,7 @@ class Dialler:
         try:
             async with carrier.watch():
                 return self._pool.adopt(
-                    await self._door.call(circuit, LinkPath(gateway=gateway), node_id, role), circuit
+                    await self._handshake.call(circuit, LinkPath(gateway=gateway), node_id, role), circuit
                 )
         except BaseException as error:
             await trio.aclose_forcefully(circuit)
@@ -274,7 +276,7 @@ class Dialler:
                 raise LinkLost(circuit.error.message) from None
         return await self._call_through(gateway, node_id, role, again=False)
 
-    async def _be_called(self, main: PeerLink) -> PeerLink:
+    async def _request_dial_back(self, main: PeerLink) -> PeerLink:
         """Ask the peer that dialled the main connection to dial the bulk connection too."""
         with await main.open(Message(CALL_BACK)) as stream:
             await stream.receive()

@@ -124,7 +124,7 @@ class PeerLink:
         self._scope = trio.CancelScope()
         self._output = trio.lowlevel.ParkingLot()  # The writer task waits here until there is unsent data.
         self.senders = trio.lowlevel.ParkingLot()  # Senders wait here while their stream's queue is full.
-        self._hurry = trio.lowlevel.ParkingLot()  # The ping task waits here, and can be woken to ping early.
+        self._ping_wakeup = trio.lowlevel.ParkingLot()  # The ping task waits here, and can be woken to ping early.
 
     # --- public interface ---------------------------------------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class PeerLink:
 
     def answers(self, now: float) -> bool:
         """Whether the link is usable and no ping is overdue. Also sends a ping, so that the next call has fresh evidence."""
-        self._hurry.unpark_all()
+        self._ping_wakeup.unpark_all()
         return self.usable and self._overdue_s(now) <= self._timing.watched_stuck_s
 
     def _overdue_s(self, now: float) -> float:
@@ -192,7 +192,7 @@ class PeerLink:
     @asynccontextmanager
     async def watch(self) -> AsyncIterator[None]:
         for link in () if self._is_watched else self.siblings:
-            link._hurry.unpark_all()
+            link._ping_wakeup.unpark_all()
         self._watchers += 1
         try:
             yield
@@ -315,7 +315,7 @@ class PeerLink:
             interval_s = self._timing.watched_ping_s if watched else self._timing.idle_ping_s
             asked_at = trio.current_time()
             with trio.move_on_after(interval_s):
-                await self._hurry.park()
+                await self._ping_wakeup.park()
             now = trio.current_time()
             self._count_silence(min(interval_s, now - asked_at), watched=watched)
             # If this process was paused, the peer's reply may be waiting unread.
@@ -394,13 +394,13 @@ class PeerLink:
             case Pinged(nonce):
                 self.mux.pong(nonce, {})
             case Ponged(nonce):
-                self._ponged(nonce)
+                self._on_pong(nonce)
             case GoingAway(reason):
                 self._goaway = reason
             case _:
                 pass  # Events for unknown streams are ignored.
 
-    def _ponged(self, nonce: int) -> None:
+    def _on_pong(self, nonce: int) -> None:
         if (write := self._unconfirmed) is not None and nonce > write.last_ping:
             self._unconfirmed = None
             if self.when_delivered is not None:

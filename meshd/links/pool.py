@@ -102,12 +102,12 @@ class LinkPool:
         # This hook can take over an inbound connection before the handshake, and returns True if it did.
         self.divert: Callable[[trio.SocketStream], Awaitable[bool]] | None = None
         self._settings = settings or PoolSettings()
-        self._door = LinkHandshake(
+        self._handshake = LinkHandshake(
             node_id, security, say_hello=say_hello, on_hello=on_hello, is_lost=self._is_lost, barred=barred
         )
         self._listener = Listener(self._welcome, self._settings)
         self._dialler = Dialler(
-            self, self._door, self._settings, addresses=addresses, gateways=gateways, on_refused=on_refused
+            self, self._handshake, self._settings, addresses=addresses, gateways=gateways, on_refused=on_refused
         )
         self._gateway = Gateway(self._dialler.carrier, self._settings)
         self._addresses = addresses
@@ -139,11 +139,11 @@ class LinkPool:
     @property
     def security(self) -> handshake.LinkTls | None:
         """The TLS contexts and their key ring. Replacing them reauthenticates the peers that are connected."""
-        return self._door.security
+        return self._handshake.security
 
     @security.setter
     def security(self, security: handshake.LinkTls | None) -> None:
-        self._door.security = security
+        self._handshake.security = security
         if security is None or self._nursery is None or self._closing:
             return
         for node_id in self._links:
@@ -200,7 +200,7 @@ class LinkPool:
                     link.bypassed = True
                     self._nursery.start_soon(self._dialler.bypass, node_id, role, best)
 
-    def keeps_to_another(self, node_id: NodeId, run_id: object) -> bool:
+    def has_other_live_run(self, node_id: NodeId, run_id: object) -> bool:
         """Return whether a process with this node id but a different run id still responds on a link.
 
         A restart would have closed the old links, so this means that two devices run from a cloned disk.
@@ -307,7 +307,7 @@ class LinkPool:
             self._listener.throttle(host)  # Anybody can replay the beginning of an invite's handshake.
             return
         self._check_space()
-        self.adopt(await self._door.welcome(stream, LinkPath(host)))
+        self.adopt(await self._handshake.welcome(stream, LinkPath(host)))
 
     def _check_space(self) -> None:
         if self.connections >= self._settings.max_links:
@@ -348,7 +348,7 @@ class LinkPool:
     async def _welcome_circuit(self, circuit: Circuit, gateway: NodeId) -> None:
         self._check_space()
         with trio.move_on_after(self._settings.greet_s):
-            self.adopt(await self._door.welcome(circuit, LinkPath(gateway=gateway)), circuit)
+            self.adopt(await self._handshake.welcome(circuit, LinkPath(gateway=gateway)), circuit)
             return
         raise LinkLost("no hello came")
 

@@ -150,7 +150,7 @@ def head_repository(name: str) -> str:
     return row.head if row else ""
 
 
-def pays_on_one_processor(name: str, kernels: str) -> bool:
+def helps_on_shared_processor(name: str, kernels: str) -> bool:
     """Return whether the catalog's draft model speeds up the model ``name`` when both share a processor.
 
     ``kernels`` is the engine's name for the kernels in use. Only meshd's own kernels verify several draft tokens at the

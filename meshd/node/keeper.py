@@ -136,7 +136,7 @@ class KeeperService:
         limit_s = QUERY_TIMEOUT_S if isinstance(request, messages.AskShare) else WORK_TIMEOUT_S
         try:
             with trio.fail_after(limit_s):
-                answer = await self._ask_through_hiccups(node, Message(KIND, {}, pack(request)))
+                answer = await self._ask_with_retries(node, Message(KIND, {}, pack(request)))
         except trio.TooSlowError:
             raise NotReady(f"it has not answered for {limit_s:g} s") from None
         except UnknownStreamKind:
@@ -147,7 +147,7 @@ class KeeperService:
             raise NotReady("it has not answered")
         return bytes(answer.body)
 
-    async def _ask_through_hiccups(self, node: NodeId, request: Message) -> Message | None:
+    async def _ask_with_retries(self, node: NodeId, request: Message) -> Message | None:
         """Send a request to a storage node, retrying through brief network outages. All requests are idempotent."""
         reconnect = ReconnectDeadline()
         while True:

@@ -23,7 +23,7 @@ from meshd.gossip.channels import CHANNELS
 from meshd.gossip.mdns import survey
 from meshd.gossip.service import GossipOptions, GossipService
 from meshd.gossip.settings import PRESETS
-from meshd.hosting.replica.placement import on_processor
+from meshd.hosting.replica.placement import cpu_placement
 from meshd.links.codec import Amount, convert_untrusted
 from meshd.links.handshake import LinkTls
 from meshd.links.identity import mesh_key
@@ -205,7 +205,7 @@ class Network:
         if node != self._identity.node_id:
             if source is not None:
                 self.gate.check_hello(node, source, hello.addresses())
-            if self.links.keeps_to_another(node, hello.boot):
+            if self.links.has_other_live_run(node, hello.boot):
                 where = " or ".join(map(str, self.gossip.addresses_of(node)[:1]))
                 raise WrongPeer(f"another device answers with this identity{where and ' at '}{where}: a cloned disk")
             self.gossip.heard(node)
@@ -248,7 +248,7 @@ def _first_advert(
         http=advertised_http(sockets.http, config.advertise_http),
         https=config.speaks_https(keyed=keyed),
         version=__version__,
-        capability=Capability(capacity_mb=on_processor(config).capacity_mb),
+        capability=Capability(capacity_mb=cpu_placement(config).capacity_mb),
         former=former,
     )
 

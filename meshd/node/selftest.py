@@ -158,7 +158,7 @@ class SelfTest:
         faults = {report.name: "failed" for report in self.devices if report.failure}
         local = LocalModel.stored(self._model)
         try:
-            placed = await placement.place(self._config, local, placement.on_processor(self._config), faults)
+            placed = await placement.place(self._config, local, placement.cpu_placement(self._config), faults)
         except UsageError as error:
             return error.message
         return placed.warning or f"{local.spec.name} runs on {placed.gpu or 'the CPU'}"

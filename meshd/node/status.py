@@ -94,10 +94,10 @@ class ModelView:
     def engine(self) -> Engine | None:
         return self._server.served.engine
 
-    def deaf(self) -> bool:
+    def seems_partitioned(self) -> bool:
         # Look up the host on each call, because a stream may have started before the model had one.
         host = self._slot.host if self._slot else None
-        return host is not None and host.chain.deaf
+        return host is not None and host.chain.seems_partitioned
 
     def using(self, keep_s: float | None, deadline_s: float | None) -> AbstractAsyncContextManager[None]:
         if self._host is None:

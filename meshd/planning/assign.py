@@ -402,7 +402,7 @@ def _team(room: _Assignment, free: Sequence[RoomDevice], run: LayerRange) -> lis
     The largest are chosen first.
     """
     for size in range(1, min(len(free), len(run)) + 1):
-        teams = [_lined_up(free[:size])]
+        teams = [_in_stage_order(free[:size])]
         # With irregular shard boundaries, the largest indivisible group of layers may be the last.
         if isinstance(room.sizes.stride, tuple):
             teams += [teams[0][::-1], list(reversed(free[:size]))]
@@ -416,7 +416,7 @@ def _team(room: _Assignment, free: Sequence[RoomDevice], run: LayerRange) -> lis
     return []
 
 
-def _lined_up(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
+def _in_stage_order(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
     """Return the devices in the order in which they take consecutive layer ranges.
 
     Each site's devices follow each other. Large devices take the ends, where embedding and head are.
@@ -438,7 +438,7 @@ def _reinforced(
     if tokens >= room.sizes.spec.context or _team(room, free[len(team) :], run):
         return team
     for size in range(len(team) + 1, min(len(free), len(run)) + 1):
-        larger = _lined_up(free[:size])
+        larger = _in_stage_order(free[:size])
         if (more := _longest(room, larger, run)) > tokens * (1.0 + room.settings.margin):
             team, tokens = larger, more
     return team

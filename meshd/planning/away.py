@@ -23,14 +23,14 @@ def is_away(directory: Directory) -> bool:
     """
     me = directory.me
     peers = [peer for peer in directory.peers if peer.is_here]
-    if me is None or me.advert.outside or any(map(_is_neighbour, peers)):
+    if me is None or me.advert.outside or any(map(_is_nearby, peers)):
         return False
     comes_from_outside = any(peer.advert.outside and peer.source not in peer.advert.addresses for peer in peers)
     has_left_them = _is_portable(me) and any(peer.far_ms and not _is_portable(peer) for peer in peers)
     return comes_from_outside or has_left_them
 
 
-def _is_neighbour(peer: Member) -> bool:
+def _is_nearby(peer: Member) -> bool:
     """Return whether a peer has low latency, or at least responds on the LAN, as a peer on slow Wi-Fi does."""
     is_near = peer.rtt_ms is not None and peer.rtt_ms < REMOTE_RTT_MS and not peer.far_ms
     is_on_lan = peer.source is not None and peer.source in peer.advert.addresses[:1] and not peer.source.is_public

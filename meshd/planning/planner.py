@@ -229,7 +229,7 @@ def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel]
     if default is None:
         return goal
     nodes = {part.node for part in goal.parts if part.digest == default.digest}
-    others = [other for other in _others(goal, default) if _gives_way(other, default)]
+    others = [other for other in _others(goal, default) if _should_yield(other, default)]
     surplus = [
         part for other in others for part in _dispensable(goal, other, replace(default, nodes=frozenset(nodes)), 1)
     ]
@@ -238,7 +238,7 @@ def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel]
     return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
 
 
-def _gives_way(other: PlannedModel, model: PlannedModel) -> bool:
+def _should_yield(other: PlannedModel, model: PlannedModel) -> bool:
     """Whether ``model`` outranks ``other`` as the default (first) model, because ``other`` is in no greater demand."""
     is_default = model.position == 0 < other.position
     return is_default and other.demand <= min(model.demand, Demand.RECENT)
@@ -259,7 +259,7 @@ def _unneeded(layout: Layout, model: PlannedModel) -> list[ModelPart]:
 def _surplus(layout: Layout, model: PlannedModel, target: int) -> Iterator[ModelPart]:
     """Yield the parts of other models that may be evicted for one more replica of ``model``."""
     for other in _others(layout, model):
-        less_wanted = other.demand < Demand.RECENT <= model.demand or _gives_way(other, model)
+        less_wanted = other.demand < Demand.RECENT <= model.demand or _should_yield(other, model)
         yield from _dispensable(layout, other, model, 1 if less_wanted else target)
 
 

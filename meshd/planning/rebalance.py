@@ -204,7 +204,7 @@ class _View:
         """True if ``new`` is within budget and uncovers no layer."""
         budget = self.mine.budget(self.settings, self.sizes.table_bytes(new.start))
         within = self.sizes.bytes(new.start, new.end) <= budget
-        return within and not self._takes_away(_difference(self.old, new), beside=self._beside(new))
+        return within and not self._leaves_gap(_difference(self.old, new), beside=self._beside(new))
 
     def _beside(self, new: LayerRange) -> bool:
         """Return whether the old and new ranges fit in memory together.
@@ -216,7 +216,7 @@ class _View:
         both = has_bytes + new_bytes + kv_bytes + self.sizes.worker_bytes <= sane_mb(self.mine.capacity_mb) * MB
         return both or self.old.covers(new) or (self.loaded.covers(new) and new.covers(self.old))
 
-    def _takes_away(self, leaves: tuple[LayerRange, ...], *, beside: bool) -> bool:
+    def _leaves_gap(self, leaves: tuple[LayerRange, ...], *, beside: bool) -> bool:
         """True when layers would have no replica after the move, or during it."""
         if any(self.replicas[i] == 0 for part in leaves for i in range(part.start, part.end)):
             return True
@@ -270,11 +270,11 @@ class _View:
             return ""
         if new.covers(self.old) and not self.lane:
             return "slow" if self._speedup(new) >= 1.0 + self.settings.margin else ""
-        if self._thickens(new, after):
+        if self._adds_replicas(new, after):
             return "thin"
         shrinks = self.old.covers(new) and {new.start, new.end} <= self.edges and after.thinnest >= self.now.thinnest
         faster = self._speedup(new) >= 1.0 + self.settings.margin
-        pays = faster and (after.deficit <= self.now.deficit or (shrinks and not self._regretted(new)))
+        pays = faster and (after.deficit <= self.now.deficit or (shrinks and not self._would_oscillate(new)))
         return "slow" if pays and not self._breaks_site(new) else ""
 
     def _breaks_site(self, new: LayerRange) -> bool:
@@ -283,16 +283,16 @@ class _View:
         before, after = (0 in counts([*local, mine], self.sizes.num_layers) for mine in (self.old, new))
         return after and not before
 
-    def _thickens(self, new: LayerRange, after: _Coverage) -> bool:
+    def _adds_replicas(self, new: LayerRange, after: _Coverage) -> bool:
         """True if moving elsewhere adds enough missing replicas. Growing or shrinking is judged by speed instead."""
         elsewhere = not self.old.covers(new) and (self.lane or not new.covers(self.old))
         return elsewhere and self.now.deficit - after.deficit >= max(1, len(new) // 5)
 
-    def _regretted(self, new: LayerRange) -> bool:
+    def _would_oscillate(self, new: LayerRange) -> bool:
         """True if the node would oscillate: leave ``new`` to add missing replicas, then return for speed."""
         mine = replace(self.mine, layers=new)
         there = _View(self.sizes, mine, self.others, self.settings, answers=self.answers, loaded=self.loaded)
-        return any(there.fits(other) and there._thickens(other, there.worth(other)) for other in there.reachable())
+        return any(there.fits(other) and there._adds_replicas(other, there.worth(other)) for other in there.reachable())
 
     def _speedup(self, new: LayerRange) -> float:
         """Return the speed-up of the slowest affected layer; for growth, after the neighbour has shrunk."""

@@ -90,7 +90,7 @@ def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = F
     plan = _kept(sizes, nodes)
     whole = sizes.spec.whole
     if disks_have_all(nodes, whole):
-        _take_up(sizes, nodes, plan)
+        _cover_unheld_layers(sizes, nodes, plan)
     for holder, layers in _unprotected(sizes, nodes, fill_gaps=fill_gaps):
         least_mb_per_s = slowest_bytes_per_s(sizes.spec, layers) / MB
         others = [node for node in nodes if node.node_id != holder]
@@ -111,7 +111,7 @@ def unspared(
     return absent(lacking_a_replica(nodes, sizes.num_layers, keeper), spared)
 
 
-def _take_up(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[NodeId, list[LayerRange]]) -> None:
+def _cover_unheld_layers(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[NodeId, list[LayerRange]]) -> None:
     """Add spares of the layers that no node holds, at the nodes that have their files. The fastest disk comes first."""
     there = [node.held for node in nodes if node.held]
     # Layers that are loading from local files will be ready as soon as a spare would be.

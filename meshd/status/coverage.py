@@ -135,6 +135,6 @@ def loaded_share(num_layers: int, gaps: Iterable[LayerRange], arrivals: Iterable
     return 1 - lacking / num_layers
 
 
-def in_words(ranges: Iterable[LayerRange]) -> str:
+def format_ranges(ranges: Iterable[LayerRange]) -> str:
     """Format ranges as text: ``0..4, 8..12``."""
     return ", ".join(map(str, ranges))

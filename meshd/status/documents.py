@@ -436,7 +436,7 @@ class SoleHolder(Struct, frozen=True):
     layers: list[LayerRange]
 
 
-def slowdown_words(slowdown: float) -> str:
+def describe_slowdown(slowdown: float) -> str:
     """Put a slowdown factor in words: ``answers from a disk, about 3 times slower``."""
     times = round(slowdown)
     return f"answers from a disk, about {times} times slower" if times > 1 else "answers from a disk, a little slower"
@@ -532,13 +532,13 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
         """
         return {name: None for _, _, name in self.single} | dict(self.without)
 
-    def loss_words(self, name: str) -> str | None:
+    def describe_loss(self, name: str) -> str | None:
         """Describe the effect of losing the node ``name``, a key of `slowdowns`. Return None if serving would stop."""
         if (slowdown := self.slowdowns[name]) is not None:
-            return slowdown_words(slowdown)
+            return describe_slowdown(slowdown)
         return next((each.reason for each in self.spare_pending or () if each.name == name), None)
 
-    def no_spare_words(self) -> list[str]:
+    def describe_no_spare(self) -> list[str]:
         """Return a line for each node in ``no_spare`` that says why it keeps no spare layers on its disk."""
         return [f"{each.name} keeps no spare: {each.reason}" for each in self.no_spare or ()]
 
@@ -546,7 +546,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
         """Return ``status``, but without calling idle or loading layers broken, or unverified ones healthy."""
         if self.runs_from_disk:
             coming = "".join(f"; layers {arrival.layers} {arrival.words()}" for arrival in self.arriving)
-            return f"slow: layers {coverage.in_words(self.missing)} run from a disk{coming}"
+            return f"slow: layers {coverage.format_ranges(self.missing)} run from a disk{coming}"
         if self.idle:
             return "idle: the next request loads it"
         if self.no_trial and not self.missing:
@@ -555,7 +555,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
             return self.status
         loading = "; ".join(f"layers {arrival.layers} {arrival.words()}" for arrival in self.arriving)
         if self.absent:
-            return f"broken: layers {coverage.in_words(self.absent)} missing; {loading}"
+            return f"broken: layers {coverage.format_ranges(self.absent)} missing; {loading}"
         return loading
 
 

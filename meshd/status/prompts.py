@@ -29,19 +29,19 @@ MISS_WORDS: Final[dict[str, str]] = {
 }
 
 
-def reading_words(row: ReadingRow) -> str:
+def describe_prefill_progress(row: ReadingRow) -> str:
     """Describe a prefill's progress: ``4096 of 9322 tokens (43%), 1024 reused, about 3 min left``."""
     words = f"{row.read} of {row.tokens} tokens ({100 * row.read // max(row.tokens, 1)}%)"
     if row.cached:
         words += f", {row.cached} reused"
     if row.eta_s is None:
         return f"{words}, waiting"
-    return f"{words}, about {duration_words(max(row.eta_s, 1.0))} left"
+    return f"{words}, about {format_duration(max(row.eta_s, 1.0))} left"
 
 
-def read_words(row: ReadPrompt) -> str:
+def describe_finished_prefill(row: ReadPrompt) -> str:
     """Describe a finished prefill, such as ``9322 tokens in 41 s, 8100 reused``, and explain any cache miss."""
-    took = f"{row.seconds:.1f} s" if row.seconds < 10 else duration_words(row.seconds)
+    took = f"{row.seconds:.1f} s" if row.seconds < 10 else format_duration(row.seconds)
     words = f"{row.prompt_tokens} tokens in {took}, {row.cached_tokens or 'none'} reused"
     if miss := row.cache_miss:
         why = MISS_WORDS.get(miss.reason, f"reuse ended ({miss.reason})")
@@ -49,6 +49,6 @@ def read_words(row: ReadPrompt) -> str:
     return words
 
 
-def duration_words(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Return a duration, rounded to the largest unit of which it has at least two."""
     return next((f"{seconds / size:.0f} {unit}" for unit, size in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")

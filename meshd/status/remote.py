@@ -18,7 +18,7 @@ def open_port(name: str, advert: Advert) -> OpenPort:
     return OpenPort(name, str(advert.outside), datetime.fromtimestamp(reached, UTC) if reached else None)
 
 
-def open_port_words(port: OpenPort) -> str:
+def describe_open_port(port: OpenPort) -> str:
     """Return a line that says where a port is, and when it was last reached from the internet."""
     where = f"{port.node} accepts remote members at {port.address}"
     if port.last_reached is UNSET:

@@ -65,7 +65,7 @@ def processor_features(root: Path = _ROOT) -> frozenset[str]:
     return frozenset(next((value.split() for key, _, value in lines if key.strip() in ("flags", "Features")), ()))
 
 
-def processor_name(root: Path = _ROOT) -> str:
+def cpu_name(root: Path = _ROOT) -> str:
     """Return the CPU's model name, or the board's name if Linux reports only that."""
     lines = (line.partition(":") for line in _read(root / "proc/cpuinfo").splitlines())
     names = [value.strip() for key, _, value in lines if key.strip() in ("model name", "Model", "Hardware")]

@@ -13,7 +13,7 @@ from meshd.api.http.tls import TlsAcceptor
 from meshd.cli.shared import common
 from meshd.cli.shared.reports import peers_of
 from meshd.client import AsyncClient, Client, NoEntry, RequestFailed
-from meshd.client.https import Securer
+from meshd.client.https import HttpsNegotiator
 from meshd.config import Config
 from meshd.links.identity import key_proof, mesh_key
 from meshd.links.identity.mesh_key import KeyRing
@@ -129,7 +129,7 @@ def sent(securer, url, *, requires_https):
 
 @pytest.mark.parametrize(("requires_https", "url"), [(True, "https://desk:80/chain"), (False, "http://desk/chain")])
 def test_another_machine_is_asked_first_and_without_the_key_whether_it_speaks_https(requires_https, url):
-    securer = Securer("key")
+    securer = HttpsNegotiator("key")
     first, second = (sent(securer, "http://desk/chain", requires_https=requires_https) for _ in range(2))
     assert first == [("HEAD", "http://desk/healthz", False), ("POST", url, True)]
     assert second == (first[1:] if requires_https else first)
@@ -137,8 +137,11 @@ def test_another_machine_is_asked_first_and_without_the_key_whether_it_speaks_ht
 
 def test_loopback_costs_no_question_and_may_lead_into_a_container():
     plain = ("POST", "http://127.0.0.1:1/chain", True)
-    assert sent(Securer("key"), plain[1], requires_https=False) == [plain]
-    assert sent(Securer("key"), plain[1], requires_https=True) == [plain, ("POST", "https://127.0.0.1:1/chain", True)]
+    assert sent(HttpsNegotiator("key"), plain[1], requires_https=False) == [plain]
+    assert sent(HttpsNegotiator("key"), plain[1], requires_https=True) == [
+        plain,
+        ("POST", "https://127.0.0.1:1/chain", True),
+    ]
 
 
 @pytest.mark.parametrize(("own", "kept"), [("https", ["https"]), ("http", ["http", "https"])])

@@ -39,7 +39,7 @@ class FakeNode:
     drain: Callable[[], Awaitable[None]]
     resume: Callable[[], Awaitable[None]]
     pass_on: Forwarder | None = None
-    deaf: Callable[[], bool] = lambda: False
+    seems_partitioned: Callable[[], bool] = lambda: False
     vision: Vision | None = None
     news: Wakeup = field(default_factory=Wakeup)
     sticky: bool = True

@@ -64,7 +64,7 @@ class FakePlanner:
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
         self.penalised.append((node, reporter))
 
-    def pardon(self, node: NodeId) -> None:
+    def clear_penalties(self, node: NodeId) -> None:
         self.pardoned.append(node)
 
     def begin(self, route: PlannedRoute, now: float) -> None:

@@ -240,17 +240,17 @@ def test_an_accusation_of_a_later_run_with_our_key_is_answered_by_asking_for_its
 
 def test_a_second_device_with_a_members_key_hears_of_the_first_and_both_are_shown_if_it_stays() -> None:
     c = met(1)
-    ((to, told),) = sent(c.doubled(node_id(1), endpoint(66), 1.0))
+    ((to, told),) = sent(c.on_member_cloned(node_id(1), endpoint(66), 1.0))
     assert to == endpoint(66)
     statement, blob = stated(advert(1))
     assert SignedAdvert(statement.encoded, blob) in told.rumours
-    assert conflicts(c.doubled(node_id(1), endpoint(66), 1.5)) == []
-    effects = c.doubled(node_id(1), endpoint(66), 2.5)
+    assert conflicts(c.on_member_cloned(node_id(1), endpoint(66), 1.5)) == []
+    effects = c.on_member_cloned(node_id(1), endpoint(66), 2.5)
     assert conflicts(effects) == [[str(endpoint(1)), str(endpoint(66))]]
     assert ("conflict", node_id(1)) in events(effects)
-    assert conflicts(c.doubled(node_id(1), endpoint(66), 4.0)) == []
+    assert conflicts(c.on_member_cloned(node_id(1), endpoint(66), 4.0)) == []
     for now in (200.0, 202.0):
-        assert conflicts(c.doubled(node_id(1), endpoint(1), now)) == []  # it restarted where it was
+        assert conflicts(c.on_member_cloned(node_id(1), endpoint(1), now)) == []  # it restarted where it was
 
 
 def test_what_our_former_run_sent_to_this_address_is_no_clone() -> None:

@@ -44,28 +44,28 @@ def test_it_is_remembered_at_home_and_the_lan_address_away():
 @pytest.mark.parametrize("silence", [{"state": NodeStatus.SUSPECT}, {"one_way": True}, {"source": None}])
 def test_it_is_sought_only_while_its_member_is_not_heard(silence):
     homing = PublicAddressTracker([])
-    assert homing.sought([DESK, MINI]) == []
-    assert homing.sought([replace(DESK, **silence), MINI]) == [NAME]
-    assert homing.sought([]) == [NAME], "the member is forgotten, but not the way home"
-    assert homing.sought([DESK]) == []
+    assert homing.addresses_to_dial([DESK, MINI]) == []
+    assert homing.addresses_to_dial([replace(DESK, **silence), MINI]) == [NAME]
+    assert homing.addresses_to_dial([]) == [NAME], "the member is forgotten, but not the way home"
+    assert homing.addresses_to_dial([DESK]) == []
 
 
 def test_that_of_a_departed_member_is_only_a_seed_while_another_is_heard():
     homing, mini = PublicAddressTracker([]), replace(MINI, source=MINI.advert.addresses[0])
-    homing.sought([DESK, mini])
+    homing.addresses_to_dial([DESK, mini])
     assert homing.is_urgent([replace(DESK, state=NodeStatus.DEAD), mini])
     assert homing.is_urgent([])
     for peers in ([replace(DESK, state=NodeStatus.LEFT), mini], [mini]):
-        assert homing.sought(peers) == [NAME], "it may return, and be unable to call this node"
+        assert homing.addresses_to_dial(peers) == [NAME], "it may return, and be unable to call this node"
         assert not homing.is_urgent(peers)
 
 
 def test_a_closed_one_is_not_sought():
     homing = PublicAddressTracker([NAME])
-    assert homing.sought([]) == [NAME]
-    homing.sought([DESK])
-    homing.sought([replace(DESK, advert=replace(DESK.advert, outside=None))])
-    assert homing.sought([]) == []
+    assert homing.addresses_to_dial([]) == [NAME]
+    homing.addresses_to_dial([DESK])
+    homing.addresses_to_dial([replace(DESK, advert=replace(DESK.advert, outside=None))])
+    assert homing.addresses_to_dial([]) == []
 
 
 @pytest.mark.parametrize("host", ["10.1.2.3", "172.31.0.1", "100.64.0.9", "192.0.0.2", "::1", "fd00::1", "example.org"])

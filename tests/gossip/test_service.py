@@ -368,7 +368,7 @@ def test_nodes_that_take_each_other_for_clones_cause_no_storm() -> None:
         a, b = Device("a"), Device("b")
         async with room(a, b):
             now = trio.current_time()
-            answers = [a.service._core.doubled(b.node_id, b.endpoint, now) for _ in range(20)]
+            answers = [a.service._core.on_member_cloned(b.node_id, b.endpoint, now) for _ in range(20)]
         assert sum(map(bool, answers)) == 1
 
     trio.run(main)

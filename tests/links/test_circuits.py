@@ -184,7 +184,7 @@ def test_a_released_node_is_named_and_asked_for_no_circuit(released):
     async def test():
         laptop, desk, mini = nodes(LAPTOP, DESK, MINI)
         old = {"desk": desk, "mini": mini}[released]
-        old.pool._door._mine = lambda role: {"node_id": old.node_id, "role": role}
+        old.pool._handshake._mine = lambda role: {"node_id": old.node_id, "role": role}
         async with room(laptop, desk, mini):
             knows(laptop, desk)
             knows(desk, mini)

@@ -179,7 +179,7 @@ class Liar(Node):
 
     def __init__(self, key: NodeKey, claimed: NodeId, ring: KeyRing | None) -> None:
         super().__init__(key, ring, {})
-        self.pool._door.node_id = claimed
+        self.pool._handshake.node_id = claimed
 
 
 def test_a_hello_cannot_claim_another_identity_than_the_certificate() -> None:
@@ -336,12 +336,12 @@ def test_only_a_run_that_answers_keeps_another_one_out() -> None:
         async with room(old, here):
             link = await here.pool.dial(old.endpoint)
             await ask(link)
-            assert here.pool.keeps_to_another(old.node_id, b"next")
-            assert not here.pool.keeps_to_another(old.node_id, old.boot)
-            assert not here.pool.keeps_to_another(KEYS[2].node_id, b"next")
+            assert here.pool.has_other_live_run(old.node_id, b"next")
+            assert not here.pool.has_other_live_run(old.node_id, old.boot)
+            assert not here.pool.has_other_live_run(KEYS[2].node_id, b"next")
             old.pool.close(here.node_id)
             await link.closed()
-            assert not here.pool.keeps_to_another(old.node_id, b"next")
+            assert not here.pool.has_other_live_run(old.node_id, b"next")
 
     run(test)
 
@@ -641,7 +641,7 @@ def test_wide_frames_go_only_on_a_bulk_connection_whose_peer_reads_them(is_relea
         book = {}
         a, b = Node(KEYS[0], RING, book), Node(KEYS[1], RING, book)
         if is_released:
-            b.pool._door._mine = lambda role: {"node_id": b.node_id, "role": role}
+            b.pool._handshake._mine = lambda role: {"node_id": b.node_id, "role": role}
         async with room(a, b, book=book):
             link = await a.pool.get(b.node_id)
             for bulk in (False, True):

@@ -128,7 +128,9 @@ def test_a_member_that_reads_its_key_file_late_keeps_its_streams(monkeypatch):
             monkeypatch.setattr(laptop.pool.security, "wrap", handshakes)
             rekey(DROPPED, mini)
             await until(lambda: handshakes.call_count >= 2)
-            laptop.pool._door.security = LinkTls(LAPTOP, DROPPED)  # Like a released node, it does not dial by itself.
+            laptop.pool._handshake.security = LinkTls(
+                LAPTOP, DROPPED
+            )  # Like a released node, it does not dial by itself.
             await reauthentication_ends(mini)
             await assert_running(streams)
 

@@ -20,7 +20,7 @@ from meshd.links.handshake import SameNodeId
 from meshd.node.remote import home_check
 from meshd.node.remote.gate import REFUSAL
 from meshd.node.remote.home_check import CHECK_S, HomeCheck
-from meshd.status.remote import open_port, open_port_words
+from meshd.status.remote import describe_open_port, open_port
 from meshd.vocabulary import Advert, Endpoint, NodeStatus
 
 LAN = Endpoint("192.168.1.2", 8091)
@@ -64,7 +64,7 @@ def test_the_cause_is_named_until_home_is_back(home, own, error, cause, command)
 
 def test_home_is_lost_only_if_it_has_fallen_silent():
     homing = PublicAddressTracker([])
-    homing.sought([DESK])
+    homing.addresses_to_dial([DESK])
     dead = replace(DESK, state=NodeStatus.DEAD)
     for desk in (DESK, replace(DESK, state=NodeStatus.LEFT), replace(dead, source=LAN, refuses=True)):
         assert homing.lost_home([desk]) is None
@@ -101,4 +101,4 @@ def test_no_secret_is_taken_for_an_address():
 )
 def test_peers_learn_when_a_port_was_last_reached(reached, ending):
     advert = advert_untrusted(encode_advert(replace(DESK.advert, outside_reached=reached)), DESK.node_id, 1, 0)
-    assert open_port_words(open_port("desk", advert)).endswith(ending)
+    assert describe_open_port(open_port("desk", advert)).endswith(ending)

@@ -434,7 +434,7 @@ class SimRoom:
     def _work(self, node: NodeId, job: Begin | Compute | ReadLog) -> None:
         one = self.nodes[node]
         epoch, forgotten, delay = one.epoch, one.forgotten[job.session], 0.0
-        only_guesses = isinstance(job, Compute) and job.run.only_guesses
+        only_guesses = isinstance(job, Compute) and job.run.is_draft_only
         if not (isinstance(job, ReadLog) or only_guesses):
             rows = job.run.n if isinstance(job, Compute) else 1
             delay = one.step_s * self.rng.uniform(0.8, 1.2) * (1 + self.row_share * min(rows - 1, 16))

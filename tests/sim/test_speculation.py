@@ -98,7 +98,7 @@ def test_a_head_still_gains_on_a_route_whose_released_node_drops_the_width():
 
 def test_the_loss_of_the_guesses_behind_a_token_costs_only_time():
     def lossy(message):
-        return None if isinstance(message, Reply) and message.only_guesses else message
+        return None if isinstance(message, Reply) and message.is_draft_only else message
 
     assert speed_with_head((0.3, 0.3, 0.3, 0.1), lossy) >= 1.2
 

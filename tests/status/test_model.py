@@ -85,7 +85,7 @@ def test_a_state_of_a_later_version_is_kept():
 
 def test_a_report_carries_codes_beside_its_sentences():
     long = Reason(ReasonCode.ENGINE_FAILED, "x" * 1000)
-    sent = NodeReport().with_troubles({"a": because("stopped"), "b": long, "c": NO_REASON})
+    sent = NodeReport().with_reasons({"a": because("stopped"), "b": long, "c": NO_REASON})
     report = msgspec.msgpack.decode(msgspec.msgpack.encode(sent), type=NodeReport)
     assert report.trouble("a") == because("stopped")
     assert report.trouble("b") == Reason(long.code, "x" * REASON_CHARS)

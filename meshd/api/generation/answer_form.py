@@ -20,7 +20,7 @@ from meshd.errors import CallerError
 from meshd.inference.engine import Constraint
 from meshd.inference.text.grammar import answer_grammar
 from meshd.inference.text.text import Text, encode_piece
-from meshd.inference.text.thoughts import CHANNEL_TAGS, THINK, ThoughtMarks
+from meshd.inference.text.thoughts import CHANNEL_TAGS, THINK, ReasoningMarkers
 from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, HERMES
 from meshd.inference.text.tool_parser import MessageParser
 
@@ -39,7 +39,7 @@ class AnswerForm:
     grammar: bytes = b""
     markup: bool = False  # This flag is passed to `Text.decode`.
     parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
-    thoughts: ThoughtMarks | None = None  # None means that no reasoning is expected in the text.
+    thoughts: ReasoningMarkers | None = None  # None means that no reasoning is expected in the text.
     budget: ThinkingBudget | None = None
     # If true, the model may call tools without a grammar, so the parser must detect the end of the turn.
     may_call: bool = False
@@ -90,7 +90,7 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
     answer_form = AnswerForm(
         ends, () if use.forced else stops, grammar, markup, parser, may_call=bool(use.tools) and not grammar
     )
-    return prompt, answer_form if skips_thought else await with_thoughts(answer_form, fields, owner.text, prompt)
+    return prompt, answer_form if skips_thought else await with_reasoning_tags(answer_form, fields, owner.text, prompt)
 
 
 def _markup(owner: EntryModel) -> tuple[tuple[int, str], ...]:
@@ -103,9 +103,9 @@ def _can_mask(tags: Sequence[str], owner: EntryModel) -> bool:
     return owner.reads_markup or not any(text in tag for _, text in owner.text.template.markup for tag in tags)
 
 
-async def with_thoughts(form: AnswerForm, fields: Fields, text: Text, prompt: Sequence[int]) -> AnswerForm:
+async def with_reasoning_tags(form: AnswerForm, fields: Fields, text: Text, prompt: Sequence[int]) -> AnswerForm:
     """Return ``form`` with the reasoning tags and the thinking budget that apply after ``prompt``."""
-    marks = await _thought_marks(text, prompt)
+    marks = await _reasoning_markers(text, prompt)
     if marks is None:
         return form
     budget = None
@@ -118,15 +118,15 @@ async def with_thoughts(form: AnswerForm, fields: Fields, text: Text, prompt: Se
     return replace(form, thoughts=marks if shows_tags else None, budget=budget)
 
 
-async def _thought_marks(text: Text, prompt: Sequence[int]) -> ThoughtMarks | None:
+async def _reasoning_markers(text: Text, prompt: Sequence[int]) -> ReasoningMarkers | None:
     template = text.template
     if template.tools == HARMONY:
-        return ThoughtMarks(CHANNEL_TAGS)
+        return ReasoningMarkers(CHANNEL_TAGS)
     if not template.thinks:
         return None
     may_write = await _think_tags(text, prompt)
     opened = may_write is not None and not may_write[0]
-    return ThoughtMarks(await _tags_after(text, prompt), (template.tools or HERMES).noise, opened)
+    return ReasoningMarkers(await _tags_after(text, prompt), (template.tools or HERMES).noise, opened)
 
 
 async def read_text_form(fields: Fields, owner: EntryModel) -> AnswerForm:

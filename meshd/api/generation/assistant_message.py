@@ -16,12 +16,12 @@ class AssistantMessage:
     def __init__(self, parser: MessageParser, answer_id: str) -> None:
         self._parser = parser
         self._answer_id = answer_id
-        self._said: list[MessageDelta] = []
+        self._deltas: list[MessageDelta] = []
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
         """Parse more generated text, and store and return the new content, reasoning and tool calls."""
-        self._said.append(self._parser.push(text, last=last))
-        return self._said[-1]
+        self._deltas.append(self._parser.push(text, last=last))
+        return self._deltas[-1]
 
     def finish_reason(self, reason: str) -> str:
         """Return ``tool_calls`` if the model stopped after calling tools, and ``reason`` otherwise."""
@@ -33,7 +33,7 @@ class AssistantMessage:
 
     def json(self) -> dict[str, Any]:
         """Return the complete output as a chat completion's ``message``."""
-        said = joined(self._said)
+        said = joined(self._deltas)
         empty = {"role": "assistant", "content": None if said.calls else "", "refusal": None}
         return empty | _parts(said, [self._call(call) for call in said.calls])
 

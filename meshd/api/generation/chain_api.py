@@ -19,7 +19,7 @@ from meshd.api.answer_headers import answer_headers, started_headers
 from meshd.api.attachments.notes import ignored_headers
 from meshd.api.fields import Fields
 from meshd.api.generation.answer import AnswerStream, answering
-from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form, with_thoughts
+from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form, with_reasoning_tags
 from meshd.api.generation.assistant_message import AssistantMessage
 from meshd.api.generation.instructions import AGENT_HEADER, find_instructions
 from meshd.api.generation.next_turn import prepare_next_turn
@@ -87,7 +87,7 @@ async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Requ
     else:
         prompt, form = await _prompt(source, fields, owner), await read_text_form(fields, owner)
         if source == "messages":
-            form = await with_thoughts(form, fields, owner.text, prompt)
+            form = await with_reasoning_tags(form, fields, owner.text, prompt)
     free_tokens = free_tokens_after(prompt, owner.spec, source)
     _check_forced(forced, max_tokens, free_tokens)
     with trio.move_on_at(math.inf if whole_s is None else began + whole_s) as waiting:

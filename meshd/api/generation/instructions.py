@@ -68,7 +68,7 @@ async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[
     if len(prompt) < _MIN_PROMPT_TOKENS:
         return Instructions()
     messages = fields.get("messages")
-    before, context = _before_question(messages, agent)
+    before, context = _before_user_input(messages, agent)
     size_bytes = len("".join((owner.preset.system, *map(_text, before), context)).encode())
     if size_bytes < FIRST_MARK and not fields.get("tools"):
         return Instructions()
@@ -91,7 +91,7 @@ async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[
     return Instructions(end, marks)
 
 
-def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence[_Message], str]:
+def _before_user_input(messages: Sequence[_Message], agent: str) -> tuple[Sequence[_Message], str]:
     """Return the messages before the user's first real input, and the agent context that starts its message.
 
     Every chat has some user input. If all messages look like instructions, the last one is treated as that input.

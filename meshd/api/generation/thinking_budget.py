@@ -20,7 +20,7 @@ from meshd.chain.request import Chain, Event, Events, Finished, GenerationReques
 from meshd.inference.engine import Choice
 from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.text import Text
-from meshd.inference.text.thoughts import ThoughtMarks, ThoughtSplitter
+from meshd.inference.text.thoughts import ReasoningMarkers, ReasoningSplitter
 
 _MAX_TAG_TOKENS: Final = 32  # A reasoning tag takes at most this many tokens, even at one byte per token.
 
@@ -30,7 +30,7 @@ class ThinkingBudget:
     """The limit on a response's reasoning ``tokens``, and the token ids that end the reasoning."""
 
     tokens: int
-    marks: ThoughtMarks
+    marks: ReasoningMarkers
     closing: tuple[int, ...]
 
 
@@ -51,7 +51,7 @@ class _ReasoningTokenCounter:
         self._budget = budget
         self._text = text
         self._detokenizer = Detokenizer()
-        self._splitter = ThoughtSplitter(budget.marks)
+        self._splitter = ReasoningSplitter(budget.marks)
         self._left = budget.tokens
         self.due: tuple[int, ...] = ()
         self._check()

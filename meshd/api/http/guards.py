@@ -206,7 +206,7 @@ class Access:
         link_ended = key is None and any(each.startswith("mesh-ask-") for each in given)
         # A guest with an expired key may look local behind a proxy that adds no headers.
         if link_ended and keyless.right is Right.INFER:
-            keyless = self._stranger(request)
+            keyless = self._anonymous_caller(request)
         if keyless.right >= needs:
             return keyless
         if key is not None:
@@ -230,12 +230,12 @@ class Access:
         if self.open_all:
             return Caller(Right.ADMIN)
         if not (self.trust_loopback and _is_local(request)):
-            return self._stranger(request)
+            return self._anonymous_caller(request)
         if request.user in (ROOT, None):
             return Caller(Right.ADMIN, proven=request.user == ROOT)
         return Caller(Right.INFER, f"{LOCAL_USER}{request.user} of {self.device}")
 
-    def _stranger(self, request: Request) -> Caller:
+    def _anonymous_caller(self, request: Request) -> Caller:
         return Caller(Right.READ if self.open_read else Right.NONE, anonymous_tenant(request))
 
     def key_of(self, request: Request) -> ApiKey | None:

@@ -175,7 +175,7 @@ class _KeepAliveWriter:
         async with self._lock:
             if not self._writer.started:
                 await self._writer.start(status, headers)
-            self._spoke()
+            self._reset_timer()
 
     async def send(self, data: bytes) -> None:
         try:
@@ -184,11 +184,11 @@ class _KeepAliveWriter:
             await self._lock.acquire()
         try:
             await self._writer.send(data)
-            self._spoke()
+            self._reset_timer()
         finally:
             self._lock.release()
 
-    def _spoke(self) -> None:
+    def _reset_timer(self) -> None:
         self._due = trio.current_time() + self._every_s
 
     async def beat(self) -> None:

@@ -42,7 +42,7 @@ def answer_space(fields: Fields, template: TemplateFacts, context: int) -> int:
 
 def turn_starts(messages: Sequence[ChatMessage]) -> list[int]:
     """Return the ascending message indexes at which the conversation may be cut. There is at least one."""
-    question = _last_question(messages)
+    question = _last_user_index(messages)
     starts = [
         at
         for at, message in enumerate(messages)
@@ -92,9 +92,9 @@ def _step_offsets(turn_tokens: Sequence[int], budget: int) -> Iterator[int]:
 
 def from_cut(messages: Sequence[ChatMessage], cut: int) -> list[ChatMessage]:
     """Return the messages that stay when the conversation is cut at ``cut``."""
-    question = _last_question(messages)
+    question = _last_user_index(messages)
     return [message for at, message in enumerate(messages) if at >= cut or at == question or is_instruction(message)]
 
 
-def _last_question(messages: Sequence[ChatMessage]) -> int:
+def _last_user_index(messages: Sequence[ChatMessage]) -> int:
     return max((at for at, message in enumerate(messages) if message["role"] == "user"), default=-1)

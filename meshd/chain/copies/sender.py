@@ -122,7 +122,7 @@ class _CachedHop:
     tries_left: dict[tuple[Hop, int], int]
     is_urgent: bool = True  # Replication that is not urgent waits until the node is idle.
 
-    def goes_on_in(self, later: Transcript) -> bool:
+    def is_continued_by(self, later: Transcript) -> bool:
         """Whether ``later`` is this conversation's next turn, or repeats its request."""
         known = self.replicated.hop.transcript
         return known.shared(later) > max(0, known.prompt_len - BLOCK_TOKENS)
@@ -200,7 +200,7 @@ class CopySender:
 
     def _earlier_standbys(self, hop: HopSession) -> frozenset[NodeId]:
         """Return the standbys that have KV state for this conversation's previous turn, or for most of its prompt."""
-        earlier = (each.replicated.preferred for each in reversed(self._cached) if each.goes_on_in(hop.transcript))
+        earlier = (each.replicated.preferred for each in reversed(self._cached) if each.is_continued_by(hop.transcript))
         most = max(_CAUGHT_UP_LAG_TOKENS, hop.transcript.prompt_len // 2)
         alike = (
             each.preferred for other, each in self._replicated.items() if hop.transcript.shared(other.transcript) > most
@@ -225,7 +225,7 @@ class CopySender:
         is_worth_a_piece = not in_crowd or one.new_rows >= self._settings.lag_rows
         return has_rows or (took_long and is_worth_a_piece)
 
-    def hurry(self) -> None:
+    def replicate_now(self) -> None:
         """Make every hop send its uncopied KV state to its standbys now."""
         for one in self._replicated.values():
             one.hurried = True
@@ -339,7 +339,7 @@ class CopySender:
         """
         self._drop_reopened()
         for cached in self._cached:
-            if cached.goes_on_in(wanted):
+            if cached.is_continued_by(wanted):
                 cached.is_urgent = False
 
     def _note_cached(self, one: _ReplicatedHop) -> None:
@@ -350,7 +350,7 @@ class CopySender:
         if known.foreign or not is_reused or hop.reusable < known.prompt_len:
             return
         for earlier in list(self._cached):
-            if earlier.replicated.hop.layers == hop.layers and earlier.goes_on_in(known):
+            if earlier.replicated.hop.layers == hop.layers and earlier.is_continued_by(known):
                 self._cached.remove(earlier)
         whole = [self._with_epoch(standby) for standby, feed in one.feeds.items() if self._has_enough(one, feed)]
         cached = _CachedHop(one, hop.reusable, trio.current_time() + self._settings.keep_s, dict.fromkeys(whole, 0))

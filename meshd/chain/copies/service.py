@@ -131,7 +131,7 @@ class CopyService:
         with trio.move_on_after(HANDOVER_TIMEOUT_S):
             await self._copy_across([old, *self._served.spares.values()], new)
             while True:
-                self.sender.hurry()
+                self.sender.replicate_now()
                 await trio.sleep(0.02)
                 if self.behind <= _HANDOVER_LAG_TOKENS * len(self._hops):
                     break

@@ -45,7 +45,7 @@ class BeginLine(Packed, frozen=True):
     sampling: Sampling
 
 
-class Guess(Packed, frozen=True):
+class DraftToken(Packed, frozen=True):
     """A draft token, computed for a `DraftSequence` as it stood after its change number ``seq``.
 
     ``compute_ms`` is 0 if more than one row was computed.
@@ -68,7 +68,7 @@ class DraftSequence(Protocol):
         """Truncate the sequence to ``keep`` tokens, and append ``ids``."""
         ...
 
-    async def guess(self) -> Guess:
+    async def guess(self) -> DraftToken:
         """Compute the next draft token. It may be cancelled."""
         ...
 
@@ -151,7 +151,7 @@ class LocalSequence:
             self.close()
             self._left_out = skipped
 
-    async def guess(self) -> Guess:
+    async def guess(self) -> DraftToken:
         drafter, begin = self._drafter, self._begin
         engine, prompt_len = (
             drafter.engine,
@@ -187,7 +187,7 @@ class LocalSequence:
             token = min(
                 drafter.token_of(ran.choices[-1]), drafter.vocab_size - 1
             )  # The two vocabularies may be padded differently.
-            return Guess(self._seq, token, ran.compute_ms if run.n == 1 else 0.0)
+            return DraftToken(self._seq, token, ran.compute_ms if run.n == 1 else 0.0)
 
     def close(self, *, failed: bool = False) -> None:
         del failed  # The draft model's service monitors its process, so a failure needs no action here.

@@ -36,7 +36,7 @@ class HeadDrafts:
         self.anew = False
         self._step = (-1, -1)  # This is the attempt and sequence number of the last reply.
         self._start = 0  # This many tokens were committed when the last reply arrived.
-        self._guesses: tuple[int, ...] = ()  # These are the last reply's draft tokens.
+        self._draft_tokens: tuple[int, ...] = ()  # These are the last reply's draft tokens.
         # This maps each future position to its first draft token, which is the one that is sent.
         self._open: dict[int, int] = {}
         self._tried = self._right = 0.0
@@ -64,7 +64,7 @@ class HeadDrafts:
         """Store the draft tokens of ``reply`` if it belongs to the latest step, and return whether it does."""
         if (reply.attempt, reply.seq) != self._step:
             return False
-        self._guesses = reply.drafts
+        self._draft_tokens = reply.drafts
         for position, guess in enumerate(reply.drafts, self._start):
             if self._open.setdefault(position, guess) != guess:
                 break
@@ -75,9 +75,9 @@ class HeadDrafts:
 
     def propose(self, ids: Sequence[int], ahead: Sequence[int], most: int) -> tuple[int, ...]:
         given = len(ids) - self._start + len(ahead)
-        if given >= len(self._guesses) or (*ids[self._start :], *ahead) != self._guesses[:given]:
+        if given >= len(self._draft_tokens) or (*ids[self._start :], *ahead) != self._draft_tokens[:given]:
             return ()
-        return self._guesses[given : given + most]
+        return self._draft_tokens[given : given + most]
 
     def close(self) -> None:
         """Do nothing, because the exit stage frees the head's state with the session."""

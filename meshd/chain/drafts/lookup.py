@@ -196,12 +196,12 @@ class LookupDrafts:
             guess, behind = self._step(match.place)
             self._rate(match).count(right=guess == token)
             if guess == token:
-                self._go_on(match, behind)
+                self._extend_match(match, behind)
                 return
             self._break_off(match)
         self._search()
 
-    def _go_on(self, match: _Match, place: _TextPosition) -> None:
+    def _extend_match(self, match: _Match, place: _TextPosition) -> None:
         self._match = _Match(place, match.length + 1, match.resumed)
         self._streak += 1
         if self._unproven and self._streak == _MIN_COPY_STREAK:

@@ -44,13 +44,13 @@ class DraftModel:
         self.nursery = nursery
         self.in_demand = False  # This is True if the last request asked the model for draft tokens.
         self.tried = self.right = 0
-        self._lately_tried = self._lately_right = 0.0
+        self._recent_proposed = self._recent_accepted = 0.0
 
     def begin(self, request: GenerationRequest, wake: Wake, drafters: Mapping[NodeId, ModelDrafter]) -> Drafts | None:
         """Start drafting on the first of ``drafters`` that works. Return None if there is none or the response is short."""
         if not drafters or request.max_tokens - len(request.forced) <= _SHORT_RESPONSE_TOKENS:
             return None
-        self._fade(_NEW_REQUEST_DECAY_TOKENS)
+        self._decay(_NEW_REQUEST_DECAY_TOKENS)
         drafts = ModelDrafts(self, request, wake, drafters)
         if self.in_demand:  # Prefill the draft model in parallel with the target model.
             drafts.want(len(request.prompt) + len(request.forced) + 1)
@@ -59,21 +59,23 @@ class DraftModel:
     @property
     def chance(self) -> float:
         """The draft model's recent acceptance rate."""
-        return (self._lately_right + _PRIOR_ACCEPTANCE_RATE * _PRIOR_WEIGHT) / (self._lately_tried + _PRIOR_WEIGHT)
+        return (self._recent_accepted + _PRIOR_ACCEPTANCE_RATE * _PRIOR_WEIGHT) / (
+            self._recent_proposed + _PRIOR_WEIGHT
+        )
 
     def judge(self, guess: int | None, token: int) -> None:
         """Update the acceptance rate with a final token and the draft token for its position, if there was one."""
         tried, right = guess is not None, guess == token
         self.tried, self.right = self.tried + tried, self.right + right
-        self._fade(1)
-        self._lately_tried += tried
-        self._lately_right += right
+        self._decay(1)
+        self._recent_proposed += tried
+        self._recent_accepted += right
 
-    def _fade(self, tokens: int) -> None:
+    def _decay(self, tokens: int) -> None:
         """Decay the acceptance rate towards its prior, so that a poor draft model is retried at growing intervals."""
         kept = (1.0 - _STATS_DECAY * (self.right + 1) / (self.tried + 2)) ** tokens
-        self._lately_tried *= kept
-        self._lately_right *= kept
+        self._recent_proposed *= kept
+        self._recent_accepted *= kept
 
 
 class ModelDrafts:
@@ -96,7 +98,7 @@ class ModelDrafts:
         self._ids = [*request.prompt, *request.forced]
         self._tail: list[int] = []  # These draft tokens follow the committed ones.
         # This maps each position to the token that the draft model predicted for it.
-        self._guessed: dict[int, int] = {}
+        self._drafted: dict[int, int] = {}
         self._have = 0  # The drafter has received this many tokens of the sequence.
         self._wanted = 0  # Drafting continues until the sequence has this length.
         self._more = trio.Event()
@@ -148,11 +150,11 @@ class ModelDrafts:
         if same < len(given):
             self._tail, self._wanted = given, 0
             self._have = min(self._have, first + same)
-            self._guessed = {at: guess for at, guess in self._guessed.items() if at <= first + same}
+            self._drafted = {at: guess for at, guess in self._drafted.items() if at <= first + same}
             if first + same < self._run_end:
                 self._run.cancel()
         for at, token in enumerate(new, first):
-            self._model.judge(self._guessed.pop(at, None), token)
+            self._model.judge(self._drafted.pop(at, None), token)
             self._drafter.time.fade()
         self._ids += new
         del self._tail[: len(new)]
@@ -200,7 +202,7 @@ class ModelDrafts:
         if guess.compute_ms:
             self._drafter.time.took(guess.compute_ms / 1000.0)
         if end >= len(self._ids):
-            self._guessed[end] = guess.token
+            self._drafted[end] = guess.token
         if end == len(self._ids) + len(self._tail):
             self._tail.append(guess.token)
         if len(self._ids) + len(self._tail) >= self._wanted:

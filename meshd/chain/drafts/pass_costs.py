@@ -168,7 +168,9 @@ class PassCosts:
             self._learn_wide((longer - 1.0 - redoes * max(0.0, self._row_cost.redo)) / (rows - 1))
             return
         if redoes and longer is not None:
-            self._row_cost.redo = _ewma(self._row_cost.redo, min(longer - self._stretch(rows), _MAX_ROLLBACK_COST))
+            self._row_cost.redo = _ewma(
+                self._row_cost.redo, min(longer - self._relative_pass_cost(rows), _MAX_ROLLBACK_COST)
+            )
             return
         self._row_cost.redo *= 1.0 - _COST_DECAY
         if rows == 1:
@@ -282,8 +284,8 @@ class PassCosts:
         """
         times = self._overlapped or alone
         pass_s = self._pass_s(times, width) + exit_s
-        drafting_s = times.drafting_s * self._stretch(width) + width * guess_s
-        interval_s = max(times.slowest_s * self._stretch(width) + exit_s + _STEP_OVERHEAD_S, drafting_s)
+        drafting_s = times.drafting_s * self._relative_pass_cost(width) + width * guess_s
+        interval_s = max(times.slowest_s * self._relative_pass_cost(width) + exit_s + _STEP_OVERHEAD_S, drafting_s)
         depth = min(math.ceil((pass_s + lag_s) / interval_s - 0.1), MAX_DRAFTS_IN_FLIGHT // width, deepest)
         if self._others:  # Use half of a fair share, to leave the stages mostly free for other requests.
             depth //= 2 * (1 + self._others)
@@ -301,12 +303,12 @@ class PassCosts:
         return wait_s if wait_s <= max(MAX_DRAFT_WAIT_S, alone.total_s) else math.inf
 
     def _pass_s(self, times: _StageTimes, rows: int) -> float:
-        return (self._link_s or 0.0) + _STEP_OVERHEAD_S + times.total_s * self._stretch(rows)
+        return (self._link_s or 0.0) + _STEP_OVERHEAD_S + times.total_s * self._relative_pass_cost(rows)
 
     def _redo_s(self, times: _StageTimes) -> float:
         return times.total_s * max(0.0, self._row_cost.redo)
 
-    def _stretch(self, rows: int) -> float:
+    def _relative_pass_cost(self, rows: int) -> float:
         """Return the cost of a pass of ``rows`` tokens, as a multiple of a single-token pass.
 
         The cost includes the delay to other requests on the same stage. If there are any, unmeasured tokens are assumed

@@ -137,8 +137,8 @@ class Pipeline:
                 break
             right += 1
         self.accepted += right
-        attempt.came_true(right)
-        return attempt.take_back(attempt.sent) if attempt.guesses and attempt.sent < len(self._steps.ids) else None
+        attempt.commit_drafts(right)
+        return attempt.roll_back_to(attempt.sent) if attempt.guesses and attempt.sent < len(self._steps.ids) else None
 
     def learn(self, attempt: Attempt, reply: Reply, now: float) -> None:
         """Update the cost model with the forward pass that ``reply`` completes."""
@@ -150,7 +150,7 @@ class Pipeline:
         if self._sources and attempt.windows and sent is not None and sent.seq == reply.seq:
             attempt.pipelines = attempt.pipelines or all(map(self._pipelines, attempt.nodes))
             hops = attempt.route[: len(reply.trail)]
-            for source in (each for each in self._sources if self._tells_of(each, sent.rows)):
+            for source in (each for each in self._sources if self._is_cost_sample(each, sent.rows)):
                 beside_model = [stage for stage, hop in enumerate(hops) if hop.node_id == source.node]
                 self._costs[source].learn(
                     reply.trail,
@@ -162,7 +162,7 @@ class Pipeline:
                 )
             self._missed = not drafts_accepted(reply.guess, reply.choices)
 
-    def _tells_of(self, source: Drafts, rows: int) -> bool:
+    def _is_cost_sample(self, source: Drafts, rows: int) -> bool:
         """Return whether a pass of ``rows`` tokens is a valid cost sample for ``source``.
 
         The first pass of each width includes building a graph. It is skipped for a draft model, which sends many more.

@@ -1,7 +1,7 @@
 """The client and server of the ``draft.*`` streams, which run a draft model on another node.
 
 The entry node sends `DraftInvite`, and the peer replies `Ready` once it has loaded the model. Each request then uses
-one stream, which starts with `BeginLine`. The peer returns a `Guess` for each `ChangeLine` that has not been
+one stream, which starts with `BeginLine`. The peer returns a `DraftToken` for each `ChangeLine` that has not been
 superseded. The peer need not be trusted, because the stages verify every draft. Older releases refuse the stream.
 """
 
@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import trio
 from msgspec import Meta
 
-from meshd.chain.drafts.drafter import BeginLine, DraftLatency, Guess, LocalDrafter
+from meshd.chain.drafts.drafter import BeginLine, DraftLatency, DraftToken, LocalDrafter
 from meshd.errors import BadFrame, LinkLost, MeshdError
 from meshd.links.codec import Amount, Packed, Position, TokenId
 from meshd.links.interface import Links, Stream
@@ -84,9 +84,9 @@ class RemoteSequence:
         self._seq += 1
         await self._stream.send(ChangeLine(keep, tuple(ids)).message())
 
-    async def guess(self) -> Guess:
+    async def guess(self) -> DraftToken:
         while self._stream is not None and (message := await self._stream.receive()) is not None:
-            guess = Guess.read_untrusted(message)
+            guess = DraftToken.read_untrusted(message)
             if guess.token >= self._drafter.vocab_size:
                 raise BadFrame(f"the draft token {guess.token} is not in the vocabulary")
             if guess.seq == self._seq:

@@ -240,7 +240,7 @@ class Entry:
         self._context = AnnouncedContext(parts.planned_context)
         parts.roster.changed.subscribe(self._update_context)
         self._unheard: dict[NodeId, float] = {}  # This maps each unreachable node to the time at which it was lost.
-        parts.roster.changed.subscribe(self._pardon)
+        parts.roster.changed.subscribe(self._clear_penalties)
         self._nursery: trio.Nursery | None = None
         self._streams: SessionStreams | None = None
         self._prewarmer = Prewarmer(parts.roster, lambda: self.in_flight > 0, self._read_only)
@@ -265,18 +265,18 @@ class Entry:
         if self._nursery is not None and (spec := self._parts.served.spec) is not None:
             self._context.follow(directory, spec, trio.current_time())
 
-    def _pardon(self, _directory: Directory) -> None:
+    def _clear_penalties(self, _directory: Directory) -> None:
         """Remove the routing penalties of nodes that have become reachable again."""
         for node, since in list(self._unheard.items()):
             link = self._parts.links.live(node)
             is_back = link is not None and link.last_heard >= since + RECONNECT_DELAY_S
             if is_back:
-                self._parts.planner.pardon(node)
+                self._parts.planner.clear_penalties(node)
             if is_back or trio.current_time() >= since + 2 * PENALTY_S:
                 del self._unheard[node]
 
     @property
-    def deaf(self) -> bool:
+    def seems_partitioned(self) -> bool:
         """True if this node seems partitioned: requests wait for several peers and all are silent. Abandoned attempts do not
         count."""
         awaited = {node for driven in self._driven.values() for node in driven.core.nodes} - {self._parts.self_id}
@@ -469,7 +469,7 @@ class Entry:
         if not all(offer.follows_turns for offer in offers):
             request = replace(request, answers=None)
         drafted = drafted and not request.pictures  # A draft source would propose the placeholder ids of image tokens.
-        sources, wake = parts.drafts if drafted else (), partial(self._guessed, session)
+        sources, wake = parts.drafts if drafted else (), partial(self._on_drafted, session)
         drafts = [begun for source in sources if (begun := source(request, wake, planned.hops))]
         chunk_rows = _chunk_rows(spec, parts.roster.directory, planned.hops)
         window_rows = window_rows_of(spec.hidden_size * WIRE_BYTES["fp32"])
@@ -552,7 +552,7 @@ class Entry:
         member = self._parts.roster.directory.get(node)
         return member is not None and member.advert.offer.pipelines
 
-    def _guessed(self, session: SessionId) -> None:
+    def _on_drafted(self, session: SessionId) -> None:
         if (driven := self._driven.get(session)) is not None:
             self._carry(driven, driven.core.guessed(trio.current_time()))
 

@@ -41,12 +41,12 @@ class EntryLog:
             {"layers": swap.layers.json(), "from": swap.source, "to": swap.to, "reason": swap.reason}
             for swap in failover.swaps
         ]
-        text = "; ".join(map(self._in_words, failover.swaps))
+        text = "; ".join(map(self._describe_swap, failover.swaps))
         self._log.emit(
             "failover", text=f"{text} (session {session})", session=session, hedge=failover.hedge, swaps=swaps
         )
 
-    def _in_words(self, swap: Swap) -> str:
+    def _describe_swap(self, swap: Swap) -> str:
         name = self._roster.directory.label
         target = "again" if swap.to == swap.source else name(swap.to)
         if swap.from_disk:

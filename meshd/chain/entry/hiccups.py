@@ -77,11 +77,11 @@ class OutageTracker:
         if absence and not absence.is_hearsay and at >= absence.since + RECONNECT_DELAY_S:
             absence.is_over = True
 
-    def excuse(self, paused_s: float) -> None:
+    def discount_suspension(self, paused_s: float) -> None:
         """Extend the wait by the time for which this process was suspended."""
         self._reconnect.extend(paused_s)
 
-    def came_through(self, route: Route, swaps: tuple[Swap, ...], *, with_token: bool) -> None:
+    def record_success(self, route: Route, swaps: tuple[Swap, ...], *, with_token: bool) -> None:
         """Record progress on ``route``, and make it the home route unless it is a temporary detour over spares."""
         self._went_home = False
         self._reconnect.reset()
@@ -112,7 +112,7 @@ class OutageTracker:
         self.listen_at = now + _POLL_INTERVAL_S if self.unheard else math.inf
         return back
 
-    def way_home(self, back: Collection[NodeId], *, has_route: bool) -> Rerouted | None:
+    def restored_home_route(self, back: Collection[NodeId], *, has_route: bool) -> Rerouted | None:
         """Return the home route if the nodes that are ``back`` make it complete again, or None.
 
         A working route is abandoned at most once without progress, so that a flapping node cannot stall the request.
@@ -123,9 +123,9 @@ class OutageTracker:
         self._went_home = True
         return self._home
 
-    def hopes(self, missing: Iterable[LayerRange], now: float) -> bool:
+    def expects_reconnect(self, missing: Iterable[LayerRange], now: float) -> bool:
         """Return whether to keep waiting, because nodes with the ``missing`` layers may be in a brief outage."""
-        return all(self._reconnect.renew(self._replicas.with_some(layers), now) for layers in missing)
+        return all(self._reconnect.renew(self._replicas.members_overlapping(layers), now) for layers in missing)
 
     def _may_return(self, node: NodeId) -> bool:
         member = self._replicas.member(node)

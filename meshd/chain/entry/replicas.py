@@ -214,13 +214,13 @@ class DirectoryReplicas:
         spare = self._directory().stage(hop) if hop.from_disk else None
         return spare is not None and spare.routable
 
-    def unwell(self) -> set[NodeId]:
+    def unhealthy_nodes(self) -> set[NodeId]:
         return {node for node, member in self._directory().members.items() if member.state is not NodeStatus.ALIVE}
 
     def member(self, node: NodeId) -> Member | None:
         return self._directory().get(node)
 
-    def with_some(self, layers: LayerRange) -> list[Member]:
+    def members_overlapping(self, layers: LayerRange) -> list[Member]:
         def has_some(member: Member) -> bool:
             offers = (stage.advert.offer for stage in (member, *member.spares))
             return any(each.digest == self._digest and each.layers and each.layers.overlaps(layers) for each in offers)

@@ -47,7 +47,7 @@ class RequestClock:
     def expect_tick(self, at: float) -> None:
         self._tick_at = at
 
-    def excuse_pause(self, now: float) -> float:
+    def discount_pause(self, now: float) -> float:
         """Return how long this process was suspended before ``now``, or 0, and exclude that time from the stall timeout."""
         if now < self._tick_at + PAUSED_S:
             return 0.0

@@ -105,28 +105,28 @@ class Rerouter:
         """Record that messages may have been lost with a connection."""
         self.resend_at = now
 
-    def shortage_passes(self, now: float) -> None:
+    def record_temporary_shortage(self, now: float) -> None:
         """Record a hop's report that it is only temporarily full."""
         self._passing = True
         self._clock.no_stall(now)
 
-    def sent_anew(self) -> None:
+    def record_resend(self) -> None:
         """Clear the waiting state, because the outstanding steps or queries are being sent on a route."""
         self.stuck = None
         self.resend_at = math.inf
 
-    def chunk_came(self, attempt: Attempt) -> None:
+    def record_chunk(self, attempt: Attempt) -> None:
         """Record prefill progress and clear the nodes' failures, since every replica may drop out once in a long prefill."""
-        self._replacements.came_through(attempt.nodes)
-        self.hiccups.came_through(attempt.route, attempt.swaps, with_token=False)
+        self._replacements.record_success(attempt.nodes)
+        self.hiccups.record_success(attempt.route, attempt.swaps, with_token=False)
 
-    def token_came(self, winner: Attempt, now: float) -> None:
+    def record_token(self, winner: Attempt, now: float) -> None:
         """Record that a live attempt has delivered a token, and penalise the slow or silent nodes that it left out."""
         for swap in winner.swaps:
             if swap.reason == "slow" or (swap.reason == "silent" and swap.source in self.hiccups.unheard):
                 self._replicas.penalise(swap.source, reporter=self._self, now=now)
-        self.hiccups.came_through(winner.route, winner.swaps, with_token=True)
-        self._replacements.came_through(winner.nodes)
+        self.hiccups.record_success(winner.route, winner.swaps, with_token=True)
+        self._replacements.record_success(winner.nodes)
         self.stuck = None
 
     def next_token(self) -> None:
@@ -149,12 +149,12 @@ class Rerouter:
             self.hiccups.lost(swap.source, now, is_hearsay=False, was_silent=True)
         return found
 
-    def way_home(self, now: float) -> Rerouted | None:
+    def restored_home_route(self, now: float) -> Rerouted | None:
         """Clear the failures of nodes that are reachable again, and return the original route if it can be resumed."""
         has_route = self.stuck is None
         back = self.hiccups.returned(now, has_route=has_route)
         self._replacements.returned(back)
-        return self.hiccups.way_home(back, has_route=has_route)
+        return self.hiccups.restored_home_route(back, has_route=has_route)
 
     def is_loss_likely(self, attempt: Attempt) -> bool:
         """Whether ``attempt`` leads through a node that this one could not reach for the pending token."""
@@ -185,7 +185,7 @@ class Rerouter:
             return self._wait_for_room(route, bad, reason, missing, now)
         if any(map(self._replicas.pending, missing)) or self._replacements.awaits_spares(missing):
             self.stuck = BlockedFailover(bad, reason, now + VERIFICATION_WAIT_S, now + RETRY_S)
-        elif self.hiccups.hopes(missing, now):
+        elif self.hiccups.expects_reconnect(missing, now):
             self.stuck = BlockedFailover(bad, reason, now, now + RETRY_S, pending=False)
         else:
             return StageUnavailable(list(missing))
@@ -195,11 +195,11 @@ class Rerouter:
         """Retry a blocked failover. Return the new route, an error if the wait has timed out, or None to keep waiting."""
         if now < stuck.again_at:
             return None
-        self._replacements.forgive_full()
+        self._replacements.allow_retry_of_full()
         found = self._replacements.around(route, stuck.bad, stuck.reason, self._self, now)
         if not found.missing:
             return found
-        may_come = self.hiccups.hopes(found.missing, now) or self._replacements.awaits_spares(found.missing)
+        may_come = self.hiccups.expects_reconnect(found.missing, now) or self._replacements.awaits_spares(found.missing)
         if now >= stuck.until and not may_come:
             return self._unavailable(route, stuck.bad, found.missing, now, pending=stuck.pending)
         if stuck.until <= now < stuck.until + self._spare_start_s(found.missing):
@@ -221,7 +221,7 @@ class Rerouter:
         again_s = RETRY_S if self._passing and not steps.queues else SLOT_RETRY_S
         steps.queues = True
         self._passing = False
-        if now + again_s > self._place_by and not self.hiccups.hopes(missing, now):
+        if now + again_s > self._place_by and not self.hiccups.expects_reconnect(missing, now):
             return self._unavailable(route, bad, missing, now, pending=False)
         self.stuck = BlockedFailover(bad, reason, self._place_by, now + again_s)
         return None

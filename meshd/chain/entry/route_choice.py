@@ -90,7 +90,7 @@ class RouteChooser:
         self._roster = roster
         self._planner = planner
         self._served = served
-        self._guessing = guessing
+        self._drafting = guessing
         self._pace = LoadingPace()
         self._admission = AdmissionWait()
         self.warm = WarmRoutes(roster)
@@ -193,7 +193,7 @@ class RouteChooser:
             chunk_rows=chunk_rows_of(spec.dtype),
             stride=local.stride,
             head_layers=head_layers(spec),
-            guessing=self._guessing() if request.drafts else DraftEstimate(),
+            guessing=self._drafting() if request.drafts else DraftEstimate(),
             cached=cached,
         )
 
@@ -233,7 +233,7 @@ class RouteChooser:
         progress = arriving(self._roster.directory, spec.digest, gap.missing)
         if progress is not None:
             wait.saw_layers_arrive(progress, now)
-        awaited = [wait.reconnect.renew(replicas.with_some(layers), now) for layers in gap.missing]
+        awaited = [wait.reconnect.renew(replicas.members_overlapping(layers), now) for layers in gap.missing]
         may_return = bool(awaited) and all(awaited) and left_s != 0.0
         if may_return or (pending and now < proven_by):
             return

@@ -297,14 +297,14 @@ class Session:
         """Handle timeouts."""
         if self.over:
             return []
-        if paused_s := self._clock.excuse_pause(now):
-            self._contacts.liveness.excuse(now)
-            self._rerouter.hiccups.excuse(paused_s)
+        if paused_s := self._clock.discount_pause(now):
+            self._contacts.liveness.discount_suspension(now)
+            self._rerouter.hiccups.discount_suspension(paused_s)
             self._progress(now)
         if now >= self._clock.ends_at:
             return self._fail(self._clock.timeout(self._stall_cause(), len(self.ids) - self._steps.prompt_len, now))
-        if home := self._rerouter.way_home(now):
-            return self._go_home(home, now)
+        if home := self._rerouter.restored_home_route(now):
+            return self._return_to_home_route(home, now)
         if stuck := self._rerouter.stuck:
             return self._retry(stuck, now)
         return self._check_route(now)
@@ -340,7 +340,7 @@ class Session:
         if reply.prepared:
             self._handover.prepared(reply.attempt)
             return []
-        if reply.only_guesses:
+        if reply.is_draft_only:
             return self._pump(now) if self.pipeline.extend(reply) else []
         attempt = self._attempts.get(reply.attempt)
         if reply.end - len(reply.guess) > len(self.ids) or (self._steps.scoring and not self._steps.score(reply)):
@@ -369,7 +369,7 @@ class Session:
         self._window.confirm(confirmed, attempt)
         self._clock.no_stall(now)
         if attempt is self._current and not (attempt.dead or reply.choices):
-            self._rerouter.chunk_came(attempt)
+            self._rerouter.record_chunk(attempt)
         self._progress(now)
 
     def _fill(self, need: Need, source: NodeId) -> list[Effect]:
@@ -389,7 +389,7 @@ class Session:
                 self.reconnected(lost.node, now)
             return []
         if lost.passing:
-            self._rerouter.shortage_passes(now)
+            self._rerouter.record_temporary_shortage(now)
         elif lost.why is LossReason.FULL and attempt is self._current and joined(self.route, lost.node) != self.route:
             return self._merge(lost, now)
         return self._lose({lost.node}, lost.why, source, now)
@@ -446,7 +446,7 @@ class Session:
             self._steps.guided = {winner.route[-1]: max(0, reply.end - len(reply.guess) - self._steps.prompt_len)}
         recoveries = [recovery_of(swap, winner, self._clock.token_ms(now)) for swap in winner.swaps]
         self.recoveries += recoveries
-        self._rerouter.token_came(winner, now)
+        self._rerouter.record_token(winner, now)
         losers = self._attempts.nodes - winner.nodes - self._rerouter.hiccups.home - self._handover.nodes
         ends = self._contacts.end(sorted(losers), self._attempts.number)
         self._attempts.keep_only(winner, now, position=len(self.ids) - 1)
@@ -496,7 +496,7 @@ class Session:
         self, lookup: PrefixLookup, route: Route, swaps: tuple[Swap, ...], nodes: frozenset[NodeId], now: float
     ) -> list[Effect]:
         """Move a lookup to ``route``, and query its new hops and those at ``nodes``."""
-        self._rerouter.sent_anew()
+        self._rerouter.record_resend()
         self._attempts.plan(route, swaps, now)
         return self._ask_caches(lookup.reroute(route, nodes, now), now)
 
@@ -519,7 +519,7 @@ class Session:
         start, lacking = self._caches.reuse(lookup, self._window.most_ahead)
         self._window.skip_to(start)
         swaps = (*self._current.swaps, *lookup.inexact)
-        self._rerouter.hiccups.came_through(self.route, swaps, with_token=False)
+        self._rerouter.hiccups.record_success(self.route, swaps, with_token=False)
         return self._begin(self.route, swaps, now, replayed=lacking)
 
     # --- steps --------------------------------------------------------------------------------------------------------
@@ -527,7 +527,7 @@ class Session:
     def _begin(self, route: Route, swaps: tuple[Swap, ...], now: float, *, replayed: int = 0) -> list[Effect]:
         """Start an attempt on ``route``, from the last position that the exit stage acknowledged."""
         self._caches.attempt_begins()
-        self._rerouter.sent_anew()
+        self._rerouter.record_resend()
         self._attempts.begin(route, swaps, now, position=self._window.acked, replayed=replayed)
         effects = [*self._contact(route, now), *self._pump(now)]
         self._progress(now)  # This comes last because the hedge timeout depends on how many tokens were sent.
@@ -547,7 +547,7 @@ class Session:
         known = self._window.send_known(attempt, now)
         if known and wide_draft_count(attempt):
             self._progress(now)
-        guessed = [] if self._handover.is_ready else self._window.send_guessed(attempt, now)
+        guessed = [] if self._handover.is_ready else self._window.send_speculative(attempt, now)
         return [*voids, *known, *guessed]
 
     def _verify(self, attempt: Attempt) -> list[Effect]:
@@ -617,7 +617,7 @@ class Session:
         begun = self._begin(found.route, chained(self._current.swaps, found.swaps), now, replayed=self._window.acked)
         return [Failover(found.swaps, found.route, hedge=hedge), *begun]
 
-    def _go_home(self, home: Rerouted, now: float) -> list[Effect]:
+    def _return_to_home_route(self, home: Rerouted, now: float) -> list[Effect]:
         """Abandon the current attempts, and return to the route that holds the request's KV state."""
         if lookup := self._caches.lookup:
             return self._ask_again(lookup, home.route, home.swaps, lookup.unanswered, now)
@@ -650,7 +650,7 @@ class Session:
         """Describe why the request is stalled: a broken link on its route, or else the hop that has the oldest step."""
         if broken := black_hole_among({self._self, *self._current.nodes}, self._replicas.member):
             return broken
-        hop = self._current.held_up()[0] or self.route[0]
+        hop = self._current.stalled_hop()[0] or self.route[0]
         return f"waiting for layers {hop.layers} at node {hop.node_id[:8]}"
 
     def _check_route(self, now: float) -> list[Effect]:
@@ -697,7 +697,7 @@ class Session:
             return []
         if quiet := self._contacts.quiet(current.nodes, now):
             return self._hedge(quiet, "silent", now)
-        hop, before = current.held_up()
+        hop, before = current.stalled_hop()
         if hop is None:
             return self._resend(now)
         phase = current.phase(hop)

@@ -90,7 +90,7 @@ class StepWindow:
             sends.append(self._send(attempt, attempt.sent, n, now))
         return sends
 
-    def send_guessed(self, attempt: Attempt, now: float) -> list[Send]:
+    def send_speculative(self, attempt: Attempt, now: float) -> list[Send]:
         """Return the speculative steps that may follow those in flight."""
         sends = []
         while guess := self._pipeline.follow(attempt):

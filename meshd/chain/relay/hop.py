@@ -206,14 +206,14 @@ class HopSession:
         self._last = (-1, -1)  # This is the (attempt, seq) of the newest non-empty step received.
         self._voided = (-1, -1)  # Speculative steps up to this (attempt, seq) are dropped.
         # The exit stage keeps the position and id of its last sampled token here.
-        self._drawn: tuple[int, int] | None = None
+        self._sampled: tuple[int, int] | None = None
         self._latest = step  # This is the latest non-empty step.
         self._queue: deque[_Queued] = deque()  # These steps are waiting to run.
         self._fills: deque[Fill] = deque()  # Missing rows that have arrived are computed before queued steps.
         # This is the ticket and the work item that the engine is computing.
         self._running: tuple[int, _Queued | Fill] | None = None
         # This is the ticket of a pending MTP drafting run, and the step that requested it.
-        self._guessing: tuple[int, _Queued] | None = None
+        self._drafting: tuple[int, _Queued] | None = None
         # The current engine run includes these missing rows, possibly followed by a step's own.
         self._filling: Fill | None = None
         self._want: _RowRequest | None = None  # This is the outstanding request for rows from upstream.
@@ -299,7 +299,7 @@ class HopSession:
         if len(self._queue) >= MAX_QUEUED_STEPS:
             return [self._lost(step.attempt, LossReason.FULL, "too many steps are queued at this hop")]
         self._queue.append(item)
-        return self._go(now)
+        return self._start_next(now)
 
     def void(self, void: Void, now: float, *, abort: bool) -> list[Effect]:
         """Drop the speculative steps that follow a rejected draft. With ``abort``, also cancel a running one."""
@@ -310,7 +310,7 @@ class HopSession:
             return []
         aborted, self._running = Abort(self.session, self._running[0]), None
         self._held.lost(step.start)
-        return [aborted, *self._settle_owed(now), *self._go(now)]
+        return [aborted, *self._serve_pending_needs(now), *self._start_next(now)]
 
     def begun(self, have: int) -> None:
         """Record that the engine opened this session with ``have`` cached prompt positions."""
@@ -326,7 +326,7 @@ class HopSession:
         want.wait_s = max(NEED_RETRY_S, 2.0 * (now - want.since))
         want.since, want.again_at = now, now + want.wait_s
         self._fills.append(fill)
-        return [*self._ask_for_more(now), *self._go(now)]
+        return [*self._ask_for_more(now), *self._start_next(now)]
 
     def need(self, need: Need, source: NodeId) -> list[Effect]:
         """Serve the next hop's request for missing rows."""
@@ -364,10 +364,10 @@ class HopSession:
             if self._want and self.have >= self._want.upto:
                 self._want = None
         if isinstance(item, Fill):
-            return [*self._ask_for_more(now), *self._settle_owed(now), *self._go(now)]
+            return [*self._ask_for_more(now), *self._serve_pending_needs(now), *self._start_next(now)]
         self._held.ran(item.step)
         self._stepped_from = min(self._stepped_from, item.step.start)
-        self._drawn = _continuation(item.step, ran)
+        self._sampled = _continuation(item.step, ran)
         return self._done(item, ran, now)
 
     def _done(self, item: _Queued, ran: Ran, now: float) -> list[Effect]:
@@ -375,27 +375,27 @@ class HopSession:
         effects: list[Effect] = []
         if self._queue and self._queue[0] is item:  # Otherwise the step was superseded while it ran.
             self._queue.popleft()
-            effects = [*self._pass_on(item, ran, now), *self._guess_on(item, ran)]
-        return [*effects, *self._settle_owed(now), *self._go(now)]
+            effects = [*self._pass_on(item, ran, now), *self._continue_drafting(item, ran)]
+        return [*effects, *self._serve_pending_needs(now), *self._start_next(now)]
 
     def guessed(self, ticket: int, ran: Ran) -> list[Effect]:
         """Send the MTP head's additional draft tokens to the entry node, and keep drafting unless a step has arrived."""
-        if self._guessing is None or self._guessing[0] != ticket or not ran.drafts:
+        if self._drafting is None or self._drafting[0] != ticket or not ran.drafts:
             return []
-        _, item = self._guessing
+        _, item = self._drafting
         step = item.step
         reply = Reply(step.session, step.attempt, step.seq, step.end, drafts=ran.drafts)
-        return [Send(self.entry, reply, item.source), *([] if self.computing else self._guess_on(item, ran))]
+        return [Send(self.entry, reply, item.source), *([] if self.computing else self._continue_drafting(item, ran))]
 
-    def _guess_on(self, item: _Queued, ran: Ran) -> list[Effect]:
+    def _continue_drafting(self, item: _Queued, ran: Ran) -> list[Effect]:
         """Ask the engine's MTP head, if any, for the draft tokens that the step requested beyond those in ``ran``."""
         step, plan = item.step, item.step.plan
         drafts = min(step.drafts, len(ran.drafts) + step.draft_width)
-        self._guessing = None
+        self._drafting = None
         if not ran.draft_ms or drafts <= len(ran.drafts):
             return []
         ticket = next(self._tickets)
-        self._guessing = (ticket, item)
+        self._drafting = (ticket, item)
         run = Run(
             self.session, self.layers, step.end, 0, 0, plan.prompt_len, b"", sampling=plan.sampling, drafts=drafts
         )
@@ -413,7 +413,7 @@ class HopSession:
             have = cut_before(self._latest.plan.spans, have)
             self._copied += max(0, have - self.have)
             self._held.filled(have)
-        return [*self._settle_owed(now), *self._go(now)]
+        return [*self._serve_pending_needs(now), *self._start_next(now)]
 
     def needs(self, ticket: int, have: int, now: float) -> list[Effect]:
         """Handle a run that the engine refused because its state ends at ``have``, before the run's start."""
@@ -426,7 +426,7 @@ class HopSession:
             if self._want:
                 self._want.next = have
                 return self._ask_upstream(self._want, now)
-        return [*self._settle_owed(now), *self._go(now)]
+        return [*self._serve_pending_needs(now), *self._start_next(now)]
 
     def failed(self, ticket: int, why: LossReason, detail: str, now: float, *, passing: bool = False) -> list[Effect]:
         """Report an engine failure: this hop is lost to the current attempt.
@@ -443,7 +443,7 @@ class HopSession:
             self._held.lost(0)
         attempt = item.attempt if isinstance(item, Fill) else item.step.attempt
         if attempt < self.attempt:
-            return self._go(now)
+            return self._start_next(now)
         self._queue.clear()
         self._fills.clear()
         self._owed.clear()
@@ -476,7 +476,7 @@ class HopSession:
     def log_missing(self, ticket: int, have: int, now: float) -> list[Effect]:
         """Handle a boundary log that eviction cut to ``have`` rows: refill it from upstream, then answer the `Need`."""
         if self._finished(ticket):
-            return self._compute_anew(now)
+            return self._recompute_step(now)
         asked = self._reads.pop(ticket, None)
         if asked is None:
             return []
@@ -486,7 +486,7 @@ class HopSession:
         if self.computing:
             return []  # Wait for the running computation, whose result shows where the log really ends.
         self._held.lost(have)
-        return self._settle_owed(now)
+        return self._serve_pending_needs(now)
 
     def log_failed(self, ticket: int, why: LossReason, detail: str, now: float) -> list[Effect]:
         """Report this hop as lost to the attempt that needs its unreadable log.
@@ -494,14 +494,14 @@ class HopSession:
         The held rows are unaffected. Refilling the log would fail the same way for ever.
         """
         if self._finished(ticket):
-            return self._compute_anew(now)
+            return self._recompute_step(now)
         asked = self._reads.pop(ticket, None)
         return [] if asked is None else [self._lost(asked[0].attempt, why, detail)]
 
-    def _compute_anew(self, now: float) -> list[Effect]:
+    def _recompute_step(self, now: float) -> list[Effect]:
         """Compute a repeated step after all, because the log lacks its result."""
         self._stepped_from = math.inf
-        return [*self._settle_owed(now), *self._go(now)]
+        return [*self._serve_pending_needs(now), *self._start_next(now)]
 
     # --- links and timers ---------------------------------------------------------------------------------------------
 
@@ -560,7 +560,7 @@ class HopSession:
         route = item.step.plan.route
         self._next = route[1].node_id if len(route) > 1 else None
 
-    def _go(self, now: float) -> list[Effect]:
+    def _start_next(self, now: float) -> list[Effect]:
         """Start the next queued fill or step if this hop is not computing, or request the rows that the step lacks."""
         if self.computing:
             return []
@@ -616,7 +616,7 @@ class HopSession:
 
     def _continues(self, step: Step) -> bool:
         """Whether a speculative step may run."""
-        drawn = len(step.plan.route) > 1 or self._drawn == (step.start, step.guess[-step.n])
+        drawn = len(step.plan.route) > 1 or self._sampled == (step.start, step.guess[-step.n])
         return drawn and self._held.reaches(step)
 
     def _take_over(self, step: Step) -> TakeOver:
@@ -764,7 +764,7 @@ class HopSession:
         want.again_at = now + want.wait_s
         if want.next >= want.upto:  # The missing rows have become available in the meantime.
             self._want = None
-            return self._go(now)
+            return self._start_next(now)
         fills = max(1, NEED_BYTES // max(1, FILL_ROWS * self.row_bytes))
         rows = min(NEED_ROWS, fills * FILL_ROWS)
         want.asked = min(want.upto, cut_after(self._latest.plan.spans, want.next - want.next % FILL_ROWS + rows))
@@ -775,7 +775,7 @@ class HopSession:
         self._reads[ticket] = (need, source)
         return ReadLog(self.session, self.layers, ticket, need.have, need.upto)
 
-    def _settle_owed(self, now: float) -> list[Effect]:
+    def _serve_pending_needs(self, now: float) -> list[Effect]:
         """Answer the pending `Need` requests whose rows are here now; ask upstream for the other rows."""
         if not self._owed:
             return []

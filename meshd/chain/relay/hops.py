@@ -254,7 +254,7 @@ class HopTable:
     def settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
         """Handle the outcome of a `Begin`, `Compute` or `ReadLog`."""
         # Drafting errors are ignored, since the next step detects a failed engine.
-        if isinstance(job, Compute) and job.run.only_guesses:
+        if isinstance(job, Compute) and job.run.is_draft_only:
             hop = self.hop(job.session, job.layers)
             return hop.guessed(job.ticket, outcome) if hop and isinstance(outcome, Ran) else []
         if not isinstance(job, Compute) or job is not self._queue.trying:
@@ -363,10 +363,10 @@ class HopTable:
             return []
         layers, freed = ask.hop.layers, list[Effect]()
         nothing = Send(source, Opened(ask.session, ask.attempt, layers, 0))
-        if self._misfit(ask.hop, ask.digest):
+        if self._refusal_reason(ask.hop, ask.digest):
             return [nothing]
         if ask.session not in self._sessions:
-            freed = self._make_way(ask.session, ask.rank, now)
+            freed = self._evict_or_preempt(ask.session, ask.rank, now)
             if self._crowded():
                 return [*freed, nothing]
         state = self._sessions.setdefault(ask.session, _SessionHops(source, ask.rank, now))
@@ -393,12 +393,16 @@ class HopTable:
             detail = "its KV cache has another type"
             lost = Lost(step.session, step.attempt, other.node_id, other.layers, LossReason.REFUSED, detail)
             return [Send(step.plan.entry, lost, source)]
-        why, detail, freed = LossReason.STALE, self._misfit(step.plan.route[0], step.plan.digest), list[Effect]()
+        why, detail, freed = (
+            LossReason.STALE,
+            self._refusal_reason(step.plan.route[0], step.plan.digest),
+            list[Effect](),
+        )
         if not detail and (step.plan.origin.end if step.plan.origin else 0) != step.layers.start:
             detail = f"layers {step.layers} do not follow {step.plan.origin}"
         state = self._sessions.get(step.session)
         if state is None and not detail:
-            freed = self._make_way(step.session, step.plan.rank, now)
+            freed = self._evict_or_preempt(step.session, step.plan.rank, now)
             why, detail = LossReason.FULL, self._crowded()
         passing = why is LossReason.FULL and bool(detail and step.plan.rank) and step.end > step.plan.prompt_len
         if not detail:
@@ -469,7 +473,7 @@ class HopTable:
     def _held_for(self, hop: Hop) -> HeldLayers | None:
         return self.spares.get(hop.generation) if hop.from_disk else self.held
 
-    def _misfit(self, hop: Hop, digest: str) -> str:
+    def _refusal_reason(self, hop: Hop, digest: str) -> str:
         """Return why this node cannot serve ``hop``, or "" if it can."""
         held = self._held_for(hop)
         if held is None:
@@ -505,7 +509,7 @@ class HopTable:
             return f"{self.computing} steps wait for this engine"
         return ""
 
-    def _make_way(self, session: SessionId, rank: int, now: float) -> list[Effect]:
+    def _evict_or_preempt(self, session: SessionId, rank: int, now: float) -> list[Effect]:
         """Evict abandoned sessions whose prompts or slots a new request may need, or else preempt a lower-priority one."""
         effects = self._forget(
             [session for session, state in self._sessions.items() if state.orphaned and not state.transcript.answered]

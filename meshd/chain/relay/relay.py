@@ -228,7 +228,7 @@ class Relay:
             outcome = result if isinstance(result, Ran) else _outcome_of_error(result)
             if self._streams is not None:
                 self._streams.at_once(lambda: self._carry(self.hops.settle(job, outcome, trio.current_time())))
-            if not job.run.only_guesses:  # Notify observers only after the result has been sent on.
+            if not job.run.is_draft_only:  # Notify observers only after the result has been sent on.
                 self._carry([_Stepped(job.run, result)])
 
         stop = engine.submit(job.run, settle)

@@ -70,7 +70,7 @@ class Unsaved:
     reopen: Callable[[SessionId], Awaitable[int]]
     idle: Callable[[], bool]
 
-    def goes_on_in(self, later: Unsaved) -> bool:
+    def is_continued_by(self, later: Unsaved) -> bool:
         """Return whether ``later`` extends this conversation, so that saving it saves both."""
         is_same_stage = self.engine is later.engine and self.layers == later.layers
         return is_same_stage and self.transcript.shared(later.transcript) > self.transcript.end - BLOCK_TOKENS
@@ -280,7 +280,7 @@ class DiskCache:
 
     def _queue(self, unsaved: Unsaved) -> None:
         """Queue a conversation for saving. It replaces its earlier turns and inherits their cache breakpoints."""
-        for earlier in [each for each in self._waiting if each.goes_on_in(unsaved)]:
+        for earlier in [each for each in self._waiting if each.is_continued_by(unsaved)]:
             unsaved.transcript.mark(*earlier.transcript.marks)
             self._waiting.remove(earlier)
         if len(self._waiting) < _MAX_QUEUED_SAVES:

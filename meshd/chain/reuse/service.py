@@ -124,7 +124,7 @@ class ReuseService:
 
     async def take_over(self, engine: Engine, ask: Restore) -> CachedPrefix:
         prompt = self._prompt_to_find(ask.session, ask.layers)
-        self._give_way(engine, prompt)
+        self._interrupt_background_work(engine, prompt)
         found = CachedPrefix(0)
         if self._in_own_copy(ask.session, ask.layers) < min(ask.end, prompt.end):
             opening = prompt.opening(ask.session, ask.layers, ask.reserve_tokens)
@@ -140,10 +140,10 @@ class ReuseService:
     async def open(
         self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]
     ) -> CachedPrefix:
-        self._give_way(engine, wanted)
+        self._interrupt_background_work(engine, wanted)
         return await self._lookup.open(engine, opening, wanted, alive)
 
-    def _give_way(self, engine: Engine, wanted: Transcript) -> None:
+    def _interrupt_background_work(self, engine: Engine, wanted: Transcript) -> None:
         self._copies.sender.give_way(wanted)
         if self._disk is not None:
             self._disk.give_way(engine)

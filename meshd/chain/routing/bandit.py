@@ -317,7 +317,7 @@ class BanditPlanner:
         self._last_now = now
         self._penalties.report(node, reporter, now)
 
-    def pardon(self, node: NodeId) -> None:
+    def clear_penalties(self, node: NodeId) -> None:
         """Remove the penalties of a node that has returned from a brief network outage."""
         self._penalties.lift(node)
 

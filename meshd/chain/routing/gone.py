@@ -57,7 +57,7 @@ def _is_silent_gateway(member: Member) -> bool:
     return member.advert.outside is not None and member.state is NodeStatus.DEAD and not was_on_lan
 
 
-def gone_words(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:
+def describe_gone(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:
     """Return a phrase that lists the dead or departed devices, without the remedy."""
     more = [f"and {len(gone) - _MAX_NAMED_DEVICES} more"] if len(gone) > _MAX_NAMED_DEVICES else []
     return "; ".join([*(each.words(address=addresses) for each in gone[:_MAX_NAMED_DEVICES]), *more])
@@ -77,7 +77,7 @@ def gone_report(gone: Sequence[GoneHolder]) -> GoneReport | UnsetType:
     """Return the ``gone`` field of a model's JSON status, which is unset if there are no offline devices."""
     if not gone:
         return UNSET
-    return GoneReport([each.name for each in gone], gone_words(gone), remedy(gone))
+    return GoneReport([each.name for each in gone], describe_gone(gone), remedy(gone))
 
 
 def black_hole_of_model(directory: Directory, digest: str) -> str:
@@ -95,7 +95,7 @@ def explained(error: StageUnavailable, directory: Directory, digest: str) -> Sta
         return StageUnavailable(error.missing, why=broken, retry_after_s=error.retry_after_s)
     if error.pending:
         return error
-    cause = f"{gone_words(gone, addresses=False)}: {remedy(gone)}" if gone else "`meshd doctor` looks for the cause"
+    cause = f"{describe_gone(gone, addresses=False)}: {remedy(gone)}" if gone else "`meshd doctor` looks for the cause"
     return StageUnavailable(error.missing, why=f"{NO_REPLICA}. {cause}", retry_after_s=error.retry_after_s)
 
 

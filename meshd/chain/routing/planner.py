@@ -64,7 +64,7 @@ class Planner(Protocol):
         """Penalise the link from ``reporter`` to ``node`` for 30 s, and ``node`` itself once two reporters lost it."""
         ...
 
-    def pardon(self, node: NodeId) -> None:
+    def clear_penalties(self, node: NodeId) -> None:
         """Remove the penalties of a node that has returned from a brief network outage."""
         ...
 

@@ -260,7 +260,7 @@ def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
     # The first stage is a poor place for the draft model (see `draft_peers.ranked_places`).
     if len(team) > 1 and _drafter_of(team, work) == team[0].member.node_id:
         stages.insert(max(1, len(team) - 2), stages.pop(0))
-    more_s = _guesses_s(stages, work)
+    more_s = _stage_draft_times_s(stages, work)
     more_s[-1] += stages[-1].pace.token_s * work.head_layers
     for_tokens = _partition(stages, [each.pace.token_s for each in stages], more_s, work.stride)
     for_prompt = _partition(team, [each.pace.row_s for each in team], [0.0] * len(team), work.stride)
@@ -283,15 +283,15 @@ def _partition(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Seque
     return tuple(each.hop(LayerRange(*edge)) for each, edge in zip(team, edges, strict=True))
 
 
-def _guesses_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
+def _stage_draft_times_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
     """Return the seconds that each stage spends on a draft token; all 0 if a node outside the route can draft."""
     if work.guessing.head_gain:
-        return [*[0.0] * (len(team) - 1), _MTP_DRAFTS_PER_STEP * _head_guess_s(team[-1], work)]
+        return [*[0.0] * (len(team) - 1), _MTP_DRAFTS_PER_STEP * _head_draft_s(team[-1], work)]
     drafter = _drafter_of(team, work)
     return [work.guessing.guess_s * (each.member.node_id == drafter) for each in team]
 
 
-def _head_guess_s(last: _Replica, work: RequestShape) -> float:
+def _head_draft_s(last: _Replica, work: RequestShape) -> float:
     """Return the seconds per MTP draft token, which passes through one extra layer and the output head."""
     return last.pace.token_s * (1 + work.head_layers)
 
@@ -332,10 +332,10 @@ def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[f
     step_s = [each.pace.token_s * len(hop.layers) for each, hop in stages]
     step_s[-1] += team[-1].pace.token_s * work.head_layers
     if head_gain := work.guessing.head_gain:  # An MTP head also speeds up a single node.
-        gain = head_gain(step_s, links_s, work.guessing.chance, _head_guess_s(team[-1], work))
+        gain = head_gain(step_s, links_s, work.guessing.chance, _head_draft_s(team[-1], work))
         each_s = (sum(step_s) + links_s) / gain
     else:
-        busy_s = [step + guess for step, guess in zip(step_s, _guesses_s(team, work), strict=True)]
+        busy_s = [step + guess for step, guess in zip(step_s, _stage_draft_times_s(team, work), strict=True)]
         chance = work.guessing.chance if len(team) > 1 else 0.0
         each_s = token_s(step_s, links_s, chance, max(work.guessing.guess_s, *busy_s))
     return sum(chunk_s) + (chunks - 1) * max(chunk_s), each_s * min(work.max_tokens, TYPICAL_RESPONSE_TOKENS)

@@ -85,7 +85,7 @@ class ArmStats:
         arm = self._arms.get(key)
         if arm is None:
             return ArmView(None, 0.0, 0, 1.0, "unsampled")
-        fade = self._fade(arm, now)
+        fade = self._decay(arm, now)
         mass = arm.mass * fade
         success = (1.0 + mass) / (1.0 + mass + arm.failures * fade)
         if arm.tps is None:
@@ -135,13 +135,13 @@ class ArmStats:
         if arm is None:
             self._prune(now)
             arm = self._arms[key] = Arm(now)
-        fade = self._fade(arm, now)
+        fade = self._decay(arm, now)
         arm.mass *= fade
         arm.failures *= fade
         arm.at = max(arm.at, now)
         return arm
 
-    def _fade(self, arm: Arm, now: float) -> float:
+    def _decay(self, arm: Arm, now: float) -> float:
         return float(0.5 ** (max(0.0, now - arm.at) / self._half_life_s))
 
     def _prune(self, now: float) -> None:

@@ -201,7 +201,7 @@ class Experiment:
             self._sleep_until(zero + at_s)
             if one in skipped:
                 continue
-            if not ends and not self._bearable(one, begun):
+            if not ends and not self._is_survivable(one, begun):
                 skipped.add(one)
                 self._heard("skip", one)
             elif ends:
@@ -220,7 +220,7 @@ class Experiment:
                 self._heard("strike", one)
         self._sleep_until(zero + self._plan.seconds)
 
-    def _bearable(self, one: InjectedFault, begun: Mapping[InjectedFault, float]) -> bool:
+    def _is_survivable(self, one: InjectedFault, begun: Mapping[InjectedFault, float]) -> bool:
         """Return whether each layer would keep a live replica if the fault were injected now.
 
         A busy device may recover later than scheduled.

@@ -31,7 +31,7 @@ class ChaosDisplay:
         self._places = places
         self._lock = threading.Lock()
         self._struck: dict[str, str] = {}
-        self._said: deque[str] = deque(maxlen=_MAX_LOG_LINES)
+        self._messages: deque[str] = deque(maxlen=_MAX_LOG_LINES)
         self._tally: Counter[str] = Counter()
         self._recent: deque[tuple[float, int]] = deque()
         self._phase = ""
@@ -79,7 +79,7 @@ class ChaosDisplay:
 
     def _say(self, text: str) -> None:
         line = f"{time.monotonic() - self._began:6.1f} s  {text}"
-        self._said.append(line)
+        self._messages.append(line)
         if not self._live.is_started:
             self._console.print(line, highlight=False)
 
@@ -93,7 +93,10 @@ class ChaosDisplay:
         rate = sum(n for _, n in self._recent) / _THROUGHPUT_WINDOW_S
         counts = ", ".join(f"{count} {name}" for name, count in self._tally.most_common())
         return Group(
-            Text(self._phase, style="bold"), nodes, Text(f"{rate:.0f} tokens/s   {counts}"), Text("\n".join(self._said))
+            Text(self._phase, style="bold"),
+            nodes,
+            Text(f"{rate:.0f} tokens/s   {counts}"),
+            Text("\n".join(self._messages)),
         )
 
 

@@ -96,7 +96,7 @@ def ask(
     model: Model = None,
 ) -> None:
     """Send one prompt and stream the response. If the node fails, the request continues at a peer or the next --url."""
-    prompt = _question(words)
+    prompt = _prompt_from_words(words)
     text = stdin_text() if prompt == "-" else text_of(prompt, "PROMPT")
     if not (text if raw else text.strip()):  # This usually comes from an empty variable or file in a script.
         raise UsageError(f"{'standard input' if prompt == '-' else 'PROMPT'} is empty: give a prompt")
@@ -117,7 +117,7 @@ def ask(
         typer.echo(route_line(final), err=True)
 
 
-def _question(words: Sequence[str]) -> str:
+def _prompt_from_words(words: Sequence[str]) -> str:
     """Join the words of an unquoted prompt. Raises UsageError if one looks like a model name or a node address."""
     if len(words) > 1 and (listed(words[0]) or any(_NO_PLAIN_WORD.search(word) for word in words)):
         raise UsageError("put the whole question into quotes; give a model as --model NAME, a node as --url ADDRESS")
@@ -176,7 +176,7 @@ def converse(client: Client, start: Sequence[Message], body: Mapping[str, Any], 
             if said in ("/new", "/clear"):
                 talk.clear()
             elif _COMMAND.fullmatch(said):
-                typer.echo(talk.obey(said) or _help_for(said), err=True)
+                typer.echo(talk.run_slash_command(said) or _help_for(said), err=True)
             elif said:
                 asked = with_images(said, partial(accepts_images, client, talk.body.get("model")))
                 reply(client, talk.messages, asked, talk.body, show_route=talk.show_route, inline=sys.stdin.isatty())

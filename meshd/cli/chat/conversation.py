@@ -50,7 +50,7 @@ class Conversation:
         """Remove all messages except the system message."""
         self.messages = self._system()
 
-    def obey(self, command: str) -> str | None:
+    def run_slash_command(self, command: str) -> str | None:
         """Run a slash command and return its output, or None if the command is unknown. Raises UsageError."""
         match command.split(maxsplit=2):
             case ["/set", "system", *text]:

@@ -16,7 +16,7 @@ from meshd.cli.shared.reports import first_hive, hive_of, listed_in, status_of
 from meshd.client import Client, Piece
 from meshd.errors import MeshdError
 from meshd.models.names import find_model
-from meshd.status.prompts import reading_words
+from meshd.status.prompts import describe_prefill_progress
 
 STALL_NOTICE_DELAY_S: Final = 2.0
 _POLL_S: Final = 0.5
@@ -50,7 +50,7 @@ def lacking(client: Client, model: str | None) -> str:
 def _reading(client: Client, model: str) -> str:
     """Describe the node's newest prefill for a model; "" if there is none."""
     rows = [row for row in status_of(client).reading if row.model == model and row.read]
-    return f"processing a prompt, {reading_words(rows[-1])}" if rows else ""
+    return f"processing a prompt, {describe_prefill_progress(rows[-1])}" if rows else ""
 
 
 class _StallReporter:
@@ -59,7 +59,7 @@ class _StallReporter:
     def __init__(self, what_lacks: Callable[[], str]) -> None:
         self._what_lacks = what_lacks
         self._due = time.monotonic() + STALL_NOTICE_DELAY_S
-        self._said = ""
+        self._last_note = ""
         self._in_line = False  # This is true while the printed response ends in the middle of a line.
         self._closed = threading.Event()
         self._printing = threading.Lock()
@@ -67,7 +67,7 @@ class _StallReporter:
     def heard(self, piece: Piece) -> None:
         with self._printing:
             self._due = time.monotonic() + STALL_NOTICE_DELAY_S
-            self._said = ""
+            self._last_note = ""
             if piece.text:
                 self._in_line = not piece.text.endswith("\n")
 
@@ -91,7 +91,7 @@ class _StallReporter:
             if self._closed.is_set() or self._due != due:
                 return
             self._due = time.monotonic() + (LINE_EVERY_S if text else STALL_NOTICE_DELAY_S)
-            if text and text != self._said:
+            if text and text != self._last_note:
                 typer.echo(("\n" if self._in_line else "") + f"[waiting: {text}]", err=True)
-                self._said = text
+                self._last_note = text
                 self._in_line = False

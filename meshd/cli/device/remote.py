@@ -19,7 +19,7 @@ from meshd.config_parsers import outside_address
 from meshd.errors import LocalError, NotFound, UsageError
 from meshd.node.remote import choice
 from meshd.status.documents import OpenPort, RemoteStatus, to_json
-from meshd.status.remote import open_port_words
+from meshd.status.remote import describe_open_port
 from meshd.vocabulary import MESH_PORT
 
 _PATH: Final = "/admin/remote"
@@ -90,7 +90,7 @@ def status(state: StateDir = None, as_json: Json = False) -> None:
         return
     _show(remote, as_json=False)
     for port in ports:
-        typer.echo(open_port_words(port))
+        typer.echo(describe_open_port(port))
 
 
 def _while_stopped(folder: Path) -> RemoteStatus:

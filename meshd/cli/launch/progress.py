@@ -18,7 +18,7 @@ from meshd.cli.shared.reports import status_of
 from meshd.client import Client
 from meshd.errors import MeshdError
 from meshd.status.documents import StatusDocument
-from meshd.status.prompts import read_words, reading_words
+from meshd.status.prompts import describe_finished_prefill, describe_prefill_progress
 from meshd.system.terminal import printable, unfiltered
 
 _POLL_S: Final = 1.0
@@ -127,9 +127,9 @@ class _Watcher:
         self._is_current = True
         for row in status.last_read:
             if row.model == self._model and row.request not in self._known:
-                self._display.result(f"read {read_words(row)}")
+                self._display.result(f"read {describe_finished_prefill(row)}")
         self._known = {row.request for row in status.last_read}
-        reading = [f"reading {reading_words(each)}" for each in status.reading if each.model == self._model]
+        reading = [f"reading {describe_prefill_progress(each)}" for each in status.reading if each.model == self._model]
         self._display.progress("; ".join(reading))
 
     def _requests_in(self, status: StatusDocument) -> int | None:

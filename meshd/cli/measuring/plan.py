@@ -29,7 +29,7 @@ from meshd.cli.shared.reports import peers_of
 from meshd.cli.shared.seen_room import SeenRoom
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.hosting.model import footprint_of
-from meshd.hosting.replica.placement import on_processor
+from meshd.hosting.replica.placement import cpu_placement
 from meshd.models.dtypes import DTYPES
 from meshd.models.sizes.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec, kv_type_of, with_kv_type
 from meshd.models.storage.store import LocalModel, ModelStore
@@ -88,7 +88,7 @@ def elect(
         document = peers_of(room)
     if capacity_mb is None:
         engine = DTYPES[spec.dtype].engine if spec.dtype in DTYPES else ""
-        capacity_mb = on_processor(config.Config(), engine).capacity_mb
+        capacity_mb = cpu_placement(config.Config(), engine).capacity_mb
     devices = [*devices_of(document.everybody, spec.digest), RoomDevice(_NEW_DEVICE_ID, capacity_mb, sane_ms(0))]
     decision = assign(spec, devices, settings)[_NEW_DEVICE_ID]
     if as_json:

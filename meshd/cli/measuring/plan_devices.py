@@ -42,7 +42,7 @@ class ThisDevice:
     def capability(self) -> Capability:
         # Without a handler, the logging module would print the warning a second time.
         logging.getLogger("meshd").addHandler(logging.NullHandler())
-        found = trio.run(placement.place, self.settings, self._model, placement.on_processor(self.settings))
+        found = trio.run(placement.place, self.settings, self._model, placement.cpu_placement(self.settings))
         if found.warning:
             typer.echo(found.warning, err=True)
         return found.capability
@@ -50,7 +50,7 @@ class ThisDevice:
     @cached_property
     def ram_mb_per_s(self) -> int:
         """The rate at which this CPU reads weights, or 0 if the engine cannot be timed without loading the model."""
-        return trio.run(placement.processor_speed, self.settings, self._model)
+        return trio.run(placement.cpu_read_speed, self.settings, self._model)
 
 
 def seen_room(url: Sequence[str] | None, state: Path | None) -> SeenRoom:

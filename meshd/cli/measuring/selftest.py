@@ -134,7 +134,7 @@ def _about_this_device() -> Report:
         "python": platform.python_version(),
         "system": f"{system} {details}".strip(),
         "architecture": platform.machine(),
-        "processor": device.processor_name(),
+        "processor": device.cpu_name(),
         "cores": device.cores(),
         "memory_mb": device.memory().total // MB,
         "note": "",

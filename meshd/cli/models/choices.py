@@ -38,9 +38,9 @@ class Resources:
         """Return the line about the available memory that is printed below a table of models."""
         room = self.room()
         here = size_text(room.only(self.own_id).weights_mb)
-        return f"Memory for weights: {here} here, {size_text(room.weights_mb)} in the room{self.left_out_words()}."
+        return f"Memory for weights: {here} here, {size_text(room.weights_mb)} in the room{self.describe_left_out()}."
 
-    def left_out_words(self) -> str:
+    def describe_left_out(self) -> str:
         return "".join(f". {name} is not used: {reason}" for name, reason in self.left_out.items())
 
 
@@ -165,7 +165,7 @@ def refusal_of(resources: Resources, name: str, model: SizedModel, verdict: TooL
     return DoesNotFit(
         f"{name} needs {size_text(model.weight_mb)} and {cause} is {size_text(verdict.short_mb)} short: `meshd run`"
         f" offers models that fit, `meshd invite` adds a device, and `meshd pull {name}` stores it"
-        f" anyway{resources.left_out_words()}"
+        f" anyway{resources.describe_left_out()}"
     )
 
 

@@ -135,7 +135,7 @@ def _ps_table(rows: Sequence[LoadedModel]) -> RenderableType:
         {
             "model": row.model,
             "quant": quantisation_label(row.model, row.quantisation, row.dtype),
-            "state": _in_words(row.here) if row.here else None,
+            "state": _describe_state(row.here) if row.here else None,
             "layers": str(row.layers) if row.layers else None,
             "device": row.device,
             "context": str(row.context_length) if row.context_length else None,
@@ -155,7 +155,7 @@ def _placement_text(row: LoadedModel) -> Text:
     return Text("\n".join([f"{row.model} on this node:", *lines]))
 
 
-def _in_words(status: ModelStatus) -> str:
+def _describe_state(status: ModelStatus) -> str:
     if status.state == ModelState.FAILED:
         return f"failed: {status.reason.text}"
     if status.is_starting:

@@ -85,7 +85,7 @@ def _names_in_room(meant: str, store: ModelStore, state: Path) -> list[str]:
 
 def _agrees(meant: str, state: Path) -> bool:
     """Ask the user whether to delete a model on all devices, if there are other nodes or the room lists the model."""
-    if others := _neighbours(state):
+    if others := _peer_names(state):
         return typer.confirm(f"Delete {meant} on {', '.join(others)} too?", err=True)
     listed = meant in map(stored_name, last_known_list(state))
     return listed and typer.confirm(f"Remove {meant} from the model list, and delete it on all devices?", err=True)
@@ -110,7 +110,7 @@ def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, stat
         size_bytes = weights_mb = 0
     freed = _freed(size_bytes + sum(each.size_bytes for each in downloads if not each.running), weights_mb)
     typer.echo(f"removed {meant} from the room; on this device {freed}")
-    if others := _neighbours(state):
+    if others := _peer_names(state):
         typer.echo(f"the other devices ({', '.join(others)}) delete it too, except any that was set up with --model")
 
 
@@ -138,7 +138,7 @@ def _remove_here(meant: str, store: ModelStore, state: Path) -> None:
     if meant in map(stored_name, last_known_list(state)):
         warn(f"{meant} is still on the model list, so the room keeps serving it: {everywhere}")
         return
-    if others := _neighbours(state):
+    if others := _peer_names(state):
         warn(f"{', '.join(others)} may still have files of {meant}: {everywhere}")
     if server is not None:
         warn(
@@ -162,7 +162,7 @@ def _freed(size_bytes: int, weights_mb: int) -> str:
     return f"{size_bytes // MB} MB freed{parts}"
 
 
-def _neighbours(state: Path) -> list[str]:
+def _peer_names(state: Path) -> list[str]:
     """Return the names of the room's other nodes, or an empty list if this device's node is not running."""
     peers = background.peers(state)
     return [peer.name for peer in peers.peers if peer.is_present] if peers else []

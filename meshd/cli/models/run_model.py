@@ -298,12 +298,12 @@ class Launch:
 
         Return None if the node's current advertisement can be used.
         """
-        from meshd.hosting.replica.placement import on_processor
+        from meshd.hosting.replica.placement import cpu_placement
 
         if not seen.lacks_own_memories:
             return None
         advertised_mb = int(seen.peers.me.capacity_mb) if seen.peers.me else 0
-        capacity_mb = advertised_mb or on_processor(self._settings, engine).capacity_mb
+        capacity_mb = advertised_mb or cpu_placement(self._settings, engine).capacity_mb
         if engine in ("", "llama") and ENGINES["llama"].installed:
             capacity_mb += self._gpu_mb
         return Capability(capacity_mb=capacity_mb)
@@ -381,7 +381,7 @@ class Launch:
                 raise
             raise LocalError(f"the node has exited: {background.last_error(self._folder)}") from None
         if not self._foreign:
-            sibling.fetch_where_it_pays(name, self._peers(), status_of(client), self._store)
+            sibling.fetch_if_faster(name, self._peers(), status_of(client), self._store)
         return client, name
 
     def _check_kv_type(self, wanted: str) -> None:

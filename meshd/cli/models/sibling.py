@@ -17,14 +17,14 @@ from meshd.cli.shared.common import warn
 from meshd.errors import MeshdError
 from meshd.hosting.model import footprint_of, stored_sibling
 from meshd.inference.engines import ENGINES
-from meshd.models.catalog import pays_on_one_processor, sibling_of
+from meshd.models.catalog import helps_on_shared_processor, sibling_of
 from meshd.models.hash_model import is_hash_model
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.planning.footprint import Footprint
 from meshd.status.documents import PeersDocument, StatusDocument
 
 
-def fetch_where_it_pays(name: str, peers: PeersDocument, status: StatusDocument, store: ModelStore) -> None:
+def fetch_if_faster(name: str, peers: PeersDocument, status: StatusDocument, store: ModelStore) -> None:
     """Download the draft model for the model `name`, if speculative decoding would speed up generation here.
 
     The model also works without a draft model, so a failure is only a warning. Settings are taken from the running
@@ -34,7 +34,7 @@ def fetch_where_it_pays(name: str, peers: PeersDocument, status: StatusDocument,
     if status.draft != "auto" or status.offline or not ENGINES["llama"].installed:
         return
     kernels = (status.engine_info and status.engine_info.kernels) or ""
-    pays = _has_idle_time(name, peers) or pays_on_one_processor(name, kernels)
+    pays = _has_idle_time(name, peers) or helps_on_shared_processor(name, kernels)
     if (sibling := sibling_of(name)) is None or not pays:
         return
     try:
@@ -63,7 +63,7 @@ def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices:
         return None
     if name != "auto":
         return footprint_of(LocalModel.stored(store.get(pull.ensure(name, state)[0].name)))
-    pays = devices > 1 or pays_on_one_processor(large.spec.name, kernels="auto")
+    pays = devices > 1 or helps_on_shared_processor(large.spec.name, kernels="auto")
     if not pays or large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
         return None
     if (found := stored_sibling(sibling, store)) is None:

@@ -27,7 +27,7 @@ from meshd.client import Client
 from meshd.errors import LocalError, UsageError
 from meshd.install.services.choice import installed
 from meshd.models.names import find_model
-from meshd.status.coverage import absent, in_words
+from meshd.status.coverage import absent, format_ranges
 from meshd.status.documents import ModelEntry
 from meshd.system.state_folder import holder_of
 
@@ -112,7 +112,7 @@ def _left_behind(own: ModelEntry, theirs: Mapping[str, ModelEntry]) -> str:
         return f"it still runs on {', '.join(theirs)}, so `meshd ps` lists it"
     return (
         f"the room can no longer serve it, unless {' or '.join(theirs)} has the memory to take over layers"
-        f" {in_words(gaps)}. `meshd run {own.model}` loads it here again"
+        f" {format_ranges(gaps)}. `meshd run {own.model}` loads it here again"
     )
 
 

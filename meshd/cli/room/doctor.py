@@ -28,7 +28,7 @@ from meshd.cli.shared.common import Json, NodeUrl, StateDir, console
 from meshd.cli.shared.reach import connect
 from meshd.cli.shared.reports import room_of
 from meshd.planning.capacity import usual_weights_mb
-from meshd.status.coverage import in_words
+from meshd.status.coverage import format_ranges
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents, Probe
 from meshd.status.doctor.network import is_worth_probing
@@ -90,8 +90,8 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
         of = f" of {hive.model}" if documents.others else ""
         sole = {each.name: each.layers for each in hive.sole_holders}
         for name in hive.slowdowns:
-            lost = f"layers {in_words(sole.get(name, hive.missing))}{of}"
-            effect = f"{loss} ({lost})" if (loss := hive.loss_words(name)) else f"{lost} would be unavailable"
+            lost = f"layers {format_ranges(sole.get(name, hive.missing))}{of}"
+            effect = f"{loss} ({lost})" if (loss := hive.describe_loss(name)) else f"{lost} would be unavailable"
             gone.append(f"  without {name}: {effect}")
     behind = behind_gateways(documents.peers)
     for gateway, names in behind.items():

@@ -11,8 +11,8 @@ from rich.text import Text
 
 from meshd.status.documents import Finding, OwnModel, PeerEntry, StatusDocument
 from meshd.status.model import ModelState
-from meshd.status.prompts import duration_words, read_words, reading_words
-from meshd.status.remote import open_port_words
+from meshd.status.prompts import describe_finished_prefill, describe_prefill_progress, format_duration
+from meshd.status.remote import describe_open_port
 from meshd.status.translator import is_unavailable
 from meshd.vocabulary import Q8
 
@@ -37,15 +37,18 @@ def status_summary(
         ("engine", _engine(status)),
         ("memory", _memory(status, capacity_mb)),
         ("work", _work(status)),
-        *(("remote", open_port_words(port)) for port in status.open_ports or ()),
+        *(("remote", describe_open_port(port)) for port in status.open_ports or ()),
         *(("reaches", f"{', '.join(names)} through {gateway}") for gateway, names in behind_gateways(peers).items()),
         *(
             ("warning", f"{peer.name} is unreachable from here: see `meshd doctor`")
             for peer in peers
             if peer.is_unreached
         ),
-        *(("prefill", _of_model(row.model, status) + reading_words(row)) for row in status.reading),
-        *(("last prefill", _of_model(row.model, status) + read_words(row)) for row in status.last_read[-1:]),
+        *(("prefill", _of_model(row.model, status) + describe_prefill_progress(row)) for row in status.reading),
+        *(
+            ("last prefill", _of_model(row.model, status) + describe_finished_prefill(row))
+            for row in status.last_read[-1:]
+        ),
         *((each.severity, _advice(each)) for each in (status.home_unreachable, *stops) if each),
         *(("warning", warning) for warning in status.warnings),
     ]
@@ -93,7 +96,7 @@ def _node(status: StatusDocument, *, answers: bool) -> str:
     state = f"{status.name} is {_state(status)}"
     facts = _listed(
         status.version and f"meshd {status.version}",
-        status.uptime_s and f"up for {duration_words(status.uptime_s)}",
+        status.uptime_s and f"up for {format_duration(status.uptime_s)}",
     )
     if not answers and status.state == ModelState.READY:
         return f"{state}, but a model is unavailable" + (facts and f" ({facts})")

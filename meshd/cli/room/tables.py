@@ -210,7 +210,7 @@ def hive_table(document: HiveDocument, gateways: Sequence[str] = ()) -> Renderab
     notes += [f"{start}..{end} only on {name}" for start, end, name in document.single]
     notes += _without_each(document, gateways)
     notes += [spare.words() for spare in document.spares or ()]
-    notes += document.no_spare_words()
+    notes += document.describe_no_spare()
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
     if document.trial is not UNSET:
         notes.append(
@@ -230,7 +230,9 @@ def _without_each(hive: HiveDocument, gateways: Sequence[str]) -> list[str]:
     """Return lines that describe the effect of each device's failure, or no lines if the model is already unavailable."""
     if not hive.stages or not (hive.is_whole or hive.runs_from_disk):
         return []
-    lines = [f"without {name}: {hive.loss_words(name) or 'the model would be unavailable'}" for name in hive.slowdowns]
+    lines = [
+        f"without {name}: {hive.describe_loss(name) or 'the model would be unavailable'}" for name in hive.slowdowns
+    ]
     lines += map(gateway_loss_words, gateways)
     if hive.is_whole and hive.nodes > len({*hive.slowdowns, *gateways}):
         lines.append(f"without any {'other' if lines else 'one'} device: nothing changes")

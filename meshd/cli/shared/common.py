@@ -45,7 +45,7 @@ from meshd.models.files import Progress
 from meshd.models.names import without_host
 from meshd.planning.first_answer import TRIAL_RUN, WaitPhase
 from meshd.status.documents import PeerEntry, PeersDocument
-from meshd.status.prompts import duration_words
+from meshd.status.prompts import format_duration
 from meshd.system.job_lines import JobLine
 from meshd.system.terminal import printable, unfiltered
 from meshd.vocabulary import MB, Endpoint, is_model_name
@@ -353,7 +353,7 @@ def bars(*, of_bytes: bool = True, time_left: TimeLeft | None = None) -> Iterato
         if stage not in tasks:
             tasks[stage] = shown.add_task(_LABELS.get(stage, stage), total=total_bytes or None, left="")
         shown.update(tasks[stage], completed=done_bytes, total=total_bytes or None)
-        left = _left_words(time_left, stage, done_bytes, total_bytes)
+        left = _format_time_left(time_left, stage, done_bytes, total_bytes)
         for task in shown.tasks:
             is_current = task.id == tasks[stage]
             # A finished stage without a total is hidden, because its bar would pulse indefinitely.
@@ -367,11 +367,11 @@ def bars(*, of_bytes: bool = True, time_left: TimeLeft | None = None) -> Iterato
             shown.stop()
 
 
-def _left_words(time_left: TimeLeft | None, stage: str, done_bytes: int, total_bytes: int) -> str:
+def _format_time_left(time_left: TimeLeft | None, stage: str, done_bytes: int, total_bytes: int) -> str:
     """Return text such as `ready in about 3 min`, or "" if the remaining time is unknown or very short."""
     phase = WaitPhase(_LABELS.get(stage, stage), total_bytes, done_bytes / max(total_bytes, 1))
     left_s = time_left(phase) if time_left else None
-    return f"ready in about {duration_words(left_s)}" if left_s and left_s >= _MIN_DISPLAYED_ETA_S else ""
+    return f"ready in about {format_duration(left_s)}" if left_s and left_s >= _MIN_DISPLAYED_ETA_S else ""
 
 
 def lines(
@@ -396,7 +396,7 @@ def lines(
             return
         shown[stage] = now, done
         label = _LABELS.get(stage, stage)
-        left = _left_words(time_left, stage, done_bytes, total_bytes)
+        left = _format_time_left(time_left, stage, done_bytes, total_bytes)
         ending = f", {left}" if left else ""
         if not total_bytes:
             write(JobLine(label + ending))

@@ -10,7 +10,7 @@ from msgspec import UNSET
 from meshd.inference.load_progress import LOADED
 from meshd.planning.first_answer import TRIAL_RUN
 from meshd.planning.settings import ELECTION_S
-from meshd.status.coverage import in_words
+from meshd.status.coverage import format_ranges
 from meshd.status.documents import HiveDocument, ListedEntry, OwnModel
 from meshd.status.model import ModelState, ReasonCode
 
@@ -55,7 +55,7 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
         return Waiting(stage, percent, DOWNLOAD_S, f"{own.model} is still being downloaded")
     if hive is None or own.state.is_on_its_way:
         return Waiting("starting", None, STALL_S, _stalled(own.model))
-    return Waiting("starting", None, ELECTION_S, _untaken(own, hive))
+    return Waiting("starting", None, ELECTION_S, _unassigned_error(own, hive))
 
 
 def _on_trial(name: str, hive: HiveDocument | None) -> Waiting | None:
@@ -72,9 +72,9 @@ def _on_trial(name: str, hive: HiveDocument | None) -> Waiting | None:
     return Waiting(TRIAL_RUN, _percent(hive.trial), STALL_S, _stalled(name))
 
 
-def _untaken(own: OwnModel, hive: HiveDocument) -> str:
+def _unassigned_error(own: OwnModel, hive: HiveDocument) -> str:
     """Return the error message for layers that no node can load."""
-    missing = f"no node can load layers {in_words(hive.absent)} of {own.model}"
+    missing = f"no node can load layers {format_ranges(hive.absent)} of {own.model}"
     if own.reason:
         missing += f" ({own.reason})"
     cure = "`meshd invite` adds a device's memory, and `meshd run` offers models that fit"
@@ -125,12 +125,12 @@ def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> st
         starts = row is not None and row.state.is_on_its_way
         return f"the devices are starting {name}" if starts else ""
     if hive.runs_from_disk:
-        return f"layers {in_words(hive.missing)} of {name} run from a disk"
+        return f"layers {format_ranges(hive.missing)} of {name} run from a disk"
     parts = [f"layers {arrival.layers} of {name} are {arrival.words()}" for arrival in hive.arriving]
     if hive.idle:
         parts.append(f"freeing memory for {name}")
     elif hive.absent:
-        parts.append(f"no device has loaded layers {in_words(hive.absent)} of {name} yet")
+        parts.append(f"no device has loaded layers {format_ranges(hive.absent)} of {name} yet")
     if hive.gone:
         parts.append(f"{', '.join(hive.gone.names)} held them, and went offline")
     return "; ".join(parts)

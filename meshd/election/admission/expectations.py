@@ -232,19 +232,19 @@ class Expectations:
         await self._trial.refresh(digest)
         now = trio.current_time()
         if now < self._ask_from.get(digest, now):
-            raise self._lack(missing.message)
+            raise self._missing_qspec_error(missing.message)
         self._ask_from[digest] = now + FETCH_RETRY_S
         try:
             await self._bring_qspec(digest)
         except MeshdError as error:
             self._fetch_error = error
             self._have_recorded()
-            raise self._lack(f"{missing.message}; {error.message}") from error
+            raise self._missing_qspec_error(f"{missing.message}; {error.message}") from error
         self._fetch_error = None
         await self._trial.cancel()
         return await trio.to_thread.run_sync(self._read, digest)
 
-    def _lack(self, why: str) -> ModelNotFound:
+    def _missing_qspec_error(self, why: str) -> ModelNotFound:
         return ModelNotFound(why if self._trial_share() is None else "the model's trial run is under way")
 
     async def _replace(self, digest: str) -> None:

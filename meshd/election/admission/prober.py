@@ -63,12 +63,12 @@ class Prober:
         self._rng = rng
         self._on_verdict = on_verdict
         self._on_event = on_event
-        self._news = trio.Event()
+        self._wakeup = trio.Event()
         self.counters = {"probes_passed": 0, "probes_failed": 0, "probes_missed": 0, "quarantined": 0}
 
     def wake(self) -> None:
         """Wake the prober: the room may have changed."""
-        self._news.set()
+        self._wakeup.set()
 
     def quarantine(self, node: NodeId, reason: str) -> None:
         """Stop traffic to a node that computed a wrong result, until it passes a probe again."""
@@ -98,7 +98,7 @@ class Prober:
         """Probe until cancelled."""
         async with trio.open_nursery() as probes:  # `VerdictBook` limits the number of concurrent probes.
             while True:
-                self._news = trio.Event()
+                self._wakeup = trio.Event()
                 now = trio.current_time()
                 self._book.observe((m.advert for m in self._directory().peers if _present(m)), now)
                 digest = self._digest()
@@ -108,7 +108,7 @@ class Prober:
                     continue
                 deadline = self._book.deadline(digest) if digest else trio.current_time() + _RETRY_S
                 with trio.move_on_at(deadline):
-                    await self._news.wait()
+                    await self._wakeup.wait()
 
     async def _probe(self, subject: Subject) -> None:
         await self._bring_verdict(subject)

@@ -290,7 +290,7 @@ class EquipRun:
             worker.did(f"new identity {answer.node_id[:8]}: it had that of {plan.renew}")
         if not plan.serving:
             self._give_settings(worker, plan)
-        plan.dirty |= self._installer.surround(worker)
+        plan.dirty |= self._installer.install_integrations(worker)
         if plan.serving:
             return
         with self._turn:  # Only one device may elect its layers at a time.

@@ -90,7 +90,7 @@ class Rotation:
     def run(self) -> None:
         """Rotate the key. Raises LocalError unless every device can take part: waiting is safe, continuing is not."""
         self.fleet.each(self._check_ready)
-        self._all_well("nothing was changed")
+        self._require_no_failures("nothing was changed")
         if self.dry_run:
             for worker in self.fleet.workers:
                 worker.outcome.changes += [*([f"bar {self.barred[:8]}"] if self.barred else []), *STEPS]
@@ -100,7 +100,7 @@ class Rotation:
             self.ledger.bar(self.barred)
             self.ledger.save()
             self.fleet.each(self._bar)
-            self._all_well("no key was changed")
+            self._require_no_failures("no key was changed")
         if not self.ledger.key:
             self.ledger.set_key(self.fleet.workers[0].ask("get_key", KeyLines).lines)
         if self._was_complete():
@@ -117,7 +117,7 @@ class Rotation:
                 with self.fleet.progress.step(f"both API keys work for {self.grace_s:g} s more (--grace)"):
                     time.sleep(self.grace_s)
             self.fleet.each(lambda worker, step=step, ring=ring: self._push(worker, step, ring))  # type: ignore[misc]  # mypy cannot type a lambda's defaults
-            self._all_well(f"the rotation stopped before all could {step}; no request is lost meanwhile")
+            self._require_no_failures(f"the rotation stopped before all could {step}; no request is lost meanwhile")
             self.ledger.set_key(ring)
         self.ledger.set_pending_key("")
 
@@ -163,7 +163,7 @@ class Rotation:
         until(taken_up, KEY_RELOAD_TIMEOUT_S, lambda: f"its daemon uses {shown or 'an unknown key'} instead of {ids}")
         worker.did(f"{step} ({ids[0]} sends)")
 
-    def _all_well(self, stopped: str) -> None:
+    def _require_no_failures(self, stopped: str) -> None:
         failed = [str(worker.device) for worker in self.fleet.workers if worker.outcome.error]
         if failed:
             raise LocalError(

@@ -73,7 +73,7 @@ class Upgrade:
         status = worker.outcome.status
         runs_it = status is not None and status.version == version and not facts.untold
         unchanged = not wanted.missing or (worker in self._lacking and facts.stamp == stamp and not wanted.damage)
-        if not self._installer.surround(worker) and unchanged and status and runs_it:
+        if not self._installer.install_integrations(worker) and unchanged and status and runs_it:
             self.fleet.remember(worker, status)
             worker.doing("up to date")
             return

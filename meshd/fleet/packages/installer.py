@@ -62,7 +62,7 @@ class Installer:
     """Plans and builds environments on devices. ``place`` is this run's scratch folder."""
 
     def __init__(self, wish: InstallOptions, cargo: WheelSet, ledger: Ledger, place: Path) -> None:
-        self._wish, self._cargo, self._ledger, self._place = wish, cargo, ledger, place
+        self._software_options, self._wheel_set, self._ledger, self._place = wish, cargo, ledger, place
         self._llama = LlamaBuilds(ledger.folder / "wheels", cargo, place)
         self._bundles = Bundles(ledger.folder / "wheels")
         self._lock = threading.Lock()
@@ -70,22 +70,22 @@ class Installer:
     def build_wheel(self, workers: Sequence[Worker]) -> None:
         """Build meshd's wheel, if one of these devices may get it. Call this before `plan`. Raises LocalError."""
         well = [worker for worker in workers if not worker.outcome.error]
-        if well and not self._wish.dry_run:
-            self._cargo.build(self._place, well[0].progress)
+        if well and not self._software_options.dry_run:
+            self._wheel_set.build(self._place, well[0].progress)
             self._add_kernels(well)
 
     def _add_kernels(self, workers: Sequence[Worker]) -> None:
         """Add the kernels for these devices to meshd's wheel. A compilation failure only produces a warning."""
-        if self._cargo.is_supplied:
+        if self._wheel_set.is_supplied:
             return
         for worker in workers:
             system = "darwin" if worker.facts.system == "Darwin" else "linux"
             targets = targets_of(system, worker.facts.arch)
             try:
-                kernels.supply(targets, offline=self._wish.offline, say=worker.doing)
+                kernels.supply(targets, offline=self._software_options.offline, say=worker.doing)
             except InstallFailed as error:
                 worker.outcome.warnings.append(f"{error}; it may compute more slowly")
-            self._cargo.add_kernels(targets)
+            self._wheel_set.add_kernels(targets)
 
     def plan(self, worker: Worker, room_engine: str) -> Installation:
         """Check a device's installed software, and choose the meshd build and the engine to install."""
@@ -93,9 +93,9 @@ class Installer:
         has = facts.software
         worker.doing("checking its software")
         engine = worker.device.options.engine
-        wish = dataclasses.replace(self._wish, engine=engine)
+        wish = dataclasses.replace(self._software_options, engine=engine)
         llama = not wish.offline or any(
-            wheels.package_of(wheel.name.partition("-")[0]) == PACKAGE for wheel in self._cargo.others
+            wheels.package_of(wheel.name.partition("-")[0]) == PACKAGE for wheel in self._wheel_set.others
         )
         extra, otherwise = (extra_for(wish, facts, room_engine=room_engine, llama=had) for had in (llama, False))
         if extra and not has.engine:  # A partial engine from an interrupted run may be filling the disk.
@@ -104,9 +104,13 @@ class Installer:
         if engine is None and (reason := obstacle(extra, worker.facts)):
             worker.outcome.warnings.append(f"an entry without layers: {reason}")
             extra = ""
-        stamp = self._cargo.stamp(extra=extra, system_site_packages=self._shares_system(worker))
-        version = self._cargo.version
-        if stamp != facts.stamp and not self._wish.downgrade and is_downgrade(has, version, self._cargo.dated):
+        stamp = self._wheel_set.stamp(extra=extra, system_site_packages=self._shares_system(worker))
+        version = self._wheel_set.version
+        if (
+            stamp != facts.stamp
+            and not self._software_options.downgrade
+            and is_downgrade(has, version, self._wheel_set.dated)
+        ):
             older = "an older commit" if has.version == version else version
             raise DeviceFailed(
                 f"this would downgrade meshd {has.version} to {older}; update the meshd here, or pass --downgrade"
@@ -120,11 +124,11 @@ class Installer:
 
     def _shares_system(self, worker: Worker) -> bool:
         """Return whether to use system site-packages. Termux always does, because PyPI has few Android wheels."""
-        return bool(self._wish.system_site_packages or worker.facts.termux)
+        return bool(self._software_options.system_site_packages or worker.facts.termux)
 
     def _tidy(self, worker: Worker, needed_mb: int) -> None:
         before = worker.facts.disk_free_mb
-        if before < needed_mb and not self._wish.dry_run:
+        if before < needed_mb and not self._software_options.dry_run:
             free = worker.ask("tidy", CleanupResult, timeout_s=PIP_TIMEOUT_S).disk_free_mb
             worker.found = dataclasses.replace(worker.facts, disk_free_mb=free)
             if free >= needed_mb or before < MIN_FREE_DISK_MB <= free:
@@ -163,7 +167,7 @@ class Installer:
 
         With ``--wheels``, pip is offline and uses the supplied wheels.
         """
-        return extra == "gguf" and not self._wish.offline
+        return extra == "gguf" and not self._software_options.offline
 
     def build(self, worker: Worker, wanted: Installation) -> BuiltEnvironment:
         """Build an environment and return its metadata. Raises DeviceFailed if the device would lose its engine."""
@@ -173,7 +177,7 @@ class Installer:
         shared, cuda = self._shares_system(worker), extra == "engine" and wants_cuda(facts)
         beside = [self._llama.wheel(worker)] if self._brings_llama(extra) else []
         archive = self._llama.archive(worker)
-        needs = [text for text in wheels.requirements(self._cargo.own, extra) if wheels.package_of(text) != PACKAGE]
+        needs = [text for text in wheels.requirements(self._wheel_set.own, extra) if wheels.package_of(text) != PACKAGE]
         needs += [text for wheel in beside for text in wheels.requirements(wheel, "")]
         others, lacking = self._dependencies(worker, needs, cuda=cuda)
         _keep_engine(facts, wanted, lacking)
@@ -184,12 +188,12 @@ class Installer:
         if not reuse:
             self._free_space(worker, DISK_MB[extra])
         with self._lock:
-            payload = self._cargo.pack(self._place, [] if reuse else [*others, *beside])
+            payload = self._wheel_set.pack(self._place, [] if reuse else [*others, *beside])
         index = ["--no-index"]
-        if shared and not self._wish.offline:
+        if shared and not self._software_options.offline:
             index = ["--extra-index-url", TORCH_INDEX] if extra == "engine" and not facts.nvidia else []
         worker.doing(
-            f"installing meshd {self._cargo.version}{ENGINE_SUFFIXES[extra]} ({payload.stat().st_size >> 20 or 1} MB)"
+            f"installing meshd {self._wheel_set.version}{ENGINE_SUFFIXES[extra]} ({payload.stat().st_size >> 20 or 1} MB)"
         )
         about = worker.ask(
             "build",
@@ -197,17 +201,17 @@ class Installer:
             payload=payload,
             timeout_s=PIP_TIMEOUT_S,
             stamp=wanted.stamp,
-            wheel=self._cargo.own.name,
+            wheel=self._wheel_set.own.name,
             extra=extra,
             beside=[wheel.name for wheel in beside],
             archive=archive,
-            bundled=not (shared or self._wish.offline),
+            bundled=not (shared or self._software_options.offline),
             index=index,
             system_site_packages=shared,
             reuse=reuse,
             fresh=bool(wanted.damage),
             lacking=lacking,
-            labels={"packages": packages, "dated": self._cargo.dated, "cuda": cuda},
+            labels={"packages": packages, "dated": self._wheel_set.dated, "cuda": cuda},
         )
         _keep_engine(facts, wanted, about.warning)
         if wanted.damage:
@@ -218,9 +222,9 @@ class Installer:
 
     def _dependencies(self, worker: Worker, needs: list[str], *, cuda: bool) -> tuple[list[Path], str]:
         """Return the dependency wheels to upload, and the error if the engine's wheels had to be left out."""
-        if self._wish.offline or self._shares_system(worker):
-            return [wheel for wheel in self._cargo.others if wheels.fits(wheel.name, worker.facts.arch)], ""
-        pins, basic = wheels.pins(), wheels.requirements(self._cargo.own, "")
+        if self._software_options.offline or self._shares_system(worker):
+            return [wheel for wheel in self._wheel_set.others if wheels.fits(wheel.name, worker.facts.arch)], ""
+        pins, basic = wheels.pins(), wheels.requirements(self._wheel_set.own, "")
         try:
             return self._bundles.wheels(worker, needs, pins, cuda=cuda), ""
         except DeviceFailed as failed:
@@ -238,7 +242,7 @@ class Installer:
         }
         return [change for change, is_done in done.items() if not is_done]
 
-    def surround(self, worker: Worker) -> bool:
+    def install_integrations(self, worker: Worker) -> bool:
         """Install the read key, the link on the PATH and the boot service. Return whether that needs a restart."""
         facts = worker.facts
         with self._lock:

@@ -38,7 +38,7 @@ class LlamaBuilds:
     """
 
     def __init__(self, folder: Path, cargo: WheelSet, scratch: Path) -> None:
-        self._folder, self._cargo, self._scratch = folder, cargo, scratch
+        self._folder, self._wheel_set, self._scratch = folder, cargo, scratch
         self._downloads, self._fetching = Downloads(folder / "archives"), threading.Lock()
         self._archives: dict[str, Archive] = {}  # The keys are device addresses.
         # The results are cached, because GitHub's API has an hourly rate limit.
@@ -73,7 +73,7 @@ class LlamaBuilds:
         return found.origin() if found else None
 
     def _send(self, worker: Worker, archive: Archive) -> None:
-        request = {"archive": archive.origin(), "wheel": self._cargo.own.name}
+        request = {"archive": archive.origin(), "wheel": self._wheel_set.own.name}
         with self._fetching:
             files = [
                 self._downloads.fetch(file.place(os.environ.get("MESHD_LLAMA_MIRROR")), file.sha256)
@@ -87,7 +87,7 @@ class LlamaBuilds:
             if worker.facts.lacks_openmp:
                 path, flags = self._folder / worker.facts.arch / archives.OPENMP, platform_flags(worker.facts)
                 files.append(self._kept(path, lambda place: llama.openmp_runtime(place, flags)))
-            payload = self._cargo.pack(self._scratch, files)
+            payload = self._wheel_set.pack(self._scratch, files)
         worker.order("library", payload=payload, timeout_s=PIP_TIMEOUT_S, **request)
 
     @property
@@ -132,7 +132,7 @@ class LlamaBuilds:
         return next(self._place(facts).glob("*.whl"), None)
 
     def _order(self) -> dict[str, str]:
-        allowed = (text for text in requirements(self._cargo.own, "gguf") if package_of(text) == PACKAGE)
+        allowed = (text for text in requirements(self._wheel_set.own, "gguf") if package_of(text) == PACKAGE)
         return {"requirement": next(allowed, PACKAGE), "recipe": source_build.recipe()}
 
     def _place(self, facts: DeviceFacts) -> Path:

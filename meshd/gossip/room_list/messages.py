@@ -231,7 +231,7 @@ class NodeReport(Struct, frozen=True):
     presets: PresetRecords = ()
     codes: Annotated[dict[_Name, _Word], Meta(max_length=MAX_LISTED)] = {}
 
-    def with_troubles(self, troubles: Mapping[str, Reason]) -> NodeReport:
+    def with_reasons(self, troubles: Mapping[str, Reason]) -> NodeReport:
         """Return a copy of this report with ``troubles``: the reason for not serving each model, by name."""
         given = {name: reason for name, reason in troubles.items() if reason}
         texts = {name: reason.text[:REASON_CHARS] for name, reason in given.items()}

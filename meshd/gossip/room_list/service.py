@@ -315,7 +315,7 @@ class ListService:
             self._merge(older_nodes.from_older(self.table, sync.records, peer, self.own.told), members, {})
             records = older_nodes.for_older(self.table, peer, sync.report)
             translated = ListSync(records, self._epoch, self._report).message()
-        self._note_told(peer, older=translated is not None)
+        self._record_sent_state(peer, older=translated is not None)
         self._reports = {node: known for node, known in self._reports.items() if self._roster.directory.get(node)}
         epoch, known = self._reports.get(peer, (-1, NodeReport()))
         if (sync.epoch, sync.report.serial) > (epoch, known.serial):
@@ -373,7 +373,7 @@ class ListService:
     def _deletions(self) -> dict[str, ListRecord]:
         return {each.model.name: each for each in self.table.records() if each.deleted and self.is_to_give_up(each)}
 
-    def _note_told(self, peer: NodeId, *, older: bool) -> None:
+    def _record_sent_state(self, peer: NodeId, *, older: bool) -> None:
         told = {node: each for node, each in self.own.told.items() if node != peer}
         if older:
             told[peer] = SentState.of(self.table)

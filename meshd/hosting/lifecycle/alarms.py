@@ -86,9 +86,9 @@ class OverclaimWatch:
         for hop in route:
             member = self._roster.directory.get(hop.node_id)
             if member is not None and not (member.health.jammed or hop.from_disk):
-                self._weigh(member, hop, tokens)
+                self._check_claim_ratio(member, hop, tokens)
 
-    def _weigh(self, member: Member, hop: HopReport, tokens: int) -> None:
+    def _check_claim_ratio(self, member: Member, hop: HopReport, tokens: int) -> None:
         node, advert = hop.node_id, member.advert
         run = advert.epoch, advert.offer.generation
         before = self._measured.ratio(node, run)

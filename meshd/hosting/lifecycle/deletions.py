@@ -63,7 +63,7 @@ def deletion_of_replaced(record: ListRecord, store: StoreSnapshot, situation: Si
     return Delete(fallback_name(name, former), former, keys=situation.table.keys, replaced=name)
 
 
-def heeds_deletion(model: ListEntry, situation: Situation) -> bool:
+def deletion_applies(model: ListEntry, situation: Situation) -> bool:
     """Return whether a newly received deletion applies to this node, which requires that it took part in the model."""
     has_slot = situation.slot_named(model.served_name) is not None
     return situation.config.follows_room or model.name in situation.joined or has_slot
@@ -162,7 +162,7 @@ def still_holds(delete: Delete, table: ListTable) -> bool:
     return not is_rekeyed and table.files(delete.name) is None
 
 
-def heirs(delete: Delete, table: ListTable) -> list[str]:
+def names_sharing_files(delete: Delete, table: ListTable) -> list[str]:
     """Return the names on the model list that share the files of a deleted model.
 
     These names must be added to the store before the deletion, or the files would be deleted too. The result is empty

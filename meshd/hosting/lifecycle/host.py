@@ -222,7 +222,7 @@ class ModelHost:
             waited_s=now - self._outdated_at,
         )
 
-    def reside(self, residence: Residence | None, *, hidden: bool) -> None:
+    def set_residence(self, residence: Residence | None, *, hidden: bool) -> None:
         """Set the model's advertised `Residence`, and whether its layers are hidden."""
         self.residence = residence
         self.hidden = hidden

@@ -38,12 +38,12 @@ class KvTypeSwitcher:
         digest = local.spec.digest
         record = self._table.get(slot.name)
         replaced = self._table.settings.get(record.replaces) if record else None
-        for choice in (replaced.kv_type if replaced else None, self._setting if self._is_meant(slot) else None):
+        for choice in (replaced.kv_type if replaced else None, self._setting if self._applies_to(slot) else None):
             if choice is not None and not local.no_q8:
                 self._table.merge_settings({digest: ModelSettings(kv_type=choice)})
         return local.with_kv_type(self._table.kv_type(digest))
 
-    def _is_meant(self, slot: Slot) -> bool:
+    def _applies_to(self, slot: Slot) -> bool:
         """Return whether ``--kv-type`` applies to this slot. It applies to the ``--model`` models, or to all if none is set."""
         return not self._config.models or slot.config.model in self._config.models
 
@@ -90,7 +90,7 @@ class KvTypeSwitcher:
         """A warning for each model whose KV type differs from ``--kv-type``."""
         asked = self._config.kv_type
         found = []
-        for slot in filter(self._is_meant, self._hosts.shown()):
+        for slot in filter(self._applies_to, self._hosts.shown()):
             kv_type = self._table.kv_type(slot.digest)
             if asked in (None, kv_type) or slot.host is None or slot.local is None or slot.local.embedder:
                 continue

@@ -107,7 +107,7 @@ class Participation:
     def note_failed_fetch(self, name: str, error: MeshdError) -> None:
         earlier = self._failed_fetches.get(name)
         since = earlier.since if earlier else trio.current_time()
-        text = _nobody_has(name) if isinstance(error, ModelNotFound) else error.message
+        text = _no_holder_message(name) if isinstance(error, ModelNotFound) else error.message
         self._failed_fetches[name] = _FailedFetch(since, Reason(ReasonCode.UNAVAILABLE, text))
 
     def note_store_fault(self, error: MeshdError) -> None:
@@ -176,5 +176,5 @@ class Participation:
         self._hosts.arrange(sorted(places, key=lambda slot: (waits(slot), places[slot])))
 
 
-def _nobody_has(name: str) -> str:
+def _no_holder_message(name: str) -> str:
     return f"no online device has its files: start the one that had them, or fetch it again with `meshd pull {name}`"

@@ -96,9 +96,9 @@ def reconcile(models: Mapping[str, DesiredModel], situation: Situation) -> dict[
     """
     jobs = (
         *_delete_pending(situation),
-        *_tend_slots(models, situation),
+        *_reconcile_slots(models, situation),
         *_fill_places(models, situation),
-        *_stock_listed(situation),
+        *_fetch_listed_metadata(situation),
     )
     plan: dict[str, list[Effect]] = {}
     for name, effects in jobs:
@@ -115,7 +115,7 @@ def _delete_pending(situation: Situation) -> Iterator[_Job]:
 # --- models that have a slot ------------------------------------------------------------------------------------------
 
 
-def _tend_slots(models: Mapping[str, DesiredModel], situation: Situation) -> Iterator[_Job]:
+def _reconcile_slots(models: Mapping[str, DesiredModel], situation: Situation) -> Iterator[_Job]:
     for slot in situation.slots:
         if slot.phase is SlotPhase.STOPPING:
             continue
@@ -214,7 +214,7 @@ def _may_find(model: DesiredModel, situation: Situation) -> bool:
     return model.origin is not Origin.LIST or _may_try(model.name, situation)
 
 
-def _stock_listed(situation: Situation) -> Iterator[_Job]:
+def _fetch_listed_metadata(situation: Situation) -> Iterator[_Job]:
     """Yield the jobs that store the metadata files of every listed model that this node may serve."""
     store = situation.store
     if store is None:

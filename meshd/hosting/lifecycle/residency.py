@@ -200,13 +200,13 @@ class ResidencyService:
         self._show(residents, now)
         self._plan(residents, now)
         self._show(residents, now)
-        self._tend_tokenizers(residents, now)
+        self._reconcile_tokenizers(residents, now)
         if not self._in_use(self._roster.directory):
             self._needed = trio.Event()
             for resident in residents:  # A node with a single model always loads as much as fits.
                 resident.host.served.note_memory(lost=False)
 
-    def _tend_tokenizers(self, residents: list[_Resident], now: float) -> None:
+    def _reconcile_tokenizers(self, residents: list[_Resident], now: float) -> None:
         """Start the tokenizers that are needed and stop the others.
 
         If a request is waiting for a model to load, its tokenizer starts in parallel.
@@ -288,7 +288,7 @@ class ResidencyService:
             # work.
             withdrawn = host.residence is not None and host.residence.layers is None
             hidden = resident.replica.state is ReplicaState.LEAVING and withdrawn and not _gaps(host)
-            host.reside(self._residence(resident, now) if in_use else None, hidden=hidden)
+            host.set_residence(self._residence(resident, now) if in_use else None, hidden=hidden)
         shown = self.free_bytes, [(host.residence, host.hidden, self.why_empty(host)) for host in self._residents]
         if shown != self._shown:
             self._shown = shown
@@ -324,7 +324,7 @@ def _unsettled(slot: Slot) -> bool:
     host = slot.host
     if host is None or host.serving.replica is None:
         return False
-    return not host.gaps.was_whole and host.serving.replica.cramped
+    return not host.gaps.was_whole and host.serving.replica.is_short_of_kv
 
 
 def _is_changing(member: Member, digest: str) -> bool:

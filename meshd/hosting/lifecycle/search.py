@@ -46,7 +46,7 @@ class NameSearch:
         self._writer = writer
         self._news = news
         self._store = ModelStore(config.store, config.state)
-        self._neighbours_from = 0.0  # Peers are not queried again before this time.
+        self._query_peers_at = 0.0  # Peers are not queried again before this time.
         self._source_from = 0.0
         self._refusals = 0  # This counts how often the source has refused the model.
         self.pull = model.SourcePull(config, log)
@@ -59,7 +59,7 @@ class NameSearch:
         while True:
             news = self._news.upcoming
             try:
-                found = await self._from_store() or await self._from_neighbours() or await self._from_source()
+                found = await self._from_store() or await self._from_peers() or await self._from_source()
             except StoreMissing as error:
                 found = None
                 self.trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
@@ -78,26 +78,26 @@ class NameSearch:
     async def _stored(self, digest: str) -> LocalModel | None:
         return await in_store_thread(model.by_digest, digest, self._store)
 
-    async def _from_neighbours(self) -> LocalModel | None:
+    async def _from_peers(self) -> LocalModel | None:
         offer = rooms_offer(self._roster.directory, self._config.model)
-        if offer is None or trio.current_time() < self._neighbours_from:
+        if offer is None or trio.current_time() < self._query_peers_at:
             return None
         try:
             held = await self._stored(offer.digest) or await self._fetcher.fetch_metadata(offer.digest)
-            if await in_store_thread(self._has_namesake, held, offer.model):
+            if await in_store_thread(self._has_name_conflict, held, offer.model):
                 self.warning = await self._writer.adopt(Adopt(offer.model, offer.digest))
                 held = await self._stored(offer.digest) or held
         except MeshdError as error:
             self.trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
             # The local disk failed, so an immediate retry would be pointless.
             if isinstance(error, StoreFull | StateError):
-                self._neighbours_from = trio.current_time() + RETRY_S
+                self._query_peers_at = trio.current_time() + RETRY_S
             return None
         if self._config.model is None:
             return held
         return await self._from_store()
 
-    def _has_namesake(self, held: LocalModel, name: str) -> bool:
+    def _has_name_conflict(self, held: LocalModel, name: str) -> bool:
         """Whether the room's name for ``held`` means another model in this store."""
         if held.spec.name == name:
             return False
@@ -116,12 +116,12 @@ class NameSearch:
             self._log.emit("failed", level="error", reason=error.message)
             if isinstance(error, ModelRefused):  # Other errors are transient.
                 self._refusals += 1
-                if not self._neighbour_may_come():
+                if not self._peer_may_supply():
                     raise
         self._source_from = trio.current_time() + RETRY_S
         return await self._from_store()
 
-    def _neighbour_may_come(self) -> bool:
+    def _peer_may_supply(self) -> bool:
         """Return whether a peer may still supply a model that its source has refused."""
         if self._roster.directory.peers:
             return self._refusals < 2  # A peer that is starting will advertise its model before the next attempt.

@@ -20,7 +20,7 @@ from meshd.errors import CallerError, MeshdError, StoreFull, StoreMissing
 from meshd.eventlog import EventLog
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService
-from meshd.hosting.lifecycle.deletions import Delete, deletion_by_peer, deletion_of, heeds_deletion, still_pending
+from meshd.hosting.lifecycle.deletions import Delete, deletion_applies, deletion_by_peer, deletion_of, still_pending
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.kept_models import OwnModels
@@ -435,7 +435,7 @@ class HostingService:
             self._due.set()
 
     def _on_deleted(self, model: ListEntry) -> None:
-        if heeds_deletion(model, self.situation()):
+        if deletion_applies(model, self.situation()):
             self.participation.note_deletion(model.name)
             self.decided.emit()
 

@@ -14,7 +14,7 @@ from meshd.errors import LocalError, ModelNotFound
 from meshd.eventlog import EventLog
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting import model
-from meshd.hosting.lifecycle.deletions import Delete, DeleteDownloads, heirs, still_holds
+from meshd.hosting.lifecycle.deletions import Delete, DeleteDownloads, names_sharing_files, still_holds
 from meshd.hosting.lifecycle.reconcile import Adopt, Fetch, Rename
 from meshd.hosting.stored.store_reader import StoreReader
 from meshd.hosting.stored.store_snapshot import files_of
@@ -90,7 +90,7 @@ class StoreWriter:
             if not still_holds(effect, self._list.table):
                 return False
             with suppress(ModelNotFound):  # Another node that shares the store may have deleted the files already.
-                for name in heirs(effect, self._list.table):
+                for name in names_sharing_files(effect, self._list.table):
                     await trio.to_thread.run_sync(self._store.prefer, name, effect.files)
             with suppress(ModelNotFound):
                 await trio.to_thread.run_sync(self._store.remove, effect.name, effect.files)

@@ -37,7 +37,7 @@ class DesiredModel:
 
 def wanted(situation: Situation) -> dict[str, DesiredModel]:
     """The models to serve, by name."""
-    models = {own.name: _own(own, situation) for own in situation.own_models if _stays(own, situation)}
+    models = {own.name: _own(own, situation) for own in situation.own_models if _is_still_wanted(own, situation)}
     for record in _chosen(situation, own_names=list(models)):
         models.setdefault(record.model.served_name, _listed(record, situation))
     offer = _to_adopt(situation, list(models.values()))
@@ -51,7 +51,7 @@ def wanted(situation: Situation) -> dict[str, DesiredModel]:
 # --- the node's own models --------------------------------------------------------------------------------------------
 
 
-def _stays(own: OwnEntry, situation: Situation) -> bool:
+def _is_still_wanted(own: OwnEntry, situation: Situation) -> bool:
     """Return whether one of the node's own models is still wanted.
 
     A model is dropped if it duplicates another of the node's models. An adopted model is dropped once it is listed.
@@ -77,7 +77,7 @@ def _is_duplicate(slot: SlotState, situation: Situation) -> bool:
 
 def _own(own: OwnEntry, situation: Situation) -> DesiredModel:
     slot = situation.slot_named(own.name)
-    digest = _rightful_digest(slot, situation) if slot else ""
+    digest = _expected_digest(slot, situation) if slot else ""
     return DesiredModel(own.name, own.given, own.origin, digest, own.dtype)
 
 
@@ -92,7 +92,7 @@ def is_contested(slot: SlotState, directory: Directory) -> bool:
     return len(sides) > 1 and slot.digest in sides
 
 
-def _rightful_digest(slot: SlotState, situation: Situation) -> str:
+def _expected_digest(slot: SlotState, situation: Situation) -> str:
     """Return the digest that a slot's name should resolve to.
 
     In a name conflict, the most recently pulled model wins. If that is unknown, `prevailing` decides.

@@ -19,7 +19,7 @@ from meshd.hosting.prompts.time_left import PrefillPace, slowing_of
 from meshd.inference.schedule import ID_BYTES
 from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.status.documents import ReadingRow, ReadPrompt, to_json
-from meshd.status.prompts import read_words, reading_words
+from meshd.status.prompts import describe_finished_prefill, describe_prefill_progress
 from meshd.vocabulary import ModelSpec, SessionId
 
 FIRST_PROGRESS_LOG_S: Final = 2.0
@@ -145,12 +145,12 @@ class _WatchedRequest:
 
     def _log_progress(self) -> None:
         (row,) = self._rows()
-        text = reading_words(row)
+        text = describe_prefill_progress(row)
         self._log("reading", text=text, tokens=row.tokens, read=row.read, cached=row.cached, eta_s=row.eta_s)
 
     def _log_answer(self, finished: Finished, read: ReadPrompt) -> None:
         fields = answer_fields(finished, self._tokens, self._watch.roster.directory)
-        fields["text"] += f"; prompt of {read_words(read)}"
+        fields["text"] += f"; prompt of {describe_finished_prefill(read)}"
         if read.cache_miss:
             fields["cache_miss"] = to_json(read.cache_miss)
         self._log("answer", **fields, prompt_tokens=read.prompt_tokens, cached_tokens=read.cached_tokens)

@@ -44,7 +44,7 @@ from meshd.inference.engines import ENGINES, engine_of
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.catalog import pays_on_one_processor, sibling_of
+from meshd.models.catalog import helps_on_shared_processor, sibling_of
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import HashModel, is_hash_model
 from meshd.models.sharing.fetch import Fetcher
@@ -104,22 +104,22 @@ class DraftService:
         self._nursery: trio.Nursery | None = None  # This is set while `run` is active.
         self._asked_at = trio.current_time()
         self._lines = trio.CapacityLimiter(MAX_REMOTE_DRAFT_STREAMS)
-        self._trouble = ""
+        self._problem = ""
         self._awaits_pause = False
         self._off_gpu = ""  # This holds a warning while the draft model cannot use its GPU.
         self._host: WorkerEngine | None = None  # This is the engine whose process most recently hosted the draft model.
         # The delay before the next load grows until a loaded model has produced draft tokens.
         self._pause_s = INITIAL_BACKOFF_S
-        self._news = Wakeup()  # This fires when `_wanted` may have changed, and when a load finishes.
+        self._wakeup = Wakeup()  # This fires when `_wanted` may have changed, and when a load finishes.
         self._routes_changed = Wakeup()
         self._routes_changed.follow_routes(roster)
-        roster.changed.subscribe(self._news.set)
-        served.changed.subscribe(self._news.set)
+        roster.changed.subscribe(self._wakeup.set)
+        served.changed.subscribe(self._wakeup.set)
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """What is wrong with the draft model, for ``/status``."""
-        trouble = self._trouble if self._name and not self.guessing().nodes else ""
+        trouble = self._problem if self._name and not self.guessing().nodes else ""
         trouble = self._load_delay() or trouble
         if (
             self._guesses
@@ -173,7 +173,7 @@ class DraftService:
         else:
             await self._first_invited.wait()
         while True:
-            await self._news.until(lambda: self._wanted and self._served.stage.loading is None)
+            await self._wakeup.until(lambda: self._wanted and self._served.stage.loading is None)
             await self._try_to_keep(large, serving.placement.gpus)
             await trio.sleep(self._pause_s)
             self._pause_s = min(2 * self._pause_s, MAX_BACKOFF_S) if self._name else INITIAL_BACKOFF_S
@@ -202,15 +202,15 @@ class DraftService:
         if self._roster.health.yielding:
             raise NotReady("this node is yielding to other programs")
         if self._config.draft == "auto" and not (self._name or self._invited_to):
-            self._invited_to, self._model_id, self._trouble = invite.model, invite.model, ""
+            self._invited_to, self._model_id, self._problem = invite.model, invite.model, ""
         if not (self._name or self._invited_to) or invite.model not in ("", self._model_id):
             raise NotReady("this node has no such draft model")
         self._note_request()
         self._first_invited.set()
         with trio.move_on_after(INVITE_TIMEOUT_S):
-            await self._news.until(lambda: self._loaded is not None or bool(self._trouble) or not self._wanted)
+            await self._wakeup.until(lambda: self._loaded is not None or bool(self._problem) or not self._wanted)
         if self._loaded is None:
-            raise NotReady(f"the draft model is not loaded here: {self._trouble or 'that takes too long'}")
+            raise NotReady(f"the draft model is not loaded here: {self._problem or 'that takes too long'}")
         return self._loaded
 
     async def _await_sibling(self, large: LocalModel, serving: ServingService) -> None:
@@ -218,16 +218,16 @@ class DraftService:
         while not self._name and (sibling := sibling_of(large.spec.name)):
             has_idle_time = serving.placement.gpus or len(self._roster.directory.holders(large.spec.digest)) > 1
             kernels = self._served.engine.info.kernels if self._served.engine else ""
-            if (has_idle_time or pays_on_one_processor(large.spec.name, kernels)) and not self._wanted:
+            if (has_idle_time or helps_on_shared_processor(large.spec.name, kernels)) and not self._wanted:
                 with suppress(MeshdError):  # The target model already reports an unreadable store.
                     found = await in_store_thread(model.stored_sibling, sibling, self._store)
                     self._name = found.name if found and not self._wanted else ""
-                self._news.set()
+                self._wakeup.set()
             await self._routes_changed.wait(STORE_POLL_S)
 
     def _note_request(self) -> None:
         self._asked_at = trio.current_time()
-        self._news.set()
+        self._wakeup.set()
 
     @property
     def _wanted(self) -> bool:
@@ -252,7 +252,7 @@ class DraftService:
         if self._guesses is None:
             return None
         known, peers = self._guesses
-        peers.seek(route, self._loaded, self._model_id, own_is_coming=self._wanted and not self._trouble)
+        peers.seek(route, self._loaded, self._model_id, own_is_coming=self._wanted and not self._problem)
         return known.begin(request, wake, peers.ready(route, self._loaded))
 
     async def _try_to_keep(self, large: LocalModel, gpus: tuple[GpuLimit, ...]) -> None:
@@ -260,21 +260,21 @@ class DraftService:
             try:
                 await self._keep(nursery, large, gpus)
             except MeshdError as error:
-                if error.message != self._trouble:
+                if error.message != self._problem:
                     log.warning("draft model %s: %s", self._name or self._invited_to, error.message)
-                self._trouble = error.message
+                self._problem = error.message
             finally:
                 self._memory.gpus.release(self)
                 self._off_gpu = ""
             nursery.cancel_scope.cancel()
         if not self._name:
             self._invited_to = self._model_id = ""
-        self._news.set()
+        self._wakeup.set()
 
     async def _keep(self, nursery: trio.Nursery, large: LocalModel, gpus: tuple[GpuLimit, ...]) -> None:
         """Load the draft model, and return when it is no longer wanted. Raises MeshdError."""
         if is_hash_model(self._model_id):
-            await self._offer(_rehearsal(self._model_id, large.rehearsal), 0)
+            await self._offer(_synthetic_drafter(self._model_id, large.rehearsal), 0)
             return
         if self._name:
             small = await self._find()
@@ -325,7 +325,7 @@ class DraftService:
                 if not self._awaits_pause:
                     log.info("draft model %s: its load waits for a pause between requests", small.name)
                 self._awaits_pause = True
-                await self._news.wait(POLL_S)
+                await self._wakeup.wait(POLL_S)
         self._awaits_pause = False
 
     def _check_memory(self, size_bytes: int, *, more_bytes: int) -> None:
@@ -360,11 +360,11 @@ class DraftService:
         config = replace(self._config, model=self._name, dtype="auto")
         found = await in_store_thread(model.named, config, self._store)
         if found is None and not config.offline and config.draft != "auto":
-            self._trouble = "it is being fetched"
-            self._news.set()
+            self._problem = "it is being fetched"
+            self._wakeup.set()
             await model.fetch(self._name, config, lambda line: log.info("%s", line.text))
             found = await in_store_thread(model.named, config, self._store)
-            self._trouble = ""
+            self._problem = ""
         if found is None:
             raise ModelNotFound(f"this device does not have it; `meshd pull {self._name}` fetches it")
         return found
@@ -372,8 +372,8 @@ class DraftService:
     async def _offer(self, loaded: LocalDrafter, size_bytes: int, host: WorkerEngine | None = None) -> None:
         """Keep the loaded draft model available until it is no longer wanted or should move to a different process."""
         self._loaded = loaded
-        self._trouble = ""
-        self._news.set()
+        self._problem = ""
+        self._wakeup.set()
         try:
             while self._wanted and self._host_for(loaded.engine.info.spec) is host:
                 if size_bytes:
@@ -389,7 +389,7 @@ class DraftService:
                 await loaded.engine.aclose()
 
 
-def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
+def _synthetic_drafter(name: str, large: HashModel | None) -> LocalDrafter:
     """Return a drafter that runs the synthetic test model and deliberately gets some draft tokens wrong."""
     if large is None:
         raise ModelRefused("it drafts only for the synthetic test model")

@@ -214,7 +214,9 @@ class StageLoader:
     async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
         served = self._local
         if served.rehearsal is not None:
-            return self._rehearse(served.rehearsal, layers, generation, self._options(layers, await self._kv_bytes()))
+            return self._synthetic_engine(
+                served.rehearsal, layers, generation, self._options(layers, await self._kv_bytes())
+            )
         await self._integrity.check_small_files()
         spawn = partial(self._spawn, layers, generation, progress=progress)
         prepare = partial(self._prepare, layers, progress)
@@ -236,7 +238,7 @@ class StageLoader:
             raise ModelRefused(why_not)
         engine: Engine
         if served.rehearsal is not None:
-            engine = self._rehearse(served.rehearsal, layers, generation, await self._disk_options(layers))
+            engine = self._synthetic_engine(served.rehearsal, layers, generation, await self._disk_options(layers))
         else:
             await self._integrity.check_small_files()
             await self._weights.ensure(served, layers, partial(progress, "fetching"))
@@ -299,7 +301,9 @@ class StageLoader:
         options = self._options(layers, self._kv.kv_bytes_from_disk(layers))
         return replace(options, disk_bytes_per_s=speed, missed_share=self._kv.missed_share(layers), warnings=warnings)
 
-    def _rehearse(self, model: HashModel, layers: LayerRange, generation: int, options: WorkerOptions) -> Engine:
+    def _synthetic_engine(
+        self, model: HashModel, layers: LayerRange, generation: int, options: WorkerOptions
+    ) -> Engine:
         from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - It loads the whole worker loop.
 
         return HashEngine(

@@ -76,7 +76,7 @@ class PairingService:
         self.counters: Counter[str] = Counter(shared_products=0)
         # This maps a peer's engine to its next retry time and its current backoff.
         self._refused: dict[_Engine, tuple[float, float]] = {}
-        self._trouble = ""
+        self._problem = ""
         self._room_changed = Wakeup()
         self._routes_changed = Wakeup()
         if config.tensor_parallel:
@@ -90,7 +90,7 @@ class PairingService:
             return ()
         if self._engine is None:
             return ("--tensor-parallel has no effect: it needs a GGUF model on the CPU",)
-        why = self._trouble or "no other node has some of these layers with the same arithmetic"
+        why = self._problem or "no other node has some of these layers with the same arithmetic"
         return (f"--tensor-parallel has no partner: {why}",)
 
     @property
@@ -117,7 +117,7 @@ class PairingService:
         while self._config.tensor_parallel:
             found, now = partners(self._roster.directory), trio.current_time()
             self._refused = {key: self._refused[key] for m, _ in found if (key := _engine_of(m)) in self._refused}
-            self._trouble = self._trouble if found else ""
+            self._problem = self._problem if found else ""
             due = [pair for pair in found if self._refused.get(_engine_of(pair[0]), (now, 0.0))[0] <= now]
             if due and (engine := self._engine) is not None:
                 await self._pair(engine, *due[0])
@@ -144,7 +144,7 @@ class PairingService:
         if self.partner is not None:
             self._log.emit("unpaired", text=f"{name}: {reason}", peer=member.node_id, reason=reason)
         pause_s = min(RETRY_S[1], max(RETRY_S[0], 2 * self._refused.get(key, (0.0, 0.0))[1]))
-        self.partner, self._trouble, self._refused[key] = (
+        self.partner, self._problem, self._refused[key] = (
             None,
             f"{name}: {reason}",
             (trio.current_time() + pause_s, pause_s),

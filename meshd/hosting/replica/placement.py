@@ -90,7 +90,7 @@ class Placement:
         return " and ".join(gpu.name for gpu in self.gpus)
 
 
-def on_processor(config: Config, engine: str = "") -> Placement:
+def cpu_placement(config: Config, engine: str = "") -> Placement:
     """Return the CPU placement, with the configured capacity or else the available RAM minus runtime and headroom.
 
     If ``engine`` is unknown, the smallest runtime is assumed, so that no model is refused because of an engine that it
@@ -187,7 +187,7 @@ async def expected_gpu_mb(config: Config, kind: EngineKind) -> int:
         listed = await listed_by(str(kind.gpus))
     except EngineFailed:  # `place` reports this error later.
         return 0
-    processor = on_processor(config)
+    processor = cpu_placement(config)
     gpus = [gpu for gpu in ranked(config, listed) if not _must_be_faster(config, gpu, processor)]
     taken = [gpu for gpu in gpus if gpu is gpus[0] or _adds_to(gpus[0], gpu)]
     return offloaded(config, processor, taken).capacity_mb - processor.capacity_mb if taken else 0
@@ -203,7 +203,7 @@ async def place(
     chosen = await _choose(config, served, _beside_runtime(processor, served), faults or {})
     is_large = served.spec.weight_bytes(served.spec.whole) >= _MIN_BENCHMARKED_MODEL_BYTES
     is_worth_timing = chosen.capacity_mb > 0 and (is_large or bool(chosen.gpus))
-    ram_mb_per_s = await processor_speed(config, served, remembers=True) if is_worth_timing else 0
+    ram_mb_per_s = await cpu_read_speed(config, served, remembers=True) if is_worth_timing else 0
     if not ram_mb_per_s:
         return chosen
     trial = str(engine_of(served.spec.dtype).gpu_trial)
@@ -212,7 +212,7 @@ async def place(
     return replace(chosen, mb_per_s={PROCESSOR: ram_mb_per_s, **speeds}, cores=await _best_threads(trial, config))
 
 
-async def processor_speed(config: Config, served: LocalModel, *, remembers: bool = False) -> int:
+async def cpu_read_speed(config: Config, served: LocalModel, *, remembers: bool = False) -> int:
     """Return the MB/s at which the CPU reads this model's weights, or 0 if measuring would require loading the model.
 
     If ``remembers`` is true, the result is cached across restarts.
@@ -275,7 +275,7 @@ async def _on_gpus(
         if taken and not (offloads and _adds_to(taken[0], gpu)):
             continue
         objection = _too_small(config, served.spec, processor, gpu, offloads=offloads)
-        objection = objection or faults.get(gpu.name) or await _objection(config, kind, gpu, processor)
+        objection = objection or faults.get(gpu.name) or await _rejection_reason(config, kind, gpu, processor)
         if objection:
             objections.append(f"{gpu} {objection}")
         else:
@@ -314,7 +314,7 @@ def _smallest_part_mb(spec: ModelSpec) -> int:
     return -(-(spec.head_bytes + min(size - sum(experts) for size, experts in sizes)) // MB)
 
 
-async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu, processor: Placement) -> str:
+async def _rejection_reason(config: Config, kind: EngineKind, gpu: device.Gpu, processor: Placement) -> str:
     """Run a trial on a GPU, and return why it is rejected (it fails, or is too slow), or ""."""
     must_be_faster = _must_be_faster(config, gpu, processor)
     override = "(--device gpu takes it anyway)"

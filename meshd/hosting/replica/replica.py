@@ -265,7 +265,7 @@ class Replica:
         return self.occupied_bytes or (self.footprint.size_bytes(self.assigned) if self.assigned else 0)
 
     @property
-    def cramped(self) -> bool:
+    def is_short_of_kv(self) -> bool:
         """Whether the part of the model that this node was assigned leaves too little KV cache for the full context."""
         spec, held = self.footprint.spec, self._elector.held if self._elector else None
         if held is None or held == spec.whole or self._config.layers is not None:

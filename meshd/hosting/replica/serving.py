@@ -95,7 +95,7 @@ class ServingService:
         self.replica: Replica | None = None  # The replica is created once the devices are chosen.
         self._spares: SpareService | None = None
         self.pull = model.SourcePull(config, log)
-        self._trouble = NO_REASON  # This explains why the tokenizer is not running.
+        self._problem = NO_REASON  # This explains why the tokenizer is not running.
         self._text_tried = trio.Event()  # This is set after the first attempt to start the tokenizer.
         self._engines_changed = Wakeup()
         self._order_tokenizer, self._tokenizer_orders = trio.open_memory_channel[bool](0)
@@ -103,8 +103,8 @@ class ServingService:
     @property
     def reason(self) -> Reason:
         """Why this node serves nothing, if that is known."""
-        if self._trouble:
-            return self._trouble
+        if self._problem:
+            return self._problem
         if self._config.capacity_mb == 0:
             return ENTRY_ONLY
         if self.lacking:
@@ -201,7 +201,7 @@ class ServingService:
             self.served.take_model(served)
             nursery.start_soon(self._disk.run, self.integrity.polled)
             nursery.start_soon(self.integrity.run)
-            nursery.start_soon(self._obey_tokenizer_orders)
+            nursery.start_soon(self._handle_tokenizer_commands)
             nursery.start_soon(self._keep_starting_text, nursery, served)
             replica = self.replica = Replica(
                 self._roster,
@@ -231,7 +231,7 @@ class ServingService:
         except MeshdError as error:
             self._failed(error)
             return not isinstance(error, EngineFailed)
-        self._trouble = NO_REASON
+        self._problem = NO_REASON
         return True
 
     async def _tokenizer(self, nursery: trio.Nursery, served: LocalModel) -> Text:
@@ -251,13 +251,13 @@ class ServingService:
                 return
             await trio.sleep(RETRY_S)
 
-    async def _obey_tokenizer_orders(self) -> None:
+    async def _handle_tokenizer_commands(self) -> None:
         async for wanted in self._tokenizer_orders:
             if isinstance(text := self.served.text, TextEngine):
                 await (text.wake() if wanted else text.rest())
 
     def _failed(self, error: MeshdError) -> None:
-        self._trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
+        self._problem = Reason(ReasonCode.UNAVAILABLE, error.message)
         self._log.emit("failed", level="error", reason=error.message)
 
     async def _elect(self, nursery: trio.Nursery, served: LocalModel, replica: Replica, placing: Placing) -> None:

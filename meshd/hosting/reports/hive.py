@@ -13,7 +13,7 @@ from typing import Final
 
 from meshd.directory import Directory, Member
 from meshd.hosting.hosted_model import HostedModel, NodeFacts
-from meshd.status.coverage import CoverageSegment, counts, covered, in_words, missing, segments
+from meshd.status.coverage import CoverageSegment, counts, covered, format_ranges, missing, segments
 from meshd.status.model import ModelState
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
 
@@ -89,7 +89,7 @@ class Hive:
         if not self.digest or not self.num_layers:
             return "no model"
         if self.missing:
-            return f"broken: layers {in_words(self.missing)} missing"
+            return f"broken: layers {format_ranges(self.missing)} missing"
         return "healthy" if self.min_replicas > 1 else "healthy (no redundancy)"
 
 

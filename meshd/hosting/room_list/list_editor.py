@@ -253,7 +253,7 @@ class ListEditor:
         """Resolve a name in the room or the local store. Return None if the model must be pulled."""
         await self._hosting.poll_store()
         if is_hash_model(given) and "," in given:
-            return _rehearsal(given)
+            return _synthetic_model(given)
         listed, offered = {record.model.name: record.model for record in self._list.table.listed()}, self.offered()
         known = self.known()
         stored = [name for name in self._reader.snapshot.digests if not is_outranked(name, [*listed, *offered])]
@@ -263,7 +263,7 @@ class ListEditor:
         if name in listed and not listed[name].files:
             return listed[name]
         if is_hash_model(name):
-            return await self._offered_rehearsal(name, offered.get(name))
+            return await self._offered_synthetic_model(name, offered.get(name))
         digest = "" if pulled_here else known[name].digest if name in known else offered.get(name, "")
         if digest:
             try:
@@ -272,18 +272,18 @@ class ListEditor:
                 pass  # The device that had the model has left.
         return await self._stored(name)
 
-    async def _offered_rehearsal(self, name: str, digest: str | None) -> ListEntry:
+    async def _offered_synthetic_model(self, name: str, digest: str | None) -> ListEntry:
         """Resolve the name of a synthetic test model.
 
         A name without options refers to the variant that this node serves, or else to the room's.
         """
         if (slot := self._hosts.find(name)) is not None and slot.config.model:
-            return _rehearsal(slot.config.model)
+            return _synthetic_model(slot.config.model)
         if digest not in (None, parse_hash_model(name).digest) and (
             found := (await self._fetch_metadata(digest or "")).rehearsal
         ):
-            return _rehearsal(f"{name},seed={found.seed}")
-        return _rehearsal(name)
+            return _synthetic_model(f"{name},seed={found.seed}")
+        return _synthetic_model(name)
 
     async def _fetch_metadata(self, digest: str) -> LocalModel:
         held = await in_store_thread(model.by_digest, digest, self._store)
@@ -469,7 +469,7 @@ def _checked(typed: str, param: str) -> str:
     return name
 
 
-def _rehearsal(given: str) -> ListEntry:
+def _synthetic_model(given: str) -> ListEntry:
     rehearsal = parse_hash_model(given)
     return describe(LocalModel(rehearsal.spec, rehearsal=rehearsal), given)
 

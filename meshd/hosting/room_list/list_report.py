@@ -64,8 +64,8 @@ class ListReporter:
             presets=self._reader.presets,
         )
         situation = self._hosting.situation()
-        troubles = {record.model.name: self._trouble(record, situation) for record in self._list.table.listed()}
-        self._list.report(report.with_troubles(troubles))
+        troubles = {record.model.name: self._problem(record, situation) for record in self._list.table.listed()}
+        self._list.report(report.with_reasons(troubles))
 
     def _typed(self) -> dict[str, str]:
         """Return the names that users typed on this device, by full model name. Those of the node's settings win."""
@@ -97,7 +97,7 @@ class ListReporter:
         having = {each.node_id for each, report in reports if any(model.digest == digest for model in report.pulled)}
         return Room.of_members(willing, ElectionSettings.of(self._config), digest).with_ample_disks({me, *having})
 
-    def _trouble(self, record: ListRecord, situation: Situation) -> Reason:
+    def _problem(self, record: ListRecord, situation: Situation) -> Reason:
         """Return why this node does not serve a listed model, including the remedy, or `NO_REASON` if it does or may."""
         if self._participation.is_stopped(record):
             return STOPPED
@@ -105,13 +105,13 @@ class ListReporter:
         unfetched = self._participation.why_unfetched(record.model.name)
         if slot is not None:
             serves_other_files = bool(unfetched) and slot.digest != record.model.digest
-            return unfetched if serves_other_files else self._trouble_in(slot)
+            return unfetched if serves_other_files else self._problem_in(slot)
         if not takes_part(record, situation):
             flag = "--no-room-models" if self._config.room_models is False else "--model or --layers"
             return Reason(ReasonCode.EXCLUDED, f"it was started with {flag}: start it with --room-models")
         return self._participation.declined(record) or unfetched
 
-    def _trouble_in(self, slot: Slot) -> Reason:
+    def _problem_in(self, slot: Slot) -> Reason:
         if slot.host is None:
             return slot.refusal
         if self._config.capacity_mb == 0:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_words, remedy
+from meshd.chain.routing.gone import GoneHolder, describe_gone, gone_holders, remedy
 from meshd.config import Config
 from meshd.directory import Directory, Member
 from meshd.gossip.room_list.messages import ListEntry
@@ -55,7 +55,7 @@ class ListedStatus:
         """Return the reason as text, preceded by the missing devices whose return would restore the model."""
         if not self.gone:
             return self.reason.text
-        return f"{gone_words(self.gone, addresses=addresses)}: {remedy(self.gone)}. Until then {self.reason.text}"
+        return f"{describe_gone(self.gone, addresses=addresses)}: {remedy(self.gone)}. Until then {self.reason.text}"
 
 
 class HostingNode(Protocol):

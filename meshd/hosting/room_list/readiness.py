@@ -121,7 +121,7 @@ class Readiness:
             elif len(self._hosts.shown()) > 1:
                 # Wait for the default model, or a different model would serve the request.
                 await self._until_open(name)
-        known = self._meant(name)
+        known = self._resolve_name(name)
         if known is None:
             return name
         self._note_use(known.name)
@@ -159,7 +159,7 @@ class Readiness:
 
     def _has_heard_of(self, name: str) -> bool:
         is_served = name in self._editor.offered().values() or find_model(name, self.names_served()) is not None
-        return is_served or self._meant(name) is not None
+        return is_served or self._resolve_name(name) is not None
 
     async def _until_open(self, name: str) -> None:
         def is_open() -> bool:
@@ -175,7 +175,7 @@ class Readiness:
 
     def served_name(self, name: str) -> str | None:
         """Resolve an alias without loading its model. See `OnDemand.served_name`."""
-        known = self._meant(name)
+        known = self._resolve_name(name)
         if known is None:
             return name
         if (slot := self._hosts.slot_of(known)) is not None:
@@ -184,7 +184,7 @@ class Readiness:
             return name
         return next((served for served, digest in self._editor.offered().items() if digest == known.digest), None)
 
-    def _meant(self, model: str) -> ListEntry | None:
+    def _resolve_name(self, model: str) -> ListEntry | None:
         """Resolve a request's model name to a listed or pulled model.
 
         Return None if the model is unknown, or is served only because of individual nodes' settings.
@@ -277,9 +277,11 @@ class StartWait:
         self._wait = _Wait()
         self._reconnect = ReconnectDeadline()
 
-    async def until_news(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
+    async def wait_for_change(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
         model = local or self._node.models()[0]
-        patience_s = max(self._patience_s(model, left_s or 0.0), self._hiccup_s(model.directory(), meant, left_s))
+        patience_s = max(
+            self._remaining_wait_s(model, left_s or 0.0), self._outage_wait_s(model.directory(), meant, left_s)
+        )
         if patience_s <= 0.0:
             return False
         with trio.move_on_after(patience_s):
@@ -287,7 +289,7 @@ class StartWait:
         self._upcoming = self._news.upcoming
         return True
 
-    def _hiccup_s(self, directory: Directory, meant: str, left_s: float | None) -> float:
+    def _outage_wait_s(self, directory: Directory, meant: str, left_s: float | None) -> float:
         """Return the seconds to wait for model holders that may return from a brief network outage, or 0 if there are none."""
         holders = (
             peer
@@ -297,7 +299,7 @@ class StartWait:
         may_return = self._reconnect.renew(holders, trio.current_time())
         return min(RECONNECT_DELAY_S, math.inf if left_s is None else left_s) if may_return else 0.0
 
-    def _patience_s(self, model: HostedModel, left_s: float) -> float:
+    def _remaining_wait_s(self, model: HostedModel, left_s: float) -> float:
         """How much longer the request may wait, if nothing changes."""
         facts = model.facts()
         is_empty = facts.state == ModelState.OBSERVER and model.spec() is None

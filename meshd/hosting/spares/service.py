@@ -43,7 +43,7 @@ from meshd.planning.spare_plan import (
     spare_nodes,
     unspared,
 )
-from meshd.status.coverage import absent, in_words, missing
+from meshd.status.coverage import absent, format_ranges, missing
 from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
 
 POLL_S: Final = 1.0  # The disk and the plan are checked at this interval while the room needs spares.
@@ -285,7 +285,7 @@ class SpareService:
             reason = NoSpare.FAILED if trio.current_time() < self._pause.until else self._obstacle(wanted[0])
             if reason is None and is_planned_with and len(self._spares) < MAX_SPARES:
                 reason, words = self._store.shortage(use)
-        what = f"layers {in_words(wanted)} of {self._local.spec.name}"
+        what = f"layers {format_ranges(wanted)} of {self._local.spec.name}"
         self.warnings = [f"{what} have no spare here: {words}"] if words else []
         if words and reason != self._no_spare:
             self._emit(wanted[0], "failed", f"have no spare here: {words}", "warning")
@@ -309,7 +309,7 @@ class SpareService:
 
     def _why_drop(self, spare: _Spare, planned: Collection[LayerRange], use: DiskUse) -> str:
         now = trio.current_time()
-        if spare.layers in planned or self._has_hiccup():
+        if spare.layers in planned or self._has_brief_outage():
             spare.note_needed()
         if spare.engine is not None and not use.has(spare.layers):
             return "its files were deleted to free disk space"
@@ -328,7 +328,7 @@ class SpareService:
         A spare that is already stored and fills a coverage gap starts immediately.
         """
         now = trio.current_time()
-        is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S and not self._has_hiccup()
+        is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S and not self._has_brief_outage()
         may_hurry = self._takes_part() and now >= self._broken_until
         held = [node.held for node in self._planned_for[0] if node.held]
         for layers in planned:
@@ -341,7 +341,7 @@ class SpareService:
             if spare is not None and spare.engine is None and not spare.is_being_taken and has_its_turn:
                 spare.begin(nursery, self._take)
 
-    def _has_hiccup(self) -> bool:
+    def _has_brief_outage(self) -> bool:
         """Return whether a peer may be missing from the plan only because of a brief network outage."""
         return any(member.awaited for member in self._roster.directory.peers)
 
@@ -370,20 +370,20 @@ class SpareService:
     async def _rest(self, spare: _Spare, worked_s: float) -> None:
         """Wait before the next piece of a spare while the room is in use. The last piece took ``worked_s``."""
 
-        def may_go_on() -> bool:
+        def may_continue() -> bool:
             return _is_idle(self._roster.directory) or self._is_last(spare.layers)
 
         with trio.move_on_after(min(max(_FETCH_PAUSE_FACTOR * worked_s, _MIN_FETCH_PAUSE_S), MAX_FETCH_PAUSE_S)):
-            while not may_go_on():
-                await self._room_changed.until(may_go_on)
+            while not may_continue():
+                await self._room_changed.until(may_continue)
                 with trio.move_on_after(_QUIET_S):
-                    await self._room_changed.until(lambda: self._is_last(spare.layers) or not may_go_on())
+                    await self._room_changed.until(lambda: self._is_last(spare.layers) or not may_continue())
 
     async def _start(self, spare: _Spare) -> None:
         try:
             spare.set_engine(await self._load(spare.layers, next(self._generations), lambda _stage, _share: None))
         except MeshdError as error:
-            self._broke(spare, error.message)
+            self._on_engine_failure(spare, error.message)
         else:
             self._emit(spare.layers, "ready", "are a spare on this node's disk")
 
@@ -420,7 +420,7 @@ class SpareService:
             self._spares.pop(spare.layers, None)
         self._emit(spare.layers, "failed", f"cannot be a spare here: {why}", "warning")
 
-    def _broke(self, spare: _Spare, why: str) -> None:
+    def _on_engine_failure(self, spare: _Spare, why: str) -> None:
         """Handle a spare whose engine has failed: withdraw the stored layers, so that no request waits for this disk."""
         self._failed(spare, why)
         self._broken_until = self._pause.until
@@ -435,7 +435,7 @@ class SpareService:
         for spare in list(self._spares.values()):
             if (engine := spare.engine) is not None and not (health := engine.health()).alive:
                 spare.set_engine(None)
-                self._broke(spare, health.reason or "the engine worker died")
+                self._on_engine_failure(spare, health.reason or "the engine worker died")
                 self._show()
                 await engine.aclose()
 

@@ -80,7 +80,7 @@ class SpareStore:
         self._is_pooled = local.spec.digest in pooled_models(config.state)
         self._is_noted = self._is_pooled
         # This is true while a pull that evicted spares is still running and needs the free space.
-        self._gave_way = False
+        self._has_yielded = False
         # The stored layers are cached by the folder's mtime, because file headers are slow to read.
         self._stored: tuple[int, tuple[LayerRange, ...]] = 0, ()
 
@@ -94,12 +94,12 @@ class SpareStore:
             changed_at = folder.stat().st_mtime_ns
             if changed_at != self._stored[0]:
                 held = open_folder(folder).held()
-                self._gave_way |= bool(absent(self._stored[1], held))
+                self._has_yielded |= bool(absent(self._stored[1], held))
                 self._stored = changed_at, held
-            self._gave_way = self._gave_way and is_pulling(folder.parent)
+            self._has_yielded = self._has_yielded and is_pulling(folder.parent)
             usage = shutil.disk_usage(folder)
         left_bytes = usage.free - kept_free_bytes(usage.total, self._most_mb)
-        if self._gave_way:
+        if self._has_yielded:
             left_bytes = min(left_bytes, 0)
         return DiskUse(self._stored[1], spare_files.spare_bytes(folder), left_bytes)
 

@@ -193,7 +193,7 @@ class IntegrityService:
         if repair_log.LOG_FILE in changed:
             for entry in await in_store_thread(repair_log.read, folder):
                 if self._see(entry, is_added=bool(before)) and entry.outcome == "damaged":
-                    await self._condemn(folder, entry.names)
+                    await self._mark_damaged(folder, entry.names)
         if changed := (changed & set(before)) - {repair_log.LOG_FILE, CHECKSUMS_FILE}:
             # Skip an unchanged qspec, because it is large and this check runs whenever a fetch rewrites the backup.
             await self._check_small_files(qspec=QSPEC_FILE in changed)
@@ -217,7 +217,7 @@ class IntegrityService:
             if tensor.name in self._checked:
                 continue
             began = trio.current_time()
-            if not await trio.to_thread.run_sync(_is_sound_on_disk, folder, checks, tensor):
+            if not await trio.to_thread.run_sync(_is_intact_on_disk, folder, checks, tensor):
                 await self._report(folder, [tensor.name])
             is_answering = any(engine.health().sessions for engine in self._served.engines)
             rest = _BUSY_SCRUB_PAUSE_FACTOR if is_answering else _SCRUB_PAUSE_FACTOR
@@ -248,9 +248,9 @@ class IntegrityService:
         if damaged:
             # Record the damage on disk, because other nodes may share this store.
             await self._record(folder, "damaged", damaged)
-            await self._condemn(folder, damaged)
+            await self._mark_damaged(folder, damaged)
 
-    async def _condemn(self, folder: Path, names: Iterable[str]) -> None:
+    async def _mark_damaged(self, folder: Path, names: Iterable[str]) -> None:
         """Mark these tensors for repair, and terminate the engine if it holds any of them."""
         stored = await in_store_thread(_open, folder)
         damaged = set(names) & set(stored.checkpoint.tensors)
@@ -323,7 +323,7 @@ class IntegrityService:
             reasons = []
             ways = (
                 ("another process", None),
-                ("a neighbour", self._from_neighbours),
+                ("a neighbour", self._from_peers),
                 ("its source", self._from_source),
             )
             for origin, way in ways:
@@ -343,7 +343,7 @@ class IntegrityService:
             elif last is None or (set(last.names), last.detail) != (self._damaged, why):
                 self._failure = await self._record(folder, "unrepaired", self._damaged, why)
 
-    async def _from_neighbours(self, folder: Path, names: Collection[str]) -> None:
+    async def _from_peers(self, folder: Path, names: Collection[str]) -> None:
         await self._fetcher.repair(self._digest, folder, names)
 
     async def _from_source(self, folder: Path, names: Collection[str]) -> None:
@@ -373,7 +373,7 @@ def _checks(folder: Path) -> TensorChecks:
         return TensorChecks(folder)
 
 
-def _is_sound_on_disk(folder: Path, checks: TensorChecks, tensor: TensorInfo) -> bool:
+def _is_intact_on_disk(folder: Path, checks: TensorChecks, tensor: TensorInfo) -> bool:
     with disk_errors(folder):
         # Disabling read-ahead keeps the daemon's memory use low.
         return checks.is_sound(tensor, partial(read_uncached, ahead_bytes=0))

@@ -36,7 +36,7 @@ class PullWatch:
             if files is not None and before.get(stored_name(name), files) != files:
                 # If the list entry changed since the last scan, the old files may have been run after the pull, so no
                 # device deletes them.
-                self._tell_room(name, files, store, {} if name in changed_since else members)
+                self._publish_pull(name, files, store, {} if name in changed_since else members)
 
     def _changes(self) -> dict[str, int]:
         return {record.model.name: record.stamp for record in self._table.records()}
@@ -54,7 +54,7 @@ class PullWatch:
         pulled = (name for name in sorted(changed) if store.described(name) is not None)
         return {name: self._table.note_pull(wall_us()) for name in pulled}
 
-    def _tell_room(self, name: str, files: str, store: StoreSnapshot, members: dict[str, int]) -> None:
+    def _publish_pull(self, name: str, files: str, store: StoreSnapshot, members: dict[str, int]) -> None:
         record = self._table.get(name)
         if record is not None and record.model.files in (files, ""):
             return

@@ -45,7 +45,7 @@ class StoreReader:
 
     async def refresh(self) -> bool:
         """Rescan the store. If the disk is slow or fails, keep the previous snapshot and return False."""
-        with trio.move_on_after(self._patience_s) as waiting:
+        with trio.move_on_after(self._scan_timeout_s) as waiting:
             try:
                 with disk_errors(self.store.root):
                     self.snapshot = await trio.to_thread.run_sync(
@@ -66,7 +66,7 @@ class StoreReader:
         return True
 
     @property
-    def _patience_s(self) -> float:
+    def _scan_timeout_s(self) -> float:
         """The timeout for a scan, which grows for a store that is consistently slow."""
         return min(max(MIN_READ_TIMEOUT_S, 3 * self._least_s), MAX_READ_TIMEOUT_S)
 

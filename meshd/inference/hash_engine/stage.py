@@ -161,10 +161,10 @@ class HashStage:
     def _extend(self, item: Item) -> list[bytes]:
         state: HashState = item.state
         if self.checkpoints:
-            still_undoable = range(item.final - 1, item.start) if item.has_guesses else range(0)
+            still_undoable = range(item.final - 1, item.start) if item.has_draft_tokens else range(0)
             state.undoable = {at: kept for at, kept in state.undoable.items() if at in still_undoable}
             for position, row in enumerate(item.rows, item.start):
-                if item.has_guesses and position >= item.final - 1:
+                if item.has_draft_tokens and position >= item.final - 1:
                     state.undoable[position] = state.snapshots()
                 if position and (position == item.prompt_len or position % self.block_rows == 0):
                     state.checkpoint()

@@ -77,7 +77,7 @@ def _trial_rows(stage: LlamaStage) -> Array:
     return rng.standard_normal((count, stage.hidden_size), dtype=np.float32)
 
 
-def processor_clock(quota_cores: float) -> Callable[[], float]:
+def cpu_clock(quota_cores: float) -> Callable[[], float]:
     """Return the clock, in seconds, for timing a short computation on the CPU.
 
     Under a CPU quota of less than one core, a pass may fit between two throttling periods or compete with the starting
@@ -94,7 +94,7 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
     elif stage.packs or stage.plan.skips_layers:
         # In other cases, part of a segment takes as long as the whole segment.
         layers = LayerRange(layers.start, min(stage.plan.pieces[:_TIMED_LAYERS][-1].end, layers.end))
-    clock = time.perf_counter if stage.gpu_model or stage.disk else processor_clock(device.quota_cores())
+    clock = time.perf_counter if stage.gpu_model or stage.disk else cpu_clock(device.quota_cores())
 
     def layer_ms(state: LlamaState, n: int) -> float:
         at = state.have

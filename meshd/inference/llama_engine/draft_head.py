@@ -109,7 +109,7 @@ class DraftHead:
         self._copied = copied
         self._kernels = kernels
         self.size_bytes = 0
-        self.guess_ms = 0.0
+        self.draft_token_ms = 0.0
         self._context: HeadContext | None = None
         self._answers: dict[SessionId, HeadSession] = {}  # The least recently used session comes first.
         self._fault, self._fits = "", True
@@ -147,7 +147,7 @@ class DraftHead:
                 for position in range(2):  # Only the second pass is timed, because the first builds the graph.
                     began = time.perf_counter()
                     context.run(0, position, [(0, np.ones(context.width, np.float32))], self.threads)
-                self.guess_ms = (time.perf_counter() - began) * 1e3
+                self.draft_token_ms = (time.perf_counter() - began) * 1e3
         return self._context is not None
 
     def guesses(
@@ -164,9 +164,9 @@ class DraftHead:
         answer.borrowed = min(answer.borrowed, run.start)
         answer.history = (*run.history, *(choice.token for choice in drawn))
         answer.guesses.advance(drawn)
-        return self.more_guesses(run, state)
+        return self.extend_draft(run, state)
 
-    def more_guesses(self, run: Run, state: Any = None) -> tuple[int, ...]:
+    def extend_draft(self, run: Run, state: Any = None) -> tuple[int, ...]:
         if self._context is None or (answer := self._answers.get(run.session)) is None:
             return ()
         if run.drafts > len(answer.guesses.tokens):
@@ -181,7 +181,7 @@ class DraftHead:
         """Free the memory."""
         if self._context is not None:
             self._context.close()
-        self._context, self.guess_ms = None, 0.0
+        self._context, self.draft_token_ms = None, 0.0
         self._answers.clear()
 
     @contextlib.contextmanager
@@ -216,7 +216,9 @@ class DraftHead:
             (guess,) = draw(without(logits, self._suppressed), position, sampling, (*answer.history, *guesses))
             guesses.append(guess.token)
             rows = answer.last_guess = [(guess.token, hidden)]
-        self.guess_ms = min((time.perf_counter() - began) * 1e3 / count, _MAX_DRAFT_TIME_GROWTH * self.guess_ms)
+        self.draft_token_ms = min(
+            (time.perf_counter() - began) * 1e3 / count, _MAX_DRAFT_TIME_GROWTH * self.draft_token_ms
+        )
 
     # --- Hooks that other kinds of draft head override ---
 

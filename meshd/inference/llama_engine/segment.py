@@ -104,7 +104,7 @@ class Segment:
 
     def regain_gpus(self) -> None:
         """Move weights from RAM back to the GPUs if they fit again. Raises Busy."""
-        if self.weights.would_return(self.kv.pool.snug_cells):
+        if self.weights.would_return(self.kv.pool.fitted_cells):
             self.kv.pool.tighten()
 
     def close(self) -> None:

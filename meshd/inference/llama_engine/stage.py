@@ -510,7 +510,7 @@ class LlamaStage:
                 undoable={
                     item.state.own_sequence(): item.final - 1
                     for item in items
-                    if item.state.defers and item.has_guesses
+                    if item.state.defers and item.has_draft_tokens
                 },
             )
             for segment in self._segments.of(layers):

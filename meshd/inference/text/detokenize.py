@@ -16,7 +16,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
-from meshd.inference.text.thoughts import ThoughtMarks, ThoughtSplitter
+from meshd.inference.text.thoughts import ReasoningMarkers, ReasoningSplitter
 
 MAX_HELD_REPLACEMENTS = 3
 """The most trailing U+FFFD characters that are held back.
@@ -96,9 +96,9 @@ class Detokenizer:
     true after a stop string; later text is discarded. With ``thoughts``, stop strings do not count in the model's reasoning.
     """
 
-    def __init__(self, stops: Sequence[str] = (), thoughts: ThoughtMarks | None = None) -> None:
+    def __init__(self, stops: Sequence[str] = (), thoughts: ReasoningMarkers | None = None) -> None:
         self._stops = StopStrings(stops)
-        self._splitter = ThoughtSplitter(thoughts) if stops and thoughts else None
+        self._splitter = ReasoningSplitter(thoughts) if stops and thoughts else None
         self._ids: list[int] = []  # This window holds the recent ids that can still affect the text.
         # This part of the window's text has been emitted. None means that it must be decoded again.
         self._shown: str | None = ""

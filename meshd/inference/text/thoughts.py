@@ -28,7 +28,7 @@ def opens_only_at_start(begin: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class ThoughtMarks:
+class ReasoningMarkers:
     """The ``tags`` that enclose reasoning, and ``other_ends`` that also close it.
 
     ``opened`` means that the prompt has already opened the reasoning block.
@@ -53,10 +53,10 @@ class TextSpan:
     answer: bool
 
 
-class ThoughtSplitter:
+class ReasoningSplitter:
     """Splits streamed text into reasoning and content. ``thinking`` is true inside a reasoning block."""
 
-    def __init__(self, marks: ThoughtMarks) -> None:
+    def __init__(self, marks: ReasoningMarkers) -> None:
         self.thinking = marks.opened
         self._marks = marks
         self._in = Scanner()
@@ -96,15 +96,15 @@ class ThoughtSplitter:
     def _tagged(self) -> Parse[None]:
         begin, end = self._marks.tags
         if self._marks.opened or (yield from self._markup(begin)):
-            yield from self._thought()
+            yield from self._parse_reasoning()
         elif (yield from self._markup(end)):
             yield from self._space()
         later = () if opens_only_at_start(begin) else (begin,)
         while (yield from self._in.until(self._answer, *later)):
             yield from self._markup(begin)
-            yield from self._thought()
+            yield from self._parse_reasoning()
 
-    def _thought(self) -> Parse[None]:
+    def _parse_reasoning(self) -> Parse[None]:
         self.thinking = True
         end = yield from self._in.until(self._aside, self._marks.tags[1], *self._marks.other_ends)
         yield from self._markup(end)
@@ -129,7 +129,7 @@ class ThoughtSplitter:
             self._aside(header)
             yield from self._markup(_HEADER_END)
             if "analysis" in header:
-                yield from self._thought()
+                yield from self._parse_reasoning()
             else:
                 yield from scan.until(self._answer, end)
         yield from self._space()

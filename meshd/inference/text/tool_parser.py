@@ -115,12 +115,12 @@ class MessageParser:
         self._openers = {mark: each for each in forms for mark in (each.opener, each.bare) if mark and tools}
         self._in = Scanner()
         self._content: list[str] = []
-        self._said: list[str] = []  # This accumulates all content around the calls.
+        self._content_parts: list[str] = []  # This accumulates all content around the calls.
         self._reasoning: list[str] = []
         self._pieces: list[CallDelta] = []
         # `_pieces` from this index on are held back, because they may turn out to be part of the reasoning.
         self._drafts_from: int | None = None
-        self._thought_end = ""  # This is the closing tag of the initial reasoning block, while that block is open.
+        self._reasoning_end = ""  # This is the closing tag of the initial reasoning block, while that block is open.
         self._steps = self._channels() if form == HARMONY else self._answer(opened=opened)
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
@@ -143,7 +143,7 @@ class MessageParser:
 
     def _say(self, text: str) -> None:
         self._content.append(text)
-        self._said.append(text)
+        self._content_parts.append(text)
 
     def _begin(self, name: str, arguments: str = "") -> None:
         self._pieces.append(CallDelta(self.calls, name, arguments))
@@ -158,9 +158,9 @@ class MessageParser:
     def _answer(self, *, opened: bool) -> Parse[None]:
         scan, (begin, end) = self._in, self._think
         if opened or (yield from scan.accept(begin)):
-            self._thought_end = end
-            yield from self._thought()
-            self._thought_end = ""
+            self._reasoning_end = end
+            yield from self._parse_reasoning()
+            self._reasoning_end = ""
         elif (yield from scan.accept(end)):
             yield from self._skip_space()
         prose = _Trimmed(self._say, strip=False)
@@ -170,7 +170,7 @@ class MessageParser:
             yield from self._prose(prose if self._tools else self._content.append)
         if not self.calls:
             prose.flush()
-        elif self._ends_with_calls and "".join(self._said).count("```") % 2:
+        elif self._ends_with_calls and "".join(self._content_parts).count("```") % 2:
             self._say("\n```")  # The model's own closing fence was dropped.
         if not self.over:
             yield from scan.until(self._content.append)
@@ -203,7 +203,7 @@ class MessageParser:
             if mark in self._openers:
                 yield from self._block(self._openers[mark], mark, sink)
             elif (yield from scan.accept(mark)) == self._think[0]:
-                yield from self._thought()
+                yield from self._parse_reasoning()
 
     def _skip_gap(self) -> Parse[str]:
         """Drop the text after a call, and return the next opener; "" at a result, at the end, or if the gap is too long."""
@@ -217,7 +217,7 @@ class MessageParser:
             scan.take(scan.at + 1)
         return ""
 
-    def _thought(self) -> Parse[None]:
+    def _parse_reasoning(self) -> Parse[None]:
         """Parse a reasoning block.
 
         Models sometimes forget to close the block before calling a tool, but they also rehearse calls inside it. Calls
@@ -319,8 +319,8 @@ class MessageParser:
             return
         yield from scan.rest()
         arguments, end = READERS[form.notation](scan.text, scan.at, form, name, self._tools)
-        if arguments is None and self._thought_end and (at := scan.text.find(self._thought_end, scan.at, end)) >= 0:
-            end, self._thought_end = at, ""  # The reasoning only mentioned a call.
+        if arguments is None and self._reasoning_end and (at := scan.text.find(self._reasoning_end, scan.at, end)) >= 0:
+            end, self._reasoning_end = at, ""  # The reasoning only mentioned a call.
         scan.take(end)
         if arguments is not None:
             self._begin(name, dumps(arguments))

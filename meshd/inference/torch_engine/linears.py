@@ -398,9 +398,9 @@ def _expert(module: Any, expert: int, rows: torch.Tensor) -> torch.Tensor:
     up_bias = (
         (module.gate_up_proj_bias if module.has_gate else module.up_proj_bias)[expert] if module.has_bias else None
     )
-    middle = _product(rows, up[expert], up_bias, module.is_transposed)
+    middle = _matmul(rows, up[expert], up_bias, module.is_transposed)
     middle = module._apply_gate(middle) if module.has_gate else module.act_fn(middle)
-    out = _product(
+    out = _matmul(
         middle,
         module.down_proj[expert],
         module.down_proj_bias[expert] if module.has_bias else None,
@@ -409,7 +409,7 @@ def _expert(module: Any, expert: int, rows: torch.Tensor) -> torch.Tensor:
     return module.post_expert_norm(out) if module.has_post_expert_norm else out
 
 
-def _product(rows: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, transposed: bool) -> torch.Tensor:
+def _matmul(rows: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, transposed: bool) -> torch.Tensor:
     out = functional.linear(rows, weight.T if transposed else weight)
     # The bias is added separately, because transformers' grouped matmuls round before adding it.
     return out if bias is None else out.add_(bias)

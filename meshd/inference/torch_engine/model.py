@@ -393,7 +393,7 @@ class Passes:
             layer.register_forward_hook(self._after)
 
     @property
-    def begins_anew_at(self) -> int | None:
+    def recompute_length(self) -> int | None:
         """The LongRoPE length at which a growing session must be recomputed, or None for most models."""
         return self._ranges.limit if self._ranges is not None and recomputes_past_limit(self.skeleton.model) else None
 

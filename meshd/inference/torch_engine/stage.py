@@ -114,7 +114,7 @@ class TorchStage:
         self._check(layers)
         for item in items:
             item.state.truncate(item.start)
-            self._begin_anew(item)
+            self._drop_for_recompute(item)
         for item in items:
             if item.state.have < item.start:
                 raise NeedRows(item.state.have)
@@ -276,9 +276,9 @@ class TorchStage:
             state.cache = StageCache.of(self._skeleton.config, typed=self._typed_caches)
         return state.cache
 
-    def _begin_anew(self, item: Item) -> None:
+    def _drop_for_recompute(self, item: Item) -> None:
         """Drop a session whose LongRoPE set changes in this step, if the architecture cannot mix keys of both sets."""
-        limit, state = self._passes.begins_anew_at, item.state
+        limit, state = self._passes.recompute_length, item.state
         if limit is None or not isinstance(state, SingleState) or max(item.whole_prompt_len, state.counts_as) > limit:
             return
         if item.start + item.n > limit:

@@ -55,7 +55,7 @@ class HostLink(WorkerLink):
         self._vitals = vitals
         self._load = load
         self._colocated: ColocatedModel | None = None
-        self._has_guessed = False  # This records whether the draft model has run since the last `may_run_ahead`.
+        self._has_drafted = False  # This records whether the draft model has run since the last `may_run_ahead`.
         self._tick_s = 0.0  # This is the duration of the draft model's last tick.
         self._due_at = 0.0  # At this time, the draft model runs even if the main model is busy.
 
@@ -69,9 +69,9 @@ class HostLink(WorkerLink):
         It may not while the draft model is active, because the next step will include draft tokens and should not be
         delayed.
         """
-        has_guessed = self._has_guessed
-        self._has_guessed = False
-        return not (has_guessed or self._is_guessing)
+        has_guessed = self._has_drafted
+        self._has_drafted = False
+        return not (has_guessed or self._is_drafting)
 
     def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
         """Return the calls for the main model, and run the draft model while waiting for them.
@@ -80,7 +80,7 @@ class HostLink(WorkerLink):
         """
         deadline = time.perf_counter() + timeout_s
         while True:
-            own = self._sort(super().take(0.0 if self._is_guessing else max(0.0, deadline - time.perf_counter())))
+            own = self._sort(super().take(0.0 if self._is_drafting else max(0.0, deadline - time.perf_counter())))
             host_waits = timeout_s > 0.0 and not own
             if host_waits or time.perf_counter() >= self._due_at:
                 self._turn_colocated()
@@ -88,7 +88,7 @@ class HostLink(WorkerLink):
                 return own
 
     @property
-    def _is_guessing(self) -> bool:
+    def _is_drafting(self) -> bool:
         return self._colocated is not None and self._colocated.loop.busy
 
     def _sort(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> list[WorkerCall | Withdrawn]:
@@ -113,7 +113,7 @@ class HostLink(WorkerLink):
         elif self._colocated is None:
             self.fail(call.number, EngineFailed("the draft model is not loaded"))
         else:
-            if not self._is_guessing:
+            if not self._is_drafting:
                 self._postpone()
             self._colocated.loop.receive([call])
 
@@ -144,7 +144,7 @@ class HostLink(WorkerLink):
             return
         self._colocated.loop.expire()
         if self._colocated.loop.busy:
-            self._has_guessed = True
+            self._has_drafted = True
             self._vitals.begin()
             try:
                 self._colocated.loop.work()

@@ -47,12 +47,12 @@ class HeadDrafting:
         self._drafter = drafter
         self._vocab_size = vocab_size
         self._least_tokens = least_tokens
-        self._cure = ""
+        self._remedy = ""
 
     @property
     def warning(self) -> str:
         """The reason why the draft head does not speed up generation, or an empty string."""
-        return self._drafter.warning + self._cure
+        return self._drafter.warning + self._remedy
 
     def fit(self, kv_bytes: int, tokens_in: Callable[[int], int]) -> int:
         """Load or unload the head for a new budget, and return the bytes that are left for sessions."""
@@ -60,7 +60,7 @@ class HeadDrafting:
         rest_tokens = tokens_in(rest_bytes) if rest_bytes > 0 else 0
         fits = rest_tokens >= self._least_tokens
         context = rest_tokens - rest_tokens % _CONTEXT_STEP
-        self._cure = f"; `--context {context}` on this node frees memory for it" if context and not fits else ""
+        self._remedy = f"; `--context {context}` on this node frees memory for it" if context and not fits else ""
         loaded = self._drafter.use(fits=fits)
         return rest_bytes if loaded else kv_bytes
 
@@ -73,12 +73,12 @@ class HeadDrafting:
     ) -> tuple[tuple[int, ...], float]:
         """Return the draft tokens that follow ``choices``, and the milliseconds per draft token."""
         drafts = self._drafter.guesses(run, choices, hidden, state)
-        return drafts, self._drafter.guess_ms
+        return drafts, self._drafter.draft_token_ms
 
-    def guess_on(self, run: Run, state: object) -> Ran:
+    def continue_drafting(self, run: Run, state: object) -> Ran:
         """Handle a run without rows, which requests more draft tokens."""
-        drafts = self._drafter.more_guesses(run, state)
-        return Ran(drafts=drafts, draft_ms=self._drafter.guess_ms)
+        drafts = self._drafter.extend_draft(run, state)
+        return Ran(drafts=drafts, draft_ms=self._drafter.draft_token_ms)
 
     def drop(self, session: SessionId) -> None:
         """Forget an ended session."""

@@ -373,9 +373,9 @@ class Loop:
 
     def _accept_run(self, call: WorkerCall) -> None:
         run = Run.read_untrusted(call.message)
-        if run.only_guesses:
+        if run.is_draft_only:
             session = self._sessions.get(run.session, run.layers)
-            ran = self._head.guess_on(run, session.state) if self._head and session else Ran()
+            ran = self._head.continue_drafting(run, session.state) if self._head and session else Ran()
             self._answers.reply(call.number, ran.message())
             return
         # GPU results are not bit-exact anyway, and following the schedule would split a prompt into short passes.
@@ -395,7 +395,7 @@ class Loop:
         running = _Running(run, rows, call.arrived, compute_ms=charged_ms, batch=batch)
         if known is not None:
             self._runs[call.number] = running
-            self._put_out(running, known, run.start + 1)
+            self._append_output(running, known, run.start + 1)
             self._answer(call.number, running)
             return
         self._queue(call.number, running)
@@ -403,7 +403,7 @@ class Loop:
             self._window.arrived(run.session, call.arrived)
 
     def _queue_ahead(self) -> None:
-        for step in self._ahead.foresee():
+        for step in self._ahead.next_steps_ahead():
             try:
                 self._queue(step.number, _Running(step.run, self._codec.ids_untrusted(step.run.rows, 1), self._clock()))
             except (Busy, BadTensor) as error:
@@ -641,7 +641,7 @@ class Loop:
             )
             if not self._stage.packs and (session := self._sessions.get(run.session, run.layers)):
                 session.latest = run.start + end - 1, self._last_row(row, output[-1:], run)
-            self._put_out(running, output, run.start + end)
+            self._append_output(running, output, run.start + end)
         if piece.last:
             self._answer(piece.tag, running)
 
@@ -650,7 +650,7 @@ class Loop:
         came = self._codec.to_bytes(row)
         return LastRow(came, output.copy(), run.sampling is not None, len(came) + self._codec.size_bytes(output))
 
-    def _put_out(self, running: _Running, output: Array, end: int) -> None:
+    def _append_output(self, running: _Running, output: Array, end: int) -> None:
         """Add a slice's output to the result of its run. ``output`` are the rows before position ``end``."""
         run = running.run
         if self._head is not None and run.sampling is not None:

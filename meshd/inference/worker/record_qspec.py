@@ -345,7 +345,7 @@ def _fill_unsharded(
         served = [_as_probed(stage, spec.whole, prompt) for prompt in ids]
         noise = [*[0.0] * (spec.num_layers - 1), _drift(_errors(served, recorded))]
         writer.noise(noise, noise)
-        _drop_doubtful_ids(writer, rankings, stage, served)
+        _drop_unstable_ids(writer, rankings, stage, served)
     progress(1.0)
 
 
@@ -374,7 +374,7 @@ def _measure_noise(
                 measured.drift[start] += [_drift(_errors(each, recorded))] * len(here)
             progress(here.end - layers.start)
         if stage.layers.end == spec.num_layers:
-            _drop_doubtful_ids(writer, rankings, stage, drifting[0])
+            _drop_unstable_ids(writer, rankings, stage, drifting[0])
     if layers.end < spec.num_layers:
         measured.write(noise_of(writer.path, layers.end))
         return
@@ -430,7 +430,7 @@ def _drift(errors: Array) -> float:
     return max(float(np.quantile(errors, 0.75)), least_noise(errors.tolist()))
 
 
-def _drop_doubtful_ids(
+def _drop_unstable_ids(
     writer: QspecWriter, rankings: Sequence[_Ranking], stage: Stage, served: Sequence[Array]
 ) -> None:
     """Zero the qspec's logit margins where noise changed the top token, or could on a device that rounds differently."""

@@ -53,8 +53,8 @@ class RunAhead:
         self._allowed = allowed
         self._withdraw = withdraw
         self._numbers = itertools.count(-1, -1)
-        # Completed runs and their sampled tokens are kept here until `foresee` is called.
-        self._drawn: dict[SessionId, tuple[Run, int]] = {}
+        # Completed runs and their sampled tokens are kept here until `next_steps_ahead` is called.
+        self._sampled: dict[SessionId, tuple[Run, int]] = {}
         self._steps: dict[SessionId, StepAhead] = {}
         self._steps_until_calm = 0
 
@@ -65,14 +65,14 @@ class RunAhead:
             self._steps_until_calm = max(0, self._steps_until_calm - 1)
             # The prefill of a single session is skipped, because draft tokens often follow it.
             if run.n == 1 or len(self._sessions) > 1:
-                self._drawn[run.session] = run, ran.choices[0].token
+                self._sampled[run.session] = run, ran.choices[0].token
         elif run.start >= run.prompt_len:
             self._steps_until_calm = COOLDOWN_STEPS * len(self._sessions)
 
-    def foresee(self) -> list[StepAhead]:
+    def next_steps_ahead(self) -> list[StepAhead]:
         """Return the next steps for the tokens sampled since the last call. The caller queues them."""
-        drawn = self._drawn
-        self._drawn = {}
+        drawn = self._sampled
+        self._sampled = {}
         delays_others = self._steps_until_calm and len(self._sessions) > 1
         if not drawn or not self._stage.runs_ahead or delays_others or not self._allowed():
             return []
@@ -113,7 +113,7 @@ class RunAhead:
 
     def discard(self, session: SessionId) -> None:
         """Cancel or roll back a session's precomputed step, if it has one."""
-        self._drawn.pop(session, None)
+        self._sampled.pop(session, None)
         step = self._steps.pop(session, None)
         if step is None:
             return
@@ -124,7 +124,7 @@ class RunAhead:
 
     def discard_all(self) -> None:
         """Cancel or roll back all precomputed steps."""
-        for session in [*self._drawn, *self._steps]:
+        for session in [*self._sampled, *self._steps]:
             self.discard(session)
 
 

@@ -45,7 +45,7 @@ class Item:
         return max(self.prompt_len, self.expected)
 
     @property
-    def has_guesses(self) -> bool:
+    def has_draft_tokens(self) -> bool:
         return self.start + self.n > self.final
 
     def split(self) -> tuple[Item | None, Item | None]:
@@ -279,7 +279,7 @@ class Drafter(Protocol):
     @property
     def size_bytes(self) -> int: ...
     @property
-    def guess_ms(self) -> float:
+    def draft_token_ms(self) -> float:
         """The milliseconds that one draft token takes; 0 while the draft head is not loaded."""
         ...
 
@@ -299,7 +299,7 @@ class Drafter(Protocol):
         """
         ...
 
-    def more_guesses(self, run: Run, state: Any) -> tuple[int, ...]:
+    def extend_draft(self, run: Run, state: Any) -> tuple[int, ...]:
         """Extend the session's last draft to ``run.drafts`` tokens, and return the whole draft."""
         ...
 

@@ -63,7 +63,7 @@ class UpgradeService:
     ) -> None:
         self._roster, self._log, self._links, self._nursery = roster, log, links, nursery
         self._config, self._argv, self._keyed = config, argv, keyed
-        self._failure, self._trouble = failure, trouble
+        self._failure, self._problem = failure, trouble
         self._verdict_file = os.environ.get(trial.VARIABLE)
         self._phase: Phase = "trial" if self._verdict_file else "idle"
         self._prepared: tuple[str, Path] | None = None  # This holds the prepared build's hash and its overlay folder.
@@ -157,7 +157,7 @@ class UpgradeService:
                 self._try(TryBuild.read_untrusted(order), sender, by)
             else:
                 self._judge(BuildVerdict.read_untrusted(order), by)
-        refusal, failure, trouble = (text[:1000] for text in (refusal, self._failure, self._trouble()))
+        refusal, failure, trouble = (text[:1000] for text in (refusal, self._failure, self._problem()))
         return NodeBuild(__version__, own_build(), self._phase, refusal, failure, trouble, _own_kernels()).message()
 
     def _begin(self, sent: BuildWheel, sender: NodeId, by: str) -> None:

@@ -212,7 +212,7 @@ class _Pull:
         try:
             return self.from_source(name)
         except UsageError:
-            if stored is None or stored.name != name or not self._stays(stored, _NO_SOURCE):
+            if stored is None or stored.name != name or not self._keeps_stored_model(stored, _NO_SOURCE):
                 raise
             return stored
 
@@ -268,7 +268,7 @@ class _Pull:
             other = f"it is no copy of the one that {found.owner} has" if found else _NO_SOURCE
             self.warn(unchecked_warning(stored, other))
         warn_of_dialect(stored, self.warn)
-        return stored if self._will_do(stored) else None
+        return stored if self._is_acceptable(stored) else None
 
     def _copy(self, found: FoundModel) -> StoredModel:
         """Import a model from another program's store. Error messages name that program."""
@@ -289,14 +289,14 @@ class _Pull:
         take_preset(found, model, self.store, self.warn)
         return model
 
-    def _stays(self, model: StoredModel, obstacle: str) -> bool:
+    def _keeps_stored_model(self, model: StoredModel, obstacle: str) -> bool:
         """Return whether to use the stored model even though its source is unreachable, and warn if so."""
-        stays = self.options.update is not Update.LOCAL and self.options.variant is None and self._will_do(model)
+        stays = self.options.update is not Update.LOCAL and self.options.variant is None and self._is_acceptable(model)
         if stays:
             self.warn(unchecked_warning(model, obstacle))
         return stays
 
-    def _will_do(self, model: StoredModel) -> bool:
+    def _is_acceptable(self, model: StoredModel) -> bool:
         return self.options.update is Update.ONLY or _intact(model, self.options.layers, self.context)
 
     # --- pulling from the source --------------------------------------------------------------------------------------
@@ -350,7 +350,7 @@ class _Pull:
                 held, source = source.stored_copy(context)
         except LocalError as error:  # The source could not resolve the name, but the store may have a matching model.
             likely = None if isinstance(error, ModelRefused) else store.find(store.name_of(source.name))
-            if likely is None or not self._stays(likely, error.message):
+            if likely is None or not self._keeps_stored_model(likely, error.message):
                 raise
             return likely
         if held is not None and self.options.update is not Update.LOCAL:
@@ -368,7 +368,7 @@ class _Pull:
             try:
                 held = source.complete(lacking, self.options.layers, self.context)
             except StoreFull as error:
-                if not self._is_the_rooms(lacking):
+                if not self._may_stay_partial(lacking):
                     raise
                 self.warn(f"this device keeps only its own layers of {lacking.name}: {error.message}")
                 return lacking
@@ -401,7 +401,7 @@ class _Pull:
                 return held.open().held() == (held.spec.whole,)
         return _intact(held, self.options.layers, self.context)
 
-    def _is_the_rooms(self, model: StoredModel) -> bool:
+    def _may_stay_partial(self, model: StoredModel) -> bool:
         """Return whether a model too large for this disk may remain partial.
 
         It may if the room shares the model and the local layers are intact.

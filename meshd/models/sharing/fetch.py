@@ -111,7 +111,7 @@ class Fetcher:
         async with self._one_at_a_time:
             offers = await self._offers(digest)
             for _, offer in offers:
-                computed = _rehearsal(offer.rehearsal, digest)
+                computed = _synthetic_model(offer.rehearsal, digest)
                 if computed is not None:
                     return computed
             stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
@@ -192,7 +192,7 @@ class Fetcher:
         async with self._one_at_a_time:
             found = await self._proven(digest, await self._offers(digest))
             async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
-                shard, _ = await self._begin_with_theirs(digest, found)
+                shard, _ = await self._begin_with_peer_files(digest, found)
                 return await trio.to_thread.run_sync(shard.restore_companions, folder)
 
     async def adopt_sidecar(self, sidecar: Sidecar, digest: str, folder: Path) -> SidecarRecord | None:
@@ -395,10 +395,10 @@ class Fetcher:
         """Start receiving a shard, and return it with the offer whose manifest it uses."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
-            return await self._begin_with_theirs(digest, found)
+            return await self._begin_with_peer_files(digest, found)
         return await self._begin_with_own(stored, found[0]), found[0]
 
-    async def _begin_with_theirs(
+    async def _begin_with_peer_files(
         self, digest: str, found: list[_VerifiedOffer]
     ) -> tuple[IncomingShard, _VerifiedOffer]:
         """Start the shard with the config and tokenizer of the first peer whose files match the manifest."""
@@ -542,7 +542,7 @@ def _lacking(offer: ShareOffer, layers: LayerRange) -> int:
     return sum(map(len, missing(offer.held, layers)))
 
 
-def _rehearsal(text: str, digest: str) -> LocalModel | None:
+def _synthetic_model(text: str, digest: str) -> LocalModel | None:
     try:
         model = parse_hash_model(text)
     except UsageError:

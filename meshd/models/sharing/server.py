@@ -82,7 +82,7 @@ class ShareServer:
 
     def __init__(self, store: ModelStore, rehearsals: Callable[[], Iterable[HashModel]]) -> None:
         self._store = store
-        self._rehearsals = rehearsals
+        self._synthetic_models = rehearsals
         self._places = trio.CapacityLimiter(MAX_STREAMS)
         # These requests have their own limiters, so that they do not queue behind multi-gigabyte transfers.
         self._own_places = {
@@ -113,7 +113,7 @@ class ShareServer:
             await stream.end()
 
     async def _offer(self, digest: str, newest: int) -> ShareOffer:
-        for model in self._rehearsals():
+        for model in self._synthetic_models():
             if model.digest == digest:
                 return ShareOffer(model.name, "", (), {}, b"", rehearsal=f"{model.name},seed={model.seed}")
         self._shelves.pop(digest, None)  # A new transfer is starting, so the model is read from disk again.

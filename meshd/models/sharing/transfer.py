@@ -104,7 +104,7 @@ class Transfer:
         self._links = links
         self._progress = progress
         self._on_liar = on_liar
-        self._has_hiccup = has_hiccup
+        self._has_brief_outage = has_hiccup
         self._items = [_Item(w.name, w.size_bytes, w.have_bytes, {""} if w.have_bytes else set()) for w in wanted]
         self._total = sum(item.size_bytes for item in self._items) or 1
         self._have_bytes = sum(item.have_bytes for item in self._items)
@@ -113,7 +113,7 @@ class Transfer:
         self._writing = trio.Lock()
         self._changed = trio.Event()
         self._why = "no peer has what is missing"
-        self._told_at = -math.inf
+        self._reported_at = -math.inf
         self.received_bytes = 0
 
     async def run(self, sources: Sequence[PeerSource]) -> None:
@@ -155,7 +155,7 @@ class Transfer:
                 with trio.move_on_after(IDLE_S) as idle:
                     await changed.wait()
                 if idle.cancelled_caught:
-                    self._relieve(source)
+                    self._steal_slowest_batch(source)
                 continue
             running = self._running[source.node] = _Batch(batch, trio.current_time())
             is_slow = failures > 0 or self._paces.get(source.node, math.inf) < _SLOW_BYTES_PER_S
@@ -180,13 +180,13 @@ class Transfer:
                 self._put_back(batch)
             if failures == 1:
                 reconnect_until = trio.current_time() + RECONNECT_TIMEOUT_S
-            is_expected = self._has_hiccup(source.node) and trio.current_time() < reconnect_until
+            is_expected = self._has_brief_outage(source.node) and trio.current_time() < reconnect_until
             if failures >= MAX_PEER_FAILURES and not is_expected:
                 return
             # After losing a batch, this worker pauses so that the faster peer can take it.
             await trio.sleep(_PAUSE_S * (min(failures, MAX_PEER_FAILURES) + running.scope.cancelled_caught))
 
-    def _relieve(self, source: PeerSource) -> None:
+    def _steal_slowest_batch(self, source: PeerSource) -> None:
         """Work stealing: cancel the slowest batch that ``source`` could supply at more than twice the rate."""
         now, own = trio.current_time(), self._paces.get(source.node, math.inf)
         slower = [
@@ -261,8 +261,8 @@ class Transfer:
         self._running[source.node].came_bytes += len(data)
         self.received_bytes += len(data)
         self._have_bytes += len(data)
-        if self._have_bytes == self._total or trio.current_time() >= self._told_at + _PROGRESS_INTERVAL_S:
-            self._told_at = trio.current_time()
+        if self._have_bytes == self._total or trio.current_time() >= self._reported_at + _PROGRESS_INTERVAL_S:
+            self._reported_at = trio.current_time()
             self._progress(self._have_bytes / self._total)
 
 

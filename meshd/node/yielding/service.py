@@ -55,7 +55,7 @@ class YieldService:
         self.needs: tuple[OwnerNeed, ...] = ()
         self.sleeping = False
         self._asleep_until = 0.0
-        self._troubles: dict[str, str] = {}
+        self._problems: dict[str, str] = {}
 
     @property
     def reason(self) -> str:
@@ -64,7 +64,7 @@ class YieldService:
 
     @property
     def warnings(self) -> list[str]:
-        return [f"this node cannot {what}: {why}" for what, why in self._troubles.items() if why]
+        return [f"this node cannot {what}: {why}" for what, why in self._problems.items() if why]
 
     async def run(self) -> None:
         """Monitor resource usage and system sleep until cancelled."""
@@ -82,7 +82,7 @@ class YieldService:
                 policy.see(await trio.to_thread.run_sync(meter.sample, now), now)
             except OSError as error:  # For example, file descriptors may have run out.
                 _log.info("the use of this device cannot be read: %s", error)
-            self._troubles["see whether other programs need the CPU"] = meter.trouble
+            self._problems["see whether other programs need the CPU"] = meter.trouble
             if policy.needs != self.needs:
                 self.needs = policy.needs
                 text = f"is yielding: {self.reason}" if self.needs else "accepts requests again"
@@ -96,7 +96,7 @@ class YieldService:
         what = "hand over before the device sleeps"
 
         async def on_sleep(sleeping: bool) -> None:
-            self._troubles[what] = ""
+            self._problems[what] = ""
             self._set_sleeping(sleeping)
             with trio.move_on_after(HAND_OVER_S):
                 while sleeping:
@@ -108,7 +108,7 @@ class YieldService:
             try:
                 await power.watch(on_sleep)
             except LocalError as error:
-                self._troubles[what] = error.message
+                self._problems[what] = error.message
             self._set_sleeping(False)
             await trio.sleep(RETRY_S)
 
@@ -124,12 +124,12 @@ class YieldService:
                 await trio.sleep(SAMPLE_S)
             try:
                 async with power.awake():
-                    self._troubles[what] = ""
+                    self._problems[what] = ""
                     with trio.move_on_after(LINGER_S) as lingering:
                         while True:
                             await trio.sleep(SAMPLE_S)
                             if self._computing():
                                 lingering.deadline = trio.current_time() + LINGER_S
             except LocalError as error:
-                self._troubles[what] = error.message
+                self._problems[what] = error.message
                 await trio.sleep(RETRY_S)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from meshd.status.coverage import absent, in_words
+from meshd.status.coverage import absent, format_ranges
 from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.documents import Finding, GoneReport, HiveDocument, PeerEntry
 from meshd.status.model import ModelState
@@ -102,7 +102,7 @@ def _missing(documents: Documents) -> Iterator[Finding]:
         yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"), names)
     gone = hive.gone if listed_state != ModelState.LOADING else None
     if gone and not _drained(documents, hive.absent):
-        text = f"no node serves layers {in_words(hive.absent)}: no request can be answered"
+        text = f"no node serves layers {format_ranges(hive.absent)}: no request can be answered"
         yield bring_back("missing_layers", text, gone)
         return
     for gap in hive.absent:
@@ -118,7 +118,7 @@ def _missing(documents: Documents) -> Iterator[Finding]:
 
 
 def _from_disk(hive: HiveDocument) -> Finding:
-    text = f"layers {in_words(hive.missing)} run from a disk: responses are slow"
+    text = f"layers {format_ranges(hive.missing)} run from a disk: responses are slow"
     if not hive.absent:
         return Finding("missing_layers", "warning", text, "wait until they are loaded", shell("meshd", "hive"))
     remedy = "bring back the device that held them, or add one" if hive.gone else "add a device"
@@ -148,8 +148,8 @@ def _single(documents: Documents) -> Iterator[Finding]:
     for each in documents.hive.sole_holders:
         if not absent(each.layers, [load.layers for load in documents.hive.loading]):
             continue  # Another replica is loading.
-        loss = documents.hive.loss_words(each.name) or "cannot answer"
-        text = f"only {each.name} holds layers {in_words(each.layers)}: if it fails, the room {loss}"
+        loss = documents.hive.describe_loss(each.name) or "cannot answer"
+        text = f"only {each.name} holds layers {format_ranges(each.layers)}: if it fails, the room {loss}"
         drained = _drained(documents, each.layers)
         remedy, command, names = _resume(drained) if drained else _add_replica(documents, each.layers[0])
         yield Finding("single_replica", "warning", text, remedy, command, (each.name, *names))
@@ -157,7 +157,7 @@ def _single(documents: Documents) -> Iterator[Finding]:
 
 def _no_spare(documents: Documents) -> Iterator[Finding]:
     if remarks := documents.hive.no_spare:
-        text = ". ".join(documents.hive.no_spare_words())
+        text = ". ".join(documents.hive.describe_no_spare())
         names = tuple(each.name for each in remarks)
         yield Finding("no_spare", "warning", text, "fix that, or add a device", shell("meshd", "invite"), names)
 

@@ -29,7 +29,7 @@ def findings(documents: Documents) -> Iterator[Finding]:
     yield from _failed(documents)
     yield from _damaged(documents)
     yield from _thrashing(documents)
-    yield from _namesakes(documents)
+    yield from _name_conflicts(documents)
     yield from filter(None, map(short_context, documents.status.models))
 
 
@@ -87,7 +87,7 @@ def _thrashing(documents: Documents) -> Iterator[Finding]:
         )
 
 
-def _namesakes(documents: Documents) -> Iterator[Finding]:
+def _name_conflicts(documents: Documents) -> Iterator[Finding]:
     for name, count in Counter(hive.model for hive in (documents.hive, *documents.others)).items():
         if count > 1:
             text = f"{count} different models are served as {name}: the response depends on which node gets the request"

@@ -19,7 +19,7 @@ def findings(documents: Documents) -> Iterator[Finding]:
         yield from _broken_prefix(documents, model)
 
 
-def _lately(documents: Documents, kind: str, model: OwnModel) -> list[Mapping[str, Any]]:
+def _recent_events(documents: Documents, kind: str, model: OwnModel) -> list[Mapping[str, Any]]:
     return [
         event
         for event in documents.events
@@ -29,7 +29,7 @@ def _lately(documents: Documents, kind: str, model: OwnModel) -> list[Mapping[st
 
 def _beyond_context(documents: Documents, model: OwnModel) -> Iterator[Finding]:
     """Yield the finding for prompts that did not fit, unless the context has grown since."""
-    events = _lately(documents, "context_exceeded", model)
+    events = _recent_events(documents, "context_exceeded", model)
     events = [event for event in events if event["context"] >= (model.context_length or 0)]
     if not events:
         return
@@ -45,7 +45,7 @@ def _beyond_context(documents: Documents, model: OwnModel) -> Iterator[Finding]:
 
 
 def _broken_prefix(documents: Documents, model: OwnModel) -> Iterator[Finding]:
-    if events := _lately(documents, "broken_prefix", model):
+    if events := _recent_events(documents, "broken_prefix", model):
         text = f"{model.model}: {events[-1]['text']}"
         remedy = (
             "only an unchanged prefix is reused: move what changes, such as a clock in the system prompt, to the last"

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.inference.text.text import HashText, TemplateFacts
-from meshd.inference.text.thoughts import CHANNEL_TAGS, ThoughtMarks, ThoughtSplitter
+from meshd.inference.text.thoughts import CHANNEL_TAGS, ReasoningMarkers, ReasoningSplitter
 from meshd.inference.text.tool_formats import HARMONY, HERMES, THINK_TAGS
 from meshd.inference.text.tool_parser import MessageParser
 from tests.api.dialects.entry import HI
@@ -101,10 +101,10 @@ def test_the_splitter_keeps_all_text_and_agrees_with_the_parser(form, opened, da
     tags = {HERMES: THINK_TAGS[0], COMMAND_R7B: THINK_TAGS[3], HARMONY: CHANNEL_TAGS}[form]
     words = st.sampled_from([*tags, *form.noise, "<|channel|>final<|message|>", "x", " ", "\n", "<"])
     text = (tags[0] if form == HARMONY else "") + "".join(data.draw(st.lists(words, max_size=12)))
-    marks = ThoughtMarks(tags, form.noise, opened and form != HARMONY)
+    marks = ReasoningMarkers(tags, form.noise, opened and form != HARMONY)
 
     def flags(pieces):
-        splitter = ThoughtSplitter(marks)
+        splitter = ReasoningSplitter(marks)
         spans = [span for piece in pieces for span in splitter.push(piece)] + splitter.push("", last=True)
         return [(char, span.answer) for span in spans for char in span.text]
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.chain.drafts.draft_peers import REFUSAL_BACKOFF_S, DraftPeers, ranked_places
-from meshd.chain.drafts.drafter import ATTENTION_SINK_TOKENS, BeginLine, Guess, LocalDrafter, left_out
+from meshd.chain.drafts.drafter import ATTENTION_SINK_TOKENS, BeginLine, DraftToken, LocalDrafter, left_out
 from meshd.chain.drafts.model_drafts import DraftModel
 from meshd.chain.drafts.remote_drafter import ChangeLine, DraftInvite, Ready, serve_drafts
 from meshd.chain.request import GenerationRequest
@@ -108,7 +108,7 @@ async def test_the_entry_guesses_again_itself_when_that_node_fails(fault):
 
 
 @pytest.mark.parametrize(
-    "change", [ChangeLine(5, (1,)), ChangeLine(0, ()), ChangeLine(0, (1,) * 9000), Guess(1, 1, 0.0)]
+    "change", [ChangeLine(5, (1,)), ChangeLine(0, ()), ChangeLine(0, (1,) * 9000), DraftToken(1, 1, 0.0)]
 )
 @virtual
 async def test_a_line_that_makes_no_sense_is_refused(change):

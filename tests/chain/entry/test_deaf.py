@@ -29,7 +29,7 @@ def test_an_entry_is_deaf_while_all_are_silent_and_not_for_one() -> None:
                     for number in range(1, 7):
                         (room.net.freeze if number in frozen else room.net.thaw)(node_id(number))
                     await trio.sleep(PARTITION_TIMEOUT_S + 0.4)
-                    heard.append((len(frozen), entry.deaf))
+                    heard.append((len(frozen), entry.seems_partitioned))
 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(room.ask, 9, REQUEST)
@@ -37,7 +37,7 @@ def test_an_entry_is_deaf_while_all_are_silent_and_not_for_one() -> None:
                 nursery.cancel_scope.cancel()
             assert heard == [(1, False), (6, True), (0, False)]
             await room.quiet()
-            assert not entry.deaf, "nobody is waited for"
+            assert not entry.seems_partitioned, "nobody is waited for"
 
     run(scenario)
 
@@ -61,7 +61,7 @@ def test_an_entry_that_goes_on_alone_is_not_deaf(how: str) -> None:
                 before = len(outcome.tokens)
                 await trio.sleep(1.0)
                 assert len(outcome.tokens) > before, "it answers"
-                assert not entry.deaf
+                assert not entry.seems_partitioned
                 nursery.cancel_scope.cancel()
 
     run(scenario)

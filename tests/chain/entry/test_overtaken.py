@@ -34,7 +34,7 @@ class Holders:
     def member(self, node):
         return None
 
-    def with_some(self, layers):
+    def members_overlapping(self, layers):
         return []
 
     def on_disks(self, missing, avoid) -> bool:

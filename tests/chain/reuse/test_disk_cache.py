@@ -317,8 +317,8 @@ def test_a_long_answer_to_a_short_question_gives_its_place_only_to_its_next_turn
         return Unsaved(None, WHOLE, Transcript("", prompt_len, pack_ids(list(ids)), answers=answers), None, None)
 
     story = unsaved(20, PROMPT[:600])
-    assert story.goes_on_in(unsaved(700, PROMPT, ((20, 600),)))
-    assert not story.goes_on_in(unsaved(20, PROMPT[::-1]))
+    assert story.is_continued_by(unsaved(700, PROMPT, ((20, 600),)))
+    assert not story.is_continued_by(unsaved(20, PROMPT[::-1]))
 
 
 @virtual

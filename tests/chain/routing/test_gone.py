@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from msgspec import UNSET
 
-from meshd.chain.routing.gone import explained, gone_holders, gone_report, gone_words
+from meshd.chain.routing.gone import describe_gone, explained, gone_holders, gone_report
 from meshd.directory import Directory, Member
 from meshd.errors import StageUnavailable
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
@@ -47,7 +47,7 @@ def test_devices_behind_a_silent_open_port_need_not_be_off(source, said):
 
 def test_the_last_devices_to_go_are_named_and_the_others_counted():
     members = [device(1), device(2, last_heard_s=200.0), device(3, NodeStatus.LEFT, last_heard_s=42.2), device(4)]
-    assert gone_words(gone_holders(room(*members), "d1", GAP)).split("; ") == [
+    assert describe_gone(gone_holders(room(*members), "d1", GAP)).split("; ") == [
         "n3 (10.0.0.3) held layers 16..32 and has been gone for 42 s",
         "n2 (10.0.0.2) held layers 16..32 and has been gone for 3 min",
         "n1 (10.0.0.1) held layers 16..32 and is gone",

@@ -33,7 +33,7 @@ def run_with(monkeypatch):
         me, *others = (peer(f"n{i}", [0, 30], model=name, device=device) for i, device in enumerate(devices))
         status = read(StatusDocument, own(**{"draft": "auto", "offline": False, **settings}))
         store = SimpleNamespace(names=lambda: [each.name for each in stored], find=lambda _name: stored[0])
-        sibling.fetch_where_it_pays(name, read(PeersDocument, {"self": me, "peers": others}), status, store)
+        sibling.fetch_if_faster(name, read(PeersDocument, {"self": me, "peers": others}), status, store)
         return fetched
 
     return run

@@ -14,7 +14,7 @@ from meshd.hosting.lifecycle.deletions import (
     deletion_by_copy,
     deletion_by_peer,
     deletions_of_downloads,
-    heirs,
+    names_sharing_files,
     still_pending,
 )
 from meshd.hosting.lifecycle.reconcile import (
@@ -111,11 +111,13 @@ def test_a_deletion_waits_or_is_void(change, waits):
 
 
 def test_the_other_listed_names_of_deleted_files_inherit_them():
-    assert heirs(Delete("a", A.files, "a"), table_of(entry("copy", files="a"), B, deleted=[A])) == ["copy"]
+    assert names_sharing_files(Delete("a", A.files, "a"), table_of(entry("copy", files="a"), B, deleted=[A])) == [
+        "copy"
+    ]
 
 
 def test_a_name_does_not_inherit_the_files_that_it_has_just_lost():
-    assert heirs(deletion_by_copy("a", A.files, B.files), table_of(A)) == []
+    assert names_sharing_files(deletion_by_copy("a", A.files, B.files), table_of(A)) == []
 
 
 def test_an_own_model_takes_the_place_of_its_listed_twin():

@@ -49,7 +49,7 @@ def machine(monkeypatch):
 
 def placed(folder, **settings):
     config = Config(**settings)
-    return trio.run(placement.place, config, LocalModel(MODEL, folder), placement.on_processor(config))
+    return trio.run(placement.place, config, LocalModel(MODEL, folder), placement.cpu_placement(config))
 
 
 def amdgpu(root, card, size, sensor):

@@ -11,7 +11,7 @@ import trio
 from meshd.config import Config
 from meshd.errors import UsageError
 from meshd.hosting.model import footprint_of
-from meshd.hosting.replica.placement import Placement, offloaded, on_processor, place, ranked, undivided
+from meshd.hosting.replica.placement import Placement, cpu_placement, offloaded, place, ranked, undivided
 from meshd.hosting.replica.replica import NodeMemory
 from meshd.inference.engines import ENGINES, EngineKind, torch_may_have_gpus
 from meshd.inference.gpu_trial import cause_in
@@ -83,7 +83,7 @@ def test_every_dedicated_gpu_is_taken_once(tmp_path, monkeypatch):
 def test_an_automatic_capacity_leaves_room_for_a_large_vocabulary(tmp_path, monkeypatch):
     def capacity_mb(config, vocab_size):
         served = LocalModel(replace(spec(), vocab_size=vocab_size), tmp_path)
-        once = trio.run(place, config, served, on_processor(config))
+        once = trio.run(place, config, served, cpu_placement(config))
         assert trio.run(place, config, served, once) == once
         return once.capacity_mb
 
@@ -255,15 +255,15 @@ def container(tmp_path, monkeypatch):
 def test_only_the_models_own_engine_is_set_aside(container, installed, monkeypatch):
     monkeypatch.setattr(EngineKind, "installed", property(lambda kind: kind.choice in installed))
     config = Config(device="cpu")
-    at_start = on_processor(config)
+    at_start = cpu_placement(config)
     assert at_start.capacity_mb == (0 if installed == ("torch",) else 204)
     assert [trio.run(place, config, model, at_start).capacity_mb for model in container] == [204, 0]
-    assert [on_processor(config, engine).capacity_mb for engine in ("llama", "torch")] == [204, 0]
+    assert [cpu_placement(config, engine).capacity_mb for engine in ("llama", "torch")] == [204, 0]
 
 
 def test_a_model_whose_engine_does_not_fit_takes_no_memory_from_another(container):
     def replica(model):
-        placed = trio.run(place, config, model, on_processor(config))
+        placed = trio.run(place, config, model, cpu_placement(config))
         empty = {"in_memory": (), "assigned_bytes": 0, "occupied_bytes": 0}
         return Mock(placement=placed, footprint=footprint_of(model), **empty)
 

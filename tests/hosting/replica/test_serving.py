@@ -14,7 +14,7 @@ import trio.testing
 from meshd.config import Config
 from meshd.directory import Directory, Member
 from meshd.errors import EngineFailed, ModelNotFound, ModelRefused
-from meshd.hosting.replica.placement import on_processor
+from meshd.hosting.replica.placement import cpu_placement
 from meshd.hosting.replica.replica import NodeMemory
 from meshd.hosting.replica.serving import ServingService
 from meshd.hosting.wakeup import Wakeup
@@ -45,7 +45,7 @@ def a_serving(config: Config, fetcher=None, directory=None) -> ServingService:
         admission=SimpleNamespace(proving=lambda loader: loader, forget_qspec=None),
         hand_over=None,
         memory=NodeMemory(config),
-        processor=on_processor(config),
+        processor=cpu_placement(config),
         busy=lambda: False,
     )
 

@@ -179,7 +179,7 @@ def test_the_head_extends_its_guesses_while_they_hold_and_then_begins_from_the_m
         head.use(fits=True)
         at_once = after("at once", 7, 9, 5)
         assert after("s", 7, 9, 0) == ()
-        assert head.more_guesses(Run("s", WHOLE, 7, 0, 0, 0, b"", drafts=2)) == at_once[:2]
+        assert head.extend_draft(Run("s", WHOLE, 7, 0, 0, 0, b"", drafts=2)) == at_once[:2]
         assert after("s", 8, at_once[0], 3) == at_once[1:4]
         guesses = after("s", 9, at_once[1], 3)
         np.testing.assert_allclose(seen[5:], seen[:5], atol=1e-4)

@@ -14,7 +14,7 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import NeedRows
-from meshd.inference.llama_engine.calibration import calibrate, processor_clock
+from meshd.inference.llama_engine.calibration import calibrate, cpu_clock
 from meshd.inference.llama_engine.library import dequantize
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.record_qspec import record
@@ -363,4 +363,4 @@ def test_the_front_part_of_a_whole_model_is_charged_for_the_rows_that_it_logs(tm
 def test_a_throttled_stage_is_timed_by_its_processor_time(monkeypatch, quota_cores, seconds) -> None:
     clocks = SimpleNamespace(process_time=lambda: 2.0, perf_counter=lambda: 7.0)
     monkeypatch.setattr("meshd.inference.llama_engine.calibration.time", clocks)
-    assert processor_clock(quota_cores)() == seconds
+    assert cpu_clock(quota_cores)() == seconds

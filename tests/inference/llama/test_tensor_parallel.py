@@ -17,7 +17,7 @@ from meshd.errors import BadFrame, Busy, EngineFailed  # after the check for the
 from meshd.inference.engine import BePartner, Borrow, Borrowed, PartnerPort
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.tensor_parallel import balance, leader, partner
-from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
+from meshd.inference.llama_engine.tensor_parallel.channel import MatmulRequest, MatmulResult, SealedChannel
 from meshd.inference.worker.calls.messages import EndBorrow, ReadBorrowed
 from meshd.inference.worker.stage import Item
 from meshd.links.codec import pack
@@ -129,7 +129,7 @@ def test_the_partners_results_are_really_used(model, monkeypatch):
 )
 def test_a_partner_that_answers_wrongly_is_given_up(model, monkeypatch, spoil):
     right = partner.Partner._result_untrusted
-    monkeypatch.setattr(partner.Partner, "_result_untrusted", lambda *given: ProductResult(spoil(right(*given).parts)))
+    monkeypatch.setattr(partner.Partner, "_result_untrusted", lambda *given: MatmulResult(spoil(right(*given).parts)))
     with stages(model) as (ours, other):
         pair(ours, other)
         answers_right(ours, model)
@@ -232,7 +232,7 @@ def test_any_order_is_computed_or_refused(model):
     with stages(model) as (ours, other):
         pair(ours, other)
 
-        @given(st.binary(max_size=40) | st.builds(ProductOrder, st.lists(parts, max_size=3), rows).map(pack))
+        @given(st.binary(max_size=40) | st.builds(MatmulRequest, st.lists(parts, max_size=3), rows).map(pack))
         def check(message):
             with contextlib.suppress(BadFrame):
                 assert other._products._partner._result_untrusted(message).parts

@@ -84,7 +84,7 @@ async def test_a_device_without_a_session_stays_awake_without_a_warning(nursery,
     monkeypatch.setenv("DBUS_SESSION_BUS_ADDRESS", f"unix:path={tmp_path}/none")
     with logind.running(address) as mock:
         node = started(nursery, monkeypatch, [1])
-        await until(lambda: AWAKE in mock.held() and "keep the device awake" in node._troubles)
+        await until(lambda: AWAKE in mock.held() and "keep the device awake" in node._problems)
         assert node.warnings == []
 
 

@@ -6,7 +6,7 @@ import psutil
 import pytest
 
 from meshd.config import Config
-from meshd.hosting.replica.placement import offloaded, on_processor
+from meshd.hosting.replica.placement import cpu_placement, offloaded
 from meshd.system import device, memory_offer
 from meshd.system.head_start import HeadStart
 
@@ -30,10 +30,10 @@ def test_the_capacity_follows_metals_working_set(monkeypatch, *, total, availabl
     monkeypatch.setattr(device, "_HAS_PROC", False)
     monkeypatch.setattr(memory_offer, "sys", SimpleNamespace(platform="darwin"))
     gpu = device.Gpu("MTL0", "mps", "Apple M2", int(metal * GB), integrated=True)
-    placed = offloaded(Config(), on_processor(Config(), "llama"), [gpu])
+    placed = offloaded(Config(), cpu_placement(Config(), "llama"), [gpu])
     assert least * 1024 <= placed.gpus[0].size_mb <= placed.capacity_mb <= most * 1024
 
-    at_first_start = on_processor(Config(), "llama")
+    at_first_start = cpu_placement(Config(), "llama")
     figures.available -= GB
     monkeypatch.setattr(HeadStart, "held_bytes", GB)
-    assert on_processor(Config(), "llama") == at_first_start
+    assert cpu_placement(Config(), "llama") == at_first_start

@@ -230,7 +230,7 @@ def _gpu_mb_per_s(gpu: ctypes.c_void_p, size: int) -> float:
         return measured
 
 
-def _processor_mb_per_s(threads: int, size: int) -> float:
+def _cpu_mb_per_s(threads: int, size: int) -> float:
     counts = {threads, max(threads // 2, 1), 1}  # Fewer threads are faster if another program is using the CPU.
     best = 0.0
     with _started(processor()) as backend, ExitStack() as held:
@@ -265,7 +265,7 @@ def _use_threads(backend: ctypes.c_void_p, count: int) -> None:
 
 def _tried(name: str, threads: int, most_mb: float) -> float:
     if name == "cpu":
-        return _timed(partial(_processor_mb_per_s, threads), _MAX_MEMORY_FRACTION * memory().free)
+        return _timed(partial(_cpu_mb_per_s, threads), _MAX_MEMORY_FRACTION * memory().free)
     gpu, handle = gpu_named(name)
     check(handle)
     if not threads:

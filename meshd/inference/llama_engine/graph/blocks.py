@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from meshd.inference.llama_engine.graph.passage import Passages
+from meshd.inference.llama_engine.graph.passage import RangePortFinder
 from meshd.inference.llama_engine.graph.passes import LOGITS, GraphPart
 from meshd.models.gguf.architectures import Metadata, architecture_of, layer_count, layout_of, survey_of
 from meshd.vocabulary import LayerRange
@@ -24,10 +24,10 @@ class SegmentBlocks:
         self.reads_ids = False  # If true, the segment reads token ids from the last column of its input rows.
         self._rules = architecture_of(metadata)
         self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
-        self._passages: Passages | None = None
+        self._port_finder: RangePortFinder | None = None
         survey = survey_of(metadata)
         if survey and survey.division:
-            self._passages = Passages(survey, survey.division, layers, self.layout, table_width)
+            self._port_finder = RangePortFinder(survey, survey.division, layers, self.layout, table_width)
             self.reads_ids = survey.division.reads_ids(layers)
 
     def of(self, layers: LayerRange) -> dict[int, int]:
@@ -48,7 +48,7 @@ class SegmentBlocks:
         ``skips`` is true if the KV cache allows a pass to skip the other layers. ``stops`` is true if the weights allow
         a pass to stop before the end of the graph.
         """
-        passage = self._passages.between(start, end) if self._passages else None
+        passage = self._port_finder.between(start, end) if self._port_finder else None
         entry = "" if passage else self._result_of(start)
         leave = LOGITS
         if not logits:

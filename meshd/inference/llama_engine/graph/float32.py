@@ -48,14 +48,14 @@ def multiply(backend: CpuBackend, node: GgmlTensor) -> None:
         inputs = np.broadcast_to(rows[0], (*chosen.shape, weights.ne[0]))
         for expert in np.unique(chosen).tolist():
             uses = chosen == expert
-            result[0][uses] = _product(backend, _matrix(weights, expert, 0), inputs[uses])
+            result[0][uses] = _matmul(backend, _matrix(weights, expert, 0), inputs[uses])
         return
     for outer, inner in np.ndindex(rows.shape[:2]):  # One matrix may be broadcast over adjacent input planes.
         matrix = _matrix(weights, inner * weights.ne[2] // node.ne[2], outer * weights.ne[3] // node.ne[3])
-        result[outer, inner] = _product(backend, matrix, np.ascontiguousarray(rows[outer, inner]))
+        result[outer, inner] = _matmul(backend, matrix, np.ascontiguousarray(rows[outer, inner]))
 
 
-def _product(backend: CpuBackend, matrix: GgmlTensor, rows: Array) -> Array:
+def _matmul(backend: CpuBackend, matrix: GgmlTensor, rows: Array) -> Array:
     width, count = matrix.ne[:2]
     step = max(1, _STRIPE_VALUES // width // _TILE_ROWS) * _TILE_ROWS
     scratch = np.empty((min(step, count), width), np.float32)

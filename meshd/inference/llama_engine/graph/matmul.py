@@ -114,7 +114,7 @@ class Multiplier:
 
         Returns float32 ``[len(rows), end - start]``, or raises EngineFailed.
         """
-        return self._product(matrix, rows, start, end, most=self.group_rows(matrix, len(rows)))
+        return self._matmul(matrix, rows, start, end, most=self.group_rows(matrix, len(rows)))
 
     def group_rows(self, matrix: Matrix, n: int) -> int:
         """Return how many of ``n`` rows to compute at once.
@@ -133,9 +133,9 @@ class Multiplier:
             return MAX_DECODE_ROWS
         if (kind := matrix.kind) not in self._batches:
             rows, end = _noise(matrix), min(matrix.rows, 2 * STRIPE)
-            alone = self._product(matrix, rows, 0, end, most=1)
+            alone = self._matmul(matrix, rows, 0, end, most=1)
             same = (
-                np.array_equal(self._product(matrix, rows[:n], 0, end, most=n), alone[:n])
+                np.array_equal(self._matmul(matrix, rows[:n], 0, end, most=n), alone[:n])
                 for n in range(2, MAX_DECODE_ROWS + 1)
             )
             self._batches[kind] = next((n for n, equal in enumerate(same, 1) if not equal), MAX_DECODE_ROWS)
@@ -152,7 +152,7 @@ class Multiplier:
         both, second = (self.product(matrix, rows, start, 2 * STRIPE) for start in (0, STRIPE))
         return bool(np.array_equal(both[:, STRIPE:], second))
 
-    def _product(self, matrix: Matrix, rows: Array, start: int, end: int, *, most: int) -> Array:
+    def _matmul(self, matrix: Matrix, rows: Array, start: int, end: int, *, most: int) -> Array:
         n, count, width = len(rows), end - start, matrix.width
         if rows.shape[1] != width or not 0 <= start < end <= matrix.rows:
             raise EngineFailed(f"{matrix.name} has no product of {rows.shape} with its rows {start}..{end}")

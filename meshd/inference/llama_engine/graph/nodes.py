@@ -9,7 +9,7 @@ from typing import Final
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import VIEW_OPERATORS, GgmlTensor, factor_of, function, operator
-from meshd.inference.llama_engine.graph.passage import Passage, upstream
+from meshd.inference.llama_engine.graph.passage import RangePorts, upstream
 from meshd.inference.llama_engine.graph.passes import GraphPart
 
 BLOCK_NUMBER: Final = re.compile(r"(?:(?<=^blk\.)|(?<=_l))\d+(?=\.|$)")
@@ -21,7 +21,7 @@ _SIZE = ctypes.c_size_t
 
 def needed_nodes(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
     """Return the nodes that compute ``part``, in order. Raises EngineFailed if its input or output node is missing."""
-    return _on_passage(part, part.passage, graph) if part.passage else _between(part, graph)
+    return _nodes_for_range(part, part.passage, graph) if part.passage else _between(part, graph)
 
 
 def _between(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
@@ -46,7 +46,7 @@ def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor])
     return found[::-1]
 
 
-def _on_passage(part: GraphPart, passage: Passage, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
+def _nodes_for_range(part: GraphPart, passage: RangePorts, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
     """Return, in order, the nodes that compute a layer range's outputs and cache writes from its inputs.
 
     Nodes of placeholder blocks are excluded.
@@ -63,7 +63,7 @@ def _on_passage(part: GraphPart, passage: Passage, graph: dict[int, GgmlTensor])
     return [node for address, node in with_factors(graph, passage).items() if address in used]
 
 
-def with_factors(graph: Mapping[int, GgmlTensor], passage: Passage) -> Mapping[int, GgmlTensor]:
+def with_factors(graph: Mapping[int, GgmlTensor], passage: RangePorts) -> Mapping[int, GgmlTensor]:
     """Return the graph with its ``SCALE`` nodes set to the passage's factors, leaving the original unchanged."""
     if not passage.factors:
         return graph

@@ -31,7 +31,7 @@ class Port:
 
 
 @dataclass(frozen=True, slots=True)
-class Passage:
+class RangePorts:
     """The input and output nodes of one pass through ``blocks`` of a sharded model.
 
     The pass returns its input rows with the columns of the ``exits`` replaced. ``factors`` lists, in block order, the
@@ -44,8 +44,8 @@ class Passage:
     factors: tuple[tuple[str, float], ...]
 
 
-class Passages:
-    """Finds the input and output nodes (`Passage`) for any layer range of a slice.
+class RangePortFinder:
+    """Finds the input and output nodes (`RangePorts`) for any layer range of a slice.
 
     The slice holds ``layers`` in the given ``layout``. ``table_width`` is the width of the token embedding table.
     """
@@ -66,10 +66,10 @@ class Passages:
             (each.name, each.value) for layer in layout.blocks for each in division.factors if each.layer == layer
         )
 
-    def between(self, start: int, end: int) -> Passage:
+    def between(self, start: int, end: int) -> RangePorts:
         """Return the input and output nodes for the layers ``[start, end)``. An empty range runs only the output head."""
         blocks = range(self._block(start), self._block(end))
-        return Passage(tuple(self._entries(start, end)), tuple(self._exits(start, end)), blocks, self._factors)
+        return RangePorts(tuple(self._entries(start, end)), tuple(self._exits(start, end)), blocks, self._factors)
 
     def _entries(self, start: int, end: int) -> list[Port]:
         if not start:

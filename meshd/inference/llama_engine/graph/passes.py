@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.graph.passage import Passage
+from meshd.inference.llama_engine.graph.passage import RangePorts
 from meshd.inference.llama_engine.graph.rules import NodeRule
 
 LOGITS: Final = "result_output"
@@ -56,7 +56,7 @@ class GraphPart:
     earlier: bool  # If true, the nodes before ``entry`` must be computed too.
     later: bool  # If true, the nodes after ``leave`` must be computed too.
     hidden: bool  # If true, each row's hidden state is appended to its logits, for the draft head.
-    passage: Passage | None
+    passage: RangePorts | None
 
 
 class Evaluator(Protocol):

@@ -14,7 +14,7 @@ import numpy as np
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, function, operator, tensors_are_known
 from meshd.inference.llama_engine.graph.nodes import rotate, set_factor
-from meshd.inference.llama_engine.graph.passage import Passage, by_node
+from meshd.inference.llama_engine.graph.passage import RangePorts, by_node
 from meshd.inference.llama_engine.graph.passes import HIDDEN_STATE, LOGITS, GraphPart, Pass
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
 
@@ -41,7 +41,7 @@ class GraphTap:
         self._hidden: list[Array] | None = None  # This is None unless the pass must return hidden states.
         self._given: Array | None = None
         self._result: Array | None = None
-        self._divided: _PassageTap | None = None  # This is set during a pass that has a `Passage`.
+        self._divided: _RangeTap | None = None  # This is set during a pass that has a `RangePorts`.
 
     def see(self, node: int, ask: bool, _data: int) -> bool:
         try:
@@ -77,7 +77,7 @@ class GraphTap:
     def run(self, what: Pass, part: GraphPart, rows: Array, process: Callable[[], bool]) -> Array | None:
         self._divided = None
         if part.passage is not None:
-            self._divided = _PassageTap(part.passage, rows, logits=bool(part.leave))
+            self._divided = _RangeTap(part.passage, rows, logits=bool(part.leave))
             self._filter.select({LOGITS.encode(), *self._divided.tapped}, scalings=bool(part.passage.factors))
             return self._divided.take() if self._checked(process) else None
         self._entry, self._leave, self._later = part.entry.encode(), part.leave.encode(), part.later
@@ -101,10 +101,10 @@ class GraphTap:
         return is_done
 
 
-class _PassageTap:
+class _RangeTap:
     """The state of one `GraphTap` pass of a sharded model. llama.cpp computes all blocks, including placeholders."""
 
-    def __init__(self, passage: Passage, rows: Array, *, logits: bool) -> None:
+    def __init__(self, passage: RangePorts, rows: Array, *, logits: bool) -> None:
         if not tensors_are_known():
             raise EngineFailed(
                 "this build of llama.cpp cannot compute a part of this model; `meshd install` installs one"

@@ -58,8 +58,8 @@ def name_of(node: GgmlTensor) -> str:
 @functools.cache
 def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
     by_name: dict[str, Callable[[GgmlTensor], str | None]] = {
-        "MUL_MAT": lambda node: _hadamard(node) or _product(node),
-        "MUL_MAT_ID": _product_with_experts,
+        "MUL_MAT": lambda node: _hadamard(node) or _matmul(node),
+        "MUL_MAT_ID": _moe_matmul,
         "FLASH_ATTN_EXT": _attention,
         "SET_ROWS": _storing,
         "ROPE": _rope,
@@ -153,12 +153,12 @@ def _multiplies(node: GgmlTensor) -> bool:
     return has_shapes and _has_rows(inputs) and _is_contiguous(node)
 
 
-def _product(node: GgmlTensor) -> str | None:
+def _matmul(node: GgmlTensor) -> str | None:
     is_plain = node.source(0).ne[2:] == [1, 1] and node.source(1).ne[1:] == node.ne[1:] and not node.src[2]
     return PRODUCT if is_plain and _multiplies(node) else None
 
 
-def _product_with_experts(node: GgmlTensor) -> str | None:
+def _moe_matmul(node: GgmlTensor) -> str | None:
     ids = node.source(2)
     has_ids = _has_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1] and not node.src[3]
     has_inputs = node.source(1).ne[2:] == node.ne[2:] and node.source(1).ne[1] > 0 and node.ne[3] == 1

@@ -72,7 +72,7 @@ class GraphCalls(NodeRule):
             return None
         self._kept.append(node)
         if kernel == PRODUCT:
-            return self._product(node)
+            return self._matmul(node)
         if kernel == ROPE:
             return self._rope(node)
         if kernel == ATTENTION:
@@ -91,7 +91,7 @@ class GraphCalls(NodeRule):
     def _call(self, kernel: str, node: GgmlTensor, operand: int = 0, scratch: int = 0) -> GgmlTensor:
         return self._own.kernels.call(kernel, node, self._own.most_threads, operand, scratch)
 
-    def _product(self, node: GgmlTensor) -> list[GgmlTensor]:
+    def _matmul(self, node: GgmlTensor) -> list[GgmlTensor]:
         """Return the kernel calls for a matmul node.
 
         Consecutive matmuls often share their input, which is then quantised only once.

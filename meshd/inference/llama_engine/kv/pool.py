@@ -178,7 +178,7 @@ class Pool:
         self._resize(max(self.cells, self._size_for(self.live + rows)))
 
     @property
-    def snug_cells(self) -> int:
+    def fitted_cells(self) -> int:
         """The number of cells that the pool would get if it were sized for its current tokens."""
         return max(self._fewest, self._size_for(self.live))
 
@@ -188,8 +188,8 @@ class Pool:
         return self.live > _GROW_THRESHOLD * self._shape.fitting_cells()
 
     def tighten(self) -> None:
-        """Move the KV cache into a new context that is sized for its current tokens (`snug_cells`). Raises Busy."""
-        self._resize(self.snug_cells)
+        """Move the KV cache into a new context that is sized for its current tokens (`fitted_cells`). Raises Busy."""
+        self._resize(self.fitted_cells)
 
     def shrink(self) -> None:
         """Shrink the pool if it uses most of the budget or more, and its sessions need much less. Raises Busy."""

@@ -323,14 +323,14 @@ class RedoingState(RecurrentState):
 
     def __init__(self, memory: KvMemory, layers: LayerRange) -> None:
         super().__init__(memory, layers)
-        self._guessed = DraftInputs()
+        self._drafted = DraftInputs()
 
     def before_pass(self, item: Item, *, alone: bool) -> None:
-        self.guesses_from = item.final if item.has_guesses else None
+        self.guesses_from = item.final if item.has_draft_tokens else None
         self.checkpoints = still_needed(self.checkpoints, min(item.final, item.start))
-        self._keep_if_due(item.start, item, alone=alone, guesses=item.has_guesses)
-        if item.has_guesses and item.start >= item.prompt_len:
-            self._guessed.add(item.start, item.rows)
+        self._keep_if_due(item.start, item, alone=alone, guesses=item.has_draft_tokens)
+        if item.has_draft_tokens and item.start >= item.prompt_len:
+            self._drafted.add(item.start, item.rows)
 
     def rewind(self, end: int) -> tuple[int, Array | None]:
         """Roll back to the last checkpoint up to ``end``, and return its position and the input rows to replay.
@@ -338,13 +338,13 @@ class RedoingState(RecurrentState):
         The rows are None if their checkpoint was evicted for another session.
         """
         start = self._checkpointed(end)
-        rows = self._guessed.between(start, end)
+        rows = self._drafted.between(start, end)
         self.cut_back(start)
         return start, rows
 
     def _cut(self, sequence: int, n: int) -> None:
-        self._guessed = self._guessed.up_to(n)
-        self.overshot = self._guessed.between(self._checkpointed(n), n) is not None
+        self._drafted = self._drafted.up_to(n)
+        self.overshot = self._drafted.between(self._checkpointed(n), n) is not None
         if self.overshot:
             self.checkpoints = [each for each in self.checkpoints if each.position <= n]
             self.have = n
@@ -352,5 +352,5 @@ class RedoingState(RecurrentState):
             super()._cut(sequence, n)
 
     def _begin_with(self, source: Self, tokens: int) -> None:
-        self._guessed = source._guessed.up_to(tokens)
+        self._drafted = source._drafted.up_to(tokens)
         super()._begin_with(source, tokens)

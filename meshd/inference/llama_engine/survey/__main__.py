@@ -29,7 +29,7 @@ import msgspec
 
 from meshd.errors import MeshdError, ModelRefused
 from meshd.inference.llama_engine.ggml import tensors_are_known
-from meshd.inference.llama_engine.graph.passage import Passages
+from meshd.inference.llama_engine.graph.passage import RangePortFinder
 from meshd.inference.llama_engine.survey.crossings import Crossings
 from meshd.inference.llama_engine.survey.trace import GraphTrace, traced
 from meshd.inference.llama_engine.weights.slices import GgufSlice, cut_slice, without_tokenizer
@@ -156,7 +156,7 @@ class _Surveyor:
     ) -> dict[int, int | None]:
         """Return the fingerprints of the slice's indivisible layer ranges and output head, keyed by first layer."""
         layout = layout_of(self._facts(survey).values, layers)
-        passages = Passages(survey, division, layers, layout, self._config["hidden_size"])
+        passages = RangePortFinder(survey, division, layers, layout, self._config["hidden_size"])
         ranges = [(piece.start, piece.end) for piece in division.pieces(self._count) if layers.covers(piece)]
         if layers.end == self._count:
             ranges.append((self._count, self._count))

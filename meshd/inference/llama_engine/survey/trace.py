@@ -17,7 +17,7 @@ from typing import Final
 from meshd.errors import ModelRefused
 from meshd.inference.llama_engine.ggml import COMPUTE, F16, F32, CpuBackend, GgmlTensor, function, operator
 from meshd.inference.llama_engine.graph.nodes import BLOCK_NUMBER, block_of, cache_written, with_factors
-from meshd.inference.llama_engine.graph.passage import Passage, upstream
+from meshd.inference.llama_engine.graph.passage import RangePorts, upstream
 from meshd.inference.llama_engine.graph.passes import LOGITS
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.library_log import logged
@@ -192,7 +192,7 @@ class GraphTrace:
         own = [hash((found[self._named[names[block]]], *sorted(writes[block]))) for block in real]
         return [*own, found[self._named[LOGITS]]]
 
-    def fingerprint_of(self, passage: Passage, layers: Mapping[int, int], absent: Collection[str]) -> int | None:
+    def fingerprint_of(self, passage: RangePorts, layers: Mapping[int, int], absent: Collection[str]) -> int | None:
         """Return a hash of the subgraph that computes the outputs and cache writes of ``passage`` from its inputs.
 
         A passage without blocks outputs the logits. ``layers`` maps each real block to its model layer. Returns None if

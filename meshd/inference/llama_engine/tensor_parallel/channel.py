@@ -28,14 +28,14 @@ _READ_BYTES: Final = 96 << 10  # Reads stay below the size at which malloc maps 
 _LENGTH: Final = struct.Struct("<I")
 
 
-class ProductOrder(Struct, frozen=True, array_like=True):
+class MatmulRequest(Struct, frozen=True, array_like=True):
     """Asks the partner to multiply float32 ``rows`` by a part of each named matrix: from the given row to its end."""
 
     parts: Annotated[list[tuple[str, Position]], Meta(min_length=1, max_length=16)]
     rows: bytes
 
 
-class ProductResult(Struct, frozen=True, array_like=True):
+class MatmulResult(Struct, frozen=True, array_like=True):
     """The float32 result for each requested part. The list is empty if the partner is busy."""
 
     parts: list[bytes]

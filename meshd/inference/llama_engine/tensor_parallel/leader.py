@@ -24,7 +24,7 @@ from meshd.errors import BadFrame, EngineFailed
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.matmul import STRIPE, Matrix, Multiplier
 from meshd.inference.llama_engine.tensor_parallel.balance import Balance
-from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
+from meshd.inference.llama_engine.tensor_parallel.channel import MatmulRequest, MatmulResult, SealedChannel
 from meshd.links.codec import pack, unpack_untrusted
 
 MAX_ROUND_TRIP_MS: Final = (
@@ -100,7 +100,7 @@ class Leader:
         """Compute a group's matmuls together with the partner, and return them with the seconds spent waiting for it."""
         product, cuts = self._multiplier.product, [_cut(matrix.rows, share) for matrix in group]
         parts = list(zip(group, cuts, strict=True))
-        self._send(pack(ProductOrder([(matrix.name, cut) for matrix, cut in parts], rows.tobytes())))
+        self._send(pack(MatmulRequest([(matrix.name, cut) for matrix, cut in parts], rows.tobytes())))
         ours = [product(matrix, rows, 0, cut + STRIPE * (matrix is group[0])) for matrix, cut in parts]
         message, waited_s = self._receive(0.0), 0.0
         if message is None:
@@ -121,7 +121,7 @@ class Leader:
         ``first`` ends with the stripe that both computed.
         """
         try:
-            parts = unpack_untrusted(message, ProductResult).parts
+            parts = unpack_untrusted(message, MatmulResult).parts
         except BadFrame:
             parts = [b""]
         if not parts:

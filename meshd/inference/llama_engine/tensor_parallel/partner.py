@@ -18,7 +18,7 @@ import numpy as np
 from meshd.errors import BadFrame, Busy, EngineFailed, MeshdError
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, STRIPE, Matrix, Multiplier
-from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
+from meshd.inference.llama_engine.tensor_parallel.channel import MatmulRequest, MatmulResult, SealedChannel
 from meshd.links.codec import pack, unpack_untrusted
 
 MAX_LEADERS: Final = 4
@@ -62,12 +62,12 @@ class Partner:
                     channel.send(message and pack(self._result_untrusted(message)))
                     message = channel.receive_untrusted(IDLE_TIMEOUT_S)
 
-    def _result_untrusted(self, message: bytes) -> ProductResult:
-        order = unpack_untrusted(message, ProductOrder)
+    def _result_untrusted(self, message: bytes) -> MatmulResult:
+        order = unpack_untrusted(message, MatmulRequest)
         if not self._lock.acquire(blocking=False):
-            return ProductResult([])
+            return MatmulResult([])
         try:
-            return ProductResult([self._part_untrusted(order.rows, *part).tobytes() for part in order.parts])
+            return MatmulResult([self._part_untrusted(order.rows, *part).tobytes() for part in order.parts])
         finally:
             self._lock.release()
 

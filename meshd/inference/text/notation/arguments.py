@@ -26,7 +26,7 @@ _ATTRIBUTE: Final = re.compile(r' \w+="\Z')
 
 
 @dataclass(frozen=True, slots=True)
-class ArgumentsGuess:
+class ArgumentSyntaxCandidate:
     """A candidate argument syntax, as a ``form`` in which only the argument fields are set.
 
     The arguments are located at ``span`` and begin with the pattern ``start``. If the whole call is one JSON object,
@@ -39,7 +39,7 @@ class ArgumentsGuess:
     enclosing: dict[str, Any] | None = None
 
 
-def argument_guesses(call: str, with_strings: str) -> Iterator[ArgumentsGuess]:
+def argument_candidates(call: str, with_strings: str) -> Iterator[ArgumentSyntaxCandidate]:
     """Yield the candidate syntaxes that could render `NUMBERS` as ``call`` and `STRINGS` as ``with_strings``."""
     yield from _in_object(call)
     before = between(with_strings, KEYS[0], FIRST)
@@ -52,12 +52,12 @@ def argument_guesses(call: str, with_strings: str) -> Iterator[ArgumentsGuess]:
     written = between(with_strings, FIRST, FIRST)
     form = replace(form, escapes="xml" if "&amp;" in written else "none" if "\n" in written else "backslash")
     if found := _BRACKETS.search(call):
-        yield ArgumentsGuess(_BLANK, found.span())
-        yield ArgumentsGuess(replace(form, notation="literal"), found.span(), "[({]")
+        yield ArgumentSyntaxCandidate(_BLANK, found.span())
+        yield ArgumentSyntaxCandidate(replace(form, notation="literal"), found.span(), "[({]")
     yield from _one_by_one(call, form, before)
 
 
-def _in_object(call: str) -> Iterator[ArgumentsGuess]:
+def _in_object(call: str) -> Iterator[ArgumentSyntaxCandidate]:
     """Yield a candidate if the call contains a JSON object with both the tool name and the arguments."""
     for brace in re.finditer(r"\{", call.partition(NAME_SLOT)[0]):
         try:
@@ -70,11 +70,11 @@ def _in_object(call: str) -> Iterator[ArgumentsGuess]:
                 arguments = next((key for key, value in fields.items() if LAST in str(value)), "")
                 if name and arguments:
                     form = replace(_BLANK, name_key=name, arguments_key=arguments, wrapper_key=wrapper)
-                    yield ArgumentsGuess(form, (brace.start(), end), enclosing=whole)
+                    yield ArgumentSyntaxCandidate(form, (brace.start(), end), enclosing=whole)
                     return
 
 
-def _one_by_one(call: str, form: ToolFormat, before_string: str) -> Iterator[ArgumentsGuess]:
+def _one_by_one(call: str, form: ToolFormat, before_string: str) -> Iterator[ArgumentSyntaxCandidate]:
     """Yield the candidates in which each argument has its own markup before the key, and before and after the value."""
     lead = call.partition(KEYS[0])[0]
     middle = between(call, KEYS[0], FIRST)
@@ -99,11 +99,11 @@ def _one_by_one(call: str, form: ToolFormat, before_string: str) -> Iterator[Arg
     start = pattern_of(fixed_start(opening)) or r"(?<![\w.-])\w"
     if opening and TAG.search(closing) and KEY_SLOT not in closing:
         parameter = before_key + KEY_PATTERN + after_key
-        yield ArgumentsGuess(replace(form, notation="tags", parameter=parameter), span, start)
+        yield ArgumentSyntaxCandidate(replace(form, notation="tags", parameter=parameter), span, start)
     form = replace(form, parameter=before_key + _PLAIN_KEY + " *+" * middle.startswith(" ") + after_key)
-    yield ArgumentsGuess(replace(form, notation="pairs"), span, start)
+    yield ArgumentSyntaxCandidate(replace(form, notation="pairs"), span, start)
     if closing.endswith(f"</{KEY_SLOT}>"):
-        yield ArgumentsGuess(replace(form, notation="elements"), span, start)
+        yield ArgumentSyntaxCandidate(replace(form, notation="elements"), span, start)
 
 
 def _before_value(of_number: str, of_string: str) -> str:

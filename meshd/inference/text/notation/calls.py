@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from meshd.inference.text.notation.arguments import LAST, ArgumentsGuess, argument_guesses
+from meshd.inference.text.notation.arguments import LAST, ArgumentSyntaxCandidate, argument_candidates
 from meshd.inference.text.notation.markup import TAG, fixed_start, pattern_of, split_end, split_start
 from meshd.inference.text.tool_formats import ID_SLOT, JSON_CALL_HEAD, NAME_PATTERN, NAME_SLOT, ToolFormat
 
@@ -45,9 +45,9 @@ class _Layout:
     joint: str | None
 
 
-def format_guesses(calls: RenderedCalls) -> Iterator[ToolFormat]:
+def format_candidates(calls: RenderedCalls) -> Iterator[ToolFormat]:
     """Yield the formats that may have written these calls, the likeliest first."""
-    for guess in argument_guesses(calls.one, calls.with_strings):
+    for guess in argument_candidates(calls.one, calls.with_strings):
         if guess.enclosing is not None:
             yield _of_objects(guess.form, guess.enclosing, _layout(calls, *guess.span))
         elif 0 <= (name_at := calls.one.find(NAME_SLOT)) < guess.span[0]:
@@ -116,7 +116,7 @@ def _object_start(fields: dict[str, Any], last: str) -> str:
     return text
 
 
-def _with_headers(calls: RenderedCalls, guess: ArgumentsGuess, name_at: int) -> Iterator[ToolFormat]:
+def _with_headers(calls: RenderedCalls, guess: ArgumentSyntaxCandidate, name_at: int) -> Iterator[ToolFormat]:
     """Yield the formats whose calls have a header with the name, and then the arguments."""
     layout = _layout(calls, name_at, guess.span[1])
     after_name = calls.one[name_at + 1 : guess.span[0]]

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from meshd.inference.text.notation.arguments import FIRST, KEYS, LAST, NUMBERS, STRINGS
-from meshd.inference.text.notation.calls import RenderedCalls, format_guesses
+from meshd.inference.text.notation.calls import RenderedCalls, format_candidates
 from meshd.inference.text.notation.markup import TAG, between, split_end
 from meshd.inference.text.notation.think_tags import think_tags
 from meshd.inference.text.notation.trials import (
@@ -90,7 +90,7 @@ class _Learner:
         if calls is not None:
             rows = [known] if known and known.shows != "tools" else []
             inner = f"{thought} {calls.two} {calls.with_strings} {calls.separator}"
-            guesses = itertools.chain(rows, map(self._with_limits, format_guesses(calls)))
+            guesses = itertools.chain(rows, map(self._with_limits, format_candidates(calls)))
             if form := self._best(self._with_noise(guess, inner, calls.separator) for guess in guesses):
                 return Notation(self._think, form, inner, self._call_end)
         form = self._with_noise(known or DESCRIBED, thought, "")

@@ -45,20 +45,20 @@ class Trials:
 
     def __init__(self, render: Renderer) -> None:
         self._render = render
-        self.prompt = _after_question(self._chat([], {}, closed=True))
+        self.prompt = _after_user_message(self._chat([], {}, closed=True))
         self.answer = self.turn(text=TEXT)
         later = [{"role": "assistant", "content": TEXT}, {"role": "user", "content": _NEXT_QUESTION}]
-        self.between_turns = between(_after_question(self._chat(later, {})), TEXT, _NEXT_QUESTION)
+        self.between_turns = between(_after_user_message(self._chat(later, {})), TEXT, _NEXT_QUESTION)
 
     def turn(self, *calls: Values, text: str = "", thought: str = "") -> str:
         """Render an assistant turn, and return the text after the user message.
 
         Some templates render tool calls only if their results follow.
         """
-        last = _after_question(self.whole(*calls, text=text, thought=thought, results=False))
+        last = _after_user_message(self.whole(*calls, text=text, thought=thought, results=False))
         if not calls or NAMES[0] in last:
             return last
-        return _after_question(self.whole(*calls, text=text, thought=thought)).partition(RESULT)[0]
+        return _after_user_message(self.whole(*calls, text=text, thought=thought)).partition(RESULT)[0]
 
     def whole(
         self, *calls: Values, text: str = "", thought: str = "", results: bool = True, ids: Sequence[str] = IDS
@@ -82,7 +82,7 @@ class Trials:
         return self._render([question, *messages], {"enable_thinking": True, **variables}, closed=closed)
 
 
-def _after_question(text: str) -> str:
+def _after_user_message(text: str) -> str:
     _, found, rest = text.rpartition(QUESTION)
     return rest[:_MAX_CHARS] if found else ""
 

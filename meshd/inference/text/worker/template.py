@@ -84,7 +84,7 @@ class ChatTemplate:
         self._needs_reasoning = False
         self._arguments_as_text = False
         self._calls_without_content = False
-        self._find_question()
+        self._find_default_variables()
         self._find_spelling()
         self.notation = learn_notation(self._tried, source)
         tags = self.notation.think
@@ -183,7 +183,7 @@ class ChatTemplate:
 
     # --- capability detection -----------------------------------------------------------------------------------------
 
-    def _find_question(self) -> None:
+    def _find_default_variables(self) -> None:
         """Find default variables, including the value for "no tools", with which the template renders a user message."""
         no_tools: list[Variables] = [{}, {"tools": None}] if self._of_gguf else [{"tools": None}, {}]
         blank = dict.fromkeys(self._jinja.variables - {"tools"}, "")

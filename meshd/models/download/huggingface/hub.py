@@ -131,7 +131,7 @@ class HubRepository:
         self._names: list[str] | None = None
         self._reached = False
         self._working_hosts: set[str] = set()  # These are values of `storage_host`, so "" means the Hub itself.
-        self._told_of_one_connection = False
+        self._warned_of_one_connection = False
         self._cached: dict[RemoteFile, Path | None] = {}
         # These are the byte ranges read from each file since it was last verified.
         self.excerpts: dict[RemoteFile, list[Excerpt]] = {}
@@ -578,8 +578,8 @@ class HubRepository:
         except Exception as error:  # noqa: BLE001  # The error types depend on the HTTP client.
             if status_of(error) == HTTPStatus.TOO_MANY_REQUESTS:
                 self._pause(1, error)
-            elif not self._told_of_one_connection:
-                self._told_of_one_connection = True
+            elif not self._warned_of_one_connection:
+                self._warned_of_one_connection = True
                 self._warn(
                     f"the download on several connections failed ({self._cause(error)}); "
                     "it goes on with one, which may be slower"

@@ -129,7 +129,7 @@ class _ReadAhead:
     def _fill(self) -> None:
         while len(self._coming) < self._most and (piece := self._waiting or next(self._wanted, None)):
             self._waiting = None
-            if loading := self._shelved(*piece):
+            if loading := self._cached_chunk(*piece):
                 self._coming.append((*piece, loading, False))
             elif self._free_slots:
                 self._coming.append((*piece, self._start(*piece, self._free_slots.pop()), True))
@@ -137,7 +137,7 @@ class _ReadAhead:
                 self._waiting = piece
                 return
 
-    def _shelved(self, stripe: Stripe, matrix: int) -> _Loading | None:
+    def _cached_chunk(self, stripe: Stripe, matrix: int) -> _Loading | None:
         """Return a chunk from its stripe's cache, and start to read it if it is missing. None if the cache has no space."""
         shelf = self._shelves[stripe]
         if matrix not in shelf.kept:

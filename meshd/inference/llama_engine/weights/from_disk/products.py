@@ -36,7 +36,7 @@ class StreamedTensor:
     packed: bool
 
 
-def is_product_by_pieces(node: GgmlTensor) -> bool:
+def is_piecewise_matmul(node: GgmlTensor) -> bool:
     """Whether `PieceMultiplier` can compute this node, assuming that its weights have their stored shape."""
     has_experts = node.op == operator("MUL_MAT_ID")
     if not (has_experts or node.op == operator("MUL_MAT")):
@@ -148,7 +148,7 @@ class _Routing:
     has_strays: bool = False  # If true, some rows have an invalid expert id.
 
 
-class DiskProducts(NodeRule):
+class DiskMatmuls(NodeRule):
     """A rule that computes the matmuls with the streamed ``tensors`` chunk by chunk.
 
     If ``singly`` is true, llama.cpp multiplies one row at a time, because batches would round differently.
@@ -181,7 +181,7 @@ class DiskProducts(NodeRule):
         if not used or is_unused_lookup(node) or not (node.flags & COMPUTE and all(node.ne)):
             return None
         place, name = used[-1]
-        if place or not is_product_by_pieces(node):
+        if place or not is_piecewise_matmul(node):
             raise EngineFailed(f"llama.cpp uses {name} in a way that cannot be computed from the disk")
         tensor = self._tensors[name]
         if not node.src[2]:

@@ -26,10 +26,10 @@ from meshd.inference.llama_engine.kv.pool import GRAIN, PASS_ROWS
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache, buffer_bytes
 from meshd.inference.llama_engine.weights.from_disk.products import (
-    DiskProducts,
+    DiskMatmuls,
     PieceMultiplier,
     StreamedTensor,
-    is_product_by_pieces,
+    is_piecewise_matmul,
     is_unused_lookup,
     weights_in,
 )
@@ -90,8 +90,8 @@ class WeightStreamer:
 
     def take_over(
         self, piece: GgufSlice, layers: LayerRange, backend: CpuBackend, threads: int
-    ) -> tuple[GgufSlice, Callable[..., DiskProducts]]:
-        """Return the slice without its streamed weights, for llama.cpp to load, and a factory of its `DiskProducts`."""
+    ) -> tuple[GgufSlice, Callable[..., DiskMatmuls]]:
+        """Return the slice without its streamed weights, for llama.cpp to load, and a factory of its `DiskMatmuls`."""
         if str(layers) not in self.notes.streamed:
             self.notes.streamed[str(layers)] = self._survey(piece, backend)
         is_packed = self.notes.streamed[str(layers)]
@@ -110,7 +110,7 @@ class WeightStreamer:
                 parts.append(replace(part, pieces=partial(self._tensors.whole, tensor), place=None))
         self._count_held(layers)
         multiplier = PieceMultiplier(backend, self._kernels, threads)
-        return replace(piece, parts=parts), partial(DiskProducts, streamed, self.cache, multiplier, self._progressed)
+        return replace(piece, parts=parts), partial(DiskMatmuls, streamed, self.cache, multiplier, self._progressed)
 
     def use_system_cache(self) -> None:
         """Allow reads from the OS page cache. Until this is called, checks and timings reflect the disk itself."""
@@ -162,7 +162,7 @@ class WeightStreamer:
             if name not in stored:
                 continue
             shape = [*reversed(stored[name].shape), 1, 1, 1][:4]
-            if place == 0 and is_product_by_pieces(node) and node.source(0).ne[:] == shape:
+            if place == 0 and is_piecewise_matmul(node) and node.source(0).ne[:] == shape:
                 is_covered = stored[name].kind in PACKED_TYPES and kernel_for(node) == PRODUCT
                 yield name, self._kernels is not None and is_covered
             else:
