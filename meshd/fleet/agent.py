@@ -16,7 +16,7 @@ from meshd.install import bundle
 
 MAX_RESPONSE_BYTES: Final = 32 << 20
 
-# The modules are listed in dependency order.
+# The source of these modules is sent to each device as the agent program. They are listed in dependency order.
 _SHARED: Final = (
     "user_text errors system.full_disk"
     " system.state_folder inference.llama_engine.location install.bootstrap install.shell"
@@ -30,6 +30,7 @@ MODULES: Final = (
     *(f"fleet.device.{name}" for name in _DEVICE.split()),
 )
 _PYTHONS: Final = ("python3", "python3.14", "python3.13", "python3.12", "python3.11")
+# This Python one-liner reads the agent's length-prefixed source code from stdin and runs it.
 _READ: Final = "import sys; stdin = sys.stdin.buffer; exec(stdin.read(int(stdin.readline())))"
 _NEW_ENOUGH: Final = "import sys; sys.exit(sys.version_info < (3, 11))"
 
@@ -61,7 +62,7 @@ def message(request: dict[str, Any], size: int = 0) -> bytes:
 
 
 def answer_in(output: str) -> dict[str, Any] | None:
-    """Extract the response from output that may include login shell noise; None if absent."""
+    """Extract the agent's JSON response from output that may include login shell messages, or return None."""
     for line in reversed(output.splitlines()):
         if line.startswith(RESPONSE_PREFIX):
             document = json.loads(line.removeprefix(RESPONSE_PREFIX))

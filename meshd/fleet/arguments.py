@@ -31,6 +31,7 @@ commands:
   rotate-key        change the mesh key without downtime
   remove            uninstall meshd from the devices
 """
+# These options apply only to some subcommands. Each maps to its flag and the subcommands that accept it.
 _ONLY_WITH: Final = {
     "barred": ("--except", ["rotate-key"]),
     "read": ("--read", ["key", "rotate-key"]),
@@ -130,7 +131,11 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    """Return the options, with ``command`` (default: equip), ``words`` (devices) and ``script`` (what `run` runs)."""
+    """Parse the command line.
+
+    In the result, ``command`` is the subcommand (default: equip), ``words`` lists the devices, and ``script`` is the
+    remote command for `mass-equip run`.
+    """
     split = argv.index("--") if "--" in argv else len(argv)
     parser = _parser()
     options, rest = parser.parse_known_intermixed_args(_plain_flags(argv[:split]))
@@ -185,9 +190,10 @@ def refuse_commands(words: Sequence[str], ledger: Ledger) -> None:
 
 
 def devices_meant(named: Sequence[Device], options: argparse.Namespace, ledger: Ledger) -> list[Device]:
-    """Return the named devices (default: the whole fleet), with their settings filled in from the ledger.
+    """Return the named devices (default: the whole fleet), with their settings filled in from the saved inventory.
 
-    An option comes from the command line, else from the list, else from the device's last run. A new device takes the fleet's.
+    Options on the command line take precedence, then those in the device list, then those saved from the device's last
+    run. A new device falls back to the fleet-wide options.
     """
     given = DeviceOptions(options.identity, options.jump, options.python, options.engine)
     found = {}

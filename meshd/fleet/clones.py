@@ -1,7 +1,8 @@
-"""Detection of cloned disks, which share one node identity. Pure.
+"""Detects devices with cloned disks, which share one node identity. This module does no I/O.
 
-A node key never leaves its device, so a duplicate means a copied disk or one device under a new name or address. Factory MAC
-addresses distinguish the two, because they are not stored on disk. A device without a readable one counts as a clone.
+A node key never leaves its device, so a duplicate key means either a copied disk or the same device under a new name or
+address. Factory MAC addresses distinguish the two cases, because they are not stored on disk. A device whose MAC
+address cannot be read counts as a clone.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ class Disk:
 
 
 def clones(found: Mapping[Device, Disk], known: Sequence[LedgerEntry]) -> dict[Device, str]:
-    """Map each clone that needs a new identity to the identity's owner.
+    """Map each device with a cloned disk to the name of the device that owns its node identity.
 
-    The owner is the device in the ledger with that key, otherwise the first new one.
+    The owner is the device that has this node key in the saved inventory, or else the first new device with the key.
     """
     return {device: str(owner) for device, owner, same in _held_elsewhere(found, known) if not same}
 
@@ -37,7 +38,7 @@ def moved(found: Mapping[Device, Disk], known: Sequence[LedgerEntry]) -> dict[De
 def _held_elsewhere(
     found: Mapping[Device, Disk], known: Sequence[LedgerEntry]
 ) -> Iterator[tuple[Device, Device, bool]]:
-    """Yield (device, key owner, same machine) for each duplicate node key."""
+    """Yield each device whose node key belongs to another device, that owner, and whether both are one machine."""
     owners = {entry.identity: (entry.device, entry.macs) for entry in reversed(known) if entry.identity}
     for device, disk in found.items():
         if disk.identity:

@@ -117,7 +117,7 @@ def _devices(options: argparse.Namespace, ledger: Ledger) -> list[Device]:
 
 
 def _not_barred(devices: Sequence[Device], ledger: Ledger) -> list[Device]:
-    """Filter out barred devices, which an outdated device list may still include."""
+    """Filter out the devices that `rotate-key --except` has banned, which an outdated device list may still include."""
     notes = {device: f"{device} {barred_note(device)}" for device in devices if ledger.bars(device)}
     if len(notes) == len(devices):
         raise LocalError(notes[devices[0]])

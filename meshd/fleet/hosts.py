@@ -1,4 +1,7 @@
-"""A device's address and settings, as the command line and the lists give them. Pure. Raises UsageError."""
+"""Parses a device's address and settings from the command line or a device list.
+
+This module does no I/O. Invalid input raises UsageError.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ class Device:
 
     @property
     def where(self) -> tuple[str, str | None, int | None]:
-        """The key that identifies a device across lists and spellings."""
+        """The normalised host, user and port, which identify a device however its address was written."""
         host = str(ipaddress.ip_address(self.host)) if _is_address(self.host) else self.host.lower().removesuffix(".")
         return host, self.user, None if self.port == 22 else self.port
 
@@ -62,7 +65,7 @@ class Device:
         return self.layers is not None or self.capacity_mb is not None or bool(self.flags)
 
     def at(self, other: Device) -> Device:
-        """Return this device's settings under the address of ``other``."""
+        """Return a copy of this device that has the host, user and port of ``other``."""
         return replace(self, host=other.host, user=other.user, port=other.port)
 
 
@@ -71,7 +74,7 @@ def parse(text: str) -> Device:
     plain = user_text.plain(text).removeprefix("ssh://").rstrip("/")
     user, at, host = plain.rpartition("@")
     found = _DESTINATION.fullmatch(f"{user}{at}[{host}]" if ":" in host and _is_address(host) else plain)
-    # A leading dash would be an option to ssh.
+    # Reject a leading dash, because ssh would interpret the name as an option.
     if (
         found is None
         or (found["host"] or found["six"]).startswith("-")

@@ -148,12 +148,15 @@ class Ledger:
         self.entries = [entry for entry in self.entries if entry.device.where != device.where]
 
     def bar(self, node_id: str) -> None:
-        """Move a node's entry to the barred ones."""
+        """Move a node's entry from the inventory to the list of banned devices."""
         self.barred += [entry for entry in self.entries if entry.node_id == node_id]
         self.entries = [entry for entry in self.entries if entry.node_id != node_id]
 
     def bars(self, device: Device, identity: str = "") -> list[LedgerEntry]:
-        """Return the barred entries that match this identity or address. A stolen device may fake its identity."""
+        """Return the bans that match this device's node identity or address.
+
+        The address is checked too, because a stolen device may fake its identity.
+        """
         host, _, port = device.where
         return [
             entry
@@ -163,7 +166,7 @@ class Ledger:
         ]
 
     def readmit(self, device: Device, identity: str) -> None:
-        """Drop the entries that bar a device."""
+        """Lift all bans that match a device's address or node identity."""
         lifted = self.bars(device, identity)
         self.barred = [entry for entry in self.barred if entry not in lifted]
 
@@ -171,7 +174,7 @@ class Ledger:
 
     @property
     def key(self) -> list[str]:
-        """The key ring's lines, the sending key first; empty if there is none."""
+        """The fleet's mesh keys, or an empty list. The first key is the one used for outgoing traffic."""
         return key_lines(self._read("mesh.key"))
 
     def set_key(self, lines: list[str]) -> None:
@@ -183,7 +186,10 @@ class Ledger:
         return self._read("read.key").strip()
 
     def set_read_key(self, key: str = "") -> str:
-        """Store and return a read key, by default a new one in the form of `meshd.links.identity.read_key`."""
+        """Save and return the read-only key for monitoring.
+
+        If ``key`` is empty, a new key is generated in the format of `meshd.links.identity.read_key`.
+        """
         key = key or f"mesh-read-{secrets.token_hex(20)}"
         self._write("read.key", f"{key}\n")
         return key

@@ -30,7 +30,7 @@ class Preparation:
 
 
 def preparations(http_port: int, mesh_port: int) -> list[Preparation]:
-    """Return all preparations in execution order."""
+    """Return all system setup steps (firewall, power saving and so on) in the order in which they run."""
     ports = ((http_port, "tcp"), (mesh_port, "tcp"), (mesh_port, "udp"), (5353, "udp"))
     firewalls = [_ufw(ports), _firewalld(ports), _nft(ports)]
     return [_termux(), *firewalls, _wifi(), _sleep(), _time(), _linger(), _android(), _power_supply()]
@@ -39,6 +39,7 @@ def preparations(http_port: int, mesh_port: int) -> list[Preparation]:
 Ports = tuple[tuple[int, str], ...]
 
 
+# This shell line makes a check pass immediately on any system other than Termux.
 _IN_TERMUX: Final = "case $PREFIX in *com.termux*) ;; *) exit 0 ;; esac\n"
 _TERMUX_PACKAGES: Final = "python-pip python-cryptography python-numpy rust clang binutils cmake ninja util-linux"
 
@@ -119,7 +120,7 @@ def _firewalld(ports: Ports) -> Preparation:
 
 
 def _nft(ports: Ports) -> Preparation:
-    """Check custom nftables rules without changing them: a wrong guess locks the administrator out."""
+    """Check custom nftables rules without changing them, because a wrong change could lock the administrator out."""
     rules = "; ".join(f"{kind} dport {port} accept" for port, kind in ports)
     return Preparation(
         name="nftables",

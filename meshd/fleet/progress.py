@@ -1,4 +1,7 @@
-"""Progress on stderr: a live table that fits the terminal, or in a pipe a line per step and a periodic status line."""
+"""Shows the progress of `mass-equip` on stderr.
+
+A terminal gets a live table that fits its size. A pipe gets one line per step and a periodic status line.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class ProgressTable:
 
     @contextlib.contextmanager
     def shown(self) -> Iterator[None]:
-        """Refresh the display during the block, then erase it and stay silent."""
+        """Keep refreshing the display inside the ``with`` block. On exit, erase it and suppress further output."""
 
         def refresh() -> None:
             while not self._ended.wait(0.25):

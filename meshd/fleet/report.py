@@ -1,4 +1,7 @@
-"""Formats the output of `mass-equip`: the parsed device list, each device's result and the room's summary. Pure."""
+"""Formats the output of `mass-equip`: the parsed device list, each device's result and the room's summary.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ def table(outcomes: list[Outcome], *, dry_run: bool = False, stopped: bool = Fal
 
 
 def layers_of(status: SeenStatus) -> str:
-    """Format the layers that a node holds; by model if it has several."""
+    """Format the layer ranges that a node holds, naming each range's model if the node has several models."""
     if len(status.models) <= 1:
         return _range(status.layers) if status.layers else "no layers"
     return ", ".join(f"{_range(each.layers)} of {each.model}" for each in status.models if each.layers) or "no layers"
@@ -114,7 +117,7 @@ def room(seen: SeenNode, key_command: str) -> RoomSummary:
 
 
 def room_line(summary: RoomSummary) -> str:
-    """Format the room's state, its addresses and the command for its key as the last line of the output."""
+    """Format the last line of the output: the room's state, its URLs and the command that prints its API key."""
     state = summary.status + (f", {counted(summary.replicas, 'replica')}" if summary.replicas else "")
     asking = f"; ask: {summary.ask}" if summary.replicas or summary.status == ModelState.IDLE else ""
     return f"room {state}{asking}; dashboard: {summary.dashboard}; key: {summary.key_command}"

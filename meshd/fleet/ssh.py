@@ -21,8 +21,9 @@ from meshd.errors import LocalError
 from meshd.fleet import agent
 from meshd.fleet.hosts import Device, parse
 
+# This is the timeout for establishing an SSH connection.
 CONNECT_S: Final = 10
-# Logins through a jump host are staggered, because sshd drops connections beyond ten concurrent logins.
+# This is the delay between logins through a jump host, whose sshd drops connections beyond ten concurrent logins.
 _JUMP_PAUSE_S: Final = 0.1
 _OPTIONS: Final = {
     "ConnectTimeout": CONNECT_S,
@@ -30,6 +31,7 @@ _OPTIONS: Final = {
     "ServerAliveCountMax": 4,
     "StrictHostKeyChecking": "accept-new",
 }
+# This maps parts of ssh's error messages to advice for the user.
 _HINTS: Final = {
     "Permission denied": "mass-equip never asks for a password: copy a key there with ssh-copy-id, or name one with -i",
     "Host key verification failed": "reinstalled? forget the old key with ssh-keygen -R",
@@ -134,7 +136,10 @@ class SshTransport:
                 self._turn.release()
 
     def ask(self, do: str, *, payload: Path | None = None, timeout_s: float = 300, **request: Any) -> dict[str, Any]:
-        """Send a request with its payload and return the response. Raises DeviceFailed; LocalError once closed."""
+        """Send a request with its payload and return the response.
+
+        Raises DeviceFailed if the request fails, or LocalError if the transport has been closed.
+        """
         with self._turn:
             give_up = time.monotonic() + timeout_s
             answer = self.connect().exchange({"do": do, **request}, payload, timeout_s)

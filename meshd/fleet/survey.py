@@ -25,9 +25,10 @@ def survey(fleet: Fleet) -> list[Worker]:
 
 
 def waves(fleet: Fleet, checks: Callable[[Device], Sequence[Preparation]]) -> Iterator[list[Worker]]:
-    """Collect every device's facts. Yield the workers that answer promptly, then the late ones.
+    """Query all devices in parallel, and yield them in up to two batches: the prompt responders, then the slow ones.
 
-    If the first wave has a new or wiped device, it waits for all devices in the ledger: that device must join their room.
+    If the first batch has a new or wiped device, it is held back until all devices in the saved inventory have
+    responded or failed, because the new device must join their room.
     """
 
     def collect(worker: Worker) -> None:
@@ -83,7 +84,7 @@ def _merge(fleet: Fleet, alias: Worker, kept: Worker) -> None:
 
 
 def _recognise(fleet: Fleet, worker: Worker) -> None:
-    """If the ledger has this device under another name, rename its entry. It keeps its settings."""
+    """If the saved inventory has this device under another name, rename its entry and keep its settings."""
     ledger, device = fleet.ledger, worker.device
     before = moved({device: disk_of(worker.facts)}, ledger.entries).get(device) or _answers_as(fleet, worker)
     if before is None:

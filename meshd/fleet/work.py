@@ -1,4 +1,4 @@
-"""Shared by all fleet commands: parallel per-device workers with isolated failures, and polling helpers."""
+"""Runs the steps of a fleet command on many devices in parallel, isolates their failures, and polls their nodes."""
 
 from __future__ import annotations
 
@@ -122,12 +122,12 @@ class Fleet:
             future.result()
 
     def refuse_barred(self, worker: Worker) -> None:
-        """Reject a barred device, even if it has changed address. Call this before sending it a key."""
+        """Reject a device that was banned from the room, even if its address has changed. Call this before sending a key."""
         if found := self.ledger.bars(worker.device, worker.facts.identity):
             raise DeviceFailed(f"this is {found[0].device}, which {barred_note(worker.device)}")
 
     def remember(self, worker: Worker, node: SeenStatus) -> None:
-        """Record a serving device in the ledger."""
+        """Save a serving device and its node identity in the inventory (the ledger)."""
         disk = worker.read_facts()
         self.ledger.put(LedgerEntry(worker.device, node.node_id, node.name, disk.identity, disk.macs))
         self.ledger.save()
@@ -222,7 +222,7 @@ def require_full_coverage(fleet: Fleet, *, patience_s: float) -> None:
         while seen := first_view(sorted(witnesses, key=lambda worker: bool(worker.outcome.error))):
             fleet.view = seen
             hive = seen.worst_hive
-            # The replica count is final once this node has admitted or rejected all the others.
+            # The replica count is final once the queried node has finished verifying all the other nodes.
             judged = {peer.node_id for peer in seen.peers if peer.layers and peer.admitted is not None}
             if hive.is_loading and not hive.can_answer:
                 quiet_since = time.monotonic()

@@ -24,10 +24,12 @@ from meshd.install.bootstrap import InstallFailed, architecture
 from meshd.install.shell import CommandResult
 
 RELEASE_URL: Final = f"https://github.com/ggml-org/llama.cpp/releases/download/{RELEASE}"
+# This is the file name of the OpenMP runtime library, which the Linux builds of llama.cpp need.
 OPENMP: Final = "libgomp.so.1"
 ORIGIN_FILE: Final = "origin.json"  # This file records which `Archive` a folder was unpacked from.
 TEST_LOAD_ARGS: Final = ("-P", "-m", "meshd.install.trial")  # These Python arguments test-load the library in a folder.
-TRIAL_LOAD_S: Final = 900.0  # This limits the whole test load. The test of each GPU has a shorter timeout.
+# This is the timeout for test-loading a llama.cpp build. The test of each GPU has its own shorter timeout.
+TRIAL_LOAD_S: Final = 900.0
 
 # Only the libraries and their licences are unpacked, not the command-line tools and their helper libraries.
 _UNPACKED_FILES: Final = re.compile(

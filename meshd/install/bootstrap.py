@@ -47,8 +47,10 @@ PIP_WHEEL: Final = "pip-25.2-py3-none-any.whl"
 PIP_SHA256: Final = "6d67a2b4e7f14d8b31b8b52648866fa717f45a1eb70e83002f4331d07e953717"
 # This index has CPU-only builds. PyPI's torch for Linux pulls in 3 GB of CUDA libraries.
 TORCH_INDEX: Final = "https://download.pytorch.org/whl/cpu"
+# A progress line is printed at this interval during a long installation step.
 PROGRESS_S: Final = 10.0
-PIP_TIMEOUT_S: Final = 4 * 3600.0  # A single-board computer may have to compile packages.
+# pip is killed after this long. The limit is generous, as a single-board computer may have to compile packages.
+PIP_TIMEOUT_S: Final = 4 * 3600.0
 # A marker file of this name in the engines folder stops nodes from installing an engine automatically.
 NO_AUTO_INSTALL_FILE: Final = "none"
 # The installer passes these options to `meshd install` as environment variables, because an older meshd would reject an
@@ -58,9 +60,11 @@ RESTART_VARIABLE: Final = "MESHD_INSTALL_RESTARTS"
 OFFER_PATH: Final = "/llama"  # An inviting node serves its llama.cpp build at this URL path.
 
 _BYTECODE_FILE: Final = "meshd-bytecode.pth"  # `make_environment` writes this file into every environment.
+# This is the size limit, in bytes, for a file that the installer downloads itself.
 _MAX_DOWNLOAD: Final = 1 << 25
 _WINDOWS: Final = os.name == "nt"
 _BLOCKED_BY_POLICY: Final = 4551  # Windows returns this error code when a policy blocks a program.
+# This is the name of the folder in which meshd is installed.
 _INSTALLATION: Final = "meshd-env"
 _LN: Final = shutil.which("ln") or "/bin/ln"
 _INDEX_HINT: Final = "check the network, or name a mirror of PyPI in PIP_INDEX_URL"
@@ -187,7 +191,7 @@ def pip_install(python: Path, what: str, arguments: Sequence[str], **variables: 
 
 
 def pip_step(output: str) -> str:
-    """Return the latest step in pip's output, without its warnings and bars."""
+    """Return the most recent step in pip's output, ignoring warnings and progress bars."""
     steps = re.findall(
         r"^ *((?:Collecting|Downloading|Processing|Building|Installing|\[\d+/\d+\]) .+)", output, re.MULTILINE
     )
@@ -332,7 +336,7 @@ def address_of(project: str, file: str, python: Path | None = None) -> str:
 
 
 def _address_at(place: str, file: str) -> str | None:
-    """Look for a file in a folder, or among the links of a page."""
+    """Return the URL of ``file`` in ``place``, which is a local folder or a package index page; None if it is absent."""
     if not place.startswith(("http://", "https://")):
         local = urllib.request.url2pathname(urlsplit(place).path) if place.startswith("file:") else place
         path = Path(local).expanduser().absolute()
@@ -394,6 +398,7 @@ def _download(url: str) -> bytes:
 # which needs no root.
 
 UV_VERSION: Final = "0.13.15"
+# The installer downloads this version of Python if the device has no suitable one.
 FETCHED_PYTHON: Final = "3.13"
 _PYTHON_DOWNLOAD_TIMEOUT_S: Final = 3600.0
 _PYTHON_MINOR_VERSIONS: Final = range(15, 10, -1)
@@ -406,7 +411,8 @@ _PYTHON_BY_UV: Final = (
 _OS_RELEASE: Final = "/etc/os-release"
 # These Debian and Ubuntu releases have a python3 that is too old. The value is their package of a newer Python, if any.
 _APT_PYTHONS: Final = {"jammy": "python3.11", "bullseye": None, "focal": None}
-# Compiling Python needs access only to Debian's server, which hosts the unmodified python.org source.
+# These apt packages are needed to compile Python. The command below downloads the unmodified python.org source from
+# Debian's server, so it needs access to no other host.
 _PYTHON_BUILD_PACKAGES: Final = (
     "g++ make xz-utils ca-certificates"
     " libssl-dev libffi-dev zlib1g-dev libbz2-dev liblzma-dev libsqlite3-dev libreadline-dev"
@@ -517,7 +523,8 @@ def _fetch_python(request: str) -> None:
         "UV_PYTHON_INSTALL_BIN": "0",
         "UV_PYTHON_INSTALL_REGISTRY": "0",
     }
-    beside = environment().parent  # The system's temporary folder may be mounted noexec.
+    # Work next to the installation, because the system's temporary folder may be mounted noexec.
+    beside = environment().parent
     beside.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="meshd-uv-", dir=beside) as scratch:
         uv = shutil.which("uv") or _download_uv(scratch)
@@ -661,7 +668,7 @@ def own_environments(link: Path) -> list[Path]:
     """Return the installation's environment folders that meshd created or that are empty."""
 
     def is_own(folder: Path) -> bool:
-        # mass-equip writes complete.json.
+        # Either of these files shows that meshd created the environment. mass-equip writes complete.json.
         marks = [folder / "complete.json", *(site / _BYTECODE_FILE for site in sites(folder))]
         return any(map(os.path.exists, marks)) or (os.access(folder, os.R_OK) and not any(folder.iterdir()))
 
@@ -756,7 +763,8 @@ def is_whole(folder: Path) -> bool:
     try:
         for package in (each for site in sites(folder) for each in site.glob("*.dist-info")):
             with (package / "RECORD").open(encoding="utf-8", newline="") as record:
-                # Bytecode has no hash, and scripts (../) are not needed to run.
+                # Skip bytecode, which has no hash in RECORD, and scripts (paths with ../), which meshd does not need to
+                # run.
                 names = [row[0] for row in csv.reader(record) if row[1:2] != [""] and not row[0].startswith("..")]
             if not all((package.parent / name).exists() for name in names):
                 return False
@@ -796,7 +804,8 @@ def install(source: str) -> Path:
             "one"
         )
     remote = "://" in source
-    source = source if remote else str(Path(source).absolute())  # pip would look up a bare name on PyPI.
+    # Make a local path absolute, because pip would treat a plain name as a package on PyPI.
+    source = source if remote else str(Path(source).absolute())
     direct = {}
     if remote:  # Bypass any internet proxy, which could not reach the inviting node.
         exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
@@ -807,7 +816,8 @@ def install(source: str) -> Path:
         # On Termux, cryptography and numpy are system packages.
         make_environment(place, shared=is_termux(), python=python)
         if is_whole(link):
-            # The architectures differ if a Mac has moved from Rosetta to a native Python.
+            # Reuse the installed packages only on the same architecture. A Mac may have moved from Rosetta to a native
+            # Python.
             if _machine_of(_program("python")) == _machine_of(python):
                 share_packages(link, place)
         elif link.exists():
@@ -1044,7 +1054,7 @@ def main(argv: Sequence[str]) -> int:
         choices=(*ENGINE_CHOICES, "none"),
         help="default: auto, which is llama.cpp where it can be had ready, else torch",
     )
-    # This is the hash of the inviting node's llama.cpp offer.
+    # This is the hash of the manifest that describes the inviting node's llama.cpp build.
     parser.add_argument("--llama", metavar="SHA256", help=argparse.SUPPRESS)
     parser.add_argument("--pin", help=argparse.SUPPRESS)
     parser.add_argument("--join", metavar="LINK", help="join a room with the link of `meshd invite`")

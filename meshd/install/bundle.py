@@ -8,9 +8,10 @@ from importlib import resources
 
 
 def program(modules: Sequence[str], last_line: str) -> str:
-    """Pack modules of meshd into the source of one standalone Python program for POSIX.
+    """Pack meshd modules into the source code of one standalone Python program for POSIX systems.
 
-    ``modules`` are in the order of their imports, and named without ``meshd.``.
+    ``modules`` must be in dependency order, and are named without the ``meshd.`` prefix. The program ends with
+    ``last_line``.
     """
     sources = [("meshd.system", _source("meshd.system", "system.posix"))]
     sources += [(f"meshd.{name}", _source(f"meshd.{name}", name)) for name in modules]

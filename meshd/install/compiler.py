@@ -34,6 +34,7 @@ WHEELS: Final = {
     ("Windows", "x86_64"): ("win_amd64", "ca80dc9c70dbdfdd9ee51d000de3501a95d33d9782ab9ab9b56f700484ebcd83"),
     ("Windows", "aarch64"): ("win_arm64", "a81ebfc61e1b7aa43a33add23f93b98954d757434f894eb21bd40b176b6688aa"),
 }
+# Only files with these path prefixes are unpacked from the compiler's wheel.
 _NEEDED: Final = ("zig", "LICENSE", "lib/include/", "lib/std/", "lib/libc/darwin/", "lib/libc/mingw/")
 
 

@@ -24,12 +24,15 @@ from urllib.parse import urlsplit
 from meshd.install.bootstrap import PROGRESS_S, InstallFailed, note, pinned_context, pip_settings, trusted_certificates
 from meshd.staging import staging_folder
 
-CONNECT_S: Final = 15.0  # The timeout matches pip's, and restarts after each redirect.
+CONNECT_S: Final = 15.0  # This is the connection timeout. It matches pip's, and restarts after each redirect.
+# A download attempt fails if no data arrives for this long.
 STALL_S: Final = 30.0
-ATTEMPTS: Final = 15  # This many consecutive attempts without progress cover a network outage of five minutes.
-INITIAL_ATTEMPTS: Final = 3  # This lower limit applies until the first byte arrives.
-PAUSE_S: Final = 1.0  # The delay doubles with each attempt.
+# A download fails after this many consecutive attempts without progress, which covers a five-minute network outage.
+ATTEMPTS: Final = 15
+INITIAL_ATTEMPTS: Final = 3  # Until the first byte has arrived, a download fails after this many attempts.
+PAUSE_S: Final = 1.0  # This is the delay before the first retry. It doubles with each further attempt.
 LONGEST_PAUSE_S: Final = 30.0
+# A download that is larger than this is rejected.
 MAX_BYTES: Final = 1 << 30
 CHUNK_BYTES: Final = 1 << 18
 _RETRYABLE_STATUSES: Final = (408, 425, 429, 500, 502, 503, 504)

@@ -43,7 +43,8 @@ from meshd.install.release_hashes import with_hashes
 from meshd.system.state_folder import holder_of
 
 _PYTHON: Final = Path(sys.executable)
-# This file in the engines folder stores the URL of an invite's llama.cpp offer, until `llama.tidy` deletes it.
+# This file in the engines folder stores the URL at which the inviting node shares its llama.cpp build. `llama.tidy`
+# deletes the file.
 _SAVED_OFFER_FILE: Final = ".invite-offer"
 
 
@@ -66,12 +67,12 @@ class LlamaSources:
         return cls(settings.llama_mirror, settings.llama_archive, offer, gpu=settings.device != "cpu")
 
     def candidates(self) -> list[Archive]:
-        """Return the archives for this device, the best first. Blocks."""
+        """Return the prebuilt llama.cpp archives for this device, in order of preference. This call blocks."""
         return [each for each in archives.suitable(archives.this_platform(), self.archive) if self.gpu or not each.gpu]
 
 
 def known_obstacle(archive: Archive) -> str:
-    """Return why an archive is already known not to work on this device, or "". Blocks."""
+    """Return why a prebuilt llama.cpp archive is already known not to work on this device, or "". This call blocks."""
     return archive.obstacle(archives.this_platform()) or failed_trials.recall(archive)
 
 
@@ -132,9 +133,9 @@ def install_engine(choice: str | None, sources: LlamaSources) -> InstalledEngine
 
 
 def _with_kept_offer(sources: LlamaSources) -> LlamaSources:
-    """Save the URL at which an inviting node offers llama.cpp, or add the saved URL to ``sources``.
+    """Save the URL at which an inviting node shares its llama.cpp build, or add the saved URL to ``sources``.
 
-    So after a failure, the next attempt asks the inviting node too.
+    This lets a retry after a failed installation download from the inviting node too.
     """
     file = location.engines_folder() / _SAVED_OFFER_FILE
     if sources.offer:
@@ -209,7 +210,11 @@ def _marking_unfinished(way: _InstallMethod) -> InstalledEngine:
 
 
 def requirements(extra: str) -> list[str]:
-    """Return the packages of an extra with their bounds. ``meshd[extra]`` could make pip fetch PyPI's unrelated meshd."""
+    """Return the requirements of one of meshd's pip extras, with their version bounds.
+
+    They are installed directly, because asking for ``meshd[extra]`` could make pip fetch the unrelated meshd package on
+    PyPI.
+    """
     marked = (line.partition(";") for line in metadata.requires("meshd") or ())
     return [name.strip() for name, _, marker in marked if f'extra == "{extra}"' in marker]
 
@@ -277,7 +282,7 @@ def _working_gpus() -> int | None:
 
 
 class _LibraryInstaller:
-    """Fetches and installs libraries. Each method returns where the library came from."""
+    """Downloads and installs prebuilt llama.cpp libraries. Each public method returns where the library came from."""
 
     def __init__(self, sources: LlamaSources) -> None:
         self._sources, self._downloads = sources, llama.downloads()
@@ -306,7 +311,7 @@ class _LibraryInstaller:
 
     def offered(self) -> str:
         address, _, sha256 = str(self._sources.offer).rpartition("=")
-        # Only this URL may carry a pin, because the installer builds it from the invite that the user pasted.
+        # Only this URL may pin a TLS certificate, because the installer builds it from the invite that the user pasted.
         pin = dict(parse_qsl(urlsplit(address).query)).get("pin")
 
         def fetch(sha256: str) -> Path:

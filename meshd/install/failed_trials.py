@@ -36,14 +36,15 @@ def remember(archive: Archive, reason: str) -> None:
     to the drivers.
     """
     if archive.gpu and not location.blocked_by_windows(reason):
-        with contextlib.suppress(OSError):  # Without the record, the archive is only downloaded again.
+        # A write error is ignored, because the only cost is that the archive is downloaded again.
+        with contextlib.suppress(OSError):
             _path(archive).parent.mkdir(exist_ok=True)
             _path(archive).unlink(missing_ok=True)  # The file may be hard-linked into an earlier environment.
             _path(archive).write_text(f"{_drivers()}\n{reason}", encoding="utf-8")
 
 
 def recall(archive: Archive) -> str:
-    """Return why an archive has failed with the present drivers, or ""."""
+    """Return why a llama.cpp archive failed an earlier test load with the current GPU drivers, or ""."""
     drivers, _, reason = shell.read(_path(archive)).partition("\n")
     if not reason or drivers != _drivers():
         return ""

@@ -55,7 +55,10 @@ def _compile(targets: Sequence[build.Target], say: Callable[[str], None]) -> Non
 
 
 def keep(target: build.Target, library: bytes) -> Path:
-    """Store a library that another device has compiled, in the package or else in the cache. Raises OSError."""
+    """Save a kernel library that another device has compiled, and return its path. Raises OSError.
+
+    The library is stored in meshd's package folder or, if that fails, in the user's cache.
+    """
     try:
         return build.store(target.path, library)
     except OSError:
@@ -63,7 +66,7 @@ def keep(target: build.Target, library: bytes) -> Path:
 
 
 def main() -> None:
-    """Compile what the command line asks for."""
+    """Compile the kernels that are named on the command line."""
     groups = {"best": build.best_targets(), "own": build.own_targets(), "all": list(build.TARGETS)}
     choices = groups | {file: [target] for file, target in build.BY_FILE.items()}
     parser = argparse.ArgumentParser(

@@ -193,7 +193,8 @@ def bindings_wheel(place: Path) -> Path:
 def _try_with_openmp(folder: Path, openmp: Path | None) -> Trial:
     """Test-load the llama.cpp library in ``folder``.
 
-    Where the system lacks the OpenMP runtime, which only root could add, put one beside the library.
+    If the system lacks the OpenMP runtime, a copy is placed next to the library, because installing it system-wide
+    needs root.
     """
     try:
         return try_library(folder, bindings=False)

@@ -24,7 +24,8 @@ from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import installed_wheel
 
 _GPU_VENDORS: Final = {"cuda": "NVIDIA's GPUs", "rocm": "AMD's GPUs with ROCm"}
-# A compiled library's wheel is held in memory. Only CUDA and ROCm builds exceed this limit.
+# A compiled llama.cpp is shared only up to this many bytes, because its wheel is held in memory. Only CUDA and ROCm
+# builds exceed the limit.
 _MAX_COMPILED: Final = 100 << 20
 # These x86 CPU flags name instruction sets that a compiler may use. The other flags describe CPU bugs and
 # virtualisation.
@@ -54,7 +55,7 @@ class LlamaOffer(msgspec.Struct, frozen=True):
         """Return why the offered library does not suit a machine, or ""."""
         if (machine.system, machine.arch) != (self.system, self.arch):
             return f"it is for {self.system} on {self.arch}"
-        # The build would run without that GPU, but is many times larger than necessary.
+        # Reject a build for a GPU that this machine lacks. It would run, but is many times larger than necessary.
         if self.gpu in _GPU_VENDORS and self.gpu not in machine.drivers:
             return f"it is for {_GPU_VENDORS[self.gpu]}"
         pinned = (each for each in suitable(machine) if each.name == self.archive_name)
@@ -65,7 +66,7 @@ class LlamaOffer(msgspec.Struct, frozen=True):
 
 
 def read_untrusted(data: bytes) -> LlamaOffer:
-    """Decode an offer. Raises InstallFailed."""
+    """Decode the manifest that describes an inviting node's llama.cpp build. Raises InstallFailed."""
     try:
         return msgspec.json.decode(data[: 1 << 16], type=LlamaOffer)
     except (ValueError, RecursionError) as error:
@@ -82,7 +83,8 @@ def processor_features(cpuinfo: Path = Path("/proc/cpuinfo")) -> set[str]:
 def own_offer() -> dict[str, bytes | Path]:
     """Return the files that an invited device needs to copy this device's llama.cpp, keyed by hash.
 
-    The encoded offer comes first. The result is empty if there is no build to pass on. Blocks.
+    The encoded manifest (`LlamaOffer`) comes first. The result is empty if there is no build to share. This call
+    blocks.
     """
     folder, machine = location.library_folder(), this_platform()
     compiled, features = folder is not None and folder == location.compiled_folder(), processor_features()

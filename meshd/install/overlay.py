@@ -23,23 +23,23 @@ _METADATA_FILE: Final = "overlay.json"
 
 
 def link_of(state: Path) -> Path:
-    """Return the link to the overlay in use, which is laid out like an installation."""
+    """Return the path of the symlink to the node's active overlay, the virtual environment in its state folder."""
     return state.absolute() / "env"
 
 
 def is_entered() -> bool:
-    """Return whether this process runs from an overlay."""
+    """Return whether this process runs from an overlay, the extra virtual environment in a node's state folder."""
     return Path(sys.prefix, _METADATA_FILE).exists()
 
 
 def current(state: Path) -> Path | None:
-    """Return the folder of a node's overlay, if it has one for this installation."""
+    """Return the folder of a node's overlay environment, or None if it has none that matches the base installation."""
     place = link_of(state).resolve()
     return place if _about(place) == _installation() else None
 
 
 def python_of(place: Path) -> Path:
-    """Return an overlay's interpreter."""
+    """Return the path of the Python interpreter in the overlay environment at ``place``."""
     return bootstrap.program_in(place, "python")
 
 
@@ -50,12 +50,12 @@ def installed_python() -> Path:
 
 
 def has_build(place: Path) -> bool:
-    """Return whether an overlay has a meshd of its own."""
+    """Return whether the overlay environment at ``place`` contains its own copy of meshd."""
     return any((folder / "meshd").is_dir() for folder in bootstrap.sites(place))
 
 
 def make(state: Path) -> Path:
-    """Create an inactive overlay with all packages of the active overlay except meshd."""
+    """Create a new overlay environment without activating it. It gets all of the active overlay's packages except meshd."""
     place = bootstrap.new_place(link_of(state))
     state.mkdir(mode=0o700, parents=True, exist_ok=True)
     bootstrap.make_environment(place, shared=False)
@@ -84,7 +84,8 @@ def for_node(state: Path, *, adds_engines: bool) -> Path | None:
     if is_entered():
         return None
     if bootstrap.environments(link_of(state)).exists() and not link_of(state).exists() and holder_of(state) is None:
-        bootstrap.delete_others(link_of(state))  # `drop_build` cannot delete the overlay that it runs from.
+        # Delete leftover overlay environments, because `drop_build` cannot delete the one that it is running from.
+        bootstrap.delete_others(link_of(state))
     read_only = sys.prefix != sys.base_prefix and not os.access(site.getsitepackages()[0], os.W_OK)
     if adds_engines and read_only and current(state) is None:
         bootstrap.switch(link_of(state), make(state))

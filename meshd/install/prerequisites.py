@@ -105,7 +105,7 @@ _HIP: Final = "libamdhip64.so.7"
 
 
 def has_rocm(dev: Path) -> bool:
-    """Return whether some version of ROCm is installed, on Linux with a device for it."""
+    """Return whether any version of ROCm is installed. On Linux, the device file /dev/kfd must exist too."""
     if platform.system() == "Windows":
         return bool(os.environ.get("HIP_PATH") or _hipblas_on_path())
     return (dev / "kfd").exists() and (Path("/opt/rocm").exists() or bool(ctypes.util.find_library("amdhip64")))
@@ -131,8 +131,10 @@ def loads(library: str) -> bool:
 
 # --- the Visual C++ runtime -------------------------------------------------------------------------------------------
 
-_VISUAL_CPP: Final = "msvcp140.dll"  # Python ships the runtime's other files.
-_OLDEST_VISUAL_CPP: Final = (14, 40)  # With an older runtime, newer programs crash when they first lock a mutex.
+# This is the Visual C++ runtime library that the system must provide. Python ships the runtime's other files.
+_VISUAL_CPP: Final = "msvcp140.dll"
+# This is the minimum runtime version. With an older one, newer programs crash when they first lock a mutex.
+_OLDEST_VISUAL_CPP: Final = (14, 40)
 _VISUAL_CPP_URL: Final = "https://aka.ms/vs/17/release/vc_redist.{}.exe"
 # This matches the version in a DLL's VS_FIXEDFILEINFO structure.
 _FILE_VERSION: Final = re.compile(rb"\xbd\x04\xef\xfe\x00\x00\x01\x00(....)", re.DOTALL)

@@ -17,11 +17,12 @@ from meshd.install.archives import Archive
 from meshd.install.bootstrap import InstallFailed
 
 LISTING: Final = f"https://api.github.com/repos/ggml-org/llama.cpp/releases/tags/{RELEASE}"
+# At most this many bytes of GitHub's description of the release are read.
 _LISTING_BYTES: Final = 4 << 20
 
 
 def with_hashes(archive: Archive) -> Archive:
-    """Return the archive with a hash for each of its files. GitHub is asked only if one lacks it."""
+    """Return the archive with a SHA-256 for each of its files. GitHub is queried only if a hash is missing."""
     if archive.is_pinned:
         return archive
     try:

@@ -22,6 +22,7 @@ from meshd import system
 from meshd.install.bootstrap import InstallFailed
 
 SYSTEM_UNIT = Path("/etc/systemd/system/meshd.service")
+# At most this many bytes of a script's output or of a log are returned.
 MAX_OUTPUT = 1 << 20
 
 
@@ -76,7 +77,11 @@ def run(
 
 
 def must(argv: Sequence[str | Path], what: str = "", *, cure: str = "", **options: Any) -> str:
-    """`run` a command and return its output. Raises InstallFailed with ``what`` (default: the command) and the last line."""
+    """Run a command that must succeed, and return its output.
+
+    On failure, raises InstallFailed with the description ``what`` (default: the command), the last line of output and
+    the advice ``cure``.
+    """
     done = run(argv, **options)
     if done.code:
         raise InstallFailed(f"{what or ' '.join(map(str, argv))}: {done.last_line}{cure and '; '}{cure}")
@@ -113,7 +118,11 @@ def read(path: Path) -> str:
 
 
 def tail(log: Path, count: int, after: int | None) -> tuple[list[str], int]:
-    """Return the last ``count`` whole lines of a log, or all ``after`` a cursor, and the cursor for the next call."""
+    """Return complete lines from the end of a log, and the byte offset at which the next call should continue.
+
+    If ``after`` is None, these are the last ``count`` lines. Otherwise they are the lines that follow the offset
+    ``after``.
+    """
     with contextlib.suppress(OSError), log.open("rb") as file:
         size, known = file.seek(0, os.SEEK_END), after or 0
         # If the file is shorter than the cursor, the log was rotated.

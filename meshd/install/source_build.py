@@ -37,13 +37,16 @@ def jobs(cores: int, ram_mb: int) -> int:
 
 
 def require_compiler() -> None:
-    """Raise unless there is a compiler. On Windows, CMake finds Visual Studio by itself."""
+    """Raise InstallFailed if there is no C++ compiler. Windows is not checked, as CMake finds Visual Studio itself."""
     if os.name != "nt" and not shutil.which((os.environ.get("CXX") or "c++").split()[0]):
         raise InstallFailed("no C++ compiler (Debian: sudo apt install g++; macOS: xcode-select --install)")
 
 
 def order(place: Path, requirement: str, settings: str) -> tuple[list[str], dict[str, str]]:
-    """Return pip's arguments and variables that build a wheel in ``place``, with the CMake ``settings`` and CMAKE_ARGS."""
+    """Return the pip arguments and environment variables that compile ``requirement`` into a wheel in ``place``.
+
+    The build uses the CMake script ``settings``, followed by the user's CMAKE_ARGS.
+    """
     (place / "recipe.cmake").write_text(settings, encoding="utf-8")
     count = os.environ.get("CMAKE_BUILD_PARALLEL_LEVEL") or str(jobs(os.cpu_count() or 1, memory_mb()))
     return ["wheel", "--verbose", *FROM_SOURCE_FLAGS, "-w", str(place), requirement], {

@@ -11,7 +11,8 @@ from typing import Final
 
 from meshd.install.bootstrap import note, output_of
 
-_ANCESTORS: Final = 4  # The terminal may be several processes up: pipx runs pip, which runs the build.
+# This many ancestor processes are searched for a terminal. For example, pipx runs pip, which runs the build.
+_ANCESTORS: Final = 4
 _FLAGS: Final = os.O_WRONLY | getattr(os, "O_NOCTTY", 0) | getattr(os, "O_NONBLOCK", 0)
 
 

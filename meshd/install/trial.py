@@ -22,7 +22,8 @@ from meshd.inference.llama_engine.gpu import device_trial
 from meshd.install import shell
 from meshd.system.python import module_command
 
-VERSION: Final = "1.0.0"  # The llama.cpp of `location.RELEASE` reports this version.
+# A library must report this version, which is that of the pinned llama.cpp release (`location.RELEASE`).
+VERSION: Final = "1.0.0"
 
 
 def check_cpu() -> None:

@@ -1,7 +1,7 @@
-"""Builds an invite's install command for a Linux or macOS device that has no Python. Pure.
+"""Builds an invite's install command for a Linux or macOS device that has no Python. This module does no I/O.
 
 The command downloads Python as ``install.sh`` does. It then runs the normal install command, which verifies everything
-from the inviting node.
+that it receives from the inviting node.
 """
 
 from __future__ import annotations

@@ -24,10 +24,11 @@ from typing import Final
 _ROOT: Final = Path("/")
 _HAS_PROC: Final = sys.platform in ("linux", "android")
 _OUT_OF_RESOURCES_ERRNOS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-# Like llama.cpp, use efficiency cores only on Windows, unless the work was benchmarked with and without them.
+# This sets whether efficiency cores are counted by default. As in llama.cpp, they are only used on Windows, unless the
+# workload was benchmarked with and without them.
 _ALL_CORES: Final = sys.platform == "win32"
-# A core counts as fast from this fraction of the fastest core's capacity. Little cores reach at most 0.5, and middle
-# cores at least 0.6.
+# A core counts as a performance core if it has at least this fraction of the fastest core's capacity. ARM's little
+# cores reach at most 0.5, and its middle cores at least 0.6.
 _MIN_FAST_CORE_CAPACITY: Final = 0.55
 # This reads the Size and EfficiencyClass fields of SYSTEM_LOGICAL_PROCESSOR_INFORMATION_EX.
 _CORE_RECORD: Final = struct.Struct("<4xIxB")
@@ -49,7 +50,7 @@ class Memory:
 class Gpu:
     """A GPU as the inference engine reports it. An ``integrated`` GPU shares the system's RAM."""
 
-    name: str  # An example is "CUDA0".
+    name: str  # This is the engine's name for the device, such as "CUDA0".
     backend: str  # Examples are "cuda", "mps", "rocm" and "vulkan".
     model: str
     free_bytes: int
@@ -160,7 +161,7 @@ def _performance_cores_of_windows() -> int:
 
 
 def _sysctl_of_a_mac(name: bytes, value: ctypes.c_int | ctypes.Array[ctypes.c_char]) -> None:
-    """Read a sysctl of macOS into ``value``, which stays as it is on other systems."""
+    """Read the macOS sysctl ``name`` into ``value``. On other systems, ``value`` is left unchanged."""
     size = ctypes.c_size_t(ctypes.sizeof(value))
     if sys.platform == "darwin" and (sysctl := getattr(ctypes.CDLL(None), "sysctlbyname", None)):
         sysctl(name, ctypes.byref(value), ctypes.byref(size), None, ctypes.c_size_t(0))

@@ -22,11 +22,15 @@ from typing import Final
 from meshd import system
 
 READERS: Final = 4  # This many reads run concurrently. A single reader leaves an SSD idle half of the time.
-READ_BYTES: Final = 2 << 20  # Reads larger than this are no faster.
+READ_BYTES: Final = 2 << 20  # This is the size of each read. Larger reads are no faster.
 _SECTOR: Final = 4096  # Direct I/O requires the offset, length and buffer address to be multiples of this size.
+# A disk speed measurement performs at most this many reads.
 _SAMPLE_READS: Final = 64
+# A disk speed measurement stops after this many seconds.
 _SAMPLE_S: Final = 0.5
+# The temporary file for a speed measurement has this many blocks of `READ_BYTES`.
 _SAMPLE_FILE_BLOCKS: Final = 16
+# This flag makes msync(2) drop cached pages.
 _MS_INVALIDATE: Final = 2
 
 ReadPieces = Callable[[Path, int, int, int], Iterator[bytes]]
@@ -75,7 +79,8 @@ class UncachedReader:
             file.seek(start - before)
             while have < wanted and have % _SECTOR == 0 and (got := file.readinto(span[have:])):
                 have += got
-            if sys.platform == "linux" and self._evicts:  # A file system without direct I/O has cached these pages.
+            # Drop the pages from the page cache, in case the file system lacks direct I/O and has cached them.
+            if sys.platform == "linux" and self._evicts:
                 os.posix_fadvise(file.fileno(), start - before, len(span), os.POSIX_FADV_DONTNEED)
         return span[before : min(have, wanted)]
 
@@ -199,7 +204,10 @@ def _drop_cached(path: Path, start: int, size: int) -> None:
 
 
 def folder_speed(folder: Path) -> float:
-    """Measure the read speed of a folder's disk with a temporary file, where there is nothing to read yet."""
+    """Measure the read speed of a folder's disk in bytes per second, using a temporary file.
+
+    This is for folders that have no model files to read yet.
+    """
     with tempfile.TemporaryDirectory(prefix=".speed-", dir=folder) as scratch:
         sample = Path(scratch) / "sample"
         with sample.open("wb") as file:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Final
 
-# The terminal also sends these signals directly to the child.
+# These signals are not forwarded, because the terminal also sends them directly to the child process.
 _FROM_KEYBOARD: Final = ("SIGINT", "SIGQUIT", "SIGBREAK")
 _FORWARDED_SIGNALS: Final = ("SIGTERM", "SIGHUP", "SIGCONT")
 _POLL_S: Final = 0.1

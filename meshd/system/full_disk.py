@@ -12,6 +12,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+# A disk with less free space than this counts as full.
 _NO_SPACE_BYTES: Final = 256 << 10
 
 

@@ -24,10 +24,13 @@ from meshd.system import device
 from meshd.system.python import module_command
 from meshd.system.state_folder import holder_of, write_whole
 
+# This file in the state folder records the commands of the workers to pre-launch at the next start.
 FILE: Final = "workers.json"
 WAIT_S: Final = 15.0  # A pre-launched worker that is not requested within this time is terminated.
+# This is the timeout for steps that can hang on a slow disk: listing a worker's files, or reaping a killed worker.
 _DISK_S: Final = 1.0
-_SOCKET_BYTES: Final = 256 << 10  # This is roughly the default socket buffer size on Linux.
+# Worker sockets get buffers of this size on macOS. It is roughly the default size on Linux.
+_SOCKET_BYTES: Final = 256 << 10
 
 _Stamps = dict[Path, tuple[int, int, int]]
 
@@ -60,7 +63,8 @@ class HeadStart:
 
     def __init__(self) -> None:
         self._file = Path()
-        # These modules have not been requested yet. Only the first child of each module is recorded.
+        # The daemon has not yet requested a child process for these modules. Only the first command that it requests
+        # for each module is recorded.
         self._unasked: set[str] = set()
         self._noted: dict[str, ChildCommand] = {}
         self._waiting: dict[str, tuple[LaunchedChild, _Stamps]] = {}
@@ -166,9 +170,9 @@ async def _launch(command: ChildCommand) -> LaunchedChild:
 
 
 def _socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Return a socket pair whose buffers hold one step's hidden states.
+    """Return a socket pair whose buffers are large enough for the hidden states of one inference step.
 
-    The default on macOS is 8 kB, which is less than one token's.
+    The default buffer on macOS is 8 kB, which is less than the hidden state of a single token.
     """
     pair = socket.socketpair()
     if sys.platform == "darwin":

@@ -21,7 +21,7 @@ class MachineId(NamedTuple):
 
 @functools.cache
 def this_machine() -> MachineId:
-    """Return this machine's id. Its name alone would not do: many are called ``raspberrypi``."""
+    """Return this machine's id. The host name alone is not unique: many devices are called ``raspberrypi``."""
     host = ascii(socket.gethostname()).encode() + _content("/etc/machine-id")
     boot = _content("/proc/sys/kernel/random/boot_id") or host
     return MachineId(*(hashlib.sha256(b"meshd " + each).hexdigest()[:8] for each in (host, boot)))

@@ -77,7 +77,11 @@ def of_mac(memory: device.Memory, wired: int) -> MemoryOffer:
 
 
 def of_windows(memory: device.Memory, installed: int) -> MemoryOffer:
-    """Return the memory offer on Windows: free RAM, and for the GPU the ``installed`` RAM that the firmware hides."""
+    """Return the memory available for models on Windows.
+
+    This is the free RAM. An integrated GPU can also use the part of the ``installed`` RAM that the firmware reserves
+    and hides from Windows.
+    """
     return MemoryOffer(memory.free, memory.total, max(installed - memory.total - _WINDOWS_RESERVED_BYTES, 0))
 
 

@@ -1,4 +1,4 @@
-"""Distinguishes a folder whose disk is not mounted from a folder that does not exist yet. Blocking."""
+"""Distinguishes a folder whose disk is not mounted from a folder that does not exist yet. These functions block."""
 
 from __future__ import annotations
 

@@ -14,7 +14,8 @@ from typing import Final
 
 from meshd import system
 
-MAX_OPEN_FILES: Final = 64  # macOS allows a process only 256 descriptors by default.
+# At most this many files are kept open, because macOS allows a process only 256 descriptors by default.
+MAX_OPEN_FILES: Final = 64
 
 
 class OpenFiles:

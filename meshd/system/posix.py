@@ -57,8 +57,9 @@ __all__ = [
     "worker_socket",
 ]
 
+# This glibc mallopt(3) parameter limits the number of malloc arenas.
 _M_ARENA_MAX: Final = -8
-_OPEN_FILES: Final = 10_240  # This is OPEN_MAX on macOS.
+_OPEN_FILES: Final = 10_240  # The daemon raises its open-file limit to this value on macOS, where it is OPEN_MAX.
 
 
 # --- files ------------------------------------------------------------------------------------------------------------
@@ -79,7 +80,7 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
 
 
 def open_movable(path: str, flags: int) -> int:
-    """An ``opener`` for a file that is renamed or removed while it is open."""
+    """Open a file so that it can be renamed or removed while it is open. Pass this as the ``opener`` of `open`."""
     return os.open(path, flags, 0o666)
 
 
@@ -136,7 +137,7 @@ def link_folder(link: Path, target: Path) -> None:
 
 
 def is_private(mode: int) -> bool:
-    """Whether an ``st_mode`` keeps other users out."""
+    """Return whether the file mode ``mode`` denies all access to the group and to other users."""
     return not mode & 0o077
 
 
@@ -147,7 +148,7 @@ DETACHED: Final[Mapping[str, Any]] = {"start_new_session": True}
 
 
 def worker_options(sock: socket.socket, environment: Mapping[str, str]) -> Mapping[str, Any]:
-    """Popen options for a Python child that gets ``sock``, one end of a socketpair."""
+    """Return the Popen options that pass ``sock``, one end of a socket pair, to a Python child process."""
     return {"pass_fds": (sock.fileno(),), "env": environment}
 
 
@@ -312,9 +313,9 @@ def discard_pages(address: int, size: int) -> None:
 
 
 def limit_memory(size: int) -> None:
-    """Make allocations fail beyond ``size`` further bytes. macOS has no such limit."""
+    """Limit this process to allocating ``size`` more bytes of address space. This has no effect on macOS."""
     with contextlib.suppress(OSError, ValueError):
-        # Android's allocator reserves gigabytes of address space at the start.
+        # Add the current size to the limit, because Android's allocator reserves gigabytes of address space at startup.
         limit = size + int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize()
         resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
 

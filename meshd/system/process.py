@@ -20,15 +20,18 @@ from meshd import system
 from meshd.system.head_start import HEAD_START, ChildCommand
 from meshd.system.work_limit import WorkLimit
 
+# A child process is killed if it has not exited this long after its socket was closed.
 KILL_AFTER_S = 3.0
 _POLL_INTERVAL_S = 0.1
+# This many recent lines of a child's stderr are kept to explain why it exited.
 _KEPT_LINES = 20
+# Lines from a child's stderr are truncated to this many bytes.
 _MAX_LINE = 1000
 _SIGKILL = 9  # Windows has no signal.SIGKILL.
 
 
 class Child:
-    """One running child. Make it with `Child.start`."""
+    """A supervised child process, connected to this process by a socket. Create it with `Child.start`."""
 
     def __init__(
         self, nursery: trio.Nursery, process: trio.Process, stream: trio.SocketStream, log: Callable[[str], None]
@@ -50,7 +53,7 @@ class Child:
         environment: Mapping[str, str] | None = None,
         log: Callable[[str], None],
     ) -> Child:
-        """Run ``python -m module FD arguments...``; its supervisor lives in ``nursery``. Raises OSError."""
+        """Start ``python -m module FD arguments...``, supervised by a task in ``nursery``. Raises OSError."""
         process, ours = await HEAD_START.launch(ChildCommand(module, tuple(arguments), dict(environment or {})))
         child = cls(nursery, process, trio.SocketStream(trio.socket.from_stdlib_socket(ours)), log)
         nursery.start_soon(child._supervise)
@@ -62,7 +65,7 @@ class Child:
 
     @property
     def reason(self) -> str:
-        """The exit reason; empty while it runs."""
+        """The reason why the child process exited, or "" while it is running."""
         code = self._process.returncode
         if code is None:
             return ""
@@ -79,7 +82,11 @@ class Child:
 
     @contextmanager
     def fail_after(self, limit_s: float) -> Iterator[None]:
-        """Raise trio.TooSlowError in this context once the child exceeds a `WorkLimit` of ``limit_s``."""
+        """Raise trio.TooSlowError in the ``with`` block if the child process takes too long.
+
+        That is the case once it has used ``limit_s`` seconds of CPU time, or no CPU time at all for that long (see
+        `WorkLimit`).
+        """
         limit = WorkLimit(limit_s, self.used_s, trio.current_time())
         waiting = trio.CancelScope()
         watching = trio.CancelScope()
@@ -107,7 +114,10 @@ class Child:
             self._process.kill()
 
     async def aclose(self, deadline_s: float = KILL_AFTER_S) -> None:
-        """Close the socket, wait, then kill. Idempotent; cleans up even if cancelled."""
+        """Close the child's socket, and kill the child if it has not exited after ``deadline_s``.
+
+        This is safe to call twice, and kills the child even if the caller is cancelled.
+        """
         try:
             await trio.aclose_forcefully(self.stream)
             with trio.move_on_after(deadline_s):

@@ -13,7 +13,9 @@ import sys
 from ipaddress import ip_address
 from typing import Final
 
+# This user id is reported for a socket that belongs to root or to this process's own user.
 ROOT: Final = 0
+# This user id is reported for a socket that is already closed or cannot be looked up.
 NOBODY: Final = -1
 
 Address = tuple[str, int]

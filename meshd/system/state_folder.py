@@ -27,7 +27,10 @@ STORE_FILE = "models-dir"  # This file records where the running node stores its
 
 @contextlib.contextmanager
 def naming_the_folder(folder: Path) -> Iterator[None]:
-    """Turn an OSError inside into a StateError that names the folder and the flag."""
+    """Convert any OSError raised in the ``with`` block into a StateError.
+
+    The message names the state folder, and suggests choosing another one with ``--state-dir``.
+    """
     try:
         yield
     except OSError as error:
@@ -45,7 +48,7 @@ def require_writable(folder: Path) -> None:
 
 
 def require_privacy(folder: Path) -> None:
-    """Raise StateError if the folder's file system cannot keep a file from other users."""
+    """Raise StateError if the folder's file system has no permissions with which to keep a file private."""
     with contextlib.suppress(OSError), tempfile.NamedTemporaryFile(dir=folder) as file:
         with contextlib.suppress(OSError):
             Path(file.name).chmod(0o600)
@@ -70,9 +73,10 @@ def holder_of(folder: Path) -> str | None:
 
 
 def _lock_soon(fd: int) -> bool:
-    """Try for 0.1 s to take the folder's lock.
+    """Try for 0.1 s to lock the state folder, and return whether that succeeded.
 
-    `holder_of` takes it for a moment, and Windows releases a dead process's lock late.
+    Retries are needed because `holder_of` takes the lock briefly, and because Windows is slow to release the lock of a
+    process that has exited.
     """
     for _ in range(5):
         if system.try_lock(fd):

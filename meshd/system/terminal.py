@@ -11,6 +11,7 @@ import unicodedata
 from itertools import accumulate
 from typing import Any, Final, TextIO, cast
 
+# This `str.translate` table replaces control characters with "?" and removes carriage returns.
 _CONTROLS: Final = {code: "?" for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"} | {0x0D: ""}
 
 
@@ -57,6 +58,9 @@ def filter_terminals() -> None:
 
 
 def unfiltered(stream: TextIO) -> TextIO:
-    """Return the stream behind the filter. Pass untrusted text through `printable` before writing it there."""
+    """Return the underlying stream, without the filter that replaces control characters.
+
+    Pass untrusted text through `printable` before writing it to this stream.
+    """
     found = cast(object, stream)
     return found.stream if isinstance(found, _Filtered) else stream

@@ -80,7 +80,9 @@ _FILE_SHARE_ALL: Final = 7  # This combines read, write and delete sharing.
 _FSCTL_SET_SPARSE: Final = 0x900C4
 _NO_BUFFERING: Final = 0x2000_0000
 _CREATE_NEW: Final = 1
+# File locks cover the byte at this offset, far beyond the end of any file, so the contents stay accessible.
 _LOCKED_BYTE: Final = 1 << 62
+# These are the delays between retries of a rename that fails because a file is in use.
 _REPLACE_WAITS_S: Final = (0.01, 0.03, 0.1, 0.3, 0.6)
 
 
@@ -147,9 +149,10 @@ def extend_sparse(file: BinaryIO, size: int) -> None:
 
 
 def flush(path: Path) -> None:
-    """Write a file through to the disk.
+    """Flush a file to the disk. Do nothing for a folder.
 
-    A file must be open for writing. A folder cannot be opened, and NTFS journals renames.
+    Windows can only flush a file that is open for writing. A folder cannot be opened, but needs no flush, because NTFS
+    journals renames.
     """
     if not path.is_dir():
         with path.open("r+b") as file:
@@ -199,9 +202,10 @@ DETACHED: Final[Mapping[str, Any]] = {
 
 
 def worker_options(sock: socket.socket, environment: Mapping[str, str]) -> Mapping[str, Any]:
-    """Return the Popen options for a Python child that gets ``sock``.
+    """Return the Popen options for a Python child process that will receive ``sock``.
 
-    Skips the launcher of a virtual environment, as `multiprocessing` does: `worker_input` needs the real pid.
+    Like `multiprocessing`, this bypasses a virtual environment's launcher, because `worker_input` needs the pid of the
+    real interpreter.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)  # On Windows, a socketpair is a TCP connection.
     python = getattr(sys, "_base_executable", sys.executable)
@@ -218,7 +222,7 @@ def worker_input(sock: socket.socket, pid: int) -> bytes:
 
 
 def worker_socket(number: str) -> socket.socket:  # noqa: ARG001
-    """Return, in a child, the socket that `worker_input` describes on stdin."""
+    """In a child process, rebuild the parent's shared socket from the data that `worker_input` put on stdin."""
     return socket.fromshare(sys.stdin.buffer.read())
 
 
@@ -372,7 +376,7 @@ def discard_pages(address: int, size: int) -> None:
 
 
 def limit_memory(size: int) -> None:
-    """Limits all committed memory, with a job object."""
+    """Limit this process's total committed memory to ``size`` bytes, using a job object."""
     limits = _JobLimits(flags=_JOB_OBJECT_LIMIT_PROCESS_MEMORY, process_memory=size)
     job = wintypes.HANDLE(_kernel32.CreateJobObjectW(None, None))
     kind = _JOB_OBJECT_EXTENDED_LIMIT_INFORMATION
@@ -384,7 +388,10 @@ def limit_memory(size: int) -> None:
 
 
 def socket_read(number: int, size: int, /) -> bytes:
-    """Read from the socket with this number. A socket is no file descriptor, so this borrows its handle."""
+    """Read up to ``size`` bytes from the socket with the handle ``number``.
+
+    `os.read` does not work on Windows sockets, so the handle is wrapped in a temporary socket object.
+    """
     sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, number)
     try:
         return sock.recv(size)
@@ -393,7 +400,7 @@ def socket_read(number: int, size: int, /) -> bytes:
 
 
 def socket_write(number: int, data: bytes | bytearray | memoryview, /) -> int:
-    """Write to the socket with this number, whose handle it borrows as `socket_read` does."""
+    """Write to the socket with the handle ``number`` through a temporary socket object. Return the bytes sent."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, number)
     try:
         return sock.send(data)

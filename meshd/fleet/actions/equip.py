@@ -44,14 +44,15 @@ from meshd.status.model import ModelState
 
 @dataclass(slots=True)
 class DevicePlan:
-    """One device's planned changes."""
+    """The state of one device during a `mass-equip` run, and the changes that are planned for it."""
 
     wanted: Installation = field(init=False)
-    renew: str = ""  # If the device needs a new identity, this names the owner of its current one.
+    # If the device needs a new node identity, this names the other node that owns its current identity.
+    renew: str = ""
     fault: str = ""  # This describes the daemon's problem, if any.
     serving: bool = False  # The daemon works, so any restart must be a rolling restart.
     lonely: bool = False  # The daemon works but sees no peers.
-    founder: bool = False  # The device is the room's first node, so no peer has to admit it.
+    founder: bool = False  # The device is the room's first node, so no peer has to verify its outputs.
     text: str = ""  # This is the planned content of meshd.toml.
     dirty: bool = False  # A change needs a daemon restart to take effect.
     lacking: str = ""  # This explains why the engine failed to install.
@@ -60,14 +61,15 @@ class DevicePlan:
 
 @dataclass(slots=True)
 class RoomFacts:
-    """Facts from running devices, used to set up later ones."""
+    """What the nodes that are already running report about the room. It is used to configure new devices."""
 
     seeds: list[str] = field(default_factory=list)  # These are the mesh addresses of running nodes.
     http: str = ""
     digest: str = ""
     held: list[list[int]] = field(default_factory=list)
     handed_out: int = 0
-    engine: str = ""  # The value is "torch" or a result of `software.engines_of`.
+    # The room's inference engine is "torch", "llama", "either", "hash" (the test model) or "" (unknown).
+    engine: str = ""
 
     def learn(self, seen: SeenNode) -> None:
         """Record a running node's addresses, model digest, engine and layers."""
@@ -83,7 +85,10 @@ class RoomFacts:
         self.http = self.http or me.url
 
     def in_turn(self) -> list[int] | None:
-        """Pick one of the running nodes' layer ranges in round-robin order, for a device whose election failed."""
+        """Pick one of the running nodes' layer ranges in round-robin order, or None if they hold no layers.
+
+        This is the fallback when `meshd elect` fails to choose a range for a new device.
+        """
         if not self.held:
             return None
         self.handed_out += 1
@@ -91,7 +96,10 @@ class RoomFacts:
 
 
 class EquipRun:
-    """One equip run. ``guides`` are other devices of the room, which are queried but not changed."""
+    """One run of `mass-equip equip`, which installs, configures and starts meshd on the devices.
+
+    ``guides`` holds the fleet's other devices, which the run queries about the room but does not change.
+    """
 
     def __init__(self, fleet: Fleet, wish: InstallOptions, cargo: WheelSet, place: Path) -> None:
         self.fleet, self.wish, self.cargo = fleet, wish, cargo
@@ -103,15 +111,17 @@ class EquipRun:
         self._installer = Installer(wish, cargo, fleet.ledger, place)
 
     def run(self) -> None:
-        """Equip all devices, recording failures in their outcomes.
+        """Set up meshd on all devices, and record each failure in that device's result.
 
-        Raises LocalError if there is no model to serve, or the room lacks layers at the end.
+        Raises LocalError if there is no model to serve, or if some layers are not held by any node at the end.
         """
         waiting: list[Worker] = []
         for wave in waves(self.fleet, self._preparations):
             self._meet_all(wave)
             waiting += wave
-            if self._has_model():  # Without a model, keep waiting: a slower device may have one configured.
+            # If no model is known yet, wait for more devices to respond, because one of them may have a model
+            # configured.
+            if self._has_model():
                 self._equip(waiting)
                 waiting = []
         if waiting:
@@ -157,7 +167,11 @@ class EquipRun:
             self._meet_guides()
 
     def _admit(self, worker: Worker) -> None:
-        """Reject a barred device. With ``--readmit``, plan a new identity instead, as peers block the old one."""
+        """Reject a device that `rotate-key --except` has banned from the room.
+
+        With ``--readmit``, plan a new node identity for the device instead, because its peers still block the old
+        identity.
+        """
         identity = worker.facts.identity
         if not self.wish.readmit:
             self.fleet.refuse_barred(worker)
@@ -165,7 +179,7 @@ class EquipRun:
             self.plans[worker].renew = "a barred node"
 
     def _meet(self, worker: Worker) -> None:
-        """Diagnose an equipped device's daemon, and collect room facts from one that works."""
+        """Check the health of a device's daemon. If the daemon responds, record what it reports about the room."""
         plan, facts = self.plans[worker], worker.facts
         if plan.renew:
             return
@@ -197,7 +211,8 @@ class EquipRun:
 
     def _meet_guides(self) -> None:
         fleet, named = self.fleet, {worker.device.where for worker in self.fleet.workers}
-        # Ledgers from earlier versions store no login options, so borrow these.
+        # Earlier versions saved no SSH options in the inventory. Such devices use the options of this run's first
+        # device.
         login = fleet.workers[0].device.options
         others = [device for device in fleet.ledger.devices if device.where not in named]
         others = [replace(device, options=login) if device.options == DeviceOptions() else device for device in others]
@@ -215,7 +230,7 @@ class EquipRun:
         return bool(self.wish.model or self.fleet.ledger.model or configured or self.room.seeds)
 
     def _model(self, worker: Worker) -> str | None:
-        """Return the model to configure; None leaves it as it is."""
+        """Return the model to write into the device's settings, or None to keep its current model."""
         is_new = settings.previous_settings(worker.facts.config) is None
         return self.wish.model or (self.fleet.ledger.model if is_new else "") or None
 
@@ -293,7 +308,7 @@ class EquipRun:
         plan.dirty |= self._installer.install_integrations(worker)
         if plan.serving:
             return
-        with self._turn:  # Only one device may elect its layers at a time.
+        with self._turn:  # Devices start one at a time, so that they do not all choose the same layers.
             self._enlist()
             self._suggest_range(worker, plan)
             worker.doing("starting")
@@ -303,9 +318,9 @@ class EquipRun:
                 self._wait_for_claim(worker)
 
     def _enlist(self) -> None:
-        """Save the installed devices in the ledger, once their settings are accepted.
+        """Add the devices that have not failed to the saved inventory (the ledger).
 
-        If this run is interrupted, a run that names no devices can then finish it.
+        If this run is interrupted, running `mass-equip` without any device names can then finish setting them up.
         """
         ledger = self.fleet.ledger
         for worker in self.plans:
@@ -314,7 +329,11 @@ class EquipRun:
         ledger.save()
 
     def _give_key(self, worker: Worker, plan: DevicePlan) -> None:
-        """Install the mesh key: the ledger's, else one that a device has, else a new one."""
+        """Write the mesh key from the saved inventory (the ledger) to a device.
+
+        If the ledger has no key yet, it takes the key of a device that already has one. Failing that, a new key is
+        generated.
+        """
         ledger, has = self.fleet.ledger, worker.facts.key
         with self._turn:
             if not ledger.key:
@@ -328,14 +347,15 @@ class EquipRun:
         plan.dirty = True
 
     def _give_settings(self, worker: Worker, plan: DevicePlan) -> None:
-        plan.text = self._settings(worker)  # A new device's seeds are the nodes that are running by now.
+        # Generate the settings again, so that a new device uses the nodes that have started meanwhile as its seeds.
+        plan.text = self._settings(worker)
         if worker.facts.config != plan.text:
             worker.order("set_config", text=plan.text)
             worker.did("wrote meshd.toml")
             plan.dirty = True
 
     def _finish(self, worker: Worker) -> None:
-        """Restart a working daemon if needed, and wait until the node serves and a peer has admitted it."""
+        """Restart a running daemon if needed, then wait until the node is serving and a peer has verified it."""
         plan, fleet, version = self.plans[worker], self.fleet, self.cargo.version
         changed = plan.serving and worker.facts.config != self._settings(worker)
         if changed or (plan.serving and plan.dirty):
@@ -366,7 +386,7 @@ class EquipRun:
         if changed and self._canary is not None:
             raise DeviceFailed(f"it keeps its settings, because {self._canary} did not come back with the new ones")
         self._give_settings(worker, plan)
-        # A node with a different key and no peers is not in the room yet, so restarting it cannot leave a gap.
+        # A node with a different key and no peers is not in the room yet, so the room loses no layers when it restarts.
         outsider = plan.lonely and worker.facts.key not in ("", key_hash("\n".join(self.fleet.ledger.key)))
         accept_gap = self.wish.accept_gap or outsider
         try:
@@ -378,7 +398,10 @@ class EquipRun:
             raise DeviceFailed(f"{failed}{self._back(worker)}") from None
 
     def _back(self, worker: Worker) -> str:
-        """Restore the former settings, unless the node only needs more time. Return a note for the report."""
+        """Roll back a device's settings after a failed restart, unless the node is still loading its model.
+
+        Return a note to append to the error message.
+        """
         with contextlib.suppress(DeviceFailed):
             seen = worker.read_node().node
             models = seen.status.models if seen else ()
@@ -394,9 +417,10 @@ class EquipRun:
         return " (and going back to its former settings failed)"
 
     def _suggest_range(self, worker: Worker, plan: DevicePlan) -> None:
-        """Choose a new device's initial range by election, falling back to round-robin over the held ranges.
+        """Choose the layer range that a new device starts with.
 
-        It is stored as the last held range, so the device can still move later.
+        `meshd elect` chooses the range. If that fails, one of the running nodes' ranges is picked in round-robin order.
+        The range is saved as the node's most recent range rather than pinned, so rebalancing can still change it.
         """
         held_before = worker.facts.range and not plan.renew
         if held_before or worker.device.layers not in (None, "auto") or not self.room.http or not self.room.digest:
@@ -415,7 +439,7 @@ class EquipRun:
         worker.order("set_range", digest=self.room.digest, layers=layers)
 
     def _wait_for_claim(self, worker: Worker) -> None:
-        """Wait until the device has claimed its layers, so that the next election counts them.
+        """Wait until the node has announced its layers, so that the next device takes them into account.
 
         A timeout, for example during a model download, is not an error.
         """
@@ -436,5 +460,5 @@ class EquipRun:
 
 
 def _is_repair(facts: DeviceFacts, wanted: Installation) -> bool:
-    """Return whether the installation only restores what the device had."""
+    """Return whether the planned installation only repairs a damaged build that the device already had."""
     return bool(wanted.damage and facts.stamp == wanted.stamp and not facts.software.warning)

@@ -18,6 +18,7 @@ from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
 from meshd.fleet.work import Fleet, Worker, answers, record_status, require_full_coverage, spawn
 
+# `logs --follow` polls each device for new log lines at this interval.
 FOLLOW_S: Final = 1.0
 
 
@@ -53,7 +54,7 @@ def status(fleet: Fleet) -> None:
 
 
 def _compare(fleet: Fleet) -> None:
-    """Warn of nodes whose room or version differs from that of the node that supplied the room's summary."""
+    """Warn about nodes that are in another room, or run another version, than the node used for the summary."""
     if not fleet.view:
         return
     witness = fleet.view.status
@@ -92,7 +93,7 @@ def restart(fleet: Fleet, *, accept_gap: bool, dry_run: bool) -> None:
 
 
 def run(fleet: Fleet, words: Sequence[str], *, dry_run: bool) -> list[str]:
-    """Run a command everywhere and return the lines of its output. A single word is a shell script."""
+    """Run a command on every device and return the output lines. A single argument is treated as a shell script."""
     script = words[0] if len(words) == 1 else shlex.join(words)
 
     def run_one(worker: Worker) -> None:
@@ -113,7 +114,10 @@ def run(fleet: Fleet, words: Sequence[str], *, dry_run: bool) -> list[str]:
 
 
 def logs(fleet: Fleet, count: int) -> list[str]:
-    """Return the last ``count`` lines of every device's log, merged by time. Each outcome gets its ``log``."""
+    """Return the last ``count`` lines of every device's log, merged by timestamp.
+
+    Each device's own lines are also stored in its `Outcome.log`.
+    """
 
     def read_log(worker: Worker) -> None:
         worker.outcome.log = worker.ask("logs", LogExcerpt, count=count, cursor="")
@@ -131,9 +135,9 @@ def logs(fleet: Fleet, count: int) -> list[str]:
 
 
 def follow(fleet: Fleet, count: int, show: Callable[[list[str]], None]) -> None:
-    """Show the devices' new log lines after `logs`, until interrupted.
+    """Keep showing the devices' new log lines, starting where `logs` stopped, until the user interrupts.
 
-    A device that goes away is followed again when it is back.
+    If a device becomes unreachable, its log resumes when it reconnects.
     """
 
     def follow_one(worker: Worker) -> None:
@@ -148,13 +152,13 @@ def follow(fleet: Fleet, count: int, show: Callable[[list[str]], None]) -> None:
                 lines, reached = [f"FAILED: {failed}"] if reached else [], False
             show([f"{worker.device}: {line}" for line in lines])
 
-    # Repeating a login that was refused would get this machine banned.
+    # Skip the devices that have already failed, because repeating a refused SSH login could get this machine banned.
     for future in spawn(follow_one, fleet.well):
         future.result()
 
 
 def api_key(fleet: Fleet) -> str:
-    """Return the room's API key, from the first device that has the ledger's mesh key. Raises LocalError."""
+    """Fetch the room's API key from the first responding device that has the fleet's mesh key. Raises LocalError."""
     ring_hash = key_hash("\n".join(fleet.ledger.key))
     for _, answer in answers(fleet.workers, lambda worker: worker.ask("api_key", ShownKey, ring_hash=ring_hash)):
         return answer.key

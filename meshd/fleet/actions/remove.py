@@ -1,4 +1,4 @@
-"""`mass-equip remove`: undo what `equip` did, but never leave a remaining room without a layer."""
+"""`mass-equip remove`: uninstall meshd from devices, while making sure that the other nodes still hold every layer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from meshd.fleet.work import Fleet, Worker
 def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run: bool) -> None:
     """Uninstall meshd from the devices, one at a time.
 
-    The only holder of a layer is refused, unless ``accept_gap`` is set or no node stays in the room.
+    A device with the only replica of a layer is not removed, unless ``accept_gap`` is set or the whole room is being
+    removed.
     """
     views: dict[Worker, SeenNode] = {}
 

@@ -13,17 +13,22 @@ from meshd.status.gaps import gaps_between
 from meshd.status.model import ModelState
 
 REDUNDANCY_S: Final = 240.0
-"""How long to wait for rebalancing before reporting a failure.
+"""A rolling restart waits this long for other nodes to replicate a node's layers, and then reports a failure.
 
-A node keeps a range for two minutes before it looks for a less replicated one, and each earlier restart reset that timer.
+The wait is long because a node only moves to less replicated layers after holding its own for two minutes, and
+restarting a node resets that timer.
 """
 
+# A node has this long to finish its running requests before it is restarted.
 DRAIN_S: Final = 60
 SETTLE_S: Final = 20.0  # A newly started node has this long to claim layers.
 
 
 def unreplicated_ranges(me: SeenPeer, peers: Iterable[SeenPeer], gone: Set[str] = frozenset()) -> list[str]:
-    """Return the ranges of a node's layers that no peer outside ``gone`` serves, with their model. Pure."""
+    """Return the layer ranges that only the node ``me`` serves, as texts such as "0..15 of MODEL".
+
+    Peers whose ids are in ``gone`` do not count as replicas.
+    """
     staying = [peer for peer in peers if peer.is_alive and peer.node_id not in gone]
     others = [stage for peer in staying for stage in peer.stages if stage.admitted]
     found = []
@@ -34,17 +39,20 @@ def unreplicated_ranges(me: SeenPeer, peers: Iterable[SeenPeer], gone: Set[str] 
 
 
 def refusal(alone: list[str]) -> str:
-    """Explain why a device must keep running."""
+    """Return the error message for a device that cannot be stopped because it has the only replica of some layers."""
     return f"layers {', '.join(alone)} are on this device alone; add a device, or pass --accept-gap"
 
 
 def order(workers: list[Worker]) -> list[Worker]:
-    """Put the nodes that do not serve first: the others may be waiting for their replicas."""
+    """Sort devices into restart order. Nodes that are not serving come first, as the others may need them as replicas."""
     return sorted(workers, key=lambda worker: worker.outcome.is_ready)
 
 
 def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = False) -> SeenNode:
-    """Wait for other replicas, drain and restart. Return the node once it serves and is admitted."""
+    """Wait until a node's layers have other replicas, then drain and restart the node.
+
+    Return the node's state once it is serving again and a peer has verified it.
+    """
     hung = worker.read_node(patient=True).node is None
     if not hung:
         if not accept_gap:
@@ -77,7 +85,7 @@ def _wait_for_others(worker: Worker) -> None:
 
 
 def wait_until_admitted(worker: Worker, others: list[Worker], seen: SeenNode, wait_s: float) -> None:
-    """Wait until a peer admits the node. Return at once if it has no layers or no peers."""
+    """Wait until a peer has verified the node's outputs. Return at once if the node has no layers or no peers."""
     me = seen.status.node_id
     watchers = [other for other in others if other.outcome.node_id not in (None, me)]
     if not watchers or not seen.status.layers:
@@ -97,7 +105,7 @@ def wait_until_admitted(worker: Worker, others: list[Worker], seen: SeenNode, wa
             return False
         lacking = f"{view.status.name} has not admitted it: {known.objection or 'no verdict yet'}"
         is_this_run = known.is_alive and known.epoch == seen.me.epoch
-        # An idle model has been unloaded, so it needs no admission.
+        # An idle model has been unloaded, so there is nothing for peers to verify.
         return is_this_run and (known.is_idle or known.admitted is True)
 
     until(admitted, wait_s, lambda: lacking)

@@ -21,20 +21,22 @@ from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, record_status, until
 
-KEY_RELOAD_TIMEOUT_S: Final = 60.0  # A daemon reloads the key file every two seconds.
+# This is how long to wait for a daemon to pick up a new key. Daemons reload the key file every two seconds.
+KEY_RELOAD_TIMEOUT_S: Final = 60.0
 STEPS: Final = ("accept the new key", "send with the new key", "forget the old key")
 
 
 def rings(old: list[str], new: str) -> tuple[list[str], list[str], list[str]]:
-    """Return the key ring for each step. ``old`` must contain a key other than ``new``. Pure."""
+    """Return the key ring for each of the three rotation steps. ``old`` must contain a key other than ``new``."""
     first = next(line for line in old if line != new)
     return [first, new], [new, first], [new]
 
 
 def steps_left(old: list[str], new: str) -> list[tuple[str, list[str]]]:
-    """Return the remaining steps with their rings. Pure.
+    """Return the remaining steps of a key rotation, each with the key ring that it installs.
 
-    ``old`` is the last ring that reached every device. Repeating an earlier step could send with a key that a device has dropped.
+    ``old`` is the last key ring that reached every device. Completed steps must be skipped, because repeating one could
+    make a device send with a key that another device has already dropped.
     """
     steps = list(zip(STEPS, rings(old, new), strict=True))
     done = [ring for _, ring in steps].index(old) + 1 if old in (ring for _, ring in steps) else 0
@@ -42,7 +44,10 @@ def steps_left(old: list[str], new: str) -> list[tuple[str, list[str]]]:
 
 
 def barred_id(ledger: Ledger, word: str) -> tuple[str, Device | None]:
-    """Resolve ``--except``: a node id, a node name or a device in the ledger. Raises UsageError."""
+    """Return the node id that ``--except`` refers to, and its device if that is in the inventory.
+
+    ``word`` is a node id, a node name or a device's address. Raises UsageError.
+    """
     found = [entry for entry in ledger.entries if _is_named(entry, word)]
     found = found or [entry for entry in ledger.barred if _is_named(entry, word)][-1:]
     if len(found) == 1 and found[0].node_id:
@@ -88,7 +93,11 @@ class Rotation:
         self._turn = threading.Lock()
 
     def run(self) -> None:
-        """Rotate the key. Raises LocalError unless every device can take part: waiting is safe, continuing is not."""
+        """Rotate the mesh key on all devices.
+
+        Raises LocalError as soon as any device fails. A paused rotation is harmless, but continuing would lock that
+        device out.
+        """
         self.fleet.each(self._check_ready)
         self._require_no_failures("nothing was changed")
         if self.dry_run:
@@ -105,7 +114,8 @@ class Rotation:
             self.ledger.set_key(self.fleet.workers[0].ask("get_key", KeyLines).lines)
         if self._was_complete():
             self.ledger.set_pending_key("")
-            if not self.barred:  # The barred node also has the pending key, so excluding it takes another rotation.
+            # The banned node also received the interrupted rotation's key, so excluding it takes another rotation.
+            if not self.barred:
                 for worker in self.fleet.workers:
                     worker.outcome.warnings.append(
                         "the interrupted rotation had been done; run this again for another key"

@@ -21,7 +21,7 @@ from meshd.status.model import ModelState
 
 
 class Upgrade:
-    """One upgrade run."""
+    """One run of `mass-equip upgrade`, which installs the new version and restarts the devices one at a time."""
 
     def __init__(self, fleet: Fleet, wish: InstallOptions, cargo: WheelSet, place: Path) -> None:
         self.fleet, self.wish, self.cargo = fleet, wish, cargo

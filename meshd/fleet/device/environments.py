@@ -1,7 +1,8 @@
-"""The environments that mass-equip builds in the installation (`meshd.install.bootstrap`).
+"""Builds, checks and activates the virtual environments in which mass-equip installs meshd.
 
-An environment is named by its contents (its stamp), so no wheel is installed twice. The previous one is kept for rollback. Each
-is built in its final location, because its scripts embed that path. `COMPLETE` is written last.
+An environment's name (its "stamp") includes a hash of its contents, so no wheel is installed twice. The previous
+environment is kept for rollback. Each is built in its final location, because its scripts embed that path.
+`meshd.install.bootstrap` defines the folder layout.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from meshd.install import bootstrap
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.shell import must, read, run
 
+# This metadata file is written last, so its presence shows that an environment was built completely.
 COMPLETE = "complete.json"
 MANIFEST = "manifest.json"  # This file lists the size of every installed file.
 ENGINE_NAMES = {"engine": "torch", "gguf": "llama.cpp"}  # The keys are the names of meshd's pip extras.
@@ -50,9 +52,10 @@ def _document(path: Path) -> dict[str, Any] | None:
 
 
 def damage() -> str:
-    """Return what is wrong with the environment in use; "" if nothing is, or if there is none."""
+    """Describe any damage to the active virtual environment. Return "" if it is intact or there is none."""
     if not current():
-        link = bootstrap.environment()  # An environment created by the installer has no stamp.
+        # An environment from the standalone installer has no mass-equip metadata, but may still be complete.
+        link = bootstrap.environment()
         return "its environment is incomplete" if link.is_symlink() and not bootstrap.is_whole(link) else ""
     if changed := _changed_file(bootstrap.environment()):
         return f"{changed.rpartition('site-packages/')[2]} is missing or damaged"
@@ -92,10 +95,12 @@ def _version(place: Path) -> str:
 
 
 def build(request: dict[str, Any], wheels: IO[bytes]) -> dict[str, Any]:
-    """Build an environment from ``wheels`` (a tar). With ``reuse``, all packages but meshd come from the one in use.
+    """Build a virtual environment from the tar stream ``wheels``, and return its metadata.
 
-    If the engine fails to install, the node is entry-only, ``warning`` gives the reason and the next request retries. Builds hold
-    a lock and outlive their caller, so a repeated request waits and reuses the result, unless it asks for a ``fresh`` one.
+    If the request sets ``reuse``, all packages except meshd come from the active environment. If the engine fails to
+    install, the node can hold no layers, ``warning`` gives the reason and the next request retries. A build holds a
+    lock and continues if its caller disconnects, so a repeated request waits and reuses the result, unless it sets
+    ``fresh``.
     """
     place = places.environments() / request["stamp"]
     with _locked():
@@ -186,7 +191,10 @@ def _compile_later(place: Path) -> None:
 
 
 def switch(stamp: str) -> str:
-    """Activate an environment for the next start and return the previous stamp. Older environments are deleted."""
+    """Make the environment named ``stamp`` the one that the daemon uses at its next start.
+
+    Return the name of the previous environment. Environments older than that are deleted.
+    """
     before = current()
     bootstrap.switch(bootstrap.environment(), places.environments() / stamp)
     return before

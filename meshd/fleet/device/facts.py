@@ -23,11 +23,12 @@ from meshd.install.bootstrap import architecture, environment, is_termux, links_
 from meshd.install.shell import privilege, read, run
 
 MB = 1 << 20
+# This Linux ioctl request reads a network interface's MAC address.
 _SIOCGIFHWADDR = 0x8927
 
 
 def facts() -> dict[str, Any]:
-    """Return all facts as one document."""
+    """Describe this device's hardware, operating system and meshd installation as a JSON object."""
     stamp = environments.current()
     return {
         "arch": architecture(),
@@ -76,12 +77,12 @@ def disk_free_mb() -> int:
 
 
 def key_lines(text: str) -> list[str]:
-    """Return the keys in a mesh key file, the sending key first."""
+    """Return the keys in a mesh key file. The first key is the one used for outgoing traffic."""
     return [line for _, line in user_text.entries(text)]
 
 
 def key_hash(text: str) -> str:
-    """Hash a key ring for comparison without revealing it; "" for none."""
+    """Hash a key ring, so that it can be compared without being revealed. Return "" if it has no keys."""
     return _hash("\n".join(key_lines(text)))
 
 
@@ -90,7 +91,10 @@ def _hash(text: str) -> str:
 
 
 def _machine() -> str:
-    """Return a value that two logins share only if they reach the same home on the same running machine; "" if unknown."""
+    """Return a hash that identifies this running machine and home folder, or "" if it cannot be determined.
+
+    It shows whether two SSH addresses lead to the same device.
+    """
     boot = read(Path("/proc/sys/kernel/random/boot_id")) or run(["sysctl", "-n", "kern.bootsessionuuid"]).text
     if not re.fullmatch(r"[\w-]{36}\s*", boot):
         return ""

@@ -1,4 +1,4 @@
-"""The daemon's log, from the journal or the boot script's file, as lines of "TIME LEVEL TEXT"."""
+"""Reads the daemon's log from the systemd journal or from its log file, as lines of "TIME LEVEL TEXT"."""
 
 from __future__ import annotations
 
@@ -32,5 +32,5 @@ def tail(count: int, cursor: str = "") -> tuple[list[str], str]:
 
 
 def last_log_lines() -> str:
-    """Return the log's end, to explain a failed start."""
+    """Return the last three lines of the log, to explain why the daemon failed to start."""
     return " | ".join(tail(3)[0])

@@ -95,7 +95,8 @@ def _link(_request: Request) -> dict[str, Any]:
 
 
 def _set_key(request: Request) -> dict[str, Any]:
-    # A key rotation (``name`` is true) needs no restart, because it waits for the daemon to reload the key.
+    # Mark the daemon as needing a restart, except during a key rotation (``name`` is true). A rotation waits for the
+    # running daemon to reload the key instead.
     if not request["name"]:
         places.write_whole(places.untold(), "")
     head = "# The mesh key: whoever has this file is a member of the room. The first key sends, all are accepted.\n"
@@ -158,7 +159,10 @@ def _set_blocked(request: Request) -> dict[str, Any]:
 
 
 def _elect(request: Request) -> dict[str, Any]:
-    """Ask the live room for this device's best range. The caller stores it as the last range, so the node starts there."""
+    """Run `meshd elect` to find the best layer range for this device in the running room.
+
+    The caller saves the result as the node's most recent range, so that the node starts with those layers.
+    """
     options = ["--capacity-mb", str(request["capacity_mb"])] if request["capacity_mb"] is not None else []
     asked = run([places.meshd(), "elect", "--seed", request["seed"], "--json", *options])
     result = next((line for line in asked.text.splitlines() if line.startswith("{")), None)
@@ -216,20 +220,20 @@ def _logs(request: Request) -> dict[str, Any]:
 
 
 def _run(request: Request) -> dict[str, Any]:
-    # A non-interactive SSH session reads no shell profile.
+    # Add meshd to the PATH explicitly, because a non-interactive SSH session reads no shell profile.
     path = f"{os.environ.get('PATH', os.defpath)}:{places.meshd().parent}"
     done = run_script(request["script"], path, request["wait_s"])
     return {"output": done.text, "exit_status": done.code}
 
 
 def _remove(request: Request) -> dict[str, Any]:
-    """Remove everything mass-equip installed; with ``purge`` also the state folder (identity, models)."""
+    """Remove everything that mass-equip installed. With ``purge``, also delete the node's identity and models."""
     service.stop()
     service.uninstall()
     for name in ("mesh.key", "read.key", "meshd.toml"):  # Delete the keys first, in case a later step fails.
         (places.state() / name).unlink(missing_ok=True)
     if places.meshd().exists():
-        # The disk cache contains the room's conversations.
+        # Clear the KV cache on disk, because it contains users' conversations.
         run([places.meshd(), "cache", "--clear", "--state-dir", places.state()])
     removal.remove()
     undone = preparing.undo_all()

@@ -31,7 +31,7 @@ def compile_llama(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def take(request: dict[str, Any]) -> dict[str, Any]:
-    """Return a piece of a wheel from ``offset`` on. The wheel is deleted with its last piece."""
+    """Return the chunk of a wheel file that starts at ``offset``. The file is deleted once its last chunk is read."""
     path = places.outbox() / request["name"]
     with path.open("rb") as file:
         file.seek(request["offset"])

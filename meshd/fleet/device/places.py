@@ -41,7 +41,7 @@ def meshd() -> Path:
 
 
 def undo() -> Path:
-    """The folder of undo scripts, each written before its preparation runs."""
+    """Return the folder of scripts that undo system changes. Each script is saved before its change is made."""
     return home() / "undo"
 
 

@@ -12,7 +12,9 @@ from meshd.fleet.device import places
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.shell import privilege, read, run
 
+# A check script exits with one of these statuses: nothing to do, a change is needed, or a manual fix is needed.
 FINE, TO_DO, NOT_OURS = 0, 10, 20
+# This line is prepended to every script, so that it finds the system administration tools.
 _PRELUDE = "PATH=$PATH:/usr/sbin:/sbin\n"
 
 
@@ -47,7 +49,10 @@ def do(preparation: dict[str, Any]) -> None:
 
 
 def undo_all() -> list[str]:
-    """Undo all preparations, newest first, and return their names. A failing step keeps its script and raises InstallFailed."""
+    """Undo all system changes that mass-equip made, newest first, and return their names.
+
+    If an undo script fails, it is kept and InstallFailed is raised.
+    """
     undone = []
     scripts = sorted(places.undo().glob("*"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
     for script in scripts:

@@ -47,9 +47,11 @@ def _read_once() -> dict[str, Any]:
 
 
 def _by_model(me: dict[str, Any], peers: list[dict[str, Any]]) -> dict[str, Any]:
-    """Fetch the layer coverage (``hives``) and the peers' admission status (``peers``) for each of this node's models.
+    """Fetch the layer coverage (``hives``) and the peers' verification status (``peers``) for each of this node's
+    models.
 
-    Without a query, the endpoints cover first models only.
+    Each model needs its own requests, because without a ``model`` parameter the endpoints describe only a node's first
+    model.
     """
     if all(len(node.get("models", ())) <= 1 for node in (me, *peers)):
         return {}

@@ -17,7 +17,7 @@ from meshd.install.shell import kill_tree, privilege, run
 
 
 def chosen() -> service.FileService:
-    """Return the best service that this login may install."""
+    """Return the best kind of boot service that the current user is allowed to install."""
     manager: type[service.FileService] = script.CronJob if shutil.which("crontab") else script.BareScript
     if is_termux():
         manager = script.TermuxBoot
@@ -34,7 +34,7 @@ def kind() -> str:
 
 
 def uninstall() -> None:
-    """Remove the service, and the line in the crontab from a time before the device had systemd."""
+    """Remove the boot service, and any crontab entry that is left from before the device had systemd."""
     chosen().uninstall()
     if any((folder / "run").exists() for folder in (keepalive.folder_of(places.state()), places.home())):
         script.remove_cron_line()
@@ -44,7 +44,7 @@ def boot_warning() -> str:
     """Return why the node may not start after a reboot, or "" if it will."""
     if kind() == "cron" and all(run(["pgrep", "-x", name]).code == 1 for name in ("cron", "crond")):
         return "cron is installed but does not run: start it, or the device does not come back after a reboot"
-    # For systemd, a system preparation already takes care of lingering.
+    # systemd needs no warning, because a separate setup step enables lingering (`loginctl enable-linger`).
     return "" if kind().startswith("systemd") else chosen().warning()
 
 

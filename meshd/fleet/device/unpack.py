@@ -13,6 +13,7 @@ from pathlib import Path
 from meshd.fleet.device import places
 from meshd.install.bootstrap import InstallFailed
 
+# This is the source of the `meshd` launcher script.
 _MAIN = 'import sys\nfrom meshd.cli import main\nif __name__ == "__main__":\n    sys.exit(main())\n'
 
 
@@ -25,7 +26,8 @@ def install(place: Path, wheels: Iterable[Path]) -> None:
         except (zipfile.BadZipFile, zlib.error) as error:
             raise InstallFailed(f"{wheel.name} is damaged ({error}); delete it from the fleet's wheels") from None
     python = shlex.quote(str(place / "bin/python"))
-    # A shebang cannot be quoted or long. The second form is a command to sh and a string to Python.
+    # A shebang cannot hold a quoted or long path. In that case the script starts under sh, with a line that sh runs to
+    # launch Python and that Python ignores as a string literal.
     head = python if python[0] == "/" and len(python) < 125 else f'/bin/sh\n"""exec" {python} "$0" "$@"\n"""'
     places.write_whole(place / "bin/meshd", f"#!{head}\n{_MAIN}", 0o755)
 

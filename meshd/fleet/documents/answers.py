@@ -1,4 +1,4 @@
-"""The response types of the device agent (`meshd.fleet.device.main`). Pure.
+"""The response types of the device agent (`meshd.fleet.device.main`).
 
 The agent is sent with every connection, so its version always matches and the fields need no defaults.
 """
@@ -49,7 +49,7 @@ class DeviceFacts:
     service: str  # This is the kind of boot service that the device supports.
     installed: bool  # The boot service is installed and up to date.
     boot_warning: str
-    undo: list[str]  # `remove` will undo these system preparations.
+    undo: list[str]  # These are the names of the system changes that `mass-equip remove` will undo.
 
     running: int | None  # This is the daemon's pid.
     untold: bool  # A change needs a daemon restart to take effect.
@@ -58,17 +58,17 @@ class DeviceFacts:
     identity: str  # This is a hash of the node's key.
     config: str  # This is the text of meshd.toml.
     blocked: str  # This is the text of the file that lists blocked nodes.
-    range: str  # This is the text of range.json.
+    range: str  # This is the text of range.json, which records the layers that the node last held.
 
     @property
     def software(self) -> BuiltEnvironment:
-        """The environment in use, or an empty one."""
+        """The metadata of the active virtual environment, or default values if there is none."""
         return self.environment or BuiltEnvironment()
 
 
 @dataclass(frozen=True, slots=True)
 class CheckedPreparation:
-    """The result of one preparation's check."""
+    """The result of checking whether a device needs a system change, such as opening firewall ports."""
 
     name: str
     state: str  # The value is "fine", "todo" or "warn".

@@ -1,6 +1,6 @@
-"""Turns JSON into dataclasses, and checks it against their annotations. Pure.
+"""Converts parsed JSON into dataclasses, and validates it against their type annotations.
 
-msgspec does this for the rest of meshd, but the administrator's machine has only Python.
+msgspec does this for the rest of meshd, but the administrator's machine may have only the standard library.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The response to ``read_node``: the parts of a node's status documents that `mass-equip` uses. Pure.
+"""The response to ``read_node``: the parts of a node's status documents that `mass-equip` uses.
 
 `meshd.status.documents` needs msgspec, which the administrator's machine may lack. This module is therefore
 mass-equip's only parser for these documents, and accepts every meshd version. A test checks that both parsers agree.
-Each ``read`` raises KeyError, TypeError or ValueError for unexpected JSON. Layer ranges are ``[start, end]``.
+Each ``read`` method raises KeyError, TypeError or ValueError for unexpected JSON. Layer ranges are ``[start, end]``.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ class SeenModel:
 class SeenStatus:
     """A node's own state, from ``GET /status``.
 
-    ``model``, ``layers`` and ``judged`` are those of the first model. The first release has no ``models``.
+    ``model``, ``layers`` and ``judged`` (the model's status) describe the node's first model. Nodes that run meshd's
+    first release do not report ``models``.
     """
 
     node_id: str
@@ -89,7 +90,7 @@ class SeenPeer:
     is_loading: bool
     is_idle: bool
     admitted: bool | None
-    objection: str  # This explains why the peer is not admitted, if the reason is known.
+    objection: str  # This explains why the peer has not passed verification, if the reason is known.
     stages: Sequence[SeenStage]
 
     @classmethod
@@ -131,7 +132,10 @@ class SeenPeer:
 
     @property
     def url(self) -> str:
-        """The peer's HTTP address for other machines. For a wildcard, the host comes from its mesh address."""
+        """The URL at which other machines reach the peer's HTTP API.
+
+        If the peer listens on a wildcard address, the host is taken from its mesh address.
+        """
         scheme, _, address = str(self.http).rpartition("://")
         host, _, port = address.rpartition(":")
         if host in ("", "0.0.0.0", "[::]"):

@@ -1,4 +1,7 @@
-"""Ansible's INI inventories: groups, their variables and children, and host ranges. Pure. Raises Unreadable."""
+"""Parses Ansible INI inventories, including groups, group variables, child groups and host ranges.
+
+This module does no I/O. Invalid input raises Unreadable.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _JUMP: Final = re.compile(r"(?:ProxyJump[= ]|-J ?)[\"']?([^\s\"']+)")
 
 
 def is_inventory(text: str) -> bool:
-    """Return whether the text has a group, a range or a host with variables."""
+    """Return whether the text looks like an Ansible inventory: it has a group, a host range or a host with variables."""
     return any(
         _SECTION.fullmatch(user_text.plain(line)) or re.match(rf"[^\s,;]+\s+\w+=|[^\s,;]*{_RANGE.pattern}", line)
         for _, line in user_text.entries(text)

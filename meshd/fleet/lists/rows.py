@@ -1,4 +1,7 @@
-"""A row of any list format, and its conversion to a Device. Pure. Raises Unreadable."""
+"""Validates a row from a device list of any format, and converts it to a Device.
+
+This module does no I/O. Invalid input raises Unreadable.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ Row = tuple[str, Mapping[str, Any]]
 """A row's location in the file, such as "line 3", and its values."""
 
 KEYS: Final = ("host", "user", "port", "layers", "capacity_mb", "flags", "identity", "jump", "python")
+# This maps each setting to the other column headings that are accepted for it.
 _SPELLINGS: Final = {
     "address": "address addr ip ipv4 ip_address ipaddress ip_addr",
     "host": "hosts hostname host_name fqdn",

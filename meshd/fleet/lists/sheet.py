@@ -1,4 +1,7 @@
-"""Lists with one device a line: plain lists, and CSV with or without a header row. Pure. Raises Unreadable."""
+"""Parses device lists that have one device per line: plain text, and CSV with or without a header row.
+
+This module does no I/O. Invalid input raises Unreadable.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ Record = tuple[int, list[str]]  # A record is a line number and that line's cell
 
 _ADD_HEADER: Final = "add a first row that names the columns, such as host,user,port,layers,capacity_mb,flags"
 _ADDRESS: Final = re.compile(r"\S+@\S+|(\d+\.){3}\d+(:\d+)?|[A-Za-z][\w-]*(\.[\w-]+)+(:\d+)?|\S*::\S*")
+# In a table without a header row, these patterns identify a column by what its values look like.
 _SHAPES: Final = {
     "port": r"\d+([.,]00?)?",
     "layers": r"\d+(\.\.|-)\d+|auto",
@@ -102,7 +106,7 @@ def _named(header: Record, records: Sequence[Record], ignored: list[str]) -> Ite
 
 
 def _guess_columns(records: Sequence[Record]) -> list[str]:
-    """Name the columns of a table without a header by the shape of their values."""
+    """Infer the column names of a table that has no header row from what its values look like."""
     columns = [list(filter(None, column)) for column in zip_longest(*(cells for _, cells in records))]
     # The host column has the most values that look like addresses, or else the most distinct names, since user names
     # repeat. The first column wins a tie.

@@ -1,4 +1,7 @@
-"""TOML lists: ``[[device]]`` tables, ``[device.NAME]`` tables or an array, under any usual name. Pure. Raises Unreadable."""
+"""Parses device lists in TOML, written as ``[[device]]`` tables, ``[device.NAME]`` tables or an array.
+
+This module does no I/O. Invalid input raises Unreadable.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,12 @@ from meshd import user_text
 from meshd.fleet.lists.rows import Row
 from meshd.user_text import Unreadable
 
+# This pattern matches the accepted names for the table or array that lists the devices.
 _NAMES: Final = "(device|host|node|machine|server)s?"
 
 
 def is_toml(text: str) -> bool:
-    """Return whether the text has a line that only a TOML list has."""
+    """Return whether the text looks like a device list in TOML."""
     return any(re.match(rf"(?i)\[\[|\[{_NAMES}\.|{_NAMES}\s*=\s*[\[\"]", line) for _, line in user_text.entries(text))
 
 

@@ -1,7 +1,8 @@
-"""Bundles: the pinned wheels of meshd's dependencies for one kind of device, made once and kept with the ledger.
+"""Creates and caches bundles, which hold the pinned wheels of meshd's dependencies for one platform.
 
-A kind is an architecture, a C library and a Python version. This machine downloads the bundle for 64-bit Linux, so those devices
-need no internet. For other kinds, or if that fails, one device makes it for all.
+A platform (a "kind" of device) is an architecture, a C library and a Python version. The administrator's machine
+downloads the bundles for 64-bit Linux, so those devices need no internet access. For other platforms, or if the
+download fails, one device builds the bundle for all devices like it. Bundles are stored in the inventory folder.
 """
 
 from __future__ import annotations
@@ -46,9 +47,9 @@ class Bundles:
 
 
 def _make(place: Path, worker: Worker, order: dict[str, Any], flags: Sequence[str], failures: list[str]) -> None:
-    """Make a bundle on this machine, or else on the device.
+    """Download a bundle of dependency wheels on this machine, or else have the device build it.
 
-    After three failures the other devices of its kind fail without another wait.
+    After three failed attempts, the remaining devices of the same platform fail immediately.
     """
     if flags:
         try:
@@ -68,7 +69,7 @@ def _make(place: Path, worker: Worker, order: dict[str, Any], flags: Sequence[st
 
 
 def collect(worker: Worker, names: Sequence[str], place: Path) -> None:
-    """Fetch wheels from a device's outbox into ``place``: all of them, or none."""
+    """Download the wheels that a device has built into ``place``, which is only replaced once all have arrived."""
     part = _empty_part(place)
     for name in names:
         with (part / Path(name).name).open("wb") as file:
@@ -108,7 +109,7 @@ def kind_of(facts: DeviceFacts) -> str:
 
 
 def platform_flags(facts: DeviceFacts) -> list[str]:
-    """Return the flags with which pip downloads for a device; none if PyPI lacks wheels for its kind."""
+    """Return the flags that make pip download wheels for a device's platform, or [] if PyPI lacks such wheels."""
     arch, libc = facts.arch, facts.libc
     if arch not in ("x86_64", "aarch64") or not libc.startswith("glibc2."):
         return []

@@ -1,4 +1,4 @@
-"""Installation, shared by `equip` and `upgrade`. It never affects a running daemon. Raises DeviceFailed."""
+"""Installs meshd on devices for `equip` and `upgrade`, without affecting a running daemon. Raises DeviceFailed."""
 
 from __future__ import annotations
 
@@ -142,12 +142,14 @@ class Installer:
             )
 
     def prepare(self, worker: Worker, wanted: Installation) -> Installation:
-        """Send a device pip and llama.cpp, compiled if need be. Return the plan, which may have fallen back to torch.
+        """Upload pip and llama.cpp to a device that needs them, compiling llama.cpp if no prebuilt version works.
 
-        Call this for all devices before any `build`.
+        Return the installation plan, which may have fallen back to torch. Call this for all devices before calling
+        `build` for any.
         """
         if wanted.missing and not worker.facts.pip:
-            # Installing a bundle needs no pip. Any step that does need it reports the error.
+            # A failure is ignored here, because already resolved wheels install without pip. A later step that does
+            # need pip reports the error.
             with contextlib.suppress(InstallFailed):
                 with self._lock:
                     archive = wheels.pip_archive(self._place)

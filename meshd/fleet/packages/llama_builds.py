@@ -1,7 +1,8 @@
-"""llama.cpp for a fleet: its official archive where that works, else a wheel that is compiled once for each kind of device.
+"""Provides each device with llama.cpp: an official release archive if one works, or else a compiled wheel.
 
-This machine fetches the archives, and each device tries its own. A compiled wheel takes minutes to an hour, and crashes on a CPU
-with fewer features. Devices are therefore of one kind only if their CPU features and C libraries match.
+The administrator's machine downloads the archives, and each device tests the archive that it receives. Compiling a
+wheel takes minutes to an hour, so it is done once for each kind of device. The result crashes on a CPU with fewer
+features, so devices are of the same kind only if their CPU features and C libraries match.
 """
 
 from __future__ import annotations
@@ -32,9 +33,10 @@ PACKAGE: Final = llama.PACKAGE
 
 
 class LlamaBuilds:
-    """The fleet's archives and compiled wheels of llama.cpp, kept under ``folder``.
+    """The fleet's release archives and compiled wheels of llama.cpp, cached under ``folder``.
 
-    Call `prepare` for all devices before `wheel` for any: one compiler serves a whole kind.
+    Call `prepare` for all devices before calling `wheel` for any, because a device may use a wheel that another device
+    compiles.
     """
 
     def __init__(self, folder: Path, cargo: WheelSet, scratch: Path) -> None:
@@ -118,9 +120,10 @@ class LlamaBuilds:
             worker.did("compiled llama.cpp")
 
     def wheel(self, worker: Worker) -> Path:
-        """Return a device's llama.cpp wheel: the bare bindings if it has an archive, else the compiled wheel.
+        """Return the llama.cpp wheel to install on a device.
 
-        Raises DeviceFailed where it has no archive and no device of its kind could compile.
+        If the device has a prebuilt llama.cpp, the wheel contains only the Python bindings. Otherwise it includes the
+        compiled library. Raises DeviceFailed if that is needed and no compatible device could compile it.
         """
         facts = worker.facts
         found = self._bindings if self.archive(worker) else self._found(facts)

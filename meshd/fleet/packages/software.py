@@ -1,4 +1,4 @@
-"""Which software a device gets: its engine, the disk space that takes, and whether it would be a downgrade. Pure."""
+"""Chooses a device's inference engine, checks its requirements, and detects downgrades. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,10 +11,14 @@ from meshd.models.catalog import listed
 
 # This is the disk space needed for each pip extra, including its wheels.
 DISK_MB: Final = {"engine": 1600, "gguf": 450, "": 300}
+# A device needs this much free disk space to get the CUDA build of torch.
 CUDA_DISK_MB: Final = 12_000
-MIN_FREE_DISK_MB: Final = 30  # This is enough for meshd itself, its state and its log.
+# A disk with less free space counts as full. This is enough for meshd itself, its state and its log.
+MIN_FREE_DISK_MB: Final = 30
 ENGINE_ARCHS: Final = ("x86_64", "amd64", "aarch64", "arm64")  # torch has wheels for these architectures.
+# A device needs at least this much memory to run torch.
 ENGINE_RAM_MB: Final = 900
+# Progress messages append these texts to meshd's version, depending on the pip extra being installed.
 ENGINE_SUFFIXES: Final = {"engine": "", "gguf": " with llama.cpp", "": " without torch"}
 _GGUF_NAME: Final = re.compile(r"gguf|/.*:|(?<![a-z0-9])(i?q[1-8]_|mxfp4)", re.IGNORECASE)
 
@@ -36,7 +40,11 @@ class InstallOptions:
 
 
 def engines_of(models: str) -> set[str]:
-    """Infer an engine from each name in ``--model``: ``hash``, ``llama``, ``either`` for a short name, else ""."""
+    """Return the inference engines that the model names in ``--model`` imply.
+
+    The values are ``hash`` for the synthetic test model, ``llama`` for a GGUF model, ``either`` for a catalogue name
+    that both llama.cpp and torch can serve, and "" for any other name.
+    """
     # A comma before an option, as in hash:30,layer_mb=5, does not separate names.
     names = map(str.strip, re.split(r",(?!\s*\w+=)", models))
     return set(map(_engine_shown, names))
@@ -50,15 +58,20 @@ def _engine_shown(name: str) -> str:
 
 
 def engine_of(models: str) -> str:
-    """Return the one engine for all names in ``--model``, by the precedence ``llama``, "", ``either``, ``hash``."""
+    """Choose a single engine for all models in ``--model``.
+
+    If the names imply different engines, the order of precedence is ``llama``, "", ``either``, ``hash`` (see
+    `engines_of`).
+    """
     return min(engines_of(models), key=("llama", "", "either", "hash").index)
 
 
 def extra_for(wish: InstallOptions, facts: DeviceFacts, *, room_engine: str = "", llama: bool = True) -> str:
-    """Return the pip extra for the requested engine, else for the model's engine, or "" if none is needed.
+    """Return the pip extra that installs a device's engine: "gguf" (llama.cpp), "engine" (torch) or "" (none).
 
-    The synthetic hash model needs no engine. A short model name uses the room's engine. In a new room it means the
-    GGUF, provided that ``llama`` says llama.cpp is available.
+    An engine requested on the command line takes precedence. Otherwise the model decides, and the synthetic test model
+    needs none. A catalogue name that both engines can serve uses the room's engine. In a new room it uses llama.cpp,
+    provided that ``llama`` is true, which means that llama.cpp is available.
     """
     configured = "".join(re.findall(r'^model = "(.*)"', facts.config, re.MULTILINE))
     if wish.model and wish.model != configured:

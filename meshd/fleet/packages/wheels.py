@@ -1,7 +1,9 @@
-"""The wheels sent to devices: those in `--wheels DIR`, and meshd's own, built from the checkout or package unless supplied.
+"""Collects the wheels to upload to devices: those in `--wheels DIR`, and meshd's own wheel.
 
-A stamp identifies an installation. It hashes the wheel's RECORD (the file hashes), not the zip with its timestamps, so builds of
-the same sources match. It leaves out the kernels, which are added for each kind of device. Raises LocalError.
+Unless the user supplies it, meshd's wheel is built from the checkout or the installed package. An installation is
+identified by a "stamp", which hashes the wheel's RECORD (the file hashes) rather than the zip with its timestamps, so
+that builds of the same sources match. The stamp ignores the compiled kernels, which are added for each platform.
+Failures raise LocalError.
 """
 
 from __future__ import annotations
@@ -100,7 +102,10 @@ class WheelSet:
 
 
 def pip_archive(place: Path) -> Path:
-    """Return a zip of pip, made once in ``place``: this Python's, else the index's. Raises InstallFailed."""
+    """Return a zip archive of pip, cached in ``place``. Raises InstallFailed.
+
+    This Python's own pip is used if it has one. Otherwise pip is downloaded from the package index.
+    """
     path = pip.bundled() or place / "pip.zip"
     if path.exists():
         return path
@@ -126,7 +131,7 @@ def package_of(requirement: str) -> str:
 
 
 def requirements(wheel: Path, extra: str) -> list[str]:
-    """Return a wheel's dependencies, including those of ``extra``, as requirements that pip takes without the wheel."""
+    """Return a wheel's dependencies, including those of ``extra``, as standalone pip requirements."""
     named = re.findall(r"^Requires-Dist: ([^\r\n]+)", _about(wheel, "METADATA").decode(), re.MULTILINE)
     chosen = [re.sub(rf"\s*(;|and) extra == .{extra}.$", "", text) for text in named]
     return [text for text in chosen if "extra ==" not in text]
@@ -149,7 +154,7 @@ def fits(wheel: str, arch: str) -> bool:
 
 
 def supplied(folder: Path) -> list[Path]:
-    """Return the wheels of ``--wheels``."""
+    """Return the wheels in the folder given with ``--wheels``."""
     found = sorted(folder.glob("*.whl"))
     own = [wheel for wheel in found if wheel.name.startswith("meshd-")]
     if not found:
@@ -162,9 +167,10 @@ def supplied(folder: Path) -> list[Path]:
 
 
 def load(found: Sequence[Path], place: Path, cache: Path) -> WheelSet:
-    """Return the wheels to upload: the supplied ones, and meshd's own.
+    """Return the wheels to upload: those that the user supplied (``found``), and meshd's own wheel.
 
-    Unless it is supplied, meshd's wheel is a checkout's in ``cache``, or else is packed in ``place``.
+    If the user did not supply meshd's wheel, it is built later from the source checkout and stored in ``cache``.
+    Without a checkout, the installed package is packed into a wheel in ``place``.
     """
     own = [wheel for wheel in found if wheel.name.startswith("meshd-")]
     others = tuple(wheel for wheel in found if wheel not in own)

@@ -1,6 +1,7 @@
-"""Templates for the files that start meshd at boot. Pure, so tests can inspect them.
+"""Templates for the files that start meshd at boot. This module does no I/O, so tests can inspect its output.
 
-With systemd this is a unit. Otherwise cron or Termux:Boot starts `run`, a script that starts `keepalive`.
+Under systemd, the file is a unit. Otherwise cron or Termux:Boot starts a script named `run`, which starts meshd's own
+supervisor, `keepalive`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from pathlib import Path
 
 from meshd.install.services.keepalive import STOP_S, WATCHDOG_S
 
+# This trailing comment identifies meshd's line in a crontab.
 CRON_MARK = "# meshd"
 
 # These patterns match what any version of meshd has written. Files and lines that do not match are not meshd's.
@@ -21,7 +23,7 @@ _OWN_CRON_LINE = re.compile(rf"^@reboot setsid .+/run'? >/dev/null 2>&1 {CRON_MA
 
 
 def unit_path(path: Path, prefix: str = "") -> str:
-    """Quote a path for a unit. systemd reads % as a specifier there."""
+    """Quote a path for a systemd unit file, escaping %, which systemd would read as a specifier."""
     escaped = str(path).replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{prefix}{escaped}"'
 
@@ -71,12 +73,12 @@ def unit(
     groups: Sequence[str] = (),
     preparations: Sequence[str] = (),
 ) -> str:
-    """Return the systemd unit: a system unit running as ``user``, or a user unit if None.
+    """Return the text of meshd's systemd unit: a system unit that runs as ``user``, or a user unit if that is None.
 
-    The daemon notifies readiness and feeds the watchdog, so systemd restarts it after a hang or a crash. A system unit may write
-    only to its state folder, and to the folder of its ``models``, whose disk it waits for. It also joins the ``groups``.
-
-    ``preparations`` are commands that run first, outside the sandbox, and may fail.
+    The daemon notifies systemd when it is ready and feeds the watchdog, so systemd restarts it after a hang or a crash.
+    A system unit may write only to the folders ``state`` and ``models``, waits until the latter is mounted, and has
+    ``groups`` as supplementary groups. ``preparations`` are commands that run first, outside the sandbox, and are
+    allowed to fail.
     """
     who = f"User={user}\n" if user else ""
     if user and groups:

@@ -24,7 +24,7 @@ AUTHOR: Final = "meshd service install"
 
 
 def choose(*, per_user: bool, state: Path | None) -> Service:
-    """Return this device's service, installed or not."""
+    """Return the boot service that suits this device, whether or not it is installed yet."""
     owner = getpass.getuser() if per_user else os.environ.get("SUDO_USER") or getpass.getuser()
     folder = (state or _state_of(owner)).absolute()
     manager: type[Service] = systemd.SystemdUnit
@@ -47,7 +47,10 @@ def installed(state: Path) -> Service | None:
 
 
 def state_for_root(own: Path) -> Path | None:
-    """Return the state folder of the system unit, if this is root and has no node in its ``own`` folder."""
+    """Return the state folder of the system-wide systemd service for commands that run as root, or None.
+
+    The result is None for other users, and if root has a node in its own state folder, ``own``.
+    """
     has_own_node = holder_of(own) is not None or installed(own) is not None
     if has_own_node or not system.is_admin():
         return None
@@ -55,7 +58,7 @@ def state_for_root(own: Path) -> Path | None:
 
 
 def _state_of(owner: str) -> Path:
-    """Return the owner's state folder. Under sudo, the keys and models are in the calling user's."""
+    """Return the state folder of the user ``owner``. Under sudo, that is the calling user's folder rather than root's."""
     if owner == getpass.getuser():
         return default_state_dir()
     data = "Library/Application Support" if platform.system() == "Darwin" else ".local/share"

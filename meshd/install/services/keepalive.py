@@ -31,14 +31,21 @@ MODULES: Final = (
 )
 # This matches the module's current and former names.
 MODULE_NAME_PATTERN: Final = r"meshd\.(install\.services|autostart)\.keepalive"
+# A daemon that sends no watchdog notification for this long is killed and restarted.
 WATCHDOG_S: Final = 30
-STOP_S: Final = 45  # The timeout is a little longer than the daemon needs to drain.
+# A daemon is killed this long after being asked to stop, which is a little longer than it needs to drain.
+STOP_S: Final = 45
 
+# The daemon exits with this status if its settings are invalid. It is not restarted in that case.
 _WRONG_USAGE: Final = 2
+# The log is rotated when it exceeds this size.
 _LOG_BYTES: Final = 10_000_000
+# This is the delay before a daemon that has exited is restarted.
 _PAUSE_S: Final = 2.0
-_LOG_DRAIN_TIMEOUT_S: Final = 5.0  # A worker may keep the log pipe open after the daemon exits.
-_POLL_S: Final = 0.25  # Polling is needed, because Windows runs no signal handlers during a blocking wait.
+# This limits the wait for the last log output, because a worker may keep the pipe open after the daemon exits.
+_LOG_DRAIN_TIMEOUT_S: Final = 5.0
+# The daemon is polled at this interval, because Windows runs no signal handlers during a blocking wait.
+_POLL_S: Final = 0.25
 
 
 def folder_of(state: Path) -> Path:
@@ -93,7 +100,7 @@ def supervise(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -
 
 
 def _run_once(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -> int:
-    # `system.windows.restart` reads _MESHD_KEEPALIVE.
+    # _MESHD_KEEPALIVE tells `system.windows.restart` that this supervisor will restart the daemon.
     environment = {**os.environ, "MESHD_LOG_TIME": "true", "_MESHD_KEEPALIVE": "1"}
     environment |= {"NOTIFY_SOCKET": str(log.with_name("notify")), "WATCHDOG_USEC": str(round(WATCHDOG_S * 1e6))}
     reading, writing = os.pipe()

@@ -1,4 +1,4 @@
-"""A launchd job on macOS, which runs `keepalive`."""
+"""The boot service on macOS: a launchd job that runs meshd's supervisor, `keepalive`."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from meshd.install.services.service import SERVICE_TIMEOUT_S, Service, require_o
 
 _LABEL: Final = "meshd"
 _DAEMONS: Final = Path("/Library/LaunchDaemons")
+# A job definition that matches this pattern was written by meshd.
 _OWN_JOB: Final = re.compile(f"<string>{keepalive.MODULE_NAME_PATTERN}</string>")
 
 

@@ -16,6 +16,7 @@ from meshd.install.services import boot_files, keepalive
 from meshd.install.services.service import FileService, require_own, stop
 from meshd.system.state_folder import write_whole
 
+# This is the timeout for the `crontab` command.
 _CRONTAB_S: Final = 60.0
 # `crontab -l` prints these messages if the user has no crontab (Vixie cron and derivatives, fcron, BusyBox).
 _NO_TABLE: Final = re.compile(r"no crontab for|has no fcrontab|can't open '.*': No such file")
@@ -163,9 +164,9 @@ def _set_crontab(table: str) -> None:
 
 
 def _run_crontab(flag: str, table: str = "") -> str:
-    """Run ``crontab``, and return its output.
+    """Run ``crontab``, and return its stdout.
 
-    Unlike `shell.run`, this keeps every byte of a table, and keeps warnings out of it.
+    Unlike `shell.run`, this preserves the crontab byte for byte, and does not mix warnings from stderr into it.
     """
     try:
         done = subprocess.run(  # noqa: S603 - our own arguments

@@ -108,7 +108,7 @@ class FileService(Service):
 
     @abstractmethod
     def is_current(self) -> bool:
-        """Whether `register` would change nothing."""
+        """Return whether the service's files are up to date, so that `register` would change nothing."""
 
     @abstractmethod
     def register(self) -> None:

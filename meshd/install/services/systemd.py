@@ -20,7 +20,8 @@ _WRITE: Final = (
 )
 _DEVICES: Final = Path("/dev")
 _GPU_DEVICES: Final = ("dri/renderD*", "kfd", "nvidiactl", "nvmap")
-_PROGRAMS: Final = Path("/usr/bin")  # Root runs these programs, so they are never looked up on the user's PATH.
+# NVIDIA's tools are run from this folder. They run as root, so they are never looked up on the user's PATH.
+_PROGRAMS: Final = Path("/usr/bin")
 # CUDA creates its device files on first use after a boot, with a setuid program that the sandbox blocks. These commands
 # create the files in advance.
 _NVIDIA_COMMANDS: Final = {"nvidia-smi": "-L", "nvidia-modprobe": "-u -c 0"}
@@ -127,9 +128,9 @@ class SystemdUnit(FileService):
         return dict(line.split("=", 1) for line in shown.splitlines() if "=" in line)
 
     def _is_active(self) -> bool:
-        """Whether the unit is neither inactive nor failed.
+        """Return whether the unit's state is neither inactive nor failed.
 
-        Between two starts a unit has no process, and is active all the same.
+        Checking for a process would not work, because a unit that is waiting to be restarted has none.
         """
         facts = self._facts()
         return bool(facts) and facts.get("ActiveState") not in ("inactive", "failed")

@@ -19,7 +19,8 @@ from meshd.vocabulary import HTTP_PORT, MESH_PORT
 
 _NAME: Final = "meshd"
 
-# By default a task ends after three days or on battery, and runs at a low priority.
+# This is the scheduled task's definition. It overrides the defaults, under which a task runs at a low priority and is
+# stopped after three days or on battery power.
 _TASK: Final = """\
 <?xml version="1.0" encoding="UTF-16"?>
 <Task version="1.2" xmlns="http://schemas.microsoft.com/windows/2004/02/mit/task">

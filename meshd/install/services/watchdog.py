@@ -1,7 +1,7 @@
 """A replacement for systemd's watchdog, used by the supervisor `keepalive`.
 
-It receives the daemon's sd_notify datagrams and kills a daemon that stops sending them. It counts silent ticks, not time, so a
-machine that was suspended kills nothing when it wakes.
+It receives the daemon's sd_notify datagrams and kills a daemon that stops sending them. It counts receive timeouts
+(ticks) rather than elapsed time, so the daemon is not killed when the machine wakes from sleep.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from pathlib import Path
 assert sys.platform != "win32"  # noqa: S101 - mypy skips the rest there
 
 _TICKS_PER_INTERVAL = 30
-_START_TICKS = 10 * _TICKS_PER_INTERVAL  # The first start compiles bytecode, which is slow on an SD card.
+# The daemon gets ten watchdog intervals to send its first notification, because its first start compiles bytecode,
+# which is slow on an SD card.
+_START_TICKS = 10 * _TICKS_PER_INTERVAL
 
 
 def watch(address: Path, pid: int, interval_s: float, report: Callable[[str], object]) -> None:
-    """Kill ``pid`` once it has been silent for ``interval_s``. Return when it is gone."""
+    """Kill the process ``pid`` if it sends no notification for ``interval_s``. Return once it has exited or been killed."""
     address.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener, contextlib.suppress(ProcessLookupError):
         listener.bind(str(address))

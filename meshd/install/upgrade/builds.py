@@ -1,4 +1,7 @@
-"""Installs a meshd build into a new overlay, next to the running build. Calls block and raise InstallFailed."""
+"""Installs a received meshd build into a new virtual environment (an overlay), next to the running build.
+
+These functions block, and raise InstallFailed on failure.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +24,11 @@ from meshd.install.upgrade.messages import BuildWheel
 from meshd.install.wheel import build_hash
 from meshd.system.python import module_command
 
+# A wheel whose files add up to more than this many bytes is rejected.
 _MAX_UNPACKED: Final = 128 << 20
+# Every path in a received wheel must match this pattern, which allows only meshd's own files.
 _NAME: Final = re.compile(r"(meshd|meshd-[\w.+]+\.dist-info)(/\w[\w.+-]*)+", re.ASCII)
+# This script checks that a new build can be imported and accepts the node's settings.
 _CHECK: Final = "import sys, meshd.daemon, meshd.cli.app, meshd.config; meshd.config.load(sys.argv[1:])"
 
 

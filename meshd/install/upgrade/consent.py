@@ -10,6 +10,7 @@ from meshd.config import Config
 from meshd.system.state_folder import naming_the_folder, write_whole
 from meshd.vocabulary import NodeId
 
+# This marker file in the state folder records that the owner allowed upgrades when joining the room.
 FILE: Final = "allow-upgrades"
 
 
@@ -23,7 +24,7 @@ def record(state: Path, *, allowed: bool) -> None:
 
 
 def is_given(config: Config) -> bool:
-    """Return whether the owner allows upgrades by the room."""
+    """Return whether the device's owner allows other nodes to upgrade meshd on it."""
     if config.allow_upgrades is not None:
         return config.allow_upgrades
     return bool(config.upgrades_from) or os.path.exists(config.state / FILE)  # noqa: PTH110 - never raises

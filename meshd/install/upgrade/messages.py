@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from meshd.links.codec import Packed
 
+# This is the longest time that a new build may be given to be confirmed before it is rolled back.
 MAX_TRIAL_S: Final = 86_400
 
 BuildHash = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]

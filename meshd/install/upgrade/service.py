@@ -27,6 +27,7 @@ from meshd.links.rpc import ask_peer
 from meshd.system.state_folder import write_whole
 from meshd.vocabulary import NodeId
 
+# The node checks for upgrade requests from the local CLI at this interval while no upgrade is running.
 IDLE_POLL_S: Final = 1.0
 FAST_POLL_WINDOW_S: Final = (
     30.0  # The mailbox is polled faster for this long after a request, because more usually follow.
@@ -42,10 +43,11 @@ def _own_kernels() -> tuple[str, ...]:
 
 
 class UpgradeService:
-    """Forwards and executes upgrade requests.
+    """Forwards the local CLI's upgrade requests to other nodes, and executes those addressed to this node.
 
-    The event ``leave`` tells the daemon to shut down, either to start ``trial`` or because its own trial is over.
-    ``failure`` explains why the last trial failed. ``trouble`` returns why a model has failed.
+    The event ``leave`` tells the daemon to shut down, either to try out the new build in ``trial``, or because this
+    process is a new build that has just been confirmed or rejected. ``failure`` explains why the last new build was
+    rolled back. ``trouble`` returns why one of the node's models has failed.
     """
 
     def __init__(
@@ -78,7 +80,7 @@ class UpgradeService:
     # --- requests from the local CLI ----------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Poll the mailbox and deliver its requests until cancelled."""
+        """Poll the state folder for upgrade requests from the local CLI, and deliver them, until cancelled."""
         if self._failure:
             self._log_line(f"went back to {__version__} from the new build, because {self._failure}", "warning")
         eager_until = 0.0
@@ -132,13 +134,17 @@ class UpgradeService:
             raise Conflict(f"its settings cannot be read: {error.message}") from None
 
     def _withdrawal(self, sender: NodeId) -> str:
-        """Return why an upgrade that ``sender`` has begun may not continue, or "". Blocks."""
+        """Check the owner's consent again during an upgrade from ``sender``. This call blocks.
+
+        Return why the upgrade must stop, or "" if it may continue.
+        """
         if sender == self._roster.self_id:
             return ""
         try:
             settings = self._settings()
         except Conflict:
-            # A rollback could not start with these settings either. The next request is rejected with their error.
+            # Do not abort the upgrade over invalid settings, because the old build could not start with them either.
+            # The next upgrade request is rejected with the settings error.
             return ""
         return consent.refusal(settings, sender, keyed=self._keyed)
 

@@ -28,12 +28,14 @@ from meshd.system.work_limit import WorkLimit
 
 # This variable names the file in which the new build records whether it was confirmed.
 VARIABLE: Final = "_MESHD_TRIAL"
+# The new build writes one of these words to its verdict file, to say whether the upgrade was confirmed.
 KEPT, REFUSED = "kept", "refused"
 LISTEN_S: Final = 60.0  # The new build must start listening within this time. Its bytecode is already compiled.
 HAND_OVER_S: Final = 600.0  # A restarting node has this long to hand over its running requests.
 _POLL_S: Final = 0.1
 _CONSENT_POLL_S: Final = 1.0
-_WATCHER_FOLDER: Final = "trial"  # This folder contains only the watcher's lock file.
+# This subfolder of the state folder holds the lock file of the process that monitors the new build.
+_WATCHER_FOLDER: Final = "trial"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +51,7 @@ class BuildTrial:
 
 
 class TrialStopped(Exception):
-    """A stop signal came during the trial."""
+    """A stop signal arrived while a new meshd build was being tried out."""
 
 
 def watcher_of(state: Path) -> str | None:
