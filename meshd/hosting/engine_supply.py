@@ -31,10 +31,13 @@ from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import NodeId, NodeStatus
 
+# The node checks for missing engines at this interval.
 POLL_S: Final = 1.0
+# Sending or receiving one chunk of an archive may take this long.
 PIECE_TIMEOUT_S: Final = 10.0
+# Downloading one whole file from a peer may take this long.
 FILE_TIMEOUT_S: Final = 1800.0
-RETRY_S: Final = 60.0  # The delay doubles after each failure.
+RETRY_S: Final = 60.0  # A failed installation is retried after this delay, which doubles after each further failure.
 MAX_RETRY_S: Final = 6 * 3600.0
 MAX_CONCURRENT_UPLOADS: Final = 2
 _PIECE_KIND: Final = "engine.piece"
@@ -82,7 +85,7 @@ class EngineSupply:
         self._sending = trio.CapacityLimiter(MAX_CONCURRENT_UPLOADS)
         self.warnings: tuple[str, ...] = ()
         self.checked: Signal[[]] = Signal()
-        # This also covers an installation by another process, such as an invite's install command.
+        # This flag is true while an engine is being installed, even if another process is installing it.
         self.is_installing = False
         self._failure = ""  # This is the error message of the last installation.
 
@@ -156,7 +159,10 @@ class EngineSupply:
     # --- sharing archives with peers ----------------------------------------------------------------------------------
 
     async def fetch_archive(self) -> None:
-        """Fetch the best pinned archive that peers have into the download folder of `meshd install`."""
+        """Download the preferred llama.cpp archive that peers have into the download folder of `meshd install`.
+
+        Only archives with a pinned hash are considered.
+        """
         for archive in await trio.to_thread.run_sync(engines.LlamaSources.of(self._config).candidates):
             obstacle = await trio.to_thread.run_sync(engines.known_obstacle, archive)
             if obstacle or not archive.is_pinned:
@@ -199,7 +205,7 @@ class EngineSupply:
             stream.cancel()
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve an ``engine.*`` stream."""
+        """Handle a peer's request for a llama.cpp archive by streaming the file to it."""
         path = trio.Path(_downloads().folder / ArchiveWanted.read_untrusted(message).sha256)
         if not self._sending.available_tokens:
             raise NotReady("this node is sending its archive to others")

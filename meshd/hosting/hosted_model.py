@@ -62,8 +62,8 @@ class NodeFacts:
     partner: NodeId | None = None  # This is the other node of a tensor-parallel pair.
     yields: bool = False  # This mirrors the --yield flag.
     yield_reason: str = ""  # This explains why the node is currently yielding to other programs.
-    # Given a digest on the model list, this returns why nodes do not serve that model, by node name. It returns None
-    # for other digests.
+    # This function takes the digest of a model on the room's model list, and returns the reason why each node does not
+    # serve that model, keyed by node name. It returns None if the model is not listed.
     left_out: Callable[[str], Mapping[str, Reason] | None] = field(default=lambda _digest: None, compare=False)
 
     @property
@@ -76,7 +76,7 @@ class Embeddings(Protocol):
     """Computes embeddings on the room's replicas of an embedding model."""
 
     async def pool(self, inputs: Sequence[TokenInput], tenant: str) -> list[bytes]:
-        """Compute the inputs, and return each one's result as float32.
+        """Run the embedding model on the inputs, and return the result for each input as packed float32 values.
 
         Raises StageUnavailable, DeadlineExceeded, EngineFailed.
         """
@@ -84,7 +84,7 @@ class Embeddings(Protocol):
 
 
 class HostedModel(Protocol):
-    """This node's interface for serving one model. Its member directory shows only that model's offers."""
+    """The interface for serving one model on this node. Its `directory` shows only what the members advertise for that model."""
 
     name: str  # The name is empty on a node without a model.
     chain: Chain

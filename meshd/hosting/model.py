@@ -154,7 +154,7 @@ class SourcePull:
 
 
 def _code_of(document: bytes) -> str:
-    """The error code in what `meshd pull --json` printed; "" if there is none."""
+    """Return the error code in the output of `meshd pull --json`, or "" if there is none."""
     try:
         return str(json.loads(document)["error"]["code"])
     except (ValueError, KeyError, TypeError):

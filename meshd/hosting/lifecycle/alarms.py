@@ -1,7 +1,7 @@
-"""Alarms for coverage gaps and overclaimed speed.
+"""Logs alarms when no node holds some of a model's layers, or when a node is slower than it advertises.
 
-`gap_critical` is logged when layers lose their last replica, and `covered` when all are back. Gaps in a room that is still
-forming are not logged.
+`gap_critical` is logged when layers lose their last replica, and `covered` when every layer has a replica again. Layers
+that are missing while the room is still starting up are not logged.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from meshd.vocabulary import LayerRange, ModelSpec
 
 
 class GapWatch:
-    """Checks each new directory for coverage gaps. ``check`` is cheap if routes are unchanged."""
+    """Watches the member directory for layers that no node holds. `check` is cheap if the routes are unchanged."""
 
     def __init__(self, log: EventLog) -> None:
         self._log: EventLog | None = log
         self._digest = ""
         self._version = -1
-        self.was_whole = False  # This becomes true once the model has been fully covered.
+        self.was_whole = False  # This becomes true once all of the model's layers have been available at the same time.
         self._gaps: list[LayerRange] = []
 
     def stop(self) -> None:

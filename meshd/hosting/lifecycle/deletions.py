@@ -44,16 +44,16 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class DeleteDownloads:
-    """Delete the unfinished downloads of exactly this name."""
+    """An action that deletes the unfinished downloads of the model with exactly this name."""
 
     name: str
 
 
 def deletion_of_replaced(record: ListRecord, store: StoreSnapshot, situation: Situation) -> Delete | None:
-    """Return the deletion of a name's old files after the model list has replaced them, or None.
+    """Return the action that deletes a model's old files after the model list has replaced them, or None.
 
-    A device keeps a complete copy that differs from the files that the change replaced. It also keeps everything if the
-    command does not apply to it.
+    The files are kept if they are a complete model that differs from the version that the list replaced. They are also
+    kept if the replacement does not apply to this device.
     """
     name = record.model.stored_name
     former = store.digests.get(name)
@@ -64,7 +64,10 @@ def deletion_of_replaced(record: ListRecord, store: StoreSnapshot, situation: Si
 
 
 def deletion_applies(model: ListEntry, situation: Situation) -> bool:
-    """Return whether a newly received deletion applies to this node, which requires that it took part in the model."""
+    """Return whether this node must obey a room-wide deletion of ``model`` that it has just received.
+
+    It must if it follows the room's model list, has joined this model, or is serving it.
+    """
     has_slot = situation.slot_named(model.served_name) is not None
     return situation.config.follows_room or model.name in situation.joined or has_slot
 
@@ -110,7 +113,7 @@ def due_deletions(situation: Situation) -> Iterator[Delete]:
 
 
 def deletion_of(model: ListEntry, situation: Situation) -> Delete | None:
-    """Return the deletion of a stored model that the model list marks as deleted, or None."""
+    """Return the action that deletes a model's files, or None unless it is stored and marked as deleted."""
     record = situation.table.get(model.name)
     if record is None or not record.deleted:
         return None
@@ -121,7 +124,10 @@ def deletion_of(model: ListEntry, situation: Situation) -> Delete | None:
 
 
 def deletion_by_copy(name: str, former: str | None, files: str) -> Delete | None:
-    """Return the deletion of the ``former`` files when a copy of a model overwrites their name, or None."""
+    """Return the action that deletes the ``former`` files of ``name`` after a model is copied to that name.
+
+    Return None if the name is new or its files are unchanged.
+    """
     if former is None or former == files:
         return None
     return Delete(fallback_name(name, former), former, replaced=name)

@@ -31,6 +31,7 @@ from meshd.vocabulary import Advert, ModelSpec, NodeId
 
 log = logging.getLogger(__name__)
 
+# If no peer has supplied the manifest of the sharded model, the node asks again after this long.
 RETRY_S: Final = 30.0
 
 
@@ -64,7 +65,8 @@ class FormService:
         self._store = ModelStore(config.store, config.state)
         self._settings = ElectionSettings.of(config)
         self._local = local
-        self._others: list[Member] = []  # These members store the model in the other form.
+        # These members store the model sharded while this node stores it whole, or the other way round.
+        self._others: list[Member] = []
         self._routes_changed = Wakeup()
         self._routes_changed.follow_routes(roster)
         roster.changed.subscribe(self._note_other_form)
@@ -76,7 +78,7 @@ class FormService:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The warning for ``/status``, while other nodes have the model in its other form."""
+        """A warning for ``/status`` if some nodes store the model whole and others store it sharded."""
         if not self._others:
             return ()
         name = self._local.spec.name
@@ -90,17 +92,19 @@ class FormService:
         )
 
     def suits(self, peer: NodeId) -> bool:
-        """Whether a peer stores the model in this node's form, so that its qspec applies here.
+        """Return whether a peer stores the model in the same form (whole or sharded) as this node.
 
-        An unknown peer counts as having the whole form.
+        Only then are the peer's reference outputs (qspec) valid here. An unknown peer is assumed to store the model
+        whole.
         """
         member = self._roster.directory.get(peer)
         return self._local.divided == (member is not None and member.advert.offer.divided)
 
     async def run(self) -> None:
-        """Hide a sharded model while forms are mixed, or shard a whole model that is too large.
+        """Handle peers that store the model in a different form. Run this in the model host's nursery.
 
-        Run this in the host's nursery.
+        A node with the sharded form hides its layers from older releases while any peer has the whole form. A node with
+        the whole form switches to the sharded form if the model is too large for a single node.
         """
         if self._local.divided:
             await self._conceal_while_mixed()

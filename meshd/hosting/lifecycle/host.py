@@ -51,6 +51,7 @@ from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.planning.spare_plan import disks_have_all, spare_nodes
 from meshd.vocabulary import NodeId, Offer, Residence
 
+# When a model is unloaded, its running requests get this long to finish.
 DRAIN_S: Final = 10.0
 
 StreamHandler = Callable[[NodeId, Message, Stream], Awaitable[None]]
@@ -96,11 +97,13 @@ class ModelHost:
         self.hidden = False  # Layers that are about to be unloaded are not advertised, so they get no new work.
         self.closing = False  # A closing host accepts no new work.
         self._began = trio.current_time()
-        self._age_s: float | None = None  # The age resolves name conflicts (see `Offer`).
+        # If two different models have the same name, this age helps to decide which one keeps it (see `Offer`).
+        self._age_s: float | None = None
         # These scopes cancel the running requests and streams when the host stops.
         self._requests: list[trio.CancelScope] = []
 
-        self.roster = Roster(room_roster.self_id)  # This roster is the model's own view of the room.
+        # This roster lists the room's members, with their advertisements filtered to this model.
+        self.roster = Roster(room_roster.self_id)
         self.routes_changed = Wakeup()
         self.routes_changed.follow_routes(self.roster)
         served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
@@ -111,7 +114,8 @@ class ModelHost:
         self.forms = FormService(self.roster, scoped_links, config, local, served.changed.emit)
         qspecs = Fetcher(*common, store, self.forms.suits)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=qspecs, enabled=config.admit)
-        aside = Fetcher(*common, store)  # A separate fetcher keeps layers from queueing behind a draft model.
+        # The draft model has its own fetcher, so that downloads of layers do not queue behind it.
+        aside = Fetcher(*common, store)
         self.drafts = DraftService(config, self.roster, scoped_links, served=served, memory=memory, fetcher=aside)
         self.chain = ChainService(
             *common,
@@ -173,7 +177,10 @@ class ModelHost:
         return self.serving.replica is not None and self.serving.replica.reclaim(tokens)
 
     def offers(self, *, alone: bool) -> Iterator[Offer]:
-        """Yield the model's offer once its device is chosen. ``alone`` means that this is the node's only model."""
+        """Yield this model's entry in the node's advertisement, or nothing until a compute device is chosen.
+
+        ``alone`` means that this is the node's only model.
+        """
         for offer in self.served.offers():
             shown = replace(offer, residence=self.residence, age_s=self._age_s, concealed=self.forms.conceals)
             if self.serving.replica is not None and self.serving.replica.is_local_only:
@@ -189,16 +196,19 @@ class ModelHost:
 
     @property
     def is_on_disks(self) -> bool:
-        """Whether the room has held the model before, and its disks still have every layer."""
+        """Whether the model has been loaded before, and every layer is still stored on some node's disk."""
         spec = self.served.spec
         return spec is not None and disks_have_all(spare_nodes(self.roster.directory, self.digest), spec.whole)
 
     def update_view(self) -> None:
-        """Bring this model's view of the room up to date."""
+        """Refresh this model's roster from the node-wide roster that gossip maintains."""
         self.roster.follow(self._room_roster, self.digest, divided=self._divided, kv_type=self.kv_type)
 
     def follow_kv_type(self, kv_type: str, now: float) -> None:
-        """Advance this host's `Retirement` if its KV type differs from the room's. Otherwise keep serving."""
+        """Advance this host's gradual shutdown if the room has switched to a different KV cache type.
+
+        The host keeps serving if it already uses ``kv_type``.
+        """
         before = self.retirement
         if before is Retirement.DONE:
             return
@@ -223,7 +233,7 @@ class ModelHost:
         )
 
     def set_residence(self, residence: Residence | None, *, hidden: bool) -> None:
-        """Set the model's advertised `Residence`, and whether its layers are hidden."""
+        """Set the model's advertised state for on-demand loading, and whether its layers are hidden from peers."""
         self.residence = residence
         self.hidden = hidden
 
@@ -275,7 +285,7 @@ class ModelHost:
 
     @contextlib.contextmanager
     def working(self) -> Iterator[None]:
-        """Tie a request or a stream to this host. Raises NotReady if the host closes meanwhile."""
+        """Run the block as a request or stream that is cancelled if this host stops. It then raises NotReady."""
         with trio.CancelScope() as scope:
             self._requests.append(scope)
             try:
@@ -295,13 +305,17 @@ class ModelHost:
         return computing > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
 
     def _scope_for(self, peer: NodeId) -> str:
-        """Return the digest that streams to ``peer`` must name; "" if the model is the peer's only one."""
+        """Return the model digest with which to tag streams to ``peer``, or "" if the peer serves only this model."""
         member = self._room_roster.directory.get(peer)
         offers = member.advert.offers if member else ()
         return "" if len(offers) == 1 and offers[0].digest == self.digest else self.digest
 
     def _on_request(self, request: GenerationRequest, events: Observed) -> None:
-        """Offer a request for a spot check when it starts, and check its hops' speeds when it finishes."""
+        """Observe a request, in order to verify the nodes on its route.
+
+        When the request starts, it may be sampled for a spot check. When it finishes, each node's measured speed is
+        compared with its advertised speed.
+        """
         tokens = 0
 
         def take(event: Observation) -> None:

@@ -64,7 +64,7 @@ class HostTable:
 
     @property
     def first(self) -> ModelHost | None:
-        """The host of the first model."""
+        """The host of the node's default model, or None if that model is not running."""
         return next((slot.host for slot in self.shown()), None)
 
     @property
@@ -95,7 +95,11 @@ class HostTable:
     # --- changes ------------------------------------------------------------------------------------------------------
 
     def add(self, slot: Slot, instead_of: Slot | None = None) -> None:
-        """Add a slot, in place of ``instead_of``, or else of the slots that have failed."""
+        """Add a model's slot to the table.
+
+        It replaces ``instead_of`` if that is given. Otherwise it is appended, and the slots of failed models are
+        removed.
+        """
         if instead_of is None:
             self.slots = [*(each for each in self.slots if not each.refusal), slot]
         else:
@@ -111,14 +115,14 @@ class HostTable:
         self.changed.emit()
 
     def arrange(self, slots: Sequence[Slot]) -> None:
-        """Put these slots in this order, after the others."""
+        """Set the order in which `shown` lists these slots. Slots that are not given come before them."""
         before = self.shown()
         self._places = {slot: place for place, slot in enumerate(slots)}
         if self.shown() != before:
             self.changed.emit()
 
     def note_if_room_is_empty(self) -> None:
-        """Note whether any node has a model."""
+        """Update the flag that records that no node in the room serves a model."""
         members = self._roster.directory.members.values()
         is_empty = not any(member.advert.offers for member in members if member.is_here)
         if is_empty != self._room_is_empty:
@@ -157,7 +161,11 @@ class HostTable:
         return Capability(self.processor.device, self.processor.capacity_mb)
 
     def verdict(self, advert: Advert) -> Verdict:
-        """Return a member's rejection by any model, for the node-wide roster. Admissions apply only per model."""
+        """Return the verdict of any of this node's models that has rejected the member, or else an undecided verdict.
+
+        The node-wide roster uses this. It never shows a member as admitted, because admission applies to a single
+        model.
+        """
         for host in self._hosts():
             verdict = host.roster.verdict(advert.focused(host.digest))
             if verdict[0] is False:
@@ -167,7 +175,7 @@ class HostTable:
     # --- model lookup -------------------------------------------------------------------------------------------------
 
     def named(self, name: str) -> Slot | None:
-        """The slot with exactly this name."""
+        """Return the slot of the model with exactly this name, or None."""
         return next((slot for slot in self.slots if slot.name == name and slot.is_shown), None)
 
     def find(self, typed: str) -> Slot | None:
@@ -185,7 +193,11 @@ class HostTable:
         return slot.host if slot else None
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Dispatch a stream to the model that it names, defaulting to the peer's only model, then to this node's first."""
+        """Dispatch an incoming stream to the model whose digest it carries.
+
+        Without a digest, the stream goes to the peer's model if the peer has only one, or else to this node's default
+        model.
+        """
         digest = self._digest_untrusted(peer, message)
         offered = [host for host in self if host.served.local is not None]
         meant = [host for host in offered if host.digest == digest]

@@ -23,14 +23,16 @@ from meshd.saver import Saver
 from meshd.system.state_folder import naming_the_folder, write_whole
 from meshd.vocabulary import MAX_MODELS, stored_name
 
-FILE: Final = "kept-models"  # The file has one model name per line.
-_HERE: Final = "--here"  # This suffix marks a model that other nodes must not adopt.
+# This file in the state folder lists the models to serve again after a restart, with one name per line.
+FILE: Final = "kept-models"
+# This suffix marks a model that was loaded on this node only, so that peers do not start serving it too.
+_HERE: Final = "--here"
 
 
 def read(config: Config) -> dict[str, bool]:
-    """Read the saved model names, each with whether it is for this node only.
+    """Return the names of the models to restore after a restart, each mapped to whether it is for this node only.
 
-    The settings' models count first towards `MAX_MODELS`.
+    The result is truncated so that, together with the configured models, there are at most `MAX_MODELS`.
     """
     try:
         lines = (config.state / FILE).read_text(encoding="utf-8", errors="replace").splitlines()
@@ -46,7 +48,7 @@ def read(config: Config) -> dict[str, bool]:
 
 
 def write(state: Path, names: Mapping[str, bool]) -> None:
-    """Save the kept models, or delete their file if there are none. Raises StateError."""
+    """Save the names of the models to restore after a restart, or delete the file if there are none. Raises StateError."""
     with naming_the_folder(state):
         if names:
             lines = (f"{name} {_HERE}\n" if here else f"{name}\n" for name, here in names.items())
@@ -80,13 +82,13 @@ class OwnModels:
         return iter(self._models)
 
     def order(self, own: OwnEntry) -> None:
-        """Add a model that an operator has named."""
+        """Add a model that an operator has explicitly asked this node to load."""
         self._has_orders = True
         self._unconfirmed.discard(own.given)
         self.add(own)
 
     def add(self, own: OwnEntry) -> None:
-        """Add a model, in place of any with its name."""
+        """Add a model, replacing any existing entry with the same name."""
         by_name = {each.name: each for each in (*self._models, own)}
         self._set(list(by_name.values()))
 
@@ -101,7 +103,10 @@ class OwnModels:
         self._set([each for each in self._models if each.name != name])
 
     def forget_unstored(self, stored: Collection[str]) -> set[str]:
-        """Forget and return the models of the last run that have left the store, so that they are not downloaded again."""
+        """Drop the models saved before the restart that are no longer in the store, and return their names.
+
+        This prevents a deleted model from being downloaded again.
+        """
         gone = {given for given in self._unconfirmed if not find_model(stored_name(without_host(given)), stored)}
         self._unconfirmed = set()
         for name in gone:
@@ -114,7 +119,7 @@ class OwnModels:
             self._set(staying)
 
     async def run(self) -> None:
-        """Keep the file up to date, until cancelled."""
+        """Save the model names to disk whenever they change, until cancelled."""
         try:
             while True:
                 changed = self._changed.upcoming

@@ -45,7 +45,11 @@ def switching_members(view: Directory, digest: str) -> list[Member]:
 
 
 def retirement(*, owned: int, relayed: int, other_entries: bool, waited_s: float) -> Retirement:
-    """Return an outdated host's phase, given its own requests, its relayed sessions and other entry nodes of its type."""
+    """Return the shutdown phase of a host whose KV cache type is outdated.
+
+    ``owned`` counts the requests that the host coordinates, and ``relayed`` counts the sessions that run on its layers.
+    ``other_entries`` is true if other entry nodes still use the old type.
+    """
     if waited_s >= FINISH_TIMEOUT_S:
         return Retirement.DONE
     if owned:
@@ -65,7 +69,7 @@ def _cover_model(members: Iterable[Member], *, judged: bool) -> bool:
 
 @dataclass(slots=True)
 class KvChange:
-    """One change of a model's KV type as a node sees it, from the first outdated host to the end of the load."""
+    """Tracks a change of a model's KV cache type, from when a host becomes outdated until the model is reloaded."""
 
     was_loaded: bool
     progressed_at: float
@@ -74,7 +78,10 @@ class KvChange:
     _seen: set[object] = field(default_factory=set)
 
     def see(self, members: list[Member], kv_type: str, now: float, *, judged: bool, is_ready_here: bool) -> None:
-        """Decide from the model's `switching_members` whether requests still wait."""
+        """Update `holds_requests`, which says whether new requests must still wait for the change.
+
+        ``members`` are the nodes that take part in the change (see `switching_members`).
+        """
         changed = [member for member in members if member.advert.offer.kv_type == kv_type]
         offers = [member.advert.offer for member in changed]
         outdated = len(members) - len(changed)

@@ -19,7 +19,11 @@ from meshd.vocabulary import Q8
 
 
 class KvTypeSwitcher:
-    """Gives new hosts their KV type, retires those with an outdated one, and says which requests wait meanwhile."""
+    """Switches this node's models to the KV cache type that the room has chosen.
+
+    It sets the type for new model hosts, shuts down hosts with an outdated type, and reports which requests must wait
+    in the meantime.
+    """
 
     def __init__(self, roster: Roster, *, config: Config, hosts: HostTable, model_list: ListService) -> None:
         self._roster = roster
@@ -59,7 +63,7 @@ class KvTypeSwitcher:
         self._changes = {digest: change for digest, change in changes.items() if change}
 
     def _advanced(self, digest: str, now: float) -> KvChange | None:
-        """Return the model's change, brought up to date; None if none is under way."""
+        """Update and return the state of the model's KV cache type change, or return None if none is in progress."""
         kv_type = self._table.kv_type(digest)
         room = self._roster.directory.focused(digest)
         change = self._changes.get(digest)

@@ -19,7 +19,7 @@ from meshd.vocabulary import Offer
 
 
 def namesakes(directory: Directory, name: str) -> dict[str, list[Offer]]:
-    """The room's offers under this name, by digest."""
+    """Return the members' advertisements of models with this name, grouped by model digest."""
     found: dict[str, list[Offer]] = {}
     for member in working(directory):
         for offer in member.advert.offers:

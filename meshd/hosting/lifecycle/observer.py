@@ -17,7 +17,8 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import NodeId
 
 _NEED_A_MODEL: Final = ("copy", "draft", "election", "pair", "probe", "vision")  # These stream kinds require a model.
-HOST_COUNTERS: Final = (  # ``/status`` reports the same counters whether or not a model is loaded.
+# A node without a model still reports these counters, so that ``/status`` always has the same fields.
+HOST_COUNTERS: Final = (
     *("probes_passed", "probes_failed", "probes_missed", "probes_answered", "quarantined"),
     *("spot_checks", "spot_disagreements", "shared_products"),
     *("copy_sent_bytes", "copy_received_bytes", "copy_pieces_rejected", "fetched_tokens", "kv_resizes"),
@@ -33,7 +34,7 @@ class Observer:
 
     def __init__(self, room_roster: Roster, log: EventLog, links: Links, *, config: Config, planner: Planner) -> None:
         self._room_roster = room_roster
-        self.served = ServedModel()  # This always stays empty.
+        self.served = ServedModel()  # An observer has no model, so this object is never filled in.
         self.roster = Roster(room_roster.self_id, VerdictBook(room_roster.self_id, enabled=config.admit).verdict)
         self.chain = ChainService(self.roster, log, links, served=self.served, planner=planner)
         self.embeddings = EmbeddingService(self.roster, log, links, served=self.served)

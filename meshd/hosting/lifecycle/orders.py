@@ -24,7 +24,7 @@ class NodeOrders:
         self._hosts = hosting.hosts
 
     async def load(self, typed: str, origin: Origin) -> str:
-        """Let this node serve a model, and return its name. Raises CallerError, Conflict."""
+        """Start serving a model on this node, and return its name. Raises CallerError, Conflict."""
         await self._hosting.poll_store()
         with trio.move_on_after(2 * DRAIN_S):  # A pull may have just pointed the name at different files.
             await self._hosting.until_idle(typed)
@@ -77,7 +77,7 @@ class NodeOrders:
         return slot.name
 
     def keep_alive(self, typed: str, keep_s: float) -> str:
-        """Give a model a keep-alive, and return its name. Raises ModelNotFound."""
+        """Set how long a model stays loaded while idle, and return its name. Raises ModelNotFound."""
         slot = self._hosts.find(typed)
         if slot is None:
             raise ModelNotFound(f"this node does not serve {typed[:200]!r}", param="model")

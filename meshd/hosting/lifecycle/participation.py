@@ -1,4 +1,4 @@
-"""Tracks which listed models this node declines and why, which it must delete, and which is its default."""
+"""Tracks this node's part in the room's model list: the models that it declines or must delete, and its default model."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ class _FailedFetch:
 
 
 class Participation:
-    """Tracks which listed models this node joins, declines or must delete.
+    """Tracks which models on the room's model list this node joins, declines or must delete.
 
-    Names are those of the list. What must outlast a restart is kept in the list's `LocalListState`.
+    Models are identified by their names on that list. State that must survive a restart is saved in `LocalListState`.
     """
 
     def __init__(self, config: Config, model_list: ListService, hosts: HostTable) -> None:
@@ -56,7 +56,10 @@ class Participation:
         self._failed_fetches: dict[str, _FailedFetch] = {}
 
     def declined(self, record: ListRecord) -> Reason:
-        """Return why this node declines a listed model until it is requested again: it was stopped or has failed here."""
+        """Return the reason if this node has stopped or failed to run a listed model, or else `NO_REASON`.
+
+        The reason applies until the room is asked to load the model again.
+        """
         if self.is_stopped(record):
             return STOPPED
         refusal = self._refusals.get(record.model.name)
@@ -77,12 +80,12 @@ class Participation:
     # --- local events -------------------------------------------------------------------------------------------------
 
     def join(self, name: str) -> None:
-        """Take part in a model that is added on this node, unless ``--no-room-models`` forbids that."""
+        """Opt in to serving a model that a user added to the room through this node, unless ``--no-room-models`` is set."""
         if self._config.room_models is None and not self._config.follows_room:
             self._own.join(name)
 
     def ran_here(self, name: str) -> None:
-        """Make a model that was run only on this node the node's default, until another is run."""
+        """Record that a model was run on this node only. It is the node's default until another model is run."""
         self._own.note_run(name, after=[record.ran for record in self._table.listed()])
 
     def stop(self, slot: Slot) -> None:

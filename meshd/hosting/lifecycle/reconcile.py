@@ -21,20 +21,21 @@ from meshd.vocabulary import MAX_MODELS, stored_name
 # Another digest must win a name conflict for this long before the node switches, because advertisements arrive one at a
 # time.
 CONFLICT_S: Final = 0.5
+# These two messages are logged as the reason for unloading a model.
 UNLISTED: Final = "it has left the model list"
 DISPLACED: Final = "its place goes to another model of the model list"
 
 
 @dataclass(frozen=True, slots=True)
 class Find:
-    """Create a slot for a model and resolve its name: first in the store, then from peers, then at its source."""
+    """An action that creates a slot for a model and looks it up in the store, then on peers, then at its source."""
 
     model: DesiredModel
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Start the host of a model that has been found."""
+    """An action that starts the services of a model whose name has been resolved."""
 
     name: str
 
@@ -63,9 +64,10 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """Point a listed name at the list's files, which are already stored. The old files get a `fallback_name`.
+    """An action that points a stored model name at the files that the room's model list specifies.
 
-    If the name had no old files, the following effects are skipped. ``keeps_former`` is true if no `Delete` follows.
+    Those files are already stored, and the old files get a `fallback_name`. If the name had no old files, the actions
+    after this one are skipped. ``keeps_former`` is true if no `Delete` follows.
     """
 
     model: ListEntry
@@ -74,9 +76,9 @@ class Rename:
 
 @dataclass(frozen=True, slots=True)
 class Adopt:
-    """Point the stored name of one of the node's own models at the digest that the room uses for it.
+    """An action that points a locally stored model name at the version (digest) that the rest of the room serves.
 
-    This device's copy stays, under a second name.
+    The local version is kept under a different name.
     """
 
     name: str
@@ -88,11 +90,10 @@ _Job = tuple[str, list[Effect]]
 
 
 def reconcile(models: Mapping[str, DesiredModel], situation: Situation) -> dict[str, list[Effect]]:
-    """Return the effects that are due, by model name.
+    """Return the actions (effects) that bring the node closer to the desired ``models``, keyed by model name.
 
-    A name's effects run in order, and it gets no new ones until they are done.
-
-    Only a `Start` never waits, since it changes nothing in the store: deleting a name's former files may take minutes.
+    The actions for one name run in order, and no new ones are planned for it until they finish. `Start` is the
+    exception: it does not change the store, and should not wait minutes for the model's old files to be deleted.
     """
     jobs = (
         *_delete_pending(situation),
@@ -126,9 +127,9 @@ def _reconcile_slots(models: Mapping[str, DesiredModel], situation: Situation) -
 
 
 def _unwanted(slot: SlotState, situation: Situation) -> list[Effect]:
-    """Return the effects for a model that is no longer wanted.
+    """Return the actions to take for a model that this node should no longer serve.
 
-    A model that is still listed keeps its slot while it is in use or has a failure to report.
+    A model that is still on the room's model list is not stopped while it is in use or has a failure to report.
     """
     failed = slot.phase is SlotPhase.FAILED
     listed = situation.table.listed()
@@ -170,7 +171,7 @@ def _is_outdated(slot: SlotState, model: DesiredModel, situation: Situation) -> 
 
 
 def _runs_elsewhere(slot: SlotState, situation: Situation) -> bool:
-    """Whether the model still has a host under another name."""
+    """Return whether the same model is still running or stopping on this node under a different name."""
     with_host = (each for each in situation.slots if each.phase in (SlotPhase.RUNNING, SlotPhase.STOPPING))
     return any(each.digest == slot.digest for each in with_host)
 
@@ -233,9 +234,9 @@ def _fetch_listed_metadata(situation: Situation) -> Iterator[_Job]:
 
 
 def _replace(record: ListRecord, store: StoreSnapshot, situation: Situation) -> list[Effect]:
-    """Return the effects that point a stored name at the list's files.
+    """Return the actions that point a stored model name at the files that the room's model list specifies.
 
-    Its old files are deleted once nothing runs on them, unless the device keeps them.
+    If the old files are to be deleted, that happens after any model that runs on them has been restarted.
     """
     model = record.model
     delete = deletion_of_replaced(record, store, situation)

@@ -1,7 +1,9 @@
-"""The residency service advertises demand, passes the plan to the elections, and tells requests whether to wait.
+"""Coordinates on-demand loading, which decides which models are resident in memory.
 
-It does not assign layers itself. It is inactive while the room has a single, permanently loaded model, because there is
-then no demand to advertise and the planner needs only the election's own view.
+The service advertises each model's demand, passes the room's memory layout to the layer elections, and determines
+whether a request should wait for a load. It does not assign layers itself. It is inactive while the room has a single,
+permanently loaded model, because there is then no demand to advertise and the planner needs only the election's own
+view.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from meshd.status.coverage import absent, missing
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Demand, LayerRange, Residence
 
+# The service replans at this interval while no request is waiting.
 POLL_S: Final = 0.25
 FAST_POLL_S: Final = 0.1  # This shorter replanning interval applies while a request is waiting.
 # Like the election, the service collects gossip for this long before it reports a model as unavailable.
@@ -90,12 +93,16 @@ class ResidencyService:
 
     @property
     def shares(self) -> bool:
-        """Whether the planner may evict this node's layers, because it has several models, a keep-alive or an unsettled model."""
+        """Whether the planner may evict this node's layers.
+
+        It may if the node has several models, a keep-alive setting, or a model whose layers may still be moved (see
+        `_unsettled`).
+        """
         slots = [slot for slot in self._hosts.slots if slot.is_shown and not slot.refusal]
         return len(slots) > 1 or self._config.keep_alive is not None or any(map(_unsettled, slots))
 
     def left_s(self, host: ModelHost) -> float:
-        """Seconds until the model's keep-alive is over."""
+        """Return the number of seconds until the model's keep-alive expires."""
         return host.usage.left_s(self._keep_s, trio.current_time()) if self.shares else math.inf
 
     def planned_context(self, host: ModelHost) -> int:
@@ -103,7 +110,10 @@ class ResidencyService:
         return self._outlook.contexts.get(host.digest, 0) if self._needed.is_set() else 0
 
     def too_large(self, host: ModelHost) -> bool:
-        """Return whether the model cannot fit even if all others are evicted. This is known only while a node shares memory."""
+        """Return whether the model would not fit in the room even if all other models were evicted.
+
+        The result is always false while on-demand loading is inactive.
+        """
         return self._listened(host) and host.digest in self._too_large
 
     def why_empty(self, host: ModelHost) -> Reason:
@@ -151,7 +161,8 @@ class ResidencyService:
     def awaited(self, host: ModelHost, deadline_s: float | None, *, may_elect: bool) -> list[LayerRange]:
         """Return the missing layers that a request should wait for, because they can still be loaded.
 
-        The chain reports other missing layers, and does its own waiting for a deadline.
+        The request pipeline (`chain`) reports any other missing layers, and does the waiting itself if the request has
+        a deadline.
         """
         waits_for_loads = deadline_s == math.inf
         if self.too_large(host) or not (self._needed.is_set() or waits_for_loads):
@@ -262,7 +273,10 @@ class ResidencyService:
                 replica.election.reconsider()
 
     def _note_lost_memory(self, host: ModelHost) -> None:
-        """Let a model run partly from disks once the room has lost the memory for it, until it is fully loaded again."""
+        """Allow a model to run partly from disk after the room has lost memory that the model needs.
+
+        The permission lasts until the model is fully loaded again.
+        """
         lacks_memory = host.digest in self._too_large or (host.served.has_lost_memory and bool(_gaps(host)))
         host.served.note_memory(lost=lacks_memory and host.is_on_disks)
         planned = self._layout.model(host.digest)
@@ -328,7 +342,10 @@ def _unsettled(slot: Slot) -> bool:
 
 
 def _is_changing(member: Member, digest: str) -> bool:
-    """Whether a node that offers this model has memory that the planner cannot count yet, as during an unload."""
+    """Return whether a node that serves this model has memory that the planner cannot account for yet.
+
+    This happens, for example, while the node unloads another model.
+    """
     advert = member.advert
     if is_exclusive(advert) or all(offer.digest != digest for offer in advert.offers):
         return False
@@ -344,7 +361,7 @@ def _is_changing(member: Member, digest: str) -> bool:
 
 
 def _has_arrived(host: ModelHost) -> bool:
-    """Whether all layers are in memory, or on disks where the model may overflow."""
+    """Return whether every layer is available, either in memory or, if the model may overflow, from a disk."""
     on_disks = spared(host.roster.directory, host.digest) if host.served.overflows else []
     return not absent(_gaps(host), on_disks)
 

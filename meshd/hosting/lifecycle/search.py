@@ -27,6 +27,7 @@ from meshd.status.model import NO_REASON, Reason, ReasonCode
 PEER_DISCOVERY_WAIT_S: Final = (
     3.0  # A pull from the source waits this long, because peer discovery takes a second or two.
 )
+# The search waits this long before it retries a download from the source, or a fetch that the local disk refused.
 RETRY_S: Final = 10.0
 
 
@@ -98,7 +99,7 @@ class NameSearch:
         return await self._from_store()
 
     def _has_name_conflict(self, held: LocalModel, name: str) -> bool:
-        """Whether the room's name for ``held`` means another model in this store."""
+        """Return whether ``name``, which the room uses for the model ``held``, refers to a different model locally."""
         if held.spec.name == name:
             return False
         own = self._store.find(name)

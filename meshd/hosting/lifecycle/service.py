@@ -46,7 +46,9 @@ from meshd.signals import Signal
 from meshd.status.model import Reason, ReasonCode
 
 POLL_S: Final = 0.5  # The store is polled at this interval.
+# A failed fetch of a model's metadata files is retried after this delay.
 FETCH_RETRY_S: Final = 3.0
+# A failed switch to the room's version of a model is retried after this delay.
 ADOPT_RETRY_S: Final = 10.0
 
 
@@ -97,7 +99,7 @@ class HostingService:
         self._has_served = False
         self._store_fault = ""  # This is the last store error that was logged.
         self._adopted: set[str] = set()
-        self._busy: dict[str, Effect] = {}  # This maps a model name to the effect in progress for it.
+        self._busy: dict[str, Effect] = {}  # This maps a model name to the action that is in progress for it.
         self._retry_at: dict[str, float] = {}
         self._offers: set[object] = set()  # This holds the fields of the members' offers that affect reconciliation.
         self._running = trio.Event()
@@ -203,12 +205,12 @@ class HostingService:
         if slot is None or record is None or self.participation.why_unfetched(name):
             return False
         follows_list = record.listed and slot.origin is Origin.LIST
-        # A `Delete` affects only the old files.
+        # A running `Delete` does not count as a switch, because it affects only the model's old files.
         is_at_work = name in self._busy and not isinstance(self._busy[name], Delete)
         return is_at_work or (follows_list and slot.digest not in ("", record.model.digest))
 
     async def until_idle(self, name: str) -> None:
-        """Wait until no effects on a name are under way."""
+        """Wait until no reconciliation action is in progress for the model with this name."""
         await self._job_ended.until(lambda: name not in self._busy)
 
     def situation(self, read_at: float | None = None) -> Situation:
@@ -239,9 +241,9 @@ class HostingService:
     # --- reconciliation -----------------------------------------------------------------------------------------------
 
     def turn(self, read_at: float | None = None) -> None:
-        """Run one round of reconciliation: compute the desired models and start the effects that are due.
+        """Run one round of reconciliation: compute the desired models and start the necessary actions.
 
-        `Situation` explains ``read_at``.
+        ``read_at`` is the start time of the store scan that has just finished, if there was one.
         """
         self.participation.forget_unlisted()
         self.kv_types.follow(trio.current_time())
@@ -274,7 +276,8 @@ class HostingService:
             if slot.host is not None:
                 slot.host.note_contest(contested=is_contested(state, situation.directory))
                 slot.host.served.allow_overflow(allowed=situation.table.overflows(slot.host.digest))
-        if origins != [slot.origin for slot in self.hosts.slots]:  # The origins affect the advertisement.
+        # The advertisement depends on why each model is served (its origin), so it must be refreshed.
+        if origins != [slot.origin for slot in self.hosts.slots]:
             self.hosts.changed.emit()
 
     def _begin(self, name: str, effects: Sequence[Effect]) -> None:
@@ -300,12 +303,12 @@ class HostingService:
                 break
         del self._busy[name]
         self._job_ended.set()
-        # If the store is unchanged, the same effects may be due again, so leave the retry to the poll timer.
+        # If the store is unchanged, the next round could plan the same actions again, so leave it to the poll timer.
         if self.reader.snapshot is not store_before:
             self._due.set()
 
     async def _apply(self, effect: Effect) -> bool:
-        """Carry out one effect, and return whether the effects after it should still run."""
+        """Perform one reconciliation action, and return whether the actions after it should still run."""
         match effect:
             case Fetch():
                 await self.writer.fetch(effect)

@@ -56,7 +56,7 @@ class SlotState:
     layers: LayerRange | None = None  # This is set if ``--layers`` applies to the model.
     in_use: bool = False  # A request is running on the model or waiting for it.
     found_at: float = 0.0
-    wanted_digest: str = ""  # This is `Wanted.digest` from the last reconciliation.
+    wanted_digest: str = ""  # This is `DesiredModel.digest` from the last reconciliation.
     wanted_since: float = 0.0  # This is the time at which `wanted_digest` last changed.
     divided: bool = False  # The model is stored in its sharded form (see `Manifest`).
     retired: bool = False  # The host's KV type is outdated, and no request needs the host any more.
@@ -80,8 +80,9 @@ class Situation:
     now: float = 0.0
     own_models: Sequence[OwnEntry] = ()
     slots: Sequence[SlotState] = ()  # Slots are in creation order.
-    has_served: bool = False  # The node has had a model since it started.
-    adopted: Set[str] = frozenset()  # The node has adopted these digests from peers since it started.
+    has_served: bool = False  # This is true if the node has had any model since it started.
+    # These are the digests of the models that the node has started to serve because its peers serve them.
+    adopted: Set[str] = frozenset()
 
     # The next fields describe this node's participation in the model list.
     joined: Sequence[str] = ()  # These models were added on this node, although it does not otherwise follow the list.
@@ -93,10 +94,11 @@ class Situation:
     rekeyed: bool = False  # The mesh keys have changed, and the node has not met a peer since.
 
     store: StoreSnapshot | None = None  # This is None until the store has been read.
-    # This is when the store scan began. It is set only if the scan is fresh and its pulls are on the model list.
+    # This is the time at which the last scan of the store began. It is set only if that scan has just finished, and the
+    # newly pulled models that it found have been recorded on the model list.
     read_at: float | None = None
-    busy: Set[str] = frozenset()  # Effects are in progress for these model names.
-    # This maps a model name to its next attempt after a failed fetch.
+    busy: Set[str] = frozenset()  # Reconciliation actions are in progress for these model names.
+    # This maps a model name to the time at which its failed fetch may be retried.
     retry_at: Mapping[str, float] = field(default_factory=dict)
 
     def slot_named(self, name: str) -> SlotState | None:
@@ -108,7 +110,7 @@ class Situation:
         return self.slot_named(model.served_name) or next(same, None)
 
     def is_stored(self, record: ListRecord) -> bool:
-        """Whether the store has a listed model's files under the listed name. They may lack all weights."""
+        """Return whether the store has a listed model under its listed name. Metadata without weights is enough."""
         if not record.model.files:
             return True
         name = record.model.stored_name

@@ -40,11 +40,13 @@ class Slot:
         self.wanted = wanted
         self.config = config
         self.search = search
-        self.usage = usage or ModelUsage(now)  # The model's requests determine its demand.
+        # This tracks the model's requests, from which the demand for it is derived.
+        self.usage = usage or ModelUsage(now)
         self.local: LocalModel | None = None  # This is set once the model is found.
         self.host: ModelHost | None = None  # This is set while the model runs.
         self.refusal = NO_REASON  # This explains a permanent failure.
-        self.warning = warning  # This warns that the local copy was renamed in favour of the room's.
+        # This warning is set if the local version of the model was renamed because the room serves a different version.
+        self.warning = warning
         self.found: Signal[[LocalModel]] = Signal()
         self.failed: Signal[[]] = Signal()
         self._required = required
@@ -80,7 +82,7 @@ class Slot:
 
     @property
     def is_shown(self) -> bool:
-        """Whether the slot counts among the node's models. An adopted model counts only once it is found."""
+        """Whether the node lists this model. A model that is taken over from peers is listed only once it is found."""
         return self.config.model is not None or self.local is not None
 
     @property
@@ -97,7 +99,7 @@ class Slot:
 
     @property
     def reason(self) -> Reason:
-        """Why the model does not serve layers here, if that is known."""
+        """The reason why this node serves no layers of the model, if one is known."""
         if self.host is not None:
             return self.host.serving.reason
         return self.refusal or self.search.trouble

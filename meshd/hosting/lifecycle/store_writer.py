@@ -1,4 +1,4 @@
-"""Applies the effects that change the model store. `reconcile` decides which files to delete."""
+"""Performs the reconciliation actions that change the model store. `reconcile` decides which files to delete."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from meshd.models.eviction.service import Evictor
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store_thread import in_store_thread
 
-RELEASE_TIMEOUT_S: Final = (
-    5.0  # A hung store must not block shutdown. The next cleanup sweep does any work that was skipped.
-)
+# Releasing a stopped model's files may take this long, so that a hung store cannot block shutdown. The next cleanup
+# sweep does any work that was skipped.
+RELEASE_TIMEOUT_S: Final = 5.0
 
 
 class StoreWriter:
@@ -53,7 +53,10 @@ class StoreWriter:
         await self._reader.refresh()
 
     async def rename(self, effect: Rename) -> bool:
-        """Point a listed name at the list's files in the store. Return whether it referred to other files before."""
+        """Point a stored model name at the files that the room's model list specifies.
+
+        Return whether the name referred to other files before.
+        """
         name = effect.model.stored_name
         digest = effect.model.digest
         kept = await trio.to_thread.run_sync(self._store.prefer, name, effect.model.files)
@@ -64,9 +67,9 @@ class StoreWriter:
         return kept is not None
 
     async def adopt(self, effect: Adopt) -> str:
-        """Point the stored name of one of the node's own models at the digest that the room uses for it.
+        """Point a locally stored model name at the version (digest) that the rest of the room serves.
 
-        Return a warning that says where this device's copy is now; "" if it had none.
+        Return a warning that gives the new name of the local version, or "" if there was no local version.
         """
         name = effect.name
         digest = effect.digest

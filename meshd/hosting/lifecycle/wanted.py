@@ -36,7 +36,7 @@ class DesiredModel:
 
 
 def wanted(situation: Situation) -> dict[str, DesiredModel]:
-    """The models to serve, by name."""
+    """Return the models that this node should serve, keyed by name."""
     models = {own.name: _own(own, situation) for own in situation.own_models if _is_still_wanted(own, situation)}
     for record in _chosen(situation, own_names=list(models)):
         models.setdefault(record.model.served_name, _listed(record, situation))
@@ -110,7 +110,10 @@ def _expected_digest(slot: SlotState, situation: Situation) -> str:
 
 
 def takes_part(record: ListRecord, situation: Situation) -> bool:
-    """Return whether the settings allow serving a listed model. With only ``--layers`` set, just the first is allowed."""
+    """Return whether this node's settings allow it to serve a model from the room's model list.
+
+    A node that sets ``--layers`` but names no model serves only the first listed model.
+    """
     config = situation.config
     if config.room_models is not None or config.follows_room:
         return config.follows_room
@@ -169,10 +172,10 @@ def _to_adopt(situation: Situation, models: list[DesiredModel]) -> Offer | None:
 
 
 def _is_free(listed: DesiredModel | None, offer: Offer, situation: Situation) -> bool:
-    """Return whether this node may adopt its peers' model under the name that they use.
+    """Return whether this node may start serving its peers' model under the name that they use.
 
-    A listed model blocks the name unless its files cannot be fetched. The list is not changed, so the listed files take
-    the name back when they arrive.
+    An entry on the room's model list reserves the name, unless that entry's files cannot be fetched. The list is not
+    changed, so the name reverts to the listed files when they arrive.
     """
     if listed is None:
         return True

@@ -21,7 +21,7 @@ class PromptBoard:
         self.last_read = deque[ReadPrompt](maxlen=MAX_FINISHED_PREFILLS)
 
     def show(self, rows: _Rows) -> None:
-        """Include what ``rows`` returns in `reading`, until `hide`."""
+        """Register a callback that supplies progress rows for `reading`. Call `hide` to unregister it."""
         self._sources[rows] = None
 
     def hide(self, rows: _Rows) -> None:

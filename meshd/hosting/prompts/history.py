@@ -18,13 +18,16 @@ from meshd.status.documents import CacheMiss
 from meshd.status.prompts import MissReason
 from meshd.vocabulary import Hop, NodeStatus, Route
 
+# The history keeps at most this many prompts.
 MAX_PROMPTS: Final = 64
 MAX_HISTORY_BYTES: Final = 1 << 20
-# Smaller differences are ignored, because the cache may round down to a block, and unrelated chats share the start of
-# their template.
+# Differences in prefix length below this many tokens are ignored, because the cache may round down to a block, and
+# unrelated chats share the start of their template.
 _MATCH_TOLERANCE_TOKENS: Final = 64
-# A prompt's last tokens open the assistant's turn, and the next request may render them differently.
+# Changes in this many tokens at the end of a prompt are ignored. Those tokens open the assistant's turn, and the next
+# request may render them differently.
 _GENERATION_PROMPT_TOKENS: Final = 8
+# To detect repeated text, this many excerpts of an old prompt (`_SAMPLE_BYTES` each) are searched for in a new one.
 _SAMPLES_PER_COMPARISON: Final = 8
 _SAMPLE_BYTES: Final = 16 * ID_BYTES
 _MAX_PROMPTS_COMPARED: Final = 4
@@ -37,7 +40,7 @@ class StateHolder(NamedTuple):
     epoch: int
 
     def is_in(self, directory: Directory) -> bool:
-        """Whether the same engine still runs."""
+        """Return whether the engine that prefilled the prompt is still running."""
         member = directory.stage(self.hop)
         if member is None or member.state in (NodeStatus.DEAD, NodeStatus.LEFT):
             return False
@@ -92,7 +95,10 @@ class PromptHistory:
         self._prompts: list[PastPrompt] = []  # The newest prompt comes first.
 
     def keep(self, prompt: PastPrompt) -> None:
-        """Remember a prompt in place of those that it continues, and forget the oldest beyond the limits."""
+        """Add a prompt to the history, replacing any earlier prompts that it extends.
+
+        The oldest prompts are dropped if the history exceeds its limits.
+        """
         others = (
             past
             for past in self._prompts

@@ -15,6 +15,7 @@ from meshd.vocabulary import ModelSpec
 
 _DOUBLING_WIDTHS: Final = 4  # On a CPU, a token's cost doubles at a position of about this many times the hidden size.
 _PRIOR_WEIGHT: Final = 1500**3 / 12  # The prior slope has the same weight as 1,500 measured tokens.
+# A prefill counts as stalled once a chunk has taken this many times its expected duration, and at least `_OVERDUE_S`.
 _OVERDUE_CHUNKS: Final = 4
 _OVERDUE_S: Final = 10.0
 
@@ -47,7 +48,7 @@ class PrefillPace:
         self._products = 0.0
 
     def advance(self, read: int, now: float) -> None:
-        """Record that ``read`` positions are done. The first chunk is not timed, as it may have queued."""
+        """Record that the prefill has reached position ``read``. The first chunk is not timed, as it may have been queued."""
         tokens = read - self._read
         if tokens <= 0:
             return
@@ -80,7 +81,10 @@ class PrefillPace:
         return (end - self._read) * (first_s + slope * (self._read + end) / 2)
 
     def _line(self) -> tuple[float, float]:
-        """Return the cost of the token at position 0, and what each position adds. Neither is negative."""
+        """Return the fitted line: the seconds per token at position 0, and the increase per position.
+
+        Neither value is negative.
+        """
         mean_s = self._seconds / self._tokens
         middle = self._positions / self._tokens
         expected = mean_s * self._slowing / (1 + self._slowing * middle)

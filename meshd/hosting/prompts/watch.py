@@ -24,7 +24,8 @@ from meshd.vocabulary import ModelSpec, SessionId
 
 FIRST_PROGRESS_LOG_S: Final = 2.0
 PROGRESS_LOG_INTERVAL_S: Final = 20.0
-PREFIX_BREAKS_BEFORE_WARNING: Final = 3  # Fewer consecutive prefix changes may just be a user's edits.
+# A warning is logged after this many consecutive prompts have changed their prefix. Fewer may just be a user's edits.
+PREFIX_BREAKS_BEFORE_WARNING: Final = 3
 
 
 class PromptWatch:
@@ -38,12 +39,12 @@ class PromptWatch:
         self.history = PromptHistory(keep_s, needs_checkpoints=isinstance(spec, WindowedSpec | RecurrentSpec))
 
     def request(self, request: GenerationRequest, events: Observed) -> None:
-        """Follow a new request to its end."""
+        """Subscribe to a new request's events, in order to report its progress and outcome."""
         events.subscribe(_WatchedRequest(self, request).take)
 
 
 class _WatchedRequest:
-    """One request, from its arrival to its last line in the log."""
+    """Tracks one request, and logs its prefill progress and its outcome."""
 
     def __init__(self, watch: PromptWatch, request: GenerationRequest) -> None:
         self._watch = watch

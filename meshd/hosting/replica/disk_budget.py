@@ -27,22 +27,28 @@ from meshd.planning.room import Room
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import MB, LayerRange, NodeId
 
-# Measurements are infrequent because, on a small disk, each one reads every file's header.
+# The disk budget is measured only once in this many polls of the model's folder, because on a small disk each
+# measurement reads every file's header.
 POLLS_PER_MEASUREMENT: Final = 5
-CONFINED_S: Final = 300.0  # The restriction to stored layers expires after this long, when a peer may have a copy too.
+# A node with a full or read-only disk is restricted to the layers that it already stores for this long. By then a peer
+# may store those layers too.
+CONFINED_S: Final = 300.0
 
 
 def store_free_mb(root: Path) -> int:
     """Return the MB of disk space that the store in ``root`` may still use, even if it does not exist yet.
 
-    Blocking. Raises StateError.
+    This function blocks. Raises StateError.
     """
     with disk_errors(root):
         return usable_bytes(next((folder for folder in (root, *root.parents) if folder.is_dir()), root)) // MB
 
 
 def with_own_disk(room: Room, me: NodeId, local: LocalModel | None, root: Path) -> Room:
-    """Return ``room`` with this device's disk budget measured afresh, for a stored model or one not yet pulled. Blocking."""
+    """Return ``room`` with a new measurement of the disk space that this device has for a model.
+
+    ``local`` is None if the model has not been pulled yet. This function blocks.
+    """
     if local is not None and local.folder is None:  # The synthetic test model has no files.
         return room.with_ample_disks()
     if (own := room.device(me)) is not None:
@@ -103,7 +109,10 @@ class DiskBudget:
                 self._on_change()
 
     async def free_space(self, layers: LayerRange, in_use: Sequence[LayerRange], *, may_pull: bool) -> None:
-        """Evict other layers if the disk is too full for ``layers``. Raises StoreFull if those may be the last copy."""
+        """Delete other stored layers if the disk is too full for ``layers``.
+
+        Raises StoreFull if the layers to delete may not be stored anywhere else.
+        """
         folder = self._local.folder
         spec = self._local.spec
         await self.measure()
@@ -115,7 +124,7 @@ class DiskBudget:
 
     @asynccontextmanager
     async def confining(self) -> AsyncIterator[None]:
-        """If the load in this block fails for a disk that is full or read-only, confine the node to its stored layers."""
+        """Restrict the node to the layers that it already stores if the block fails because the disk is full or read-only."""
         try:
             yield
         except (StoreFull, StateError):
@@ -125,7 +134,7 @@ class DiskBudget:
             raise
 
     async def run(self, polled: Wakeup) -> None:
-        """Keep measuring until cancelled, in step with the poll of the model's folder."""
+        """Measure the disk budget after every few polls of the model's folder, until cancelled."""
         while self._local.folder is not None:
             for _ in range(POLLS_PER_MEASUREMENT):
                 await polled.wait()

@@ -62,13 +62,17 @@ MAX_REMOTE_DRAFT_STREAMS: Final = (
 )
 # A node without layers, or without its own draft model, unloads the draft model this long after the last request.
 KEEP_ALIVE_S: Final = 300.0
+# The service checks the draft model's health and memory, or looks for a pause between requests, at this interval.
 POLL_S: Final = 0.5
+# The store is searched for a suitable draft model at this interval.
 STORE_POLL_S: Final = 3.0
 INITIAL_BACKOFF_S: Final = 1.0
 MAX_BACKOFF_S: Final = 120.0
-# A load waits for a pause between requests for at most the draft model's size divided by this rate.
+# Loading a draft model is postponed until no request is running. The timeout for that wait is the draft model's size
+# divided by this rate.
 _PAUSE_BYTES_PER_S: Final = 2 * MB
-_MAX_VOCAB_DIFFERENCE: Final = 128  # Models of the same family pad their vocabularies differently.
+# The draft and target vocabularies may differ by this many tokens, because models of one family pad them differently.
+_MAX_VOCAB_DIFFERENCE: Final = 128
 _MIN_ACCEPTANCE_RATE: Final = (
     0.1  # A lower acceptance rate triggers a warning, after `_MIN_DRAFT_SAMPLES` draft tokens.
 )
@@ -94,7 +98,7 @@ class DraftService:
             ModelStore(config.store, config.state),
         )
         self._name = "" if config.draft in ("auto", "off") else config.draft  # This names the node's own draft model.
-        # This is the id used in `DraftInvite`, once it is known.
+        # This id identifies the draft model to peers (`DraftInvite`). It is empty until the model is known.
         self._model_id = self._name if is_hash_model(self._name) else ""
         self._invited_to = ""  # This is the draft model that a peer requested, if this node has none of its own.
         self._first_invited = trio.Event()
@@ -118,7 +122,7 @@ class DraftService:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """What is wrong with the draft model, for ``/status``."""
+        """Warnings about speculative decoding, for ``/status``."""
         trouble = self._problem if self._name and not self.guessing().nodes else ""
         trouble = self._load_delay() or trouble
         if (
@@ -144,7 +148,10 @@ class DraftService:
         return ""
 
     def guessing(self) -> DraftEstimate:
-        """Return what the draft model promises, or else the model's own head, for choosing a route."""
+        """Return the expected acceptance rate and cost of drafting, which are used to choose a route.
+
+        The estimate is for the draft model if one is ready, and otherwise for the target model's own draft head.
+        """
         if self._guesses is not None and (ready := self._guesses[1].ready((), self._loaded)):
             return DraftEstimate(self._guesses[0].chance, next(iter(ready.values())).time.seconds, tuple(ready))
         has_head = own_head in self.sources and self._served.local is not None and self._served.local.draft_head
@@ -179,7 +186,7 @@ class DraftService:
             self._pause_s = min(2 * self._pause_s, MAX_BACKOFF_S) if self._name else INITIAL_BACKOFF_S
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a ``draft.*`` stream."""
+        """Handle a peer's request to load a draft model or to generate draft tokens."""
         if message.kind == DraftInvite.KIND:
             drafter = await self._accept(DraftInvite.read_untrusted(message))
             await stream.send(Ready(drafter.time.seconds).message())
@@ -239,7 +246,7 @@ class DraftService:
         return lately and bool(self._invited_to) and not self._roster.health.yielding
 
     def _lookup(self, _request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:
-        """The `DraftSource` of prompt lookup."""
+        """Return a source of draft tokens that uses prompt lookup decoding. This method is a `DraftSource`."""
         over = trio.Event()
         return LookupDrafts(lambda ids, add: self._respell(ids, add, over), over.set)
 
@@ -329,7 +336,7 @@ class DraftService:
         self._awaits_pause = False
 
     def _check_memory(self, size_bytes: int, *, more_bytes: int) -> None:
-        """Check that the node can lend ``more_bytes`` beyond what it has lent. Raises DoesNotFit."""
+        """Raise DoesNotFit unless the node can give draft models ``more_bytes`` of additional memory."""
         takes = f"it takes {size_bytes // MB} MB"
         if more_bytes > self._memory.left_bytes:
             raise DoesNotFit(f"{takes}, and the layers leave less of this node's --capacity-mb")
@@ -337,7 +344,7 @@ class DraftService:
             raise DoesNotFit(f"{takes}, which a long conversation of the last hour needs to survive a node failure")
 
     def _granted(self, gpus: tuple[GpuLimit, ...], small: ModelSpec) -> tuple[GpuLimit, ...]:
-        """Reserve memory for the draft model on the first GPU, and return the limit; empty if the GPU is full."""
+        """Reserve memory for the draft model on the first GPU and return its limit, or an empty tuple if the GPU is full."""
         granted = self._memory.gpus.grant(self, gpus[:1], small, small.whole)
         if gpus and not granted:
             full = self._memory.gpus.divided

@@ -97,7 +97,7 @@ class GpuFallback:
     def _takes_less(self, reason: str) -> bool:
         """Lower the GPUs' memory limits after an out-of-memory failure, and return whether they were lowered.
 
-        The capacity stays, since weights in RAM need only be mapped.
+        The node's total capacity is unchanged, because the weights that move to RAM only need to be memory-mapped.
         """
         before = self._placement
         if not (before.gpus and is_out_of_memory(reason)) or self._retreats >= MAX_OOM_RETRIES:

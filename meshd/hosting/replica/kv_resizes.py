@@ -11,7 +11,7 @@ from meshd.vocabulary import MB
 
 
 class KvResizes:
-    """Follows the `EngineHealth.resizes` of the engines in ``served``."""
+    """Logs and counts the KV cache resizes that the engines in ``served`` report."""
 
     def __init__(self, served: ServedModel, log: EventLog) -> None:
         self.counters: Counter[str] = Counter(kv_resizes=0)
@@ -20,7 +20,7 @@ class KvResizes:
         self._seen: dict[Engine, float] = {}  # This maps each engine to the time of its last reported resize.
 
     def look(self) -> None:
-        """Report the resizes that are new."""
+        """Log and count the KV cache resizes that have happened since the last call."""
         self._seen = {engine: self._seen.get(engine, 0.0) for engine in self._served.engines}
         for engine, seen_at in self._seen.items():
             for resize in (each for each in engine.health().resizes if each.at > seen_at):

@@ -16,17 +16,21 @@ from meshd.system.state_folder import write_whole
 from meshd.vocabulary import LayerRange
 
 RANGE_FILE: Final = "range.json"
+# The file remembers the layer ranges of at most this many models.
 _MAX_MODELS: Final = 64
 _WRITE_LOCK: Final = threading.Lock()  # Each model's election writes the file from its own thread.
 
 
 def read_last_range(state: Path, digest: str) -> LastRange | None:
-    """Return the last range held of this model; None if there is none or the file is damaged."""
+    """Return the layer range that this node last held of a model, or None if none is saved or the file is damaged."""
     return _read(state).get(digest)
 
 
 def write_last_range(state: Path, digest: str, last: LastRange) -> None:
-    """Save the range. A failed write only costs an election after the next reboot."""
+    """Save the layer range that this node holds.
+
+    Write errors are ignored, because the node can choose its layers again after a restart.
+    """
     with _WRITE_LOCK, contextlib.suppress(OSError):
         earlier = [_entry(*each) for each in _read(state).items() if each[0] != digest]
         document = {**_entry(digest, last), "earlier": earlier[: _MAX_MODELS - 1]}
@@ -38,7 +42,7 @@ def _entry(digest: str, last: LastRange) -> dict[str, object]:
 
 
 def _read(state: Path) -> dict[str, LastRange]:
-    """The ranges by digest, the newest first."""
+    """Return the saved layer ranges, keyed by model digest and with the newest first."""
     try:
         document = json.loads((state / RANGE_FILE).read_bytes())
         return {

@@ -65,7 +65,7 @@ class Weights:
         self._pull = pull
 
     async def lack(self, served: LocalModel, layers: LayerRange) -> bool:
-        """Whether `ensure` has anything to fetch."""
+        """Return whether any weights of ``layers`` are missing from the local disk."""
         return served.folder is not None and await trio.to_thread.run_sync(_lacking, served.folder, layers) is not None
 
     async def ensure(self, served: LocalModel, layers: LayerRange, progress: Callable[[float], None]) -> None:
@@ -124,7 +124,10 @@ class Weights:
 
 
 def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
-    """Return an error naming what ``layers`` lack. Raise it if the model was stored incomplete, as no fetch can fix that."""
+    """Return an error that names the missing weights of ``layers``, or None if all are stored.
+
+    The error is raised instead if the model's manifest itself lists missing files, because no fetch can fix that.
+    """
     with disk_errors(folder):
         try:
             tensors_of(folder, layers)
@@ -137,9 +140,12 @@ def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
 
 # --- the loader -------------------------------------------------------------------------------------------------------
 
+# An engine is given at most this many boundaries inside its layer range at which a route may enter or leave.
 MAX_INNER_BOUNDARIES: Final = 3
-# A smaller range is stored in one piece and loads too quickly to gain from overlapping with its download.
+# Layer ranges of at least this size start loading while they are still downloading. A smaller range is stored in one
+# piece and loads too quickly to gain from the overlap.
 MIN_LOAD_AHEAD_BYTES: Final = 1024 * MB
+# The progress of a load is logged at this interval.
 PROGRESS_S: Final = 5.0
 # A draft head must leave memory for this many tokens of context, unless --context sets the number.
 MIN_CONTEXT_WITH_DRAFT_HEAD: Final = 32_768
@@ -248,7 +254,7 @@ class StageLoader:
         return engine
 
     async def _loads_ahead(self, layers: LayerRange) -> bool:
-        """Whether the worker starts before the weights are fetched, and packs the layers as they arrive."""
+        """Return whether the worker should start before the download ends, and repack each layer's weights on arrival."""
         served = self._local
         packs = engine_of(served.spec.dtype).checks_weights and not (self._placement.gpus or served.embedder)
         is_large = served.spec.stored_bytes(layers) >= MIN_LOAD_AHEAD_BYTES

@@ -29,7 +29,8 @@ from meshd.links.rpc import ask_peer
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 
 POLL_S: Final = 1.0  # The engine's pairing status is polled at this interval.
-REQUEST_TIMEOUT_S: Final = 10.0  # An engine can respond only between forward passes.
+# A pairing request times out after this long. An engine can respond only between forward passes.
+REQUEST_TIMEOUT_S: Final = 10.0
 RETRY_S: Final = (2.0, 300.0)  # These are the initial and maximum delays of the exponential backoff.
 
 _Engine = tuple[NodeId, int, int]  # A peer's engine is identified by node id, epoch and generation.
@@ -46,7 +47,10 @@ class PairRequest(Packed, frozen=True):
 
 
 def partners(directory: Directory) -> list[tuple[Member, LayerRange]]:
-    """Return the peers with this node's arithmetic and some of its layers, each with the overlap, best first."""
+    """Return the candidates for tensor parallelism, best first, each with the layers that both nodes hold.
+
+    A candidate must compute bit-identical results, which means that it has the same `arith` hash.
+    """
     own = directory.me.advert.offer if directory.me and directory.me.routable else None
     if own is None or own.layers is None:
         return []
@@ -99,7 +103,7 @@ class PairingService:
         return engine if engine and engine.info.pairs and isinstance(engine, Pairing) else None
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a ``pair.*`` stream."""
+        """Handle a peer's request for this node to become its tensor-parallel partner."""
         ask, engine, directory = PairRequest.read_untrusted(message), self._engine, self._roster.directory
         if engine is None or not self._config.tensor_parallel or self._config.mesh is None:
             raise NotReady("it runs without --tensor-parallel")
@@ -158,7 +162,7 @@ class PairingService:
         return Borrow(addresses[0].host, PartnerPort.read_untrusted(answer).port, key, layers)
 
     async def _keep(self, engine: Pairing, partner: _Engine) -> str:
-        """Keep the pairing alive; return why it ends."""
+        """Monitor the pairing until it ends, and return the reason why it ended."""
         counted = 0
         while self._engine is engine and any(_engine_of(m) == partner for m, _ in partners(self._roster.directory)):
             borrowed = await engine.borrowed()  # No timeout is needed, because the supervisor terminates a hung worker.

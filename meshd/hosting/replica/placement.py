@@ -39,11 +39,14 @@ MIN_INTEGRATED_GPU_SPEEDUP: Final = (
 )
 # An integrated GPU needs no speedup if it adds more than this much memory that the CPU cannot use.
 _LARGE_INTEGRATED_GPU_MB: Final = 8192
-# Efficiency cores must give this speedup in the benchmark, because a real model's threads synchronise more often.
+# Efficiency cores are used only if they speed up the benchmark by this factor. The margin is needed because a real
+# model's threads synchronise more often than the benchmark's.
 _MIN_ALL_CORES_SPEEDUP: Final = 1.25
 _MIN_GPU_FRACTION: Final = 0.75  # Layers may use at least this fraction of a GPU's free memory.
-# For a smaller model, better partitioning would not repay the benchmark's start-up time.
+# A CPU-only node is benchmarked only for models of at least this size. For a smaller model, better partitioning would
+# not repay the benchmark's start-up time.
 _MIN_BENCHMARKED_MODEL_BYTES: Final = 256 * MB
+# A measured memory bandwidth is capped at this value.
 _MAX_MB_PER_S: Final = 1 << 30
 # A speed measured while other programs were busy is reused for this long, since they are probably still running.
 _BUSY_VALID_S: Final = 600.0
@@ -178,7 +181,7 @@ def ranked(config: Config, gpus: Sequence[device.Gpu]) -> list[device.Gpu]:
 
 
 async def expected_gpu_mb(config: Config, kind: EngineKind) -> int:
-    """Return what GPUs will add to the capacity of a node that has no model yet, if they pass their trial."""
+    """Return the MB that GPUs will add to the capacity of a node without a model, if they pass their test computation."""
     is_automatic = config.capacity_mb is None and config.device != "cpu"
     if not (is_automatic and kind.may_have_gpus()):
         return 0
@@ -309,13 +312,13 @@ def _too_small(config: Config, spec: ModelSpec, processor: Placement, gpu: devic
 
 
 def _smallest_part_mb(spec: ModelSpec) -> int:
-    """Return the MB of the smallest part worth putting on a GPU: the head, and one layer without its experts."""
+    """Return the MB of the smallest part worth putting on a GPU: the output head and one layer without its MoE experts."""
     sizes = zip(spec.layer_bytes, experts_of(spec).tensor_bytes, strict=True)
     return -(-(spec.head_bytes + min(size - sum(experts) for size, experts in sizes)) // MB)
 
 
 async def _rejection_reason(config: Config, kind: EngineKind, gpu: device.Gpu, processor: Placement) -> str:
-    """Run a trial on a GPU, and return why it is rejected (it fails, or is too slow), or ""."""
+    """Run a test computation on a GPU. Return the reason if the GPU fails or is too slow, and otherwise ""."""
     must_be_faster = _must_be_faster(config, gpu, processor)
     override = "(--device gpu takes it anyway)"
     if kind.gpu_trial is None:

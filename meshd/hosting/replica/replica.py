@@ -39,7 +39,9 @@ from meshd.planning.node_memory import GpuLedger, MemoryGrants, ModelUse, budget
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import Capability, LayerRange
 
-_RESIZE_TIMEOUT_S: Final = 10.0  # A hung engine allocates no more memory, and must not block other models from loading.
+# A load waits at most this long for other models' engines to shrink their KV caches. A hung engine allocates no more
+# memory, and must not block the load.
+_RESIZE_TIMEOUT_S: Final = 10.0
 _MEMORY_RETURN_DELAY_S: Final = 2.0  # The engines regain a draft model's memory within this time after it is unloaded.
 # Draft models cannot borrow a conversation's memory for this long, because another turn may follow.
 KV_RESERVATION_S: Final = 3600.0
@@ -123,8 +125,9 @@ class NodeMemory:
     def size_bytes(self, replica: Replica) -> int:
         """Return the bytes of the memory budget that are assigned to a replica.
 
-        A model with a smaller worker or device may have lowered the budget. Then all parts count for less, so that sizes and free
-        bytes still add up to the budget, and every node plans with the same numbers.
+        A model with a smaller worker or device may have lowered the budget below the total that is assigned. All
+        replicas' sizes are then scaled down, so that they still add up to the budget and every node plans with the same
+        numbers.
         """
         return replica.assigned_bytes * self._budget_bytes // max(self._budget_bytes, self._assigned_bytes, 1)
 
@@ -170,10 +173,10 @@ class NodeMemory:
 
     @property
     def _capacity_mb(self) -> int:
-        """The smallest capacity in MB among the replicas' placements.
+        """The smallest memory capacity in MB among the replicas' placements.
 
-        Among automatic capacities, only the one with the smallest worker counts, because larger workers are charged to
-        the budget.
+        Among the automatically sized placements, only that of the model with the smallest worker process counts,
+        because the overhead of larger workers is charged to the memory budget.
         """
         automatic = [each for each in self._replicas if each.placement.offer and each.footprint.worker_bytes]
         heavier = sorted(automatic, key=lambda each: each.footprint.worker_bytes)[1:]
@@ -208,7 +211,8 @@ class Replica:
         self._roster, self._log, self._links = roster, log, links
         self._config, self._local, self._served, self._memory, self._busy = config, local, served, memory, busy
         self.footprint, self.placement = footprint_of(local), placement
-        self.gpu_mb: Mapping[str, int] = {}  # This is the latest engine's `GpuLedger.occupied_mb`.
+        # This maps each GPU to the MB that the most recently started engine occupies on it.
+        self.gpu_mb: Mapping[str, int] = {}
         self.election: ElectionService | None = None  # `run` sets `election` and `supervisor`.
         self.supervisor: EngineSupervisor | None = None
         self._last = read_last_range(config.state, local.spec.digest)
@@ -248,7 +252,7 @@ class Replica:
 
     @property
     def in_memory(self) -> list[LayerRange]:
-        """The range of each engine that runs or starts. Pinned layers count at all times."""
+        """The layer range of each engine that is running or starting. Layers pinned by ``--layers`` are always included."""
         if (pinned := self._config.layers) is not None:
             return [pinned] if self.footprint.spec.whole.covers(pinned) else []
         return self._elector.in_memory if self._elector else []
@@ -298,7 +302,7 @@ class Replica:
         self.placement = placement
 
     def granted(self, placement: Placement, layers: LayerRange) -> Placement:
-        """Reserve GPU memory for the next engine beside the node's other models, and return its limited placement."""
+        """Reserve GPU memory for the next engine, and return ``placement`` limited to what other models leave free."""
         spec = self._local.spec
         ledger = self._memory.gpus
         gpus = ledger.grant(self, placement.gpus, spec, layers)
@@ -316,9 +320,9 @@ class Replica:
         self.kv.resize(kv_bytes)
 
     def reclaim(self, tokens: int) -> bool:
-        """Reserve KV cache against draft models, so that this node can take over a conversation of ``tokens`` tokens.
+        """Reserve enough KV cache for the failover of a conversation that is ``tokens`` long.
 
-        See `NodeMemory.reclaim`.
+        Draft models cannot borrow the reserved memory. See `NodeMemory.reclaim` for the result.
         """
         return self._memory.reclaim(self, self.kv.takeover_bytes(tokens))
 
