@@ -46,7 +46,7 @@ class SizedModel:
 
     @classmethod
     def found(cls, hit: SearchHit, store: ModelStore) -> SizedModel | None:
-        """Return the sizes of the model in a search result; None if its size is unknown. Blocking."""
+        """Return the sizes of the model in a search result, or None if its size is unknown. This method blocks."""
         if hit.stored_as and (model := store.find(hit.stored_as)):
             return cls.stored(model)
         return None if hit.size_mb is None else cls.estimated(hit.name, hit.size_mb * MB, hit.engine)

@@ -76,8 +76,10 @@ def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
 
 # --- the assignment ---------------------------------------------------------------------------------------------------
 
-_MIN_SPEEDUP: Final = 1.05  # A smaller decode speedup does not justify uneven stages, which slow down prefill.
-_MIN_SPEEDUP_FOR_SHORTER_CONTEXT: Final = 1.1  # A smaller speedup does not justify a shorter context.
+# Uneven stages are used only if they speed up decode by this factor, because they slow down prefill.
+_MIN_SPEEDUP: Final = 1.05
+# The context length is reduced only if that speeds up decode by this factor.
+_MIN_SPEEDUP_FOR_SHORTER_CONTEXT: Final = 1.1
 # These context lengths suffice for a long chat and for a coding agent, respectively.
 _AMPLE_TOKENS: Final = (32_768, 65_536)
 _MAX_PARTITIONS_EVALUATED: Final = 6  # The full assignment is computed for only this many of the fastest partitions.
@@ -134,7 +136,7 @@ def decide(spec: ModelSpec, devices: Sequence[RoomDevice], me: NodeId, settings:
 
 
 def assign(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> dict[NodeId, Decision]:
-    """Choose a layer range for every free device, given the ranges that the others hold."""
+    """Choose a layer range for every device that has none, given the ranges that the other devices hold."""
     fast = _fast_ranges(spec, devices, settings)
     return fast | _default_assignment(spec, with_decisions(devices, fast), settings).decisions
 
@@ -268,7 +270,7 @@ def fits(sizes: Sizes, device: RoomDevice, layers: LayerRange, settings: Electio
 def _begin(
     spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings
 ) -> tuple[_Assignment, list[RoomDevice]]:
-    """Return the initial state of an assignment, and the free devices in the order in which they choose."""
+    """Return the initial state of an assignment, and the unassigned devices in the order in which they get layers."""
     room = _Assignment(Sizes(spec, settings.stride), settings, devices)
     return room, sorted((d for d in devices if d.layers is None), key=lambda d: order(d, settings))
 
@@ -279,9 +281,9 @@ def _most_replicated(
     settings: ElectionSettings,
     cut: Callable[[_Assignment, list[RoomDevice]], None],
 ) -> _Assignment:
-    """Run the assignment ``cut`` with and without regard to sites, and return the result with more replicas.
+    """Run the assignment function ``cut`` twice, and return the result that has more replicas.
 
-    A tie goes to the assignment by sites.
+    The first run groups devices by location (site), and the second ignores location. The first wins a tie.
     """
     room, free = _begin(spec, devices, settings)
     cut(room, free)
@@ -353,7 +355,10 @@ class _Assignment:
         return device.is_lane(self.sizes, self.settings)
 
     def reach(self, device: RoomDevice, start: int, limit: int, tokens: int) -> int:
-        """Return the largest end, up to ``limit``, of a range that fits the device with KV cache for ``tokens``."""
+        """Return the end of the longest layer range from ``start`` that fits on the device.
+
+        The range ends at ``limit`` or earlier, and leaves enough memory for a KV cache of ``tokens`` tokens.
+        """
 
         def short(end: int) -> bool:
             return self.sizes.tokens(LayerRange(start, end), device.capacity_mb) < tokens
@@ -366,7 +371,7 @@ class _Assignment:
 
 
 def _fill(room: _Assignment, free: list[RoomDevice], level: int, *, generous: bool) -> list[RoomDevice]:
-    """Raise layers above ``level`` replicas as far as possible; return the devices left over."""
+    """Assign ``free`` devices to the layers that have at most ``level`` replicas, and return the unused devices."""
     why = "gap" if level == 0 else "thin"
     for run in sorted(runs_at_most(room.replicas, level), key=lambda run: (-len(run), run.start)):
         if not free:
@@ -385,7 +390,7 @@ def _fill(room: _Assignment, free: list[RoomDevice], level: int, *, generous: bo
 
 
 def _complete(room: _Assignment, site: str, free: Iterable[RoomDevice], *, generous: bool) -> None:
-    """Give a site the layers that it lacks, if its own free devices can hold them all."""
+    """Complete a replica of the model within one location (site), if its unassigned devices can hold all missing layers."""
     local = {d.node_id: d for d in free if d.site == site and d.node_id not in room.decisions}
     alone = _Assignment(room.sizes, room.settings, [d for d in room.holders if d.site == site])
     _fill(alone, list(local.values()), 0, generous=generous)
@@ -397,9 +402,9 @@ def _complete(room: _Assignment, site: str, free: Iterable[RoomDevice], *, gener
 
 
 def _team(room: _Assignment, free: Sequence[RoomDevice], run: LayerRange) -> list[RoomDevice]:
-    """Return the fewest free devices that together hold the layers ``run``, in layer order; empty if none do.
+    """Return the smallest group of unassigned devices that can hold the layer range ``run``, in pipeline order.
 
-    The largest are chosen first.
+    The largest devices are chosen first. The list is empty if no group is large enough.
     """
     for size in range(1, min(len(free), len(run)) + 1):
         teams = [_in_stage_order(free[:size])]
@@ -419,7 +424,8 @@ def _team(room: _Assignment, free: Sequence[RoomDevice], run: LayerRange) -> lis
 def _in_stage_order(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
     """Return the devices in the order in which they take consecutive layer ranges.
 
-    Each site's devices follow each other. Large devices take the ends, where embedding and head are.
+    Devices at the same site are adjacent. The largest devices take the first and last stages, which also hold the
+    embedding and the output head.
     """
     *others, last = ([d for d in devices if d.site == site] for site in dict.fromkeys(d.site for d in devices))
     if not others:
@@ -430,9 +436,9 @@ def _in_stage_order(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
 def _reinforced(
     room: _Assignment, free: Sequence[RoomDevice], team: list[RoomDevice], run: LayerRange
 ) -> list[RoomDevice]:
-    """Add free devices to ``team`` where that lengthens the context by the margin.
+    """Return ``team`` with unassigned devices added, if they lengthen the context by more than `settings.margin`.
 
-    None is added if they could form another replica instead.
+    No device is added if the unassigned devices could form another replica instead.
     """
     tokens = _longest(room, team, run)
     if tokens >= room.sizes.spec.context or _team(room, free[len(team) :], run):
@@ -450,9 +456,9 @@ Stages = list[tuple[RoomDevice, LayerRange]]
 def _stages(
     room: _Assignment, team: Sequence[RoomDevice], run: LayerRange, tokens: int = 0, limit_ms: float | None = None
 ) -> Stages:
-    """Split the layers ``run`` among ``team`` in order; empty if the devices cannot cover them.
+    """Partition the layer range ``run`` among the devices in ``team``, in order. Return [] if it does not fit.
 
-    Each stage has KV cache for ``tokens``, and takes at most ``limit_ms``.
+    Each stage must have memory for a KV cache of ``tokens`` tokens, and may take at most ``limit_ms`` per token.
     """
     at, stages = run.start, []
     for device in team:
@@ -511,11 +517,12 @@ def _recut(room: _Assignment, stages: Stages, i: int, cut: int, slack_ms: float)
 
 
 def _window(room: _Assignment, device: RoomDevice, runs: Iterable[LayerRange], *, gap: bool) -> LayerRange | None:
-    """Return the best part of the runs that fits the device; None if no layer fits.
+    """Return the best layer range within ``runs`` that fits on the device, or None if no layer fits.
 
-    1. In a gap, prefer the model's ends: embedding and head need the large budgets, which choose first.
-    2. Elsewhere, among windows at least half as wide as the widest, prefer those on existing boundaries.
-    3. Then prefer the widest, those that leave no fragment, and the slowest layers.
+    1. If the layers have no replica (``gap``), prefer the first or last layers of the model. The embedding and the
+       output head need the largest devices, which are assigned first.
+    2. Otherwise, among ranges at least half as long as the longest, prefer those on existing shard boundaries.
+    3. Then prefer the longest range, then one that leaves no fragment, and then the one with the slowest layers.
     """
     windows = _windows(room, device, runs, everywhere=False) or _windows(room, device, runs, everywhere=True)
     if not windows:
@@ -537,9 +544,10 @@ def _window(room: _Assignment, device: RoomDevice, runs: Iterable[LayerRange], *
 
 
 def _windows(room: _Assignment, device: RoomDevice, runs: Iterable[LayerRange], *, everywhere: bool) -> set[LayerRange]:
-    """Return candidate ranges within ``runs`` that fit the device.
+    """Return candidate layer ranges within ``runs`` that fit on the device.
 
-    They are aligned to the runs' ends and to other nodes' boundaries, or with ``everywhere`` start at any layer.
+    The candidates are aligned to the ends of ``runs`` and to other nodes' shard boundaries. If ``everywhere`` is true,
+    they may start at any layer.
     """
     windows: set[LayerRange] = set()
     for run in runs:

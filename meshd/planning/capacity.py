@@ -16,6 +16,7 @@ from meshd.vocabulary import MB
 RUNTIME_MB: Final = 330
 MAX_CAPACITY_MB: Final = 1 << 40  # An advertised capacity above one exabyte is invalid.
 HEADROOM_MB: Final = 256  # This much memory is left for the OS and other programs.
+# The planner assumes this compute time per layer for a device that has no valid measurement.
 _UNKNOWN_LAYER_MS: Final = 5.0
 
 

@@ -13,7 +13,7 @@ from meshd.vocabulary import ModelSpec, NodeId
 
 @dataclass(frozen=True, slots=True)
 class MemoryRead:
-    """The bytes that one token reads from one memory of a node, and the time that takes.
+    """The bytes of weights that are read per token from one GPU or from RAM, and the time that this takes.
 
     ``memory`` is the index of a GPU, or `offload.RAM`.
     """

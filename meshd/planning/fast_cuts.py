@@ -21,7 +21,9 @@ from meshd.vocabulary import GpuMemory, LayerRange, ModelSpec, NodeId
 _MAX_PERMUTED_DEVICES: Final = (
     5  # Every subset and order of this many devices is tried. Each extra device doubles the cost.
 )
-_MAX_DEVICES: Final = 12  # Slower devices, up to this total, are tried only for the first layers and in a fixed order.
+# The search considers at most this many devices. Those beyond `_MAX_PERMUTED_DEVICES` are tried only for the first
+# layers and in a fixed order.
+_MAX_DEVICES: Final = 12
 
 
 class FastCut(NamedTuple):
@@ -38,7 +40,7 @@ _Steps = dict[int, list[tuple[int, int]]]  # This maps a start layer to its (end
 
 
 def fast_cuts(sizes: Sizes, devices: Sequence[RoomDevice], reach: Reach) -> list[FastCut]:
-    """Return the best split of the layers for each subset of free devices that is tried, the fastest first."""
+    """Return the best partition of the layers for each searched subset of unassigned devices, sorted fastest first."""
     free = sorted((device for device in devices if device.layers is None), key=_fastest_first)
     hops = fastest_hops(sizes.spec, devices)
     ordered = [(device.node_id, _steps(sizes, device, reach)) for device in free[:_MAX_PERMUTED_DEVICES]]

@@ -13,6 +13,7 @@ from meshd.vocabulary import MB
 
 TRIAL_RUN: Final = "trial run"
 WINDOW_S: Final = 60.0  # Progress rates are measured over a sliding window of this length.
+# A measured progress rate is used only once it spans at least this long.
 _MIN_MEASUREMENT_S: Final = 2.0
 # A phase often starts slowly. A rate this many times slower than usual is reported only after it has been measured
 # for `_CONFIRM_S` seconds, or over `_CONFIRM_FRACTION` of the phase.
@@ -28,7 +29,8 @@ _TYPICAL_MB_PER_S: Final = {
     "proving": 3000,
 }
 _OTHER_MB_PER_S: Final = 400  # This rate applies to all other phases, such as copying a file.
-_START_S: Final = 2.0  # This fixed overhead covers the election and the first prompt.
+# This fixed overhead is added to every estimate, for assigning the layers and processing the first prompt.
+_START_S: Final = 2.0
 
 
 class WaitPhase(NamedTuple):
@@ -74,9 +76,9 @@ class Estimator:
         self._samples: dict[Hashable, deque[_Sample]] = {}
 
     def left_s(self, worker: Hashable, phases: Sequence[WaitPhase], now: float) -> float | None:
-        """Return the seconds that ``phases`` still take, of which the first is under way.
+        """Return the estimated seconds until all ``phases`` are complete. The first phase is in progress.
 
-        Return None if it has stalled, or if a long estimate rests on too short a measurement.
+        Return None if that phase has stalled, or if it seems unusually slow but has been measured only briefly.
         """
         current, *later = phases
         oldest = self._note(worker, _Sample(now, current))

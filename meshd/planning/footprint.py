@@ -100,7 +100,10 @@ class Sizes:
         return min(tokens_held(self.spec, layers, left), self.spec.context)
 
     def reach(self, start: int, budget: int, limit: int) -> int:
-        """The largest boundary ``end <= limit`` such that ``start..end`` fits; ``start`` if not even one layer does."""
+        """Return the last shard boundary, up to ``limit``, such that the layers from ``start`` fit in ``budget`` bytes.
+
+        Return ``start`` if nothing fits.
+        """
         left = budget - (self.spec.embed_bytes if start == 0 else 0)
         end = min(limit, bisect_right(self._sums, self._sums[start] + left) - 1)
         # This loop runs at most once, when the output head does not fit.
@@ -111,7 +114,11 @@ class Sizes:
         return max(self._boundaries[bisect_right(self._boundaries, max(end, 0)) - 1], start)
 
     def reach_back(self, end: int, budget: int, limit: int) -> int:
-        """The smallest boundary ``start >= limit`` such that ``start..end`` fits; ``end`` if not even one layer does."""
+        """Return the first shard boundary, from ``limit`` on, such that the layers up to ``end`` fit in ``budget``
+        bytes.
+
+        Return ``end`` if nothing fits.
+        """
         start = end
         while start > limit and self.bytes(start - 1, end) <= budget:
             start -= 1

@@ -26,7 +26,8 @@ from meshd.planning.token_time import placed
 from meshd.status.coverage import counts, runs_at_most
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
-_MAX_MOVES_PER_DEVICE: Final = 4  # This limit bounds the cost of a forecast.
+# A forecast simulates at most this many layer reassignments per device, which bounds its running time.
+_MAX_MOVES_PER_DEVICE: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +125,7 @@ def _elected(room: Room, model: Footprint) -> dict[NodeId, Decision]:
 def _move_into_gap(
     model: Footprint, devices: Sequence[RoomDevice], settings: ElectionSettings
 ) -> dict[NodeId, Decision]:
-    """Return the next move that helps to close a gap left by the planner, or {} if there is none."""
+    """Return the next layer reassignment that helps to cover layers that the planner left out, or {} if there is none."""
     holders = sorted((device for device in devices if device.layers), key=lambda device: order(device, settings))
     has_gap = 0 in counts((device.layers for device in holders if device.layers), model.spec.num_layers)
     if not has_gap or sum(device.budget(settings) for device in holders) < model.weight_bytes:
@@ -138,11 +139,10 @@ def _move_into_gap(
 
 
 def plan_models(wanted: Sequence[tuple[Room, Footprint]], *, without: int | None = None) -> list[ModelPlan]:
-    """Forecast the layers of several models before the first request, if every device serves all of them.
+    """Forecast the layer placement of several models before any request, assuming that every device serves them all.
 
-    ``without`` is as in `plan`.
-
-    Each model comes with its own view of the same devices, since a disk may have one model and no space for another.
+    ``without`` is the index of a device to remove afterwards. Each model is paired with its own `Room` of the same
+    devices, because a disk may already store one model and have no space for another.
     """
     room = wanted[0][0]
     settings = room.settings

@@ -32,7 +32,8 @@ class ModelPart:
     movable: bool = True
     pinned_by_turn: bool = True  # A shard cannot be evicted while it is loading or during its model's time slice.
     serving: bool = False
-    why: str = field(default="stay", compare=False)  # `Decision` lists the values.
+    # This is the reason for the assignment. `Decision` lists the possible values.
+    why: str = field(default="stay", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,9 +107,9 @@ class Layout:
         return next((model for model in self.models if model.digest == digest), None)
 
     def resolved(self, footprint: Footprint, devices: Iterable[RoomDevice], exclusive: frozenset[NodeId]) -> Layout:
-        """Return a copy of the layout with one model's ranges replaced by those of ``devices``.
+        """Return a copy of the layout with one model's layer ranges replaced by those of ``devices``.
 
-        These are the ranges that its election expects, given the claims.
+        The caller passes the ranges that it expects the nodes to hold once their pending claims are resolved.
         """
         spec, known = footprint.spec, {device.node_id: device for device in devices}
         old = self.model(spec.digest) or PlannedModel(spec.digest, spec.num_layers, frozenset(), footprint)

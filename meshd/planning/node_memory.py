@@ -33,7 +33,7 @@ _LEGACY_KV_STEP_TOKENS: Final = 256
 class ModelUse:
     """One model's use of a node's memory.
 
-    ``in_memory`` has the range of each engine that runs or starts, the serving one first.
+    ``in_memory`` lists the layer range of each engine that is running or starting. The serving engine comes first.
     """
 
     footprint: Footprint
@@ -116,7 +116,8 @@ def released_tokens(spec: ModelSpec, layers: LayerRange, capacity_mb: int, model
 
 # --- draft models -----------------------------------------------------------------------------------------------------
 
-# The KV cache of a longer context would be far larger than the draft model's weights.
+# A draft model gets one of these context lengths. The KV cache of a longer context would be far larger than its
+# weights.
 _DRAFT_CONTEXTS: Final = (8192, 4096, 2048)
 
 
@@ -158,8 +159,10 @@ MIN_POOL_GROWTH: Final = (
 WORKING_ROWS: Final = 40
 # Disk-backed weights leave memory free for a pass of this many tokens. Reallocating a KV pool needs the same amount.
 RESERVED_ROWS: Final = 128
+# While disk-backed engines serve sessions, the in-memory engine keeps space to grow its KV cache by this factor.
 _POOL_GROWTH_FACTOR: Final = 1.5
-_MEMORY_STEPS: Final = 64  # Grants change in steps of the total memory divided by this number.
+# An engine's memory allocation changes in steps of the model's total KV cache memory divided by this number.
+_MEMORY_STEPS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +179,7 @@ class KvUse:
     held_bytes: int = 0
     needed: bool = False
     state_bytes: int = 0
-    claimed_bytes: int = 0  # The engine's KV ledger never lends this memory to a spare.
+    claimed_bytes: int = 0  # The engine never lends this part of its memory to a disk-backed engine.
 
     @property
     def serves(self) -> bool:
@@ -290,9 +293,9 @@ class GpuLedger:
     def grant(
         self, owner: object, gpus: Sequence[GpuLimit], spec: ModelSpec, layers: LayerRange
     ) -> tuple[GpuLimit, ...]:
-        """Reserve GPU memory for these layers in place of the owner's last grant, and return the limit for each GPU.
+        """Reserve GPU memory for these layers, and return the resulting limit for each GPU.
 
-        GPUs that other engines fill are left out.
+        This replaces any earlier reservation by ``owner``. GPUs that other engines have already filled are omitted.
         """
         self.release(owner)
         for gpu in gpus:

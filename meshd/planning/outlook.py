@@ -14,7 +14,9 @@ from meshd.planning.planner import context_in, if_asked, plan
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange, NodeId
 
+# A peer has this long to make the change that the plan assigns to it.
 PEER_STEP_TIMEOUT_S: Final = 10.0
+# If a peer misses that timeout, the planner treats its layers as fixed for this long.
 PEER_EXCLUSION_S: Final = 20.0
 
 

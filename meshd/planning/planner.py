@@ -129,13 +129,16 @@ def _cover(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> L
 
 
 def _awaits_others(layout: Layout, model: PlannedModel) -> bool:
-    """Return whether the model's nodes are restarting, as after a power cut, and those present lack some layers on disk."""
+    """Return whether placement should wait for more nodes to finish restarting, for example after a power cut.
+
+    It should if the nodes that are already back do not store all layers.
+    """
     held = (part.layers for part in layout.parts if part.digest == model.digest)
     return bool(model.resuming) and 0 in counts(chain(held, model.stored.values()), model.num_layers)
 
 
 def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], settings: ElectionSettings) -> Layout:
-    """Reassign the layers of ``parts`` from scratch, if that improves context or speed by the margin.
+    """Repartition the shards in ``parts`` from scratch, if that improves context length or speed by `settings.margin`.
 
     This corrects the greedy choices of devices that joined one at a time.
     """
@@ -146,7 +149,10 @@ def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], se
 
 
 def _better(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
-    """Return ``anew`` if it wins by the margin in context, or in speed with an ample context; else ``usual``."""
+    """Return the layout ``anew`` if it is better than ``usual`` by `settings.margin`, and otherwise ``usual``.
+
+    A layout is better if it has a longer context, or if it is faster and its context is still long enough.
+    """
     is_faster = 0 < _token_us(anew, model) * (1.0 + settings.margin) < _token_us(usual, model)
     if is_faster and model.footprint is not None:
         enough = min(context_in(usual, model, settings), ample_context(model.footprint.spec))
@@ -165,7 +171,7 @@ def _token_us(layout: Layout, model: PlannedModel) -> int:
 
 
 def _longer(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
-    """Return the layout ``anew`` if it lengthens the model's context by the margin, else ``usual``."""
+    """Return the layout ``anew`` if it lengthens the model's context by `settings.margin`, and otherwise ``usual``."""
     gains = context_in(anew, model, settings) > context_in(usual, model, settings) * (1.0 + settings.margin)
     return anew if gains else usual
 
@@ -195,7 +201,8 @@ def _replicate(layout: Layout, covered: Iterable[PlannedModel], settings: Electi
 def _strengthen(layout: Layout, covered: Collection[PlannedModel], settings: ElectionSettings) -> Layout:
     """Assign layers to the devices that still hold nothing.
 
-    An exclusive device gets layers of its own model, covered or not. The others prefer a model in use.
+    A device that serves only one model gets layers of that model, even if the model is incomplete. For other devices,
+    recently used models are preferred.
     """
     chosen = {
         node: max(
@@ -224,7 +231,10 @@ def _strengthen(layout: Layout, covered: Collection[PlannedModel], settings: Ele
 
 
 def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
-    """Evict other models' surplus replicas from the default model's nodes, if its context grows by the margin."""
+    """Lengthen the default model's context by evicting other models' surplus replicas from its nodes.
+
+    Nothing is evicted unless the gain exceeds `settings.margin`.
+    """
     default = next((model for model in covered if model.position == 0), None)
     if default is None:
         return goal
@@ -239,7 +249,7 @@ def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel]
 
 
 def _should_yield(other: PlannedModel, model: PlannedModel) -> bool:
-    """Whether ``model`` outranks ``other`` as the default (first) model, because ``other`` is in no greater demand."""
+    """Return whether ``model`` has priority because it is the default model and ``other`` is not in higher demand."""
     is_default = model.position == 0 < other.position
     return is_default and other.demand <= min(model.demand, Demand.RECENT)
 
@@ -257,7 +267,7 @@ def _unneeded(layout: Layout, model: PlannedModel) -> list[ModelPart]:
 
 
 def _surplus(layout: Layout, model: PlannedModel, target: int) -> Iterator[ModelPart]:
-    """Yield the parts of other models that may be evicted for one more replica of ``model``."""
+    """Yield the shards of other models that may be evicted to make space for another replica of ``model``."""
     for other in _others(layout, model):
         less_wanted = other.demand < Demand.RECENT <= model.demand or _should_yield(other, model)
         yield from _dispensable(layout, other, model, 1 if less_wanted else target)
@@ -285,7 +295,7 @@ def _with_replica(
 ) -> Layout | None:
     """Add a replica of the least replicated layers, evicting groups of ``victims`` in order until it fits.
 
-    None if it never does.
+    Return the new layout, or None if the replica does not fit even after all evictions.
     """
     # A model without a full replica cannot serve, so it may be repartitioned.
     own = [] if model.replicas(layout.parts) else layout.movable(model)
@@ -351,9 +361,10 @@ def _filled(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> 
 def _devices(
     layout: Layout, model: PlannedModel, footprint: Footprint, sharing: Collection[NodeId], settings: ElectionSettings
 ) -> list[RoomDevice]:
-    """Return the devices to plan a model on: its holders, its exclusive devices, and the ``sharing`` nodes.
+    """Return the devices to consider when placing a model.
 
-    A sharing node counts with only its free memory.
+    These are the devices that hold its layers, those that serve no other model, and the ``sharing`` nodes, which divide
+    their memory among models. Only the free memory of a sharing node counts as capacity.
     """
     held = {part.node: part.layers for part in layout.parts if part.digest == model.digest}
     devices = []
@@ -371,7 +382,7 @@ def _devices(
 def _gpus_left(gpus: Iterable[GpuMemory], taken_mb: int) -> tuple[GpuMemory, ...]:
     """Return the GPUs with ``taken_mb`` subtracted from their memory, in order.
 
-    The models that a node has already have filled its GPUs first.
+    This accounts for the node's loaded models, which use GPU memory before RAM.
     """
     left = []
     for gpu in gpus:

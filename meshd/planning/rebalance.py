@@ -152,7 +152,10 @@ class _View:
         return _Coverage(held.count(0), deficit(held, target), min(target, *held))
 
     def reachable(self) -> Iterable[LayerRange]:
-        """Return ranges within budget that start at a boundary, at a gap or inside the old range, or that extend it."""
+        """Return the candidate layer ranges that this node could move to within its memory budget.
+
+        A candidate starts or ends at an existing shard boundary, or extends the node's current range.
+        """
         budget = self.mine.budget(self.settings)
         whole = LayerRange(0, self.sizes.num_layers)
         if self.lane:
@@ -170,7 +173,7 @@ class _View:
         return filter(self.sizes.allows, found - {self.old})
 
     def _grown(self, budget: int) -> set[LayerRange]:
-        """Return every range within ``budget`` that extends the old one at one end, as a step of shifting a boundary."""
+        """Return every layer range that extends the current range at one end and fits in ``budget`` bytes."""
         furthest = self.sizes.reach(self.old.start, budget, self.sizes.num_layers)
         earliest = self.sizes.reach_back(self.old.end, budget, 0)
         later = {LayerRange(self.old.start, end) for end in range(self.old.end + 1, furthest + 1)}
@@ -191,9 +194,9 @@ class _View:
         return token_us(self.sizes.spec, self.devices) if speeds_matter(self.devices) else 0
 
     def _slows_answers(self, new: LayerRange) -> bool:
-        """True if moving to ``new`` slows the fastest route without raising the lowest replica count.
+        """Return whether moving to ``new`` would slow down the fastest route without raising the lowest replica count.
 
-        Growth is judged as if the neighbours had already shrunk.
+        If the range grows, the adjacent nodes are assumed to have dropped the overlapping layers already.
         """
         if not self._token_us or self.lane or self.worth(new).thinnest > self.now.thinnest:
             return False
@@ -201,7 +204,7 @@ class _View:
         return token_us(self.sizes.spec, [replace(self.mine, layers=new), *others]) > self._token_us
 
     def fits(self, new: LayerRange) -> bool:
-        """True if ``new`` is within budget and uncovers no layer."""
+        """Return whether the range ``new`` fits on this device, and moving to it leaves no layer without a replica."""
         budget = self.mine.budget(self.settings, self.sizes.table_bytes(new.start))
         within = self.sizes.bytes(new.start, new.end) <= budget
         return within and not self._leaves_gap(_difference(self.old, new), beside=self._beside(new))
@@ -237,7 +240,7 @@ class _View:
         return [(d.layers, d.budget(self.settings)) for d in self.others if d.layers and d.layers.end <= last]
 
     def _shifts_up(self, end: int, new_end: int) -> bool:
-        """Whether moving a boundary from ``end`` up to ``new_end`` newly lets the holders after it shift into a gap."""
+        """Return whether extending this range from ``end`` to ``new_end`` lets later stages shift to cover missing layers."""
         last = self.sizes.num_layers
         moved = {end: new_end}
         for theirs, budget in sorted(self._budgets, key=lambda held: held[0].end):
@@ -249,7 +252,7 @@ class _View:
         return any(edge != end and not self.replicas[edge] for edge in moved)
 
     def _shifts_down(self, start: int, new_start: int) -> bool:
-        """Whether moving a boundary from ``start`` down to ``new_start`` newly lets the holders before it shift into a gap."""
+        """Return whether extending this range from ``start`` back to ``new_start`` lets earlier stages cover missing layers."""
         moved = {start: new_start}
         for theirs, budget in sorted(self._budgets, key=lambda held: -held[0].start):
             for edge in [edge for edge in moved if edge - 1 in theirs]:
@@ -278,13 +281,16 @@ class _View:
         return "slow" if pays and not self._breaks_site(new) else ""
 
     def _breaks_site(self, new: LayerRange) -> bool:
-        """True if this node's site holds every layer now, and would have to cross to another after the move."""
+        """Return whether the nodes at this location (site) hold every layer now, but would not after the move."""
         local = [d.layers for d in self.others if d.layers and d.site == self.mine.site]
         before, after = (0 in counts([*local, mine], self.sizes.num_layers) for mine in (self.old, new))
         return after and not before
 
     def _adds_replicas(self, new: LayerRange, after: _Coverage) -> bool:
-        """True if moving elsewhere adds enough missing replicas. Growing or shrinking is judged by speed instead."""
+        """Return whether moving to a different layer range adds enough missing replicas to be worthwhile.
+
+        A move that only grows or shrinks the range is evaluated by speed instead.
+        """
         elsewhere = not self.old.covers(new) and (self.lane or not new.covers(self.old))
         return elsewhere and self.now.deficit - after.deficit >= max(1, len(new) // 5)
 
@@ -295,7 +301,10 @@ class _View:
         return any(there.fits(other) and there._adds_replicas(other, there.worth(other)) for other in there.reachable())
 
     def _speedup(self, new: LayerRange) -> float:
-        """Return the speed-up of the slowest affected layer; for growth, after the neighbour has shrunk."""
+        """Return the factor by which moving to ``new`` speeds up the slowest affected layer.
+
+        If the range grows, the adjacent node is assumed to drop the overlapping layers.
+        """
         if new.covers(self.old):
             return max((self._pair_gain(new, other) for other in self.others), default=0.0)
         return self._gain(new, self.passes, self.old)
@@ -318,7 +327,10 @@ class _View:
         return self._gain(new, throughput(others, self.sizes.num_layers), other.layers)
 
     def _shrunk(self, other: RoomDevice, new: LayerRange) -> RoomDevice | None:
-        """Return the adjacent device ``other`` without the layers that this node grows into; None for any other device."""
+        """Return a copy of the device ``other`` without the layers that this node would take over.
+
+        Return None unless the two ranges are adjacent and ``new`` takes part of the other range.
+        """
         if other.layers is None or (other.layers.end != self.old.start and other.layers.start != self.old.end):
             return None
         rest = _difference(other.layers, new)
@@ -329,7 +341,7 @@ class _View:
     def rank(self, move: Move) -> tuple[float, ...]:
         """Return a move's sort key: coverage first, then replicas, then speed, then the fewest new layers.
 
-        Of moves into a gap, one that goes on serving the old range comes first.
+        Among moves that cover missing layers, those that keep serving the old range during the load are preferred.
         """
         after = self.worth(move.layers)
         fresh = sum(len(part) for part in _difference(move.layers, self.old))

@@ -54,13 +54,13 @@ class RoomDevice:
         return cls(node_id, can.capacity_mb, sane_ms(0), None, site, can.gpus, can.ram_mb_per_s, can.disk_mb)
 
     def budget(self, settings: ElectionSettings, table_bytes: int = 0) -> int:
-        """Return the bytes of weights that fit both the device's memory and its disk, less ``table_bytes`` on the disk."""
+        """Return the bytes of weights that fit both in memory and on disk. ``table_bytes`` of the disk are set aside first."""
         return self._on_disk(weight_budget(self.capacity_mb, settings), table_bytes)
 
     def is_lane(self, sizes: Sizes, settings: ElectionSettings) -> bool:
-        """Whether the whole model fits this device so easily that it takes all layers.
+        """Return whether the device has enough memory to be assigned the whole model instead of a shard.
 
-        A node's only model may use the KV reserve.
+        If this is the node's only model, its weights may also use the memory reserved for the KV cache.
         """
         budget = self._on_disk(lane_budget(self.capacity_mb, settings), sizes.table_bytes(0))
         if self.shares:
@@ -81,7 +81,7 @@ def takes_work(node: Member | PeerEntry) -> bool:
 
 
 def takes_part(node: Member | PeerEntry) -> bool:
-    """Whether a node would get layers of a model: it `takes_work`, and is not on the block list."""
+    """Return whether a node is eligible for layers, which requires that it accepts work and is not blocked."""
     return takes_work(node) and not node.blocked
 
 

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from meshd.vocabulary import Stride, slowest_s
 
-# For this long, which allows several rounds of claims, a node may still claim layers that no node is loading.
+# Layers that no node is loading may still be claimed within this time, which allows for several rounds of the election.
 ELECTION_S: Final = 15.0
 
 
@@ -43,7 +43,8 @@ class ElectionSettings:
     kv_reserve: float = 0.2  # This fraction of the capacity is reserved for the KV cache.
     lane_fraction: float = 0.6  # A model that fits in this fraction of the capacity is loaded unsharded.
     stride: Stride = 1
-    margin: float = 0.2  # A move must speed up the slowest affected stage by this fraction.
+    # Layers are reassigned for speed only if the slowest affected stage gets faster by this fraction.
+    margin: float = 0.2
     settle_s: float = 2.0  # A node collects gossip for this long before its first decision.
     claim_s: float = 2.0  # A node waits this long between claiming layers and loading them.
     haste_s: float = 0.3  # This replaces `claim_s` while a request is waiting for the load.
@@ -53,8 +54,10 @@ class ElectionSettings:
     stalled_s: float = 30.0  # A claim expires after this long without progress.
     idle_s: float = 8.0  # Peers stop waiting for a free node that has claimed nothing for this long.
     move_every_s: float = 30.0
-    cool_down_s: float = 120.0  # After taking a range, a node waits this long before it moves for speed.
-    restart_s: float = 60.0  # After a peer leaves gracefully, nodes move only to fill gaps for this long.
+    # After taking a layer range, a node waits this long before it changes ranges to improve speed.
+    cool_down_s: float = 120.0
+    # For this long after a peer leaves gracefully, nodes change their ranges only to cover missing layers.
+    restart_s: float = 60.0
     resume_s: float = 15.0  # After all nodes restart, the first ones wait this long for the rest of their replica.
     hold_s: float = 60.0
     hold_answer_s: float = 5.0
@@ -62,7 +65,7 @@ class ElectionSettings:
 
     @classmethod
     def of(cls, config: NodeSettings, stride: Stride = 1) -> ElectionSettings:
-        """The settings of a node, for a model with that ``stride``."""
+        """Build the settings from a node's configuration. ``stride`` defines the model's valid shard boundaries."""
         return cls(config.target_replicas, config.kv_reserve, config.lane_fraction, stride)
 
     def for_weights(self, size_bytes: int) -> ElectionSettings:

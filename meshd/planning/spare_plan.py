@@ -24,8 +24,10 @@ from meshd.planning.footprint import Sizes
 from meshd.status.coverage import absent, counts, missing, runs_at_most, segments
 from meshd.vocabulary import MAX_SPARES, MB, LayerRange, ModelSpec, NodeId, NodeStatus, Spare, SpareDisk
 
+# A disk may serve layers only if it can read the weights that one token needs within this time.
 MAX_TOKEN_LATENCY_S: Final = 10.0
-# Files are slightly larger than their weights, and a spare that barely fits would soon be evicted.
+# Layers need this multiple of their weights' size in disk space. Files are slightly larger than their weights, and a
+# spare that barely fits would soon be evicted.
 _DISK_MARGIN: Final = 1.05
 
 
@@ -64,14 +66,17 @@ def spare_nodes(directory: Directory, digest: str) -> list[SpareNode]:
 
 
 def disks_have_all(nodes: Sequence[SpareNode], whole: LayerRange) -> bool:
-    """Whether the room has held the model before, and its disks still have every layer."""
+    """Return whether the model has been loaded before, and every layer is still stored on some node's disk."""
     stored = [layers for node in nodes for layers in node.stored]
     running = [spare.layers for node in nodes for spare in node.spares if spare.proven]
     return bool(stored) and not missing([*stored, *running, *(node.held for node in nodes if node.held)], whole)
 
 
 def lacking_a_replica(nodes: Sequence[SpareNode], num_layers: int, keeper: NodeId) -> list[LayerRange]:
-    """Return the layers that ``keeper`` could keep as a spare: those held by no node, or by just one other node."""
+    """Return the layers for which the node ``keeper`` could usefully keep a fallback on disk (a spare).
+
+    These are the layers that no node holds, or that only one other node holds.
+    """
     held = [node.held for node in nodes if node.held]
     own = [node.held for node in nodes if node.held and node.node_id == keeper]
     return runs_at_most(counts([*held, *own], num_layers), 1)
@@ -104,7 +109,7 @@ def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = F
 def unspared(
     sizes: Sizes, nodes: Sequence[SpareNode], plan: Mapping[NodeId, Sequence[LayerRange]], keeper: NodeId
 ) -> list[LayerRange]:
-    """Return the layers that ``keeper`` could keep as a spare, and that have no spare in the ``plan``."""
+    """Return the layers that have no on-disk fallback (spare) in ``plan``, although ``keeper`` could usefully keep one."""
     spared = [
         part for node in nodes for layers in plan[node.node_id] for part in missing(filter(None, [node.held]), layers)
     ]
@@ -112,7 +117,7 @@ def unspared(
 
 
 def _cover_unheld_layers(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[NodeId, list[LayerRange]]) -> None:
-    """Add spares of the layers that no node holds, at the nodes that have their files. The fastest disk comes first."""
+    """Update ``plan`` so that layers that no node holds run from the disks that store them, preferring the fastest."""
     there = [node.held for node in nodes if node.held]
     # Layers that are loading from local files will be ready as soon as a spare would be.
     there += [node.loading for node in nodes if node.loading and node.stores(node.loading)]
@@ -152,7 +157,7 @@ def _lateness(node: SpareNode, spare: Spare) -> int:
 def _unprotected(
     sizes: Sizes, nodes: Iterable[SpareNode], *, fill_gaps: bool
 ) -> Iterator[tuple[NodeId | None, LayerRange]]:
-    """Yield each range that needs a spare, with its only holder. Ranges without a holder come first."""
+    """Yield (holder, layers) for each range that has no second replica. Ranges without any holder come first."""
     whole = sizes.spec.whole
     holders = [(node.node_id, held) for node in nodes if node.held and (held := node.held.within(whole))]
     ranges = [held for _, held in holders]
@@ -170,7 +175,10 @@ def _place(
     first: Collection[NodeId],
     plan: dict[NodeId, list[LayerRange]],
 ) -> None:
-    """Add spares of ``gap`` to the plan, but only if the disks can hold all of it, since partial coverage is useless."""
+    """Assign the layers in ``gap`` to disks as fallbacks (spares), and add them to ``plan``.
+
+    Nothing is added unless all of the layers fit, because partial coverage is useless.
+    """
     if sizes.table_bytes(gap.start):  # A spare would have to keep the lookup table in memory.
         return
     added: dict[NodeId, LayerRange] = {}

@@ -39,7 +39,7 @@ def shares_of(
 ) -> list[tuple[NodeId, LayerRange]]:
     """Decide which device stores each layer range of a download, and return the pairs in layer order.
 
-    Empty if the disks do not hold them.
+    The list is empty if the disks cannot hold all layers.
     """
     pieces = [LayerRange(*ends) for ends in pairwise(spec.boundaries(settings.stride))]
     left_bytes = {device.node_id: device.free_bytes for device in devices}
@@ -72,7 +72,10 @@ def shares_of(
 
 
 def _planned(spec: ModelSpec, devices: Sequence[StoringDevice], settings: ElectionSettings) -> dict[NodeId, LayerRange]:
-    """Return each device's layers in a replica that fits both memory and disks, or failing that, only the disks."""
+    """Return each device's layers for one replica of the model.
+
+    The partition respects both memory and disk space if possible, and otherwise only disk space.
+    """
     by_disk = []
     by_both = []
     for device in devices:  # Treating disk space as the capacity, rather than as a cap on it, fills the disks evenly.

@@ -20,10 +20,11 @@ from meshd.planning.room import RoomDevice
 from meshd.vocabulary import MB, GpuMemory, LayerRange, ModelSpec
 
 HOP_US: Final = 2000  # The daemon and the LAN add this much latency to each stage.
-_MIN_BANDWIDTH_RATIO: Final = 1.2  # Smaller differences in bandwidth are measurement noise.
-_MIN_CPU_BANDWIDTH_RATIO: Final = (
-    2.0  # CPU measurements vary more, because other programs may have been using some cores.
-)
+# Devices count as unequal only if their memory bandwidths differ by this factor. Less is measurement noise.
+_MIN_BANDWIDTH_RATIO: Final = 1.2
+# This higher factor applies if there are no GPUs. CPU measurements vary more, because other programs may have been
+# using some cores.
+_MIN_CPU_BANDWIDTH_RATIO: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,9 +51,10 @@ class Fits:
 
 @dataclass(frozen=True, slots=True)
 class TooLarge:
-    """The verdict that a model does not fit: the room lacks at least ``short_mb`` MB for its weights.
+    """The result for a model that does not fit: the room lacks at least ``short_mb`` MB for its weights.
 
-    It would take ``more_devices`` like the room's largest, or a single larger one where the cause is `Shortage.UNCUT`.
+    ``more_devices`` is the number of additional devices needed, each as large as the room's largest. If the cause is
+    `Shortage.UNCUT`, a single larger device is needed instead.
     """
 
     cause: Shortage
@@ -67,9 +68,9 @@ class TooLarge:
 
 @dataclass(frozen=True, slots=True)
 class FitsFromDisk(TooLarge):
-    """A model that is too large for the memory, but runs slowly with ``disk_bytes`` on disks.
+    """The result for a model that exceeds the room's memory, but can run slowly with some weights on disk.
 
-    A token reads ``read_bytes`` of them.
+    ``disk_bytes`` is the size of those weights, and ``read_bytes`` is how much of them is read for each token.
     """
 
     disk_bytes: int

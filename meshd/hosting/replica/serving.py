@@ -47,6 +47,7 @@ from meshd.planning.settings import ElectionSettings
 from meshd.status.model import ENTRY_ONLY, NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Capability, LayerRange, NodeId
 
+# A tokenizer that failed to start is retried after this delay.
 RETRY_S: Final = 10.0
 
 
@@ -116,12 +117,12 @@ class ServingService:
 
     @property
     def starting(self) -> bool:
-        """Whether the model is here, and the first start of its tokenizer is under way."""
+        """Whether the model has been found, and the first attempt to start its tokenizer is still in progress."""
         return self.served.local is not None and not self._text_tried.is_set()
 
     @property
     def lacking(self) -> str:
-        """A message naming the engine this device lacks, or "". Without the engine it stays out of the election."""
+        """A message that names the missing inference engine, or "". A node without the engine is assigned no layers."""
         local = self.served.local
         if local is None or local.folder is None:
             return ""
@@ -160,13 +161,16 @@ class ServingService:
 
     @property
     def layers_in_use(self) -> list[LayerRange]:
-        """The layers whose files are needed to serve requests: those in memory, and spares that fill a coverage gap."""
+        """The layers whose files are needed to serve requests.
+
+        These are the layers in memory, and those that run from this disk because no node has them in memory.
+        """
         in_memory = self.replica.in_memory if self.replica else []
         return [*in_memory, *(self._spares.needed if self._spares else ())]
 
     @property
     def warnings(self) -> list[str]:
-        """Warnings that explain why this node does not store a spare that the room needs."""
+        """Warnings that explain why this node does not keep fallback layers on disk (a spare) that the room needs."""
         return self._spares.warnings if self._spares else []
 
     def recheck_engine(self) -> None:
@@ -184,7 +188,7 @@ class ServingService:
         return self._local
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve an ``election.*`` stream."""
+        """Pass a peer's ``election.*`` request to the service that negotiates this model's layer ranges."""
         if self.replica is None or self.replica.election is None:
             raise NotReady("this node takes no part in an election")
         await self.replica.election.serve_hold(peer, message, stream)
@@ -220,7 +224,7 @@ class ServingService:
                 await self._elect(nursery, served, replica, placing)
 
     async def _start_text(self, nursery: trio.Nursery, served: LocalModel) -> bool:
-        """Start the tokenizer. Return False if its process failed and a retry may help; a refusal is final."""
+        """Start the tokenizer. Return False if the attempt should be retried, and True on success or permanent failure."""
         try:
             await self.integrity.check_small_files()
         except MeshdError as error:  # A peer with valid files may join later.
@@ -242,7 +246,7 @@ class ServingService:
         )
 
     async def _keep_starting_text(self, nursery: trio.Nursery, served: LocalModel) -> None:
-        """Start the tokenizer, and retry, as memory may free up."""
+        """Start the tokenizer, and retry after temporary failures such as a lack of memory."""
         while True:
             final = await self._start_text(nursery, served)
             self._text_tried.set()
@@ -261,7 +265,7 @@ class ServingService:
         self._log.emit("failed", level="error", reason=error.message)
 
     async def _elect(self, nursery: trio.Nursery, served: LocalModel, replica: Replica, placing: Placing) -> None:
-        """Take part in the election of this model's ranges, until cancelled."""
+        """Negotiate this node's layer range with its peers and keep those layers loaded, until cancelled."""
         if self.lacking:
             await self._await_engine(nursery, served)
             self._move(replica, await placing())

@@ -17,15 +17,16 @@ from meshd.status.coverage import CoverageSegment, counts, covered, format_range
 from meshd.status.model import ModelState
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
 
-_MIN_LAYER_MS: Final = 0.05  # The synthetic test model may advertise a layer time of zero.
+# Advertised times per layer are raised to this minimum, because the synthetic test model may advertise zero.
+_MIN_LAYER_MS: Final = 0.05
 
 View = tuple[Directory, NodeFacts, ModelSpec | None]
-"""The inputs of every room document."""
+"""The inputs for building a status document: the member directory, this node's status and the model's spec."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hive:
-    """The room's coverage of one model. Segments' holder indexes refer to ``holders``."""
+    """A map of which nodes hold which layers of one model. Each of the ``stages`` refers to ``holders`` by index."""
 
     model: str
     digest: str
@@ -47,11 +48,11 @@ class Hive:
 
     @property
     def answers(self) -> bool:
-        """True while a request can find every layer, in memory or as a spare."""
+        """Whether the room can serve requests, because every layer is in memory or can run from a disk."""
         return self.num_layers > 0 and all(self.spare_replicas(gap) for gap in self.missing)
 
     def spare_replicas(self, layers: LayerRange, holders: Collection[NodeId] = ()) -> int:
-        """Return the fewest spares that any of these layers has, not counting spares on the ``holders``."""
+        """Return the lowest number of on-disk fallbacks (spares) of any of these layers, ignoring those on ``holders``."""
         spares = (spare.advert.offer.layers for spare in self.spares if spare.node_id not in holders)
         return min(counts(filter(None, spares), layers.end)[layers.start :])
 
@@ -94,7 +95,7 @@ class Hive:
 
 
 def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec | None = None) -> Hive:
-    """Return the coverage of the model ``digest``."""
+    """Return the map of which nodes hold which layers of the model with this digest."""
     serving = [member for member in _here(directory.focused(digest)) if member.advert.offer.digest == digest and digest]
     judged = spec is not None and spec.digest == digest
     holders = tuple(member for member in serving if _counts(member, directory, facts, judged=judged))
@@ -137,7 +138,7 @@ def view_of(models: Sequence[HostedModel], digest: str = "") -> View:
 
 
 def known_models(models: Sequence[HostedModel]) -> list[Hive]:
-    """Every model that a member advertises, this node's first."""
+    """Return the layer coverage of every model that a member advertises, starting with this node's own models."""
     directory = models[0].directory()
     own = [spec.digest for model in models if (spec := model.spec())] or [room_digest(directory, None)]
     offered = sorted(offer.digest for member in _here(directory) for offer in member.advert.offers)

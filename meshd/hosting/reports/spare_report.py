@@ -1,4 +1,7 @@
-"""Builds the spare fields of ``/mesh/hive``: readiness, the impact of a node failure, and why a node keeps no spare."""
+"""Builds the fields of ``/mesh/hive`` that describe spares, which are fallback layers that can run from disk.
+
+The fields report readiness, the impact of a node failure, and why a node keeps no spare.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ _NO_SPARE_MESSAGES: Final[dict[str, str]] = {
 
 
 def spares(directory: Directory, hive: Hive) -> Iterator[SpareReport]:
-    """Yield the spares of the nodes that are here, each with its state."""
+    """Yield a report for each range of on-disk fallback layers (spare) on the nodes that are present."""
     for member in present_members(directory.focused(hive.digest)):
         offer = member.advert.offer
         for spare in offer.spares if offer.digest == hive.digest else ():
@@ -35,7 +38,7 @@ def spares(directory: Directory, hive: Hive) -> Iterator[SpareReport]:
 
 
 def no_spare(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
-    """Yield the holders that keep no spare though one is needed, with their reasons."""
+    """Yield each node that should keep fallback layers on disk (a spare) but does not, with its reason."""
     for member in hive.holders if hive.answers else ():
         if word := member.advert.offer.no_spare:
             yield NodeRemark(directory.label(member.node_id), _NO_SPARE_MESSAGES.get(word, "its log says why"))
@@ -54,7 +57,10 @@ def pending(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
 
 
 def starting(directory: Directory, hive: Hive, loads: list[Arrival]) -> list[Arrival]:
-    """Return the missing layers that are about to run from disks, if these and the ``loads`` make the model whole."""
+    """Return the missing layers that are about to run from disk.
+
+    The result is empty unless these layers and the ongoing ``loads`` together complete the model.
+    """
     gaps = absent(_unserved(hive), [load.layers for load in loads])
     if hive.idle or absent(gaps, stored(directory.focused(hive.digest), hive.digest)):
         return []
@@ -62,7 +68,7 @@ def starting(directory: Directory, hive: Hive, loads: list[Arrival]) -> list[Arr
 
 
 def _unserved(hive: Hive, without: NodeId | None = None) -> list[LayerRange]:
-    """The layers that have neither a holder nor a spare."""
+    """Return the layers that no node can run, either from memory or from disk."""
     stages = (member for member in (*hive.holders, *hive.spares) if member.node_id != without)
     whole = [LayerRange(0, hive.num_layers)] if hive.num_layers else []
     return absent(whole, [layers for member in stages if (layers := member.advert.offer.layers)])

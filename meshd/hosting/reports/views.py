@@ -57,7 +57,7 @@ _ALWAYS_REPORTED_COUNTERS: Final = (
 
 
 def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, digest: str = "") -> HiveDocument:
-    """Build the document of ``GET /mesh/hive``, of the model ``digest`` or the room's."""
+    """Build the response of ``GET /mesh/hive`` for the model with this digest, or else for the default model."""
     hive = hive_of(directory, facts, digest or room_digest(directory, spec), spec)
     present = present_members(directory.focused(hive.digest))
     serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
@@ -123,7 +123,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
 
 
 def _spare_replicas(hive: Hive) -> list[tuple[int, int, int]]:
-    """Count the spares for each stage, and for each run of missing layers."""
+    """Return (start, end, number of on-disk fallbacks) for each stage and for each range of missing layers."""
     runs = {stage.layers: [hive.holders[at].node_id for at in stage.holders] for stage in hive.stages}
     runs |= {gap: [] for gap in hive.missing}
     return [(layers.start, layers.end, hive.spare_replicas(layers, runs[layers])) for layers in sorted(runs)]
@@ -150,7 +150,7 @@ def _coming(serving: Sequence[Member]) -> list[Arrival]:
 
 
 def _in_room(member: Member, directory: Directory, digest: str) -> bool:
-    """Whether a member is alive and serves this model or none yet. An entry without layers counts too."""
+    """Return whether a member is alive, and serves either this model or no model yet. It need not hold any layers."""
     alive = member.state is NodeStatus.ALIVE or member.node_id == directory.self_id
     return alive and member.advert.may_hold(digest)
 
@@ -175,7 +175,11 @@ def _others(present: Sequence[Member], digest: str) -> list[OtherModel]:
 
 
 def role_of(advert: Advert) -> str:
-    """Return a node's role: entry holds the first layers, tail the last, lane all of them; an observer holds none."""
+    """Return a node's role in the pipeline.
+
+    An "entry" holds the first layers, a "tail" the last, and a "middle" neither. A "lane" holds all layers, and an
+    "observer" holds none.
+    """
     layers = advert.offer.layers
     if layers is None:
         return "observer"
@@ -186,7 +190,7 @@ def role_of(advert: Advert) -> str:
 
 
 def peer_entry(member: Member, directory: Directory) -> PeerEntry:
-    """Describe a member as a PEER object of ``/mesh/peers``."""
+    """Build a member's entry in the response of ``/mesh/peers``."""
     advert = member.advert
     http = http_of(member)
     return PeerEntry(
@@ -307,7 +311,10 @@ def engine_of(advert: Advert) -> str | None:
 
 
 def http_of(member: Member) -> Endpoint | None:
-    """Return a member's HTTP address. A wildcard host is replaced by its link address, unless that is its router's."""
+    """Return a member's HTTP address.
+
+    A wildcard host is replaced by the host of the member's mesh address, unless that address belongs to its NAT router.
+    """
     http = member.advert.http
     own = [each for each in _addresses(member) if each in member.advert.addresses or not each.is_public]
     return http.reached_at(own) if http is not None else None
@@ -323,7 +330,11 @@ def _mesh_address(member: Member) -> str | None:
 
 
 def _addresses(member: Member) -> Sequence[Endpoint]:
-    """Return a member's link addresses, best first: its packets' source host, with the advertised port behind a port mapping."""
+    """Return a member's mesh addresses, best first.
+
+    The best is the source address of its packets. If the member advertises that host, the advertised port is used,
+    because it may be a port mapping.
+    """
     advertised, source = member.advert.addresses, member.source
     if source is None:
         return advertised

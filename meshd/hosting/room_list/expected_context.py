@@ -20,11 +20,10 @@ class ExpectedContexts:
         return {digest: tokens for digest, (_, tokens) in self._planned.items() if tokens}
 
     def replan(self, pulled: Sequence[Footprint], loaded: Sequence[Footprint], room_for: Callable[[str], Room]) -> None:
-        """Update the context forecast of one pulled model beside the ``loaded`` ones.
+        """Update one pulled model's context length forecast, assuming that it shares memory with the ``loaded`` models.
 
-        A store may have hundreds, so each call plans only one, new models first.
-
-        ``room_for`` returns the room for a digest.
+        A store may contain hundreds of models, so each call plans only one, and new models go first. ``room_for``
+        returns the devices that would serve the model with a given digest.
         """
         beside = [(room_for(each.spec.digest).as_it_limits(each), each) for each in loaded]
         models = {each.spec.digest: each for each in pulled}

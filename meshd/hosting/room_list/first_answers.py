@@ -60,7 +60,9 @@ class FirstAnswers:
             answers_alone = member.advert.offer.trial is not None and len(layers) == hive.num_layers
             work: dict[Hashable, list[WaitPhase]] = {(member.node_id, hive.digest): of_load(stage)}
             if trial is not None and not answers_alone:
-                if stage.name == "proving":  # The node is only waiting for the trial run.
+                # The node has loaded its layers, and is waiting for the trial run's reference outputs in order to
+                # verify them.
+                if stage.name == "proving":
                     work.clear()
                 work[hive.digest] = [WaitPhase(TRIAL_RUN, size_bytes, trial), WaitPhase("proving", stage.size_bytes)]
             times = [self._estimator.left_s(worker, phases, now) for worker, phases in work.items()]
@@ -74,7 +76,7 @@ class FirstAnswers:
         return None
 
     def _load_of(self, member: Member, hive: Hive, layer_bytes: int) -> tuple[LayerRange, WaitPhase] | None:
-        """Return the layers that a member is bringing up, and its present stage."""
+        """Return the layers that a member is loading or having verified, together with the current phase, or None."""
         offer = member.advert.offer
         if offer.digest != hive.digest:
             return None

@@ -38,7 +38,7 @@ class LeftOut:
         return found | self.without_kv_type(digest)
 
     def without_kv_type(self, digest: str) -> dict[str, Reason]:
-        """The nodes that offer a model, listed or not, but whose version lacks its KV type."""
+        """Return the nodes whose meshd version does not support a model's KV cache type, as a map from name to reason."""
         if self._list.table.kv_type(digest) == F16:
             return {}
         return {
@@ -55,7 +55,7 @@ class LeftOut:
         return [each for each in members if label(each.node_id) not in left_out and not each.advert.draining]
 
     def more_will_join(self, digest: str) -> bool:
-        """Whether nodes that do not offer a listed model yet are about to."""
+        """Return whether more nodes are about to start serving this model from the room's model list."""
         if self.reasons(digest) is None:
             return False
         return any(each.advert.offer.digest != digest for each in self.others(digest))

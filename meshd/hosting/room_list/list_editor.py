@@ -45,9 +45,11 @@ from meshd.signals import Signal
 from meshd.system.job_lines import JobLine
 from meshd.vocabulary import MB
 
+# A job that adds a model keeps only this many of its latest warnings.
 _MAX_WARNINGS: Final = 32
 _PULL_CANCEL_TIMEOUT_S: Final = 30.0
-_MAX_NAME_CHARS: Final = 190  # The limit leaves space for a dtype suffix.
+# A model name may have at most this many characters, which leaves space for a dtype suffix.
+_MAX_NAME_CHARS: Final = 190
 
 
 @dataclass(slots=True)
@@ -73,7 +75,7 @@ class Addition:
         self.kv_type = kv_type or self.kv_type
 
     def wait_for(self, pull: PullState) -> None:
-        """Show the progress of another node's pull."""
+        """Mark this job as waiting for another node's download of the same model, and mirror that download's progress."""
         self.state = structs.replace(pull, name=self.state.name, stage="waiting")
 
     def begin_download(self) -> None:
@@ -116,16 +118,21 @@ class ListEditor:
         self._reader = hosting.reader
         self._store = hosting.reader.store
         self.orders = NodeOrders(config, hosting)  # This handles changes that affect only this node.
-        self._additions: dict[str, Addition] = {}  # This holds running and failed additions.
+        # This holds the running and failed jobs that add a model, keyed by model name.
+        self._additions: dict[str, Addition] = {}
         self.changed: Signal[[]] = Signal()
         self.deleted: Signal[[str]] = Signal()
 
     def pulls(self) -> tuple[PullState, ...]:
-        """The pulls of this node, running or failed."""
+        """Return the state of each running or failed model download on this node."""
         return tuple(each.state for each in self._additions.values() if each.state.stage)
 
     def known(self) -> dict[str, ListEntry]:
-        """Return the models that are listed, or pulled here or on a node that follows the list, by name."""
+        """Return the known models, keyed by name.
+
+        A model is known if it is on the room's model list, or has been downloaded to this node or to a peer that
+        follows the list.
+        """
         found = {record.model.name: record.model for record in self._list.table.listed()}
         reported = (each for _, report in self._list.reports()[1:] if report for each in report.pulled)
         in_use = [*found, *self.offered()]
@@ -220,7 +227,7 @@ class ListEditor:
         addition.done.set()
 
     async def _take(self, known: ListEntry, addition: Addition) -> None:
-        """Complete an addition by listing its model."""
+        """Finish the job ``addition`` by putting its model on the room's model list."""
         if addition.kv_type:
             await self._choose_kv_type(known, addition.kv_type)
         addition.arrive(known)
@@ -294,7 +301,7 @@ class ListEditor:
         return describe(local) if local else None
 
     async def _pull(self, name: str, addition: Addition) -> ListEntry:
-        """Pull from the model's source, unless another node is doing so."""
+        """Download a model from its source. If another node is already downloading it, wait for that node instead."""
         addition.wait_for(PullState(name))
         await self._publish()
         while theirs := self._pulled_elsewhere(name):
@@ -386,7 +393,7 @@ class ListEditor:
         return unreached
 
     async def _delete_downloads(self, names: Sequence[str], ended: Sequence[Addition]) -> None:
-        """Delete what was downloaded here of these models, once their pulls have ended."""
+        """Delete this node's partial downloads of these models, after waiting for their cancelled pulls to stop."""
         with trio.move_on_after(_PULL_CANCEL_TIMEOUT_S):
             for addition in ended:
                 await addition.done.wait()
@@ -475,6 +482,6 @@ def _synthetic_model(given: str) -> ListEntry:
 
 
 def _under(name: str, known: ListEntry) -> ListEntry:
-    """Return the list entry renamed to ``name``, the room's name for it. This store may use another name."""
+    """Return a copy of the entry under ``name``, which is the model's name in the room. The local name may differ."""
     suffix = "" if "@" in name else "".join(known.given.partition("@")[1:])
     return structs.replace(known, name=name, given=name + suffix if known.files else known.given)

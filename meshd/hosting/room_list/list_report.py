@@ -68,7 +68,10 @@ class ListReporter:
         self._list.report(report.with_reasons(troubles))
 
     def _typed(self) -> dict[str, str]:
-        """Return the names that users typed on this device, by full model name. Those of the node's settings win."""
+        """Return a map from each full model name to the name that a user typed for it on this device.
+
+        Names in the node's settings take precedence.
+        """
         typed = dict(self._reader.typed)
         served = [stored_name(slot.name) for slot in self._hosts.shown()]
         for given in map(stored_name, self._config.models):
@@ -78,7 +81,7 @@ class ListReporter:
         return dict(list(typed.items())[-MAX_LISTED:])
 
     def _expect_contexts(self) -> None:
-        """Forecast the contexts of the models that are pulled and not served."""
+        """Update the context length forecasts of the models that are downloaded but not being served."""
         served = {host.digest for host in self._hosts}
         stored = islice(self._reader.snapshot.models.values(), MAX_LISTED)
         kv_type = self._list.table.kv_type
@@ -88,7 +91,7 @@ class ListReporter:
         self._expected.replan(pulled, [replica.footprint for replica in loaded if replica], self._room_for)
 
     def _room_for(self, digest: str) -> Room:
-        """Return a room of the nodes that would serve a listed model: this node, and those without their own models."""
+        """Return the devices that would serve a listed model: this node, and peers that have no configured models."""
         me = self._roster.self_id
         reports = [(member, report) for member, report in self._list.reports() if report]
         willing = [

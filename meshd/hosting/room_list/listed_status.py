@@ -70,7 +70,7 @@ class HostingNode(Protocol):
 
 
 class ListedJudge:
-    """Works out the state of each listed model, from the facts that `judge_listed` needs."""
+    """Determines the state of each model on the room's model list, by collecting the inputs for `judge_listed`."""
 
     def __init__(
         self, node: HostingNode, *, config: Config, model_list: ListService, hosts: HostTable, left_out: LeftOut
@@ -110,10 +110,10 @@ class ListedJudge:
         return ListedStatus(status.state, progress=progress, reason=status.reason, taken=is_woken_there)
 
     def _is_chosen(self, known: ListEntry) -> bool:
-        """Whether nodes are about to serve a model that none offers yet."""
+        """Return whether nodes are about to serve a model that no node advertises yet."""
         if self._hosts.slot_of(known) is not None:
             return True
-        # A node without its own models would choose these.
+        # These are the listed models that a node would serve if it had no models of its own.
         chosen = self._list.table.chosen(MAX_MODELS, lambda _record: True)
         return any(record.model.digest == known.digest for record in chosen)
 
@@ -125,7 +125,8 @@ class ListedJudge:
         if any(not each.advert.offer.digest and not each.advert.capability.capacity_mb for each in able):
             return ""  # A node that has unloaded its last model advertises no memory until it gets the next one.
         room = Room.of_members(able, ElectionSettings.of(self._config), known.digest)
-        # A nearly full disk may already store the model, which its node reports only once it offers the model.
+        # Ignore the disk limits of nodes that do not advertise the model yet, because a nearly full disk may already
+        # store it.
         room = room.with_ample_disks({each.node_id for each in able if each.advert.offer.digest != known.digest})
         host = self._hosts.host_of(known)
         is_too_large = host is not None and self._node.residency.too_large(host)
@@ -142,7 +143,10 @@ class ListedJudge:
         return f"the room {short}: `meshd invite` adds a device, and `meshd run` offers models that fit{others}"
 
     def _may_be_on_disks(self, known: ListEntry, hive: HiveDocument) -> bool:
-        """Return whether departed devices' layers will run from disk, or still may because the local disk is unchecked."""
+        """Return whether the layers of devices that have left may be able to run from the remaining disks.
+
+        Until the local disk has been checked, the result is optimistic.
+        """
         host = self._hosts.host_of(known)
         if host is None or host.served.local is None:
             takes_part = any(
@@ -153,14 +157,18 @@ class ListedJudge:
 
 
 def _sizes_of(known: ListEntry, host: ModelHost | None, able: Sequence[Member]) -> Footprint | Estimate:
-    """Return a listed model's exact footprint if this node stores it in all participants' form, else an estimate."""
+    """Return a listed model's exact memory footprint if possible, or else an estimate.
+
+    The exact value requires that this node stores the model in the same form (whole or sharded) as all participating
+    nodes.
+    """
     local = host.served.local if host else None
     forms = {each.advert.offer.divided for each in able if each.advert.offer.digest == known.digest}
     return footprint_of(local) if local and forms <= {local.divided} else Estimate(known.size_bytes)
 
 
 def _lacks_disks(host: ModelHost, hive: HiveDocument) -> bool:
-    """Whether a model that overflows to disks has finished loading, but some layers fit on no disk as a spare."""
+    """Return whether a model that may overflow to disk has finished loading, but no disk can take the remaining layers."""
     local = host.served.local
     if local is None or not hive.stages or hive.arriving or hive.can_answer:
         return False

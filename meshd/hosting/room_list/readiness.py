@@ -44,8 +44,11 @@ from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 
 STALL_S: Final = 150.0  # A wait fails after this long without progress. This allows for another model's time slice.
 SEARCH_S: Final = 15.0  # A request waits this long for a model that the node neither has nor is fetching.
-FAILURE_GRACE_S: Final = 5.0  # A failure must persist this long, because other nodes' reports may predate the request.
-PLAN_POLL_S: Final = 0.1  # The plan is polled because it changes with time as well as with events.
+# A waiting request fails only after its model has been reported as failed for this long, because other nodes' reports
+# may predate the request.
+FAILURE_GRACE_S: Final = 5.0
+# A waiting request rechecks the placement plan at this interval, because the plan can change without any event.
+PLAN_POLL_S: Final = 0.1
 USAGE_UPDATE_INTERVAL_S: Final = 60.0  # A model's use is recorded in the model list at most this often.
 
 _Load = tuple[NodeId, str, LayerRange | None, str]  # A load is identified by node, model digest, layers and phase.
@@ -106,7 +109,7 @@ class Readiness:
         self._editor = editor
         self._judge = judge
         self._began = trio.current_time()
-        # This maps a model name to its digest and ``asked`` stamp from when it was last ready.
+        # This maps a model name to the digest and load request timestamp that the model had when it was last ready.
         self._arrived: dict[str, tuple[str, int]] = {}
         self._used_at: dict[str, float] = {}
 
@@ -170,7 +173,7 @@ class Readiness:
             await self._hosts.news.until(is_open)
 
     def names_served(self) -> list[str]:
-        """The names of this node's models, then those that any node offers."""
+        """Return the names of this node's models, followed by the names of all models that members advertise."""
         return [*(slot.name for slot in self._hosts.shown()), *self._editor.offered()]
 
     def served_name(self, name: str) -> str | None:
@@ -300,7 +303,7 @@ class StartWait:
         return min(RECONNECT_DELAY_S, math.inf if left_s is None else left_s) if may_return else 0.0
 
     def _remaining_wait_s(self, model: HostedModel, left_s: float) -> float:
-        """How much longer the request may wait, if nothing changes."""
+        """Return how many more seconds the request may wait if the model makes no further progress."""
         facts = model.facts()
         is_empty = facts.state == ModelState.OBSERVER and model.spec() is None
         adopts = is_empty and bool(known_models(self._node.models()))
@@ -341,9 +344,10 @@ async def using(
 
 
 async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wait, deadline_s: float | None) -> None:
-    """Wait until a model's missing layers have come, or raise StageUnavailable when progress stops.
+    """Wait until a model's missing layers are available, or raise StageUnavailable when progress stops.
 
-    Any load in the room counts as progress, since it may be the one that frees memory. So does a spare's start.
+    Any load in the room counts as progress, because it may be the one that frees memory. Preparing the layers to run
+    from disk also counts.
     """
     furthest: dict[_Load, float] = {}
     spec = host.served.spec

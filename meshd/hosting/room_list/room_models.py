@@ -74,9 +74,9 @@ class RoomModels:
         return self._typed
 
     async def preset(self, model: str, digest: str) -> Preset:
-        """Return the system prompt and parameters that come with the name ``model``.
+        """Return the system prompt and parameters that are attached to the name ``model``.
 
-        The name in the request decides, since several may mean the same weights.
+        The lookup uses the name in the request, because several names may refer to the same weights.
         """
         if not self._hosting.presets.any():
             return Preset()
@@ -92,7 +92,7 @@ class RoomModels:
         return min(filter(None, said), default=known.context)
 
     def rows(self) -> list[ListedEntry]:
-        """Return the rows of ``GET /mesh/models``: the listed models, then the pulls for the list."""
+        """Return the rows of ``GET /mesh/models``: the listed models, followed by running and failed downloads."""
         rows = {record.model.name: self._row(record) for record in self._list.table.listed()}
         for member, report in self._list.reports():
             for pull in report.pulls if report else ():

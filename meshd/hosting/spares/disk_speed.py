@@ -18,10 +18,11 @@ from meshd.planning.spare_plan import slowest_bytes_per_s
 from meshd.system.disk import read_speed
 
 REHEARSAL_BYTES_PER_S: Final = 500e6  # The synthetic test model has no files to measure, so this speed is assumed.
+# A slow disk is measured again with exponential backoff. These are the initial and maximum delays.
 REMEASURE_BACKOFF_S: Final = (
     30.0,
     3600.0,
-)  # A slow disk is measured again with exponential backoff between these two delays.
+)
 
 
 @dataclass(slots=True)

@@ -16,12 +16,16 @@ import msgspec
 from meshd.system.state_folder import write_whole
 
 POOLED_FILE: Final = "pooled.json"
+# The file records at most this many models.
 _MAX_MODELS: Final = 64
 _WRITE_LOCK: Final = threading.Lock()  # Each model writes the file from its own thread.
 
 
 def pooled_models(state: Path) -> list[str]:
-    """Return the digests of the pooled models, the newest first; none if the file is damaged."""
+    """Return the digests of the sharded models that the room has fully loaded before, newest first.
+
+    The list is empty if the file is missing or damaged.
+    """
     try:
         return msgspec.json.decode((state / POOLED_FILE).read_bytes(), type=list[str])
     except (OSError, ValueError):
@@ -29,7 +33,7 @@ def pooled_models(state: Path) -> list[str]:
 
 
 def note_pooled(state: Path, digest: str) -> None:
-    """Record a model as pooled. Raises OSError."""
+    """Record that the room has fully loaded this model across several nodes. Raises OSError."""
     with _WRITE_LOCK:
         digests = list(dict.fromkeys([digest, *pooled_models(state)]))
         write_whole(state / POOLED_FILE, msgspec.json.encode(digests[:_MAX_MODELS]))

@@ -1,8 +1,8 @@
-"""The spare service carries out and advertises this node's part of the spare plan (`planning/spare_plan.py`).
+"""Prepares and advertises this node's spares, which are fallback layers that can run from disk.
 
-A spare is announced, fetched and verified. It then becomes an engine of the served model, which routes and KV
-replication use like the in-memory engine. Only a node that holds layers of the model keeps spares, because they share
-that engine's KV cache memory.
+The service follows the plan from `planning/spare_plan.py`. A spare is announced, fetched and verified. It then becomes
+an engine of the served model, which routes and KV replication use like the in-memory engine. Only a node that holds
+layers of the model keeps spares, because they share that engine's KV cache memory.
 
 While the room is busy, fetching is heavily throttled unless the room cannot serve without the spare. A spare whose
 files are already stored is verified immediately. Times are monotonic seconds.
@@ -54,17 +54,18 @@ UNNEEDED_S: Final = 30.0  # An unneeded spare is kept for this long, in case the
 MAX_FETCH_PAUSE_S: Final = 300.0  # Even a room that is never idle fetches a piece of a spare at least this often.
 _MIN_FETCH_PAUSE_S: Final = 20.0  # In a busy room, pieces are fetched at least this far apart.
 _FETCH_PAUSE_FACTOR: Final = 9.0  # In a busy room, fetching pauses this many times as long as the last piece took.
-_QUIET_S: Final = 2.0  # A shorter gap between requests does not count as idle.
+_QUIET_S: Final = 2.0  # The room counts as idle only after it has had no requests for this long.
 RETRY_S: Final = (5.0, 1800.0)  # These are the initial and maximum delays of the exponential backoff after a failure.
 # If the disk has space, the files of dropped spares are kept for this long in case they are needed again.
 FILE_RETENTION_S: Final = 600.0
-COVER_S: Final = 60.0  # Before reloading, a node waits this long for a temporary spare of its own layers.
-# That wait is extended by the time to read the layers this many times, for checksums, benchmarking and verification.
+# Before reloading, a node waits this long for a temporary engine that serves its layers from disk in the meantime.
+COVER_S: Final = 60.0
+# `COVER_S` is extended by the time to read the layers this many times, for checksums, benchmarking and verification.
 _COVER_READS: Final = 8
 
 
 class _Spare:
-    """A layer range that this node keeps or is preparing as a spare. ``engine`` is set once it is verified."""
+    """A range of fallback layers that this node keeps on disk or is preparing. ``engine`` is set once it is verified."""
 
     def __init__(self, layers: LayerRange) -> None:
         self.layers = layers
@@ -88,7 +89,7 @@ class _Spare:
         self.engine = engine
 
     def begin(self, nursery: trio.Nursery, take: Callable[[_Spare], Awaitable[None]]) -> None:
-        """Run ``take`` until it ends, or until `cancel`."""
+        """Start ``take``, which fetches and verifies these layers, as a background task that `cancel` can stop."""
         scope = self._taking = trio.CancelScope()
 
         async def run() -> None:
@@ -164,11 +165,11 @@ class SpareService:
 
     @property
     def needed(self) -> list[LayerRange]:
-        """The spares without which the room cannot serve requests."""
+        """The layer ranges that must run from this node's disk, because some of their layers are in no node's memory."""
         return list(filter(self._is_last, self._spares))
 
     async def run(self) -> None:
-        """Follow the plan of spares until cancelled."""
+        """Keep this node's on-disk fallback layers (spares) in line with the plan, until cancelled."""
         self._roster.changed.subscribe(self._stand_by)
         try:
             async with trio.open_nursery() as nursery:
@@ -188,7 +189,10 @@ class SpareService:
                     await engine.aclose()
 
     async def cover(self, layers: LayerRange) -> Engine | None:
-        """Start a spare of this node's own ``layers`` before a reload, if the room could not serve without them."""
+        """Start a temporary engine that serves this node's ``layers`` from disk during a reload.
+
+        Return None if the room does not need one, or if it cannot be started.
+        """
         directory, spec = self._roster.directory, self._local.spec
         others = [member for member in directory.holders(spec.digest) if member.node_id != directory.self_id]
         ranges = [*filter(None, (member.advert.offer.layers for member in others)), *spared(directory, spec.digest)]
@@ -200,7 +204,8 @@ class SpareService:
         await self._start_cover(spare)
         if spare.engine is None:
             return None
-        if layers in self._spares or len(self._spares) >= MAX_SPARES:  # A planned spare took the slot in the meantime.
+        # While the engine was starting, the plan added the same layers or reached the limit on spares.
+        if layers in self._spares or len(self._spares) >= MAX_SPARES:
             await spare.engine.aclose()
             return None
         spare.stay_awake(SPARE_ANNOUNCE_S + HANDOVER_TIMEOUT_S)
@@ -238,14 +243,14 @@ class SpareService:
         return use.spare_bytes > 0 and now >= max(self._changed_at, self._evicted_at) + FILE_RETENTION_S
 
     def _is_needed(self) -> bool:
-        """Whether some layer lacks a replica, and this node could keep a spare of it."""
+        """Return whether some layer has no second replica, and this node could keep a fallback for it on disk."""
         if not self._store.enabled or self._served.engine is None or not self._takes_part():
             return False
         nodes = spare_nodes(self._roster.directory, self._local.spec.digest)
         return bool(lacking_a_replica(nodes, self._local.spec.num_layers, self._roster.self_id))
 
     async def _offer_disk(self, use: DiskUse) -> None:
-        """Measure the disk for the advertisement, but only if the room needs spares."""
+        """Measure the disk's speed and free space for the advertisement, if the room needs fallback layers on disk."""
         if not self._is_needed() or trio.current_time() < self._pause.until:
             self._disk = None
         elif not self._is_taking():
@@ -255,7 +260,10 @@ class SpareService:
             self._disk = SpareDisk(self._store.space_mb(use), mb_per_s) if mb_per_s else None
 
     def _offer_stored(self, use: DiskUse) -> None:
-        """Advertise the layers that this disk would run, since requests wait for them."""
+        """Advertise the stored layers that could run from this disk.
+
+        Layers that could not are left out, because requests would wait for them in vain.
+        """
         now = trio.current_time()
         stored = self._store.offered(use) if now >= self._broken_until else []
         lost = absent(stored, [*self._held(), *self._spares, *spared(self._roster.directory, self._local.spec.digest)])
@@ -349,7 +357,7 @@ class SpareService:
         return any(spare.is_being_taken for spare in self._spares.values())
 
     def _is_last(self, layers: LayerRange) -> bool:
-        """Whether some of these layers are in no node's memory."""
+        """Return whether any of these layers is missing from the memory of all nodes."""
         return bool(missing(self._held(), layers))
 
     def _held(self) -> list[LayerRange]:
@@ -368,7 +376,7 @@ class SpareService:
         self._show()
 
     async def _rest(self, spare: _Spare, worked_s: float) -> None:
-        """Wait before the next piece of a spare while the room is in use. The last piece took ``worked_s``."""
+        """Throttle a background fetch by pausing while the room is busy. Fetching the previous piece took ``worked_s``."""
 
         def may_continue() -> bool:
             return _is_idle(self._roster.directory) or self._is_last(spare.layers)
@@ -474,7 +482,7 @@ class SpareService:
 
 
 def _is_idle(directory: Directory) -> bool:
-    """Whether no node has a request, or loads layers."""
+    """Return whether no node is handling a request or loading layers."""
     return not any(
         member.health.in_flight or member.health.queue_depth or any(offer.loading for offer in member.advert.offers)
         for member in working(directory)

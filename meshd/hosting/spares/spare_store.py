@@ -55,9 +55,9 @@ class DiskUse:
 
 
 def kept_free_bytes(total_bytes: int, most_mb: int | None) -> int:
-    """Return the bytes of a disk that spares must leave free.
+    """Return the bytes of disk space that fallback layers (spares) must leave free.
 
-    With a number for ``--spare-disk-mb``, that is only what any download leaves.
+    If ``--spare-disk-mb`` is set to a number, only the minimum that applies to every download is kept free.
     """
     by_default = min(int(KEPT_FREE_FRACTION * total_bytes), MAX_KEPT_FREE_BYTES)
     return max(by_default, MIN_FREE_BYTES) if most_mb is None else MIN_FREE_BYTES
@@ -115,9 +115,10 @@ class SpareStore:
                 self._is_noted = True
 
     def offered(self, use: DiskUse) -> list[LayerRange]:
-        """Return the stored layers that may run as spares without the user's consent, aligned to shard boundaries.
+        """Return the stored layers that may run from disk without the user's consent, aligned to shard boundaries.
 
-        Older versions did not record pooled models, so existing spare files also mark a model as pooled.
+        This requires that the room has fully loaded the model before. Older versions did not record that, so existing
+        spare files also count as evidence.
         """
         if not (self.enabled and self.can_run and (self._is_pooled or use.spare_bytes)):
             return []
@@ -140,7 +141,10 @@ class SpareStore:
         )
 
     def space_mb(self, use: DiskUse) -> int:
-        """Return how many MB of the model's weights this disk may keep as spares. Layers that are here anyway take no space."""
+        """Return how many MB of the model's weights this disk may keep as fallback layers (spares).
+
+        If the whole model is already stored for other reasons, free space is not a limit.
+        """
         spec = self._local.spec
         plenty_mb = 2 * spec.stored_bytes(spec.whole) // MB + 1
         needs_space = use.spare_bytes > 0 or not use.has(spec.whole)
@@ -182,7 +186,7 @@ class SpareStore:
                 yield LayerRange(start, min(start + count, gap.end))
 
     async def keep(self, layers: LayerRange) -> None:
-        """Unmark the files of layers that go into memory, so that they are not evicted as spares."""
+        """Protect the files of layers that are being loaded into memory, by no longer marking them as evictable spares."""
         if self._local.folder is not None:
             await trio.to_thread.run_sync(spare_files.unmark_spare, self._local.folder, layers)
 

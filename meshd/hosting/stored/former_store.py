@@ -16,7 +16,10 @@ from meshd.system.state_folder import STORE_FILE
 
 
 def note_former_store(state: Path) -> None:
-    """Note where the node's last run had models, once for each state folder. Blocking."""
+    """Record the location of the model store that the node's last run used.
+
+    This is done only once per state folder. The function blocks.
+    """
     with suppress(OSError, StateError):
         root = Path(os.fsdecode((state / STORE_FILE).read_bytes()))
         if not (state / KNOWN_STORES_FOLDER).exists() and room_list.read(state).own.digests:

@@ -43,14 +43,19 @@ from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, slowest_s, stored_name
 
+# The model's folder is checked for modified files at this interval.
 POLL_S: Final = 1.0
 FIRST_SCRUB_S: Final = 30.0  # The first scrub starts after this delay, and covers the files that no load has checked.
+# All files are verified in the background (scrubbed) at this interval.
 SCRUB_S: Final = 6 * 3600.0
+# A failed repair is retried after this delay.
 RETRY_S: Final = 30.0
 # A repair warning stays visible for this long, because a disk that has corrupted data once is likely to do so again.
 WARNING_RETENTION_S: Final = 24 * 3600.0
+# The status lists at most this many past repairs, and a log event at most this many damaged parts.
 _MAX_ITEMS_SHOWN: Final = 3
 _SCRUB_PAUSE_FACTOR: Final = 3.0  # A scrub sleeps this many times as long as it works.
+# This factor replaces the previous one while the node is serving requests.
 _BUSY_SCRUB_PAUSE_FACTOR: Final = 60.0
 _SOURCE_REPAIR_TIMEOUT_S: Final = 3600.0
 
@@ -79,7 +84,8 @@ class IntegrityService:
         self._polling = trio.Lock()
         self._found = trio.Event()
         self._checking_small_files = trio.Lock()
-        self._small_checks = 0  # This counts the successful checks of the small files.
+        # This counts the successful checks of the metadata files, such as the config and the tokenizer.
+        self._small_checks = 0
         self._checked: set[str] = set()  # These tensors have been checked since the last scrub.
         self._written: dict[str, int] = {}  # This maps each file name to its ctime.
         self._began = time.time()
@@ -156,7 +162,10 @@ class IntegrityService:
         await self._require_repaired(folder, tensors)
 
     async def leave_to_engine(self, layers: LayerRange) -> None:
-        """Repair the known damage of ``layers``, for an engine that is about to check them itself. The scrub leaves them out."""
+        """Repair any known damage in ``layers`` before they are loaded by an engine that verifies weights itself.
+
+        The next background scrub skips these tensors.
+        """
         if (folder := self._folder) is None:
             return
         tensors = (await in_store_thread(_open, folder)).tensors_of(layers)
@@ -180,7 +189,7 @@ class IntegrityService:
     # --- finding damage -----------------------------------------------------------------------------------------------
 
     async def _poll_folder(self, folder: Path) -> None:
-        """Follow the repair log, and check the files that were written to."""
+        """Process new entries in the repair log, and verify the files that were modified since the last poll."""
         async with self._polling:
             await self._poll(folder)
 
@@ -195,7 +204,8 @@ class IntegrityService:
                 if self._see(entry, is_added=bool(before)) and entry.outcome == "damaged":
                     await self._mark_damaged(folder, entry.names)
         if changed := (changed & set(before)) - {repair_log.LOG_FILE, CHECKSUMS_FILE}:
-            # Skip an unchanged qspec, because it is large and this check runs whenever a fetch rewrites the backup.
+            # Skip the reference outputs (qspec) if they are unchanged. That file is large, and this check runs whenever
+            # a fetch rewrites the metadata backup.
             await self._check_small_files(qspec=QSPEC_FILE in changed)
             tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
             await self._check(folder, [t for t in tensors if t.file in changed and t.name not in self._damaged])
@@ -390,7 +400,7 @@ def _still_damaged(folder: Path, names: Collection[str]) -> list[str]:
 
 
 def _written(folder: Path) -> dict[str, int]:
-    """Each file's ctime, which no program can set back."""
+    """Return each file's ctime by file name. Unlike the mtime, the ctime cannot be reset by other programs."""
     with disk_errors(folder):
         files = (path for path in folder.iterdir() if not is_side_file(path.name))
         return {path.name: path.stat().st_ctime_ns for path in files if path.exists()}

@@ -23,8 +23,8 @@ class PullWatch:
         """Update the model list with the models pulled since the last scan. ``served`` names this node's models."""
         before = self._list.own.digests
         self._list.own.note_store(store.digests, store.nonces, self._stamps(store))
-        # A device that joined since the last scan may have joined after the pull, so the pull must not replace its
-        # copy.
+        # Exclude devices that joined since the last scan. They may have joined after the pull, so it must not replace
+        # their files.
         members = {name: stamp for name, stamp in self._members_before.items() if name in self._table.members}
         self._members_before = self._table.members
         changes = self._changes()
@@ -34,8 +34,8 @@ class PullWatch:
         for name in sorted(in_use):
             files = store.digests.get(stored_name(name))
             if files is not None and before.get(stored_name(name), files) != files:
-                # If the list entry changed since the last scan, the old files may have been run after the pull, so no
-                # device deletes them.
+                # If the model's list entry changed since the last scan, a user may have run the old version after the
+                # pull. In that case no device is asked to delete the old files.
                 self._publish_pull(name, files, store, {} if name in changed_since else members)
 
     def _changes(self) -> dict[str, int]:

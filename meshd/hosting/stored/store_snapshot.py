@@ -39,9 +39,9 @@ def files_of(local: LocalModel) -> str:
 
 @dataclass(frozen=True, slots=True)
 class StoreSnapshot:
-    """The store's model names and complete models at one moment.
+    """A snapshot of the model names and completely downloaded models in the store.
 
-    Other processes change the store too: `meshd pull`, `meshd rm`.
+    It can become stale, because other processes such as `meshd pull` and `meshd rm` also change the store.
     """
 
     digests: Mapping[str, str] = field(default_factory=dict)  # This maps each name to the digest of its files.
