@@ -39,7 +39,7 @@ class _ReceivedClaim:
 
 
 class ClaimBook:
-    """The newest claim of each node."""
+    """Stores each node's latest claim, which announces the layers that it is about to load."""
 
     def __init__(self, settings: ElectionSettings) -> None:
         self._settings = settings
@@ -86,14 +86,14 @@ _MAX_GRANTS = 64
 
 
 class Grants:
-    """The holds that this node has granted: its promises to keep layers while a peer leaves them."""
+    """Tracks this node's promises (holds) to keep layers loaded while a peer unloads its replica of them."""
 
     def __init__(self, hold_s: float) -> None:
         self._hold_s = hold_s
         self._until: dict[tuple[NodeId, LayerRange], float] = {}
 
     def grant(self, asker: NodeId, layers: LayerRange, now: float) -> bool:
-        """Grant a hold, unless too many are active."""
+        """Promise a peer to keep ``layers`` loaded. Return False if too many such promises are already active."""
         self._until = {key: until for key, until in self._until.items() if now < until}
         if len(self._until) >= _MAX_GRANTS and (asker, layers) not in self._until:
             return False
@@ -104,13 +104,16 @@ class Grants:
         return any(now < until for until in self._until.values())
 
     def end_used(self, replicas: Mapping[NodeId, LayerRange]) -> None:
-        """Release the holds of nodes that have finished moving. The next node to unload those layers needs its own hold."""
+        """End the promises (holds) made to peers that have finished unloading the layers.
+
+        Any other node that wants to unload those layers must request its own hold.
+        """
         for asker, layers in list(self._until):
             if asker in replicas and not replicas[asker].overlaps(layers):
                 del self._until[asker, layers]
 
     def forbids(self, leaves: Sequence[LayerRange], now: float) -> bool:
-        """True while a hold covers any of these layers."""
+        """Return whether this node has promised a peer to keep any of these layers loaded."""
         return any(
             now < until and part.start < held.end and held.start < part.end
             for (_, held), until in self._until.items()
@@ -121,7 +124,10 @@ class Grants:
 def replicas_for_holds(
     leaves: Sequence[LayerRange], replicas: Mapping[NodeId, LayerRange]
 ) -> list[tuple[NodeId, LayerRange]] | None:
-    """Return the replicas to ask for holds on ``leaves``, each with its subrange, or None if some layer has none."""
+    """Choose the peers that must promise to keep the layers in ``leaves`` before this node unloads them.
+
+    Return (peer, layers) pairs, or None if some layer has no other replica.
+    """
     asked: list[tuple[NodeId, LayerRange]] = []
     for part in leaves:
         at = part.start

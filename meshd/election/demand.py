@@ -16,6 +16,7 @@ from meshd.vocabulary import MAX_LAMPORT_TIME, Demand, Residence
 BUSY_S: Final = 3.0
 # While another model is waiting, a model stays busy only this long beyond its clients' usual gap between requests.
 CONTENDED_BUSY_S: Final = 0.2
+# A model counts as recently used for this long after its last request.
 RECENT_S: Final = 60.0
 # A waiting request becomes overdue after this long, which lets another model finish a short response before it is
 # evicted.
@@ -42,17 +43,18 @@ class ModelUsage:
         self._idle_since = now
         self._busy_until = self._numbered_at = -math.inf
         self._pause_s = 0.0  # This is the gap between the last two requests, if the model stayed busy in between.
-        # The last use was a client request, so the time since then counts as a gap between requests.
+        # This is true if the last use was a client request, so that the time since then is a gap between requests.
         self._by_client = False
         self._expiry_ordered = False
-        self.asked = False  # A user asked the room to serve the model, and it is not fully loaded yet.
-        self.dormant = False  # The model is listed, but has not been used since.
+        # This is true if a user has asked the room to serve the model, and it is not fully loaded yet.
+        self.asked = False
+        self.dormant = False  # This is true if the model has not been used since it was put on the model list.
 
     @property
     def expires(self) -> bool:
         """Whether the model has an explicit keep-alive, which applies even on a node without other models.
 
-        It was set here, or at the entry of the last request.
+        The keep-alive may have been set on this node, or on the node that received the last request.
         """
         return self._expiry_ordered or self._newest.keep_s is not None
 
@@ -71,7 +73,7 @@ class ModelUsage:
         self.ended_at, self._busy_until = now, now + BUSY_S
 
     def rest(self) -> None:
-        """Mark the model as only listed: it stays unloaded until its first request."""
+        """Mark the model as dormant, so that it stays unloaded until its first request."""
         self.asked, self.dormant = False, True
 
     def began(self, now: float) -> None:
@@ -116,8 +118,8 @@ class ModelUsage:
             active is Demand.BUSY and self.demand is not active,
             active is None and self.demand >= Demand.BUSY,
         )
-        # A waiting model ends all busy periods at once. Models with a fresh timestamp keep it, which preserves their
-        # LRU order.
+        # When another model is waiting, several models may stop being busy at the same time. Those that got a timestamp
+        # recently keep it, which preserves their LRU order.
         if begins or (ends and (now - self._numbered_at >= BUSY_S or not rival or self.keep_s != self._asked_s)):
             self.used, self.keep_s = min(max(clock, self._newest.used) + 1, MAX_LAMPORT_TIME), self._asked_s
             self._numbered_at = now

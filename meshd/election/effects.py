@@ -11,7 +11,7 @@ from meshd.vocabulary import LayerRange, NodeId
 
 @dataclass(frozen=True, slots=True)
 class SendClaim:
-    """An effect that gossips a claim on a layer range."""
+    """An instruction to announce by gossip that this node intends to load a layer range."""
 
     claim: Claim
 
@@ -50,7 +50,7 @@ class AskHold:
 
 @dataclass(frozen=True, slots=True)
 class AnswerHold:
-    """An effect that replies to a peer's hold request."""
+    """An instruction to reply to a peer that has asked this node to keep some layers loaded."""
 
     peer: NodeId
     answer: HoldAnswer

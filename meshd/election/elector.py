@@ -48,12 +48,15 @@ from meshd.status.coverage import counts, missing
 from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
 
 NEVER: Final = float("inf")
+# A node retries this many times to get other replicas' promise to keep the layers that it wants to unload.
 _MAX_HOLD_RETRIES: Final = 3
 _POLL_S: Final = 0.1  # This is the polling interval while waiting for memory or for requests to finish.
 YIELD: Final = "yield"  # This ``why`` value means that the layers were unloaded for the owner's other programs.
 ASIDE: Final = "aside"  # This ``why`` value means that the device takes no layers because it is remote.
+# The node reconsiders its layers at this interval while it is remote or other programs need its memory.
 _YIELD_POLL_S: Final = 1.0
-# Requests that have not migrated after this long fail over, provided that their output stays identical.
+# When a node frees memory for other programs, its requests get this long to migrate. After that they are forced to fail
+# over, provided that their output stays identical.
 _YIELD_DRAIN_S: Final = 10.0
 
 
@@ -103,8 +106,9 @@ class Elector:
         # The first decision waits until this time, so that gossip can discover the room.
         self._settled_at = now if pinned else now + settings.settle_s
         self._consider_at = self._settled_at  # The next decision is due at this time.
-        self._cool_at = now  # The cooldown between moves ends at this time.
-        self._stands_in = False  # This node gave up other layers to fill a gap (see `best_move`).
+        self._cool_at = now  # Until this time, the node does not change its layer range just to improve speed.
+        # This is true if the node gave up its previous layers to cover layers that had no replica (see `best_move`).
+        self._stands_in = False
         self._task: ReplicaTask | None = None  # This is None while no change is in progress.
         # The current move dropped this range, which is restored if the new one fails to load.
         self._left: LayerRange | None = None
@@ -138,7 +142,7 @@ class Elector:
 
     @property
     def in_memory(self) -> list[LayerRange]:
-        """The range of each engine that runs or starts, the serving one first."""
+        """The layer range of each engine that is running or starting. The serving engine comes first."""
         task, ranges = self._task, [self._loaded] if self._loaded else []
         if task is None or task.phase is TaskPhase.CLAIMED or self._is_loaded(task.layers):
             return ranges
@@ -163,7 +167,10 @@ class Elector:
     # --- Inputs ---
 
     def room(self, view: RoomView, now: float) -> list[Effect]:
-        """Update the view. A join, leave or range change schedules an early decision."""
+        """Update the elector's view of the room.
+
+        If a node has joined, left or changed its layers, the next placement decision is scheduled early.
+        """
         # A graceful leave is probably a restart, after which the peer resumes the same layers.
         if view.leaving & self._watch.present:
             self._cool_at = max(self._cool_at, now + self._settings.restart_s)
@@ -182,11 +189,11 @@ class Elector:
         return []
 
     def reconsider(self, now: float) -> None:
-        """Decide again soon, because the plan has changed for this node."""
+        """Schedule a new placement decision soon, because the plan has changed for this node."""
         self._consider_at = min(self._consider_at, max(now, self._settled_at))
 
     def receive(self, message: Claim | HoldRequest | HoldAnswer, source: NodeId, now: float) -> list[Effect]:
-        """Handle a claim (possibly relayed) or a peer's hold message."""
+        """Handle a peer's claim on a layer range, or a request or response about keeping layers loaded (a hold)."""
         if isinstance(message, Claim):
             if message.node_id != self.me:
                 self._claims.receive(message, now)
@@ -210,7 +217,7 @@ class Elector:
         return self._announce(task, now)
 
     def loaded(self, layers: LayerRange, now: float) -> list[Effect]:
-        """Handle a loaded and verified range. An unwanted range is dropped here, or it would stay in memory."""
+        """Handle a layer range that has been loaded and verified. If it is no longer wanted, unload it to free its memory."""
         task = self._task
         if task is None or not task.loads(layers):
             return [] if layers == self.held else [Drop(layers)]
@@ -348,7 +355,7 @@ class Elector:
 
     def _should_yield(self, goal: Layout) -> bool:
         """Return whether to unload the layers, because other replicas cover them or a waiting model needs the memory."""
-        assert self.held is not None, "only holders leave"  # noqa: S101 - checked by the callers
+        assert self.held is not None, "only holders leave"  # noqa: S101 - The callers check this.
         planned = {(part.node, part.layers) for part in goal.parts if part.digest == self._spec.digest}
         staying = [layers for node, layers in self._watch.replicas().items() if (node, layers) in planned]
         replicas = counts(staying, self._sizes.num_layers)
@@ -358,7 +365,11 @@ class Elector:
         return is_surplus or (another_waits and self._footprint.size_bytes(self.held) > self._usable_bytes(goal))
 
     def _leave(self, held: LayerRange, now: float) -> list[Effect]:
-        """Start releasing the layers, unless this node can fill the gap alone while it keeps serving them."""
+        """Start unloading the ``held`` layers.
+
+        As an exception, move to another range instead if that alone completes the model and the old layers can keep
+        serving during the load.
+        """
         move = self._best_move(now)
         if move is not None and move.beside and move.why == "gap":
             expected = [move.layers, *(other.layers for other in self._others(now) if other.layers)]
@@ -370,10 +381,10 @@ class Elector:
         return []
 
     def _may_yield(self, now: float) -> bool:
-        """Return whether this node should yield its layers.
+        """Return whether this node should unload its layers and leave the model to its peers.
 
-        It does so if the device is remote or its owner needs the memory, and the peers cover the model. Yielded layers
-        are not reloaded just because a peer is suspect.
+        It should if the device is remote or other programs need the memory, and the peers hold all layers. Once
+        unloaded, the layers are not reloaded just because a peer is suspected to have failed.
         """
         steps_back = self._around.wanted_back or self._around.aside
         if not steps_back or (self.held and self._grants.forbids((self.held,), now)):
@@ -408,7 +419,7 @@ class Elector:
         if move is None or self._grants.forbids(move.leaves, now):
             return []
         if move.why != "gap" and replicas_for_holds(self._needed(move, now), self._watch.replicas()) is None:
-            return []  # No admitted replica could grant a hold, so the claim would fail repeatedly.
+            return []  # No verified replica could promise to keep the old layers, so the move would fail repeatedly.
         return self._claim(move.layers, move.why, move, now)
 
     def _free_choice(self, now: float) -> Decision:
@@ -425,7 +436,10 @@ class Elector:
         return not self._around.confined_to or not missing(self._around.confined_to, layers)
 
     def _within_disk(self, choice: Decision) -> Decision:
-        """Return ``choice`` if the disk can take its layers, else the stored range that fits and best fills a gap."""
+        """Return ``choice`` if its layers fit on the disk.
+
+        Otherwise choose the already stored range that fits in memory and covers the most missing layers.
+        """
         if choice.layers is None or self._is_obtainable(choice.layers):
             return choice
         device = self._watch.device(None)
@@ -463,7 +477,10 @@ class Elector:
         return Decision(part.layers, part.why)
 
     def _mover(self, now: float) -> RoomDevice | None:
-        """Return this node as a device with the capacity that a move may use; None if it may not move."""
+        """Describe this node for the rebalancer, with only the memory that a new layer range may use.
+
+        Return None if the node may not change its range.
+        """
         device = self._watch.device(self.held)
         if not self.shares:
             return device
@@ -491,7 +508,7 @@ class Elector:
         return self.shares and any(model.demand >= Demand.WAITING for model in self._around.layout.models)
 
     def _should_unload_early(self) -> bool:
-        """Whether to unload sooner: a request waits for another model, and this one is not busy anywhere."""
+        """Return whether to unload sooner, because a request is waiting for another model and this model is not busy."""
         return self._request_waits() and self.demand < Demand.BUSY
 
     def _takes_whole_anyway(self) -> bool:
@@ -504,7 +521,7 @@ class Elector:
         return self._watch.device(None).is_lane(self._sizes, self._settings)
 
     def _useful(self, layers: LayerRange, others: Iterable[RoomDevice]) -> bool:
-        """True if the range fits and, if there are gaps, covers part of one."""
+        """Return whether the layers fit on this device and, if the room is missing layers, include some of those."""
         if not fits(self._sizes, self._watch.device(None), layers, self._settings):
             return False
         replicas = counts((d.layers for d in others if d.layers), self._sizes.num_layers)
@@ -546,7 +563,10 @@ class Elector:
         return [d for d in self._others(now) if d.layers or (self.me in exclusive and d.node_id not in exclusive)]
 
     def _recheck(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Re-evaluate a claim after its waiting period: load the layers if it still wins, or else change or withdraw it."""
+        """Re-evaluate a claim on layers after its waiting period.
+
+        Load the layers if they are still the right choice, and otherwise change or withdraw the claim.
+        """
         if self._watch.mine is None:
             return self._give_up(now, self._settings.retry_s)  # This node has started draining since it made the claim.
         if task.move is not None and self.held is not None:
@@ -617,13 +637,13 @@ class Elector:
         return task.move is not None and self.held is not None and self.held.covers(task.layers)
 
     def _is_loaded(self, layers: LayerRange) -> bool:
-        """True if the serving engine already has ``layers`` in memory, and need only widen or narrow its offer."""
+        """Return whether the serving engine already has ``layers`` in memory, so that only the advertised range changes."""
         if self.held is None or self._loaded is None:
             return False
         return self._loaded.covers(layers) and (layers.covers(self.held) or self.held.covers(layers))
 
     def _loads_first(self, task: ReplicaTask) -> bool:
-        """True if the new range loads beside the old one before holds are requested."""
+        """Return whether the new layer range is loaded alongside the old one, before peers are asked to keep the old layers."""
         return task.move is not None and task.move.beside and not self._in_place(task)
 
     def _start_move(self, task: ReplicaTask, move: Move, now: float) -> list[Effect]:
@@ -634,13 +654,13 @@ class Elector:
 
     def _needed(self, move: Move, now: float) -> tuple[LayerRange, ...]:
         """Return the layers that other replicas must promise to keep (a hold) before this move."""
-        assert self.held is not None, "only holders move"  # noqa: S101 - checked by the callers
+        assert self.held is not None, "only holders move"  # noqa: S101 - The callers check this.
         if move.beside:
             return move.leaves
         replicas = counts((d.layers for d in self._others(now) if d.layers), self._sizes.num_layers)
-        # Layers without another replica must also be in the new range, or there would be no move. Reloading them costs
-        # nothing, because the room cannot serve the model anyway. All other layers need a hold from a node that already
-        # serves them.
+        # If this node is the only replica of some layers, the new range includes them too, or the move would not have
+        # been proposed. Reloading them is harmless, because the room cannot serve the model anyway. For the layers that
+        # this node gives up, a peer that already serves them must promise to keep them.
         sole = 0 in replicas[self.held.start : self.held.end]
         return move.leaves if sole else (self.held,)
 
@@ -674,8 +694,8 @@ class Elector:
         return [AnswerHold(asker, HoldAnswer(request.ask_id, granted)), *effects]
 
     def _promised(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Release the old range, now that all holds have been granted."""
-        assert self.held is not None, "only holders leave"  # noqa: S101 - the phases' invariant
+        """Release the old layer range, now that other replicas have promised to keep serving it."""
+        assert self.held is not None, "only holders leave"  # noqa: S101 - The task phases guarantee this.
         old = self.held
         if task.release:
             task.enter(TaskPhase.DRAINING, due=now + self._settings.haste_s)
@@ -692,9 +712,9 @@ class Elector:
         return [Drop(old)]
 
     def _not_promised(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Keep the old range, because a hold was not granted.
+        """Keep the old layer range, because other replicas have not promised to keep serving it.
 
-        If the new range is already loaded, wait briefly and ask again.
+        If the new range is already loaded, wait briefly and ask them again.
         """
         task.open_asks.clear()
         if task.release:
@@ -710,7 +730,7 @@ class Elector:
     def _release(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Start releasing this node's layers, if the plan still requires it.
 
-        If the model is to remain available, holds are requested first.
+        If the model is to remain available, other replicas are first asked to keep those layers loaded.
         """
         if self._watch.mine is None or not self.shares or not self._must_leave(now):
             return self._give_up(now, self._settings.move_every_s)
@@ -752,7 +772,10 @@ class Elector:
         return goal.part(self.me, self._spec.digest) is not None and self._answers() and not self._should_yield(goal)
 
     def _hold(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Mark the range as held. The claim expires after all peers have seen the new advertisement."""
+        """Finish the task by recording its layers as the range that this node serves.
+
+        The claim on them expires after all peers have seen the new advertisement.
+        """
         if not self._is_loaded(task.layers):
             self._loaded = task.layers
         self.held, self._task, self._left, self._resume = task.layers, None, None, None

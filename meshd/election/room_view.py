@@ -62,7 +62,7 @@ class RoomView:
 
 
 class ViewHistory:
-    """The newest `RoomView` of one model, with its history."""
+    """Stores the latest `RoomView` of one model, and tracks how long peers have been idle or stalled."""
 
     def __init__(self, me: NodeId, digest: str, settings: ElectionSettings) -> None:
         self._me, self._digest, self._settings = me, digest, settings
@@ -75,7 +75,7 @@ class ViewHistory:
         self.allowance_s = 0.0
 
     def see(self, view: RoomView, now: float) -> bool:
-        """Store a view. True if a node joined or left, or a peer changed range."""
+        """Store the latest view of the room. Return whether a node has joined or left, or a peer has changed its layers."""
         before = {key: advert.offer.layers for key, advert in self._adverts.items()}
         was = self.mine is not None, self.shares
         self.mine = next((a for a in view.adverts if a.node_id == self._me), None)
@@ -109,17 +109,17 @@ class ViewHistory:
 
     @property
     def alike(self) -> bool:
-        """Whether all nodes with layers use the same arithmetic (``arith``)."""
+        """Whether all nodes that hold layers compute bit-identical results, as shown by equal ``arith`` hashes."""
         ariths = {a.offer.arith for a in (*self._adverts.values(), self.mine) if a and a.offer.layers is not None}
         return len(ariths) <= 1
 
     def device(self, layers: LayerRange | None) -> RoomDevice:
-        """This node as a device that holds ``layers``."""
-        assert self.mine is not None, "decisions wait for the own advert"  # noqa: S101 - checked by the elector
+        """Return the planner's description of this node, assuming that it holds ``layers``."""
+        assert self.mine is not None, "decisions wait for the own advert"  # noqa: S101 - The elector checks this.
         return replace(RoomDevice.of(self.mine), layers=layers)
 
     def replicas(self) -> dict[NodeId, LayerRange]:
-        """Return the ranges of admitted peers that are not suspect."""
+        """Return the layer ranges of the verified peers that are not suspected to have failed."""
         return {
             key: a.offer.layers
             for key, a in sorted(self._adverts.items())
@@ -131,7 +131,7 @@ class ViewHistory:
         }
 
     def served(self) -> list[LayerRange]:
-        """Return the peers' current ranges, admitted or not."""
+        """Return the layer ranges that peers currently hold, whether or not they have been verified."""
         return [
             a.offer.layers
             for a in self._adverts.values()
@@ -139,7 +139,10 @@ class ViewHistory:
         ]
 
     def others(self, claims: Iterable[Claim], *, started: bool, moving: bool, now: float) -> list[RoomDevice]:
-        """Return the peers with their expected ranges: held, loading, or claimed with priority over this node."""
+        """Return the peers, each with the layer range that it is expected to hold.
+
+        That is the range that it holds or is loading, or a range that it has claimed if its claim outranks this node's.
+        """
         claimed = {claim.node_id: claim for claim in claims}
         mine = (not started, moving, *order(self.device(None), self._settings))
         found: list[RoomDevice] = []

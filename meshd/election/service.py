@@ -61,7 +61,10 @@ class LastRange:
 
 
 class ElectionService:
-    """One node's election for one model. Run it in a nursery. ``changed`` is emitted when its claim, reason or state changed."""
+    """Negotiates with peers which layers of one model this node holds.
+
+    Run it in a nursery. ``changed`` is emitted when the node's claim, reason or state changes.
+    """
 
     def __init__(
         self,
@@ -87,7 +90,7 @@ class ElectionService:
             self._me,
             spec,
             settings.for_weights(spec.stored_bytes(spec.whole)),
-            rng=random.Random(),  # noqa: S311 - spreads decisions, guards nothing
+            rng=random.Random(),  # noqa: S311 - This is used for timing jitter, not for security.
             now=trio.current_time(),
             epoch=epoch,
             pinned=pinned,
@@ -105,7 +108,7 @@ class ElectionService:
 
     @property
     def reason(self) -> Reason:
-        """Why this node holds no layers, if that is decided."""
+        """The reason why this node holds no layers, or `NO_REASON` if it holds some or has not decided yet."""
         decision = self.elector.decision
         if decision.why == ASIDE:
             return AWAY
@@ -129,7 +132,7 @@ class ElectionService:
         return self.elector.shares and self.elector.demand >= Demand.WAITING
 
     async def run(self) -> None:
-        """Feed the elector and carry out its effects, until cancelled."""
+        """Drive the election state machine and perform the actions that it returns, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._write_ranges)
@@ -141,7 +144,7 @@ class ElectionService:
                     await trio.sleep_forever()
 
     def reconsider(self) -> None:
-        """Decide again now: the plan has changed for this node."""
+        """Reconsider this node's layers immediately, because the plan has changed for it."""
         self.elector.reconsider(trio.current_time())
         self._carry([])
 
@@ -151,7 +154,7 @@ class ElectionService:
             self.changed.emit()
 
     async def serve_hold(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Answer a peer's hold request. Raises BadFrame if it is malformed."""
+        """Respond to a peer's request to keep some layers loaded. Raises BadFrame if the request is malformed."""
         request = HoldRequest.read_untrusted(message)
         self._carry(self.elector.receive(request, peer, trio.current_time()))
         answer = self._answers.pop(request.ask_id, HoldAnswer(request.ask_id, granted=False))
@@ -239,14 +242,21 @@ class ElectionService:
         self._log.emit(event, text=text, model=self._spec.name, layers=layers.json(), why=why)
 
     def _remember_held(self) -> None:
-        """Persist the held range when it changes or is given up. It outlives an engine crash, so the node returns to it."""
+        """Save this node's layer range when it changes or is released.
+
+        An engine crash does not clear the saved range, so the node reloads the same layers.
+        """
         held = self.elector.held
         if held is not None and (last := LastRange(held, self.elector.state is not ReplicaState.LEAVING)) != self.last:
             self.last = last
             self._changed_range.set()
 
     async def _write_ranges(self) -> None:
-        """Save range changes in a thread. An fsync may queue behind a whole model, and a stalled node becomes suspect."""
+        """Write layer range changes to disk from a worker thread.
+
+        An fsync may have to wait for a whole model to be written, and blocking the event loop that long would make
+        peers suspect a failure.
+        """
         while True:
             await self._changed_range.wait()
             self._changed_range = trio.Event()

@@ -15,8 +15,8 @@ class TaskPhase(StrEnum):
 
     CLAIMED = auto()  # The node waits for competing claims.
     LOADING = auto()  # The new range is loading.
-    ASKING = auto()  # The node waits for replicas to grant holds.
-    WAITING = auto()  # The new range is loaded but a hold was not granted, so the node waits to retry.
+    ASKING = auto()  # The node waits for other replicas to promise to keep its old layers loaded.
+    WAITING = auto()  # The new range is loaded but that promise was not given, so the node waits to ask again.
     DRAINING = auto()  # The node waits for running requests to finish.
     DROPPING = auto()  # The old range is being unloaded.
     RESTORING = auto()  # The old range is being reloaded, because the new one failed to load.
@@ -31,7 +31,7 @@ TRANSITIONS: Final[dict[TaskPhase, set[TaskPhase]]] = {
     TaskPhase.DROPPING: {TaskPhase.LOADING},
     TaskPhase.RESTORING: set(),
 }
-"""The phases that may follow each one. A task begins as claimed, and may end in any phase."""
+"""The allowed transitions between phases. A task starts in `CLAIMED`, and may end in any phase."""
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class ReplicaTask:
 
     def enter(self, phase: TaskPhase, *, due: float) -> None:
         """Go on to the next phase."""
-        assert phase in TRANSITIONS[self.phase], f"{phase} cannot follow {self.phase}"  # noqa: S101 - the elector's invariant
+        assert phase in TRANSITIONS[self.phase], f"{phase} cannot follow {self.phase}"  # noqa: S101 - This is an invariant.
         self.phase = phase
         self.due = due
 

@@ -13,6 +13,7 @@ from meshd.vocabulary import Endpoint, NodeId
 
 INITIAL_BACKOFF_S: Final = 0.25
 MAX_BACKOFF_S: Final = 8.0
+# Connection history is kept for at most this many nodes.
 MAX_NODES: Final = 4096
 
 

@@ -1,9 +1,11 @@
-"""Detects path MTU black holes (RFC 2923) from the traffic that links carry anyway. Pure. Times are monotonic seconds.
+"""Detects path MTU black holes (RFC 2923) by observing ordinary link traffic.
 
-On such a path, handshakes and pings pass, and every connection stalls at its first full-sized segment. An outage stalls a
-connection too, but then its replacement delivers. TCP keeps order, so the answer to a later ping confirms a write.
+On such a path, handshakes and pings get through, but every connection stalls at its first full-sized segment. A network
+outage also stalls a connection, but in that case the replacement connection works. TCP delivers in order, so the reply
+to a later ping confirms that a write has arrived.
 
-A stalled bulk connection is not replaced while the main one works. Then the length of the stall decides.
+A stalled bulk connection is not replaced while the main connection works, so it is judged by the length of its stall
+instead. This module does no I/O, and times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -16,9 +18,12 @@ from meshd.vocabulary import NodeId
 
 SAFE_BYTES: Final = 1200  # A write up to this size fits IPv6's minimum MTU, so it says nothing about the path.
 FULL_SEGMENT_BYTES: Final = 1500  # A write of this size fills at least one Ethernet frame.
+# A path counts as a black hole after this many consecutive connections have stalled on it.
 MIN_STALLS: Final = 3
-MIN_STALLED_CHECKS: Final = 10  # Checks are counted instead of seconds, so that a pause of this process adds nothing.
-RESPONSIVE_S: Final = 3.0  # A reachable peer answers a ping at least this often.
+# A path also counts as a black hole if one write stays stalled for this many checks. Checks are counted instead of
+# seconds, so that a pause of this process does not count.
+MIN_STALLED_CHECKS: Final = 10
+RESPONSIVE_S: Final = 3.0  # A peer counts as responsive if any data has arrived from it within this time.
 STALL_EXPIRY_S: Final = 600.0
 
 

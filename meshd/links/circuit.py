@@ -19,10 +19,12 @@ from meshd.links.codec import HexNodeId, Packed
 from meshd.links.interface import Message, Stream
 from meshd.links.transport import Buffer, Transport
 
+# Streams whose kind starts with this prefix are handled by the connection pool itself.
 PREFIX: Final = "circuit."
 INCOMING: Final = "circuit.incoming"  # The gateway opens this kind of stream to the circuit's target.
 # This message asks a peer that accepts no inbound connections to dial the bulk connection itself.
 CALL_BACK: Final = "circuit.call_back"
+# Messages of this kind carry the relayed data.
 _BYTES: Final = "bytes"
 
 

@@ -1,9 +1,9 @@
-"""The codec: every message is a msgspec struct whose declaration holds its bounds. Pure.
+"""Encodes and decodes messages, which are msgspec structs whose type annotations declare their limits.
 
-A field's type bounds the field; ``__post_init__`` checks what involves several fields. Readers ignore unknown keys and extra
-array entries, and fill in defaults, so a new version may add a field that has a default.
+A field's type limits its values, and ``__post_init__`` checks constraints that involve several fields. Decoders ignore
+unknown keys and extra array entries, and fill in defaults, so a new version may add a field that has a default.
 
-Functions that end in ``_untrusted`` raise only BadFrame, which names the field.
+Functions that end in ``_untrusted`` raise only BadFrame, which names the field. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from meshd.vocabulary import NodeId, SessionId
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
+# This is the largest token position that a message may contain.
 MAX_POSITION: Final = 1 << 24
 
 Count = Annotated[int, Meta(ge=0, le=1 << 40)]
@@ -36,7 +37,8 @@ HexNodeId = Annotated[NodeId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 HexSessionId = Annotated[SessionId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 
 _T = TypeVar("_T")
-_RAW: Final = (bytes,)  # Without this setting, msgspec converts bytes to and from base64 text.
+# msgspec passes these types through unchanged. By default it would convert bytes to and from base64 text.
+_RAW: Final = (bytes,)
 
 pack: Final = msgspec.msgpack.encode
 _decoder: Final[Callable[[Any], msgspec.msgpack.Decoder[Any]]] = functools.cache(msgspec.msgpack.Decoder)

@@ -85,7 +85,10 @@ class Dialler:
         self._dials: dict[tuple[NodeId, str], _Dial] = {}
 
     async def get(self, node_id: NodeId, role: str, deadline_s: float) -> PeerLink:
-        """Return a node's connection of that role, dialling if there is none or it is stuck. Raises LinkLost, WrongPeer."""
+        """Return the connection to a node for the given role, dialling if there is none or it has stalled.
+
+        Raises LinkLost or WrongPeer.
+        """
         link = self._pool.newest(node_id, role)
         if link is None:
             await self.dial(node_id, role, deadline_s)
@@ -100,7 +103,7 @@ class Dialler:
         return link
 
     async def carrier(self, node_id: NodeId) -> PeerLink:
-        """Return a direct link that can carry a circuit. Raises LinkLost, WrongPeer."""
+        """Return a direct link that can carry a relayed connection (circuit). Raises LinkLost or WrongPeer."""
         link = await self.get(node_id, DIRECT, self._settings.connect_s)
         if not link.way.takes_circuits:
             raise LinkLost(f"the version of {node_id[:8]} does not support relayed connections")
@@ -182,7 +185,7 @@ class Dialler:
         try:
             await _race(attempts, node_id, self._settings.connect_s)
         except MeshdError as error:
-            # Otherwise, a connection from the peer has already completed this dial.
+            # Record the failure only if an inbound connection from the peer has not already completed this dial.
             if self._dials.get((node_id, role)) is dial:
                 dial.error = error
                 self._backoffs[role].failed(node_id, addresses, error.message, trio.current_time())
@@ -287,7 +290,10 @@ class Dialler:
 
 
 async def _race(attempts: Iterable[_Attempt], expect: NodeId | None, deadline_s: float) -> PeerLink:
-    """Start the attempts one after another; the first handshake wins. Raises LinkLost, WrongPeer."""
+    """Start the connection attempts with staggered delays, and return the first link to complete its handshake.
+
+    Raises LinkLost or WrongPeer.
+    """
     won: list[PeerLink] = []
     begun: list[_Attempt] = []
 
@@ -297,7 +303,7 @@ async def _race(attempts: Iterable[_Attempt], expect: NodeId | None, deadline_s:
             nursery.cancel_scope.cancel()
         except MeshdError as error:
             attempt.error = error
-        except Exception as error:  # noqa: BLE001  # a peer's input must not stop the node; logged in full
+        except Exception as error:  # noqa: BLE001  # A peer's input must not crash the node.
             _log.exception("greeting %s failed", attempt.name)
             attempt.error = LinkLost(f"internal error ({type(error).__name__})")
         over.set()

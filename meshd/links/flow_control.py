@@ -36,10 +36,11 @@ STREAM_WINDOW_BYTES: Final = 1 << 20
 """The initial credit of a stream in each direction. 1 MiB saturates 100 Mbit/s at round-trip times up to 80 ms."""
 SMALL_BYTES: Final = MAX_HEAD_BYTES + HEAD_COST_BYTES
 """The size limit for high-priority frames. Every HEAD frame fits, so streams reach the peer in opening order."""
+# One bulk frame is sent after this many small frames, so that large transfers are not starved.
 BULK_EVERY: Final = 8
 MAX_QUEUE_DELAY_S: Final = 0.04
 """The maximum queueing delay that a download should cause for other traffic."""
-# This allows one frame to be in flight while the credit for the previous frame returns.
+# A download may always have this much in flight, so that one frame can travel while the previous one's credit returns.
 MIN_IN_FLIGHT_BYTES: Final = 2 * MAX_DATA_BYTES + SMALL_BYTES
 MAX_IN_FLIGHT_BYTES: Final = 2 * STREAM_WINDOW_BYTES
 _RATE_SAMPLE_INTERVAL_S: Final = 0.25
@@ -56,7 +57,7 @@ class SendWindow:
     def open_for(self, cost: int) -> bool:
         """Return whether the stream has enough credit to send `cost` bytes.
 
-        Even the smallest window fits any normal frame, or one part of a wide frame.
+        Even the smallest window fits any normal frame, or one part of an oversized DATA frame.
         """
         return cost <= self.credit_bytes
 
@@ -143,7 +144,10 @@ class _SendQueue:
         self.queued_bytes = 0
 
     def next_cost(self) -> int | None:
-        """Return the cost of the next frame, or None if none can be sent now. A wide frame can be sent in parts."""
+        """Return the flow-control cost of the next frame, or None if no frame can be sent now.
+
+        An oversized DATA frame needs credit only for its first part.
+        """
         if not self.frames:
             return None
         cost = self.frames[0][0]

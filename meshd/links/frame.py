@@ -30,9 +30,11 @@ if TYPE_CHECKING:
 
 MAX_HEAD_BYTES: Final = 16 << 10
 MAX_DATA_BYTES: Final = 64 << 10
+# This larger limit on DATA frames applies to peers that announce support for it.
 MAX_WIDE_BYTES: Final = 512 << 10
 MAX_BODY_BYTES: Final = 64 << 20
 MAX_CREDIT_BYTES: Final = 1 << 30
+# The next four values limit the msgpack data in a header: map entries, array items, string size and nesting depth.
 MAX_MAP: Final = 32
 MAX_ARRAY: Final = 64
 MAX_STR_BYTES: Final = 256
@@ -40,6 +42,7 @@ MAX_DEPTH: Final = 8
 HEAD_COST_BYTES: Final = 256
 """The credit that a HEAD frame costs on top of its payload. It approximates the memory use of an empty message."""
 
+# Every frame starts with its payload length, its type and its stream id.
 _PREFIX: Final = struct.Struct(">IBI")
 _U32: Final = struct.Struct(">I")
 _U64: Final = struct.Struct(">Q")
@@ -48,7 +51,7 @@ PREFIX_BYTES: Final = _PREFIX.size
 Buffer = bytes | bytearray | memoryview
 
 
-class Head(Struct, frozen=True):  # noqa: PLW1641  # holds a map
+class Head(Struct, frozen=True):  # noqa: PLW1641  # The class contains a mapping, so it is not hashable.
     """The frame that starts a message. A stream's first HEAD frame also opens the stream.
 
     It is followed by `body_bytes` bytes in DATA frames. `packed` is the encoded payload.
@@ -159,7 +162,7 @@ def message_frames(stream: int, message: Message, data_bytes: int = MAX_DATA_BYT
     return [head, *(Data(stream, piece) for piece in pieces)]
 
 
-def encode(frame: Frame) -> tuple[Buffer, ...]:  # noqa: PLR0911  # one return per frame type reads as a table
+def encode(frame: Frame) -> tuple[Buffer, ...]:  # noqa: PLR0911  # Each frame type has its own return.
     """Encode a frame as buffers to write, without copying a DATA payload.
 
     Raises ValueError for a map, string or payload above a cap.
@@ -219,7 +222,7 @@ def _unpack(payload: Buffer, shape: TypeForm[_T]) -> _T:
 
 
 def _check_caps(value: Any, depth: int = MAX_DEPTH) -> None:
-    """Raise BadFrame unless ``value`` is a container of plain data within the caps."""
+    """Raise BadFrame unless ``value`` is a container of plain data within the protocol's size and depth limits."""
     kind = type(value)
     if kind is dict:
         for key in value:
@@ -249,7 +252,7 @@ class FrameDecoder:
     def __init__(self) -> None:
         self._rest = b""  # This buffers the start of an incomplete frame.
         self._wide_stream = 0
-        self._wide_left_bytes = 0  # This many bytes of the current wide frame have yet to arrive.
+        self._wide_left_bytes = 0  # This many bytes of the current oversized DATA frame have yet to arrive.
         self._broken = False
 
     def feed_untrusted(self, data: Buffer) -> list[Frame]:
@@ -280,7 +283,7 @@ class FrameDecoder:
         return frames
 
     def _pass_wide(self, buffer: memoryview, frames: list[Frame]) -> int:
-        """Append the next part of the current wide frame to `frames`, and return the number of bytes consumed."""
+        """Append the next part of the current oversized DATA frame to `frames`, and return the number of bytes consumed."""
         part = buffer[: self._wide_left_bytes]
         self._wide_left_bytes -= len(part)
         if part:

@@ -32,7 +32,7 @@ class Gateway:
         self._carried: Counter[NodeId] = Counter()  # This counts the open circuits per requesting peer.
 
     async def serve(self, asker: NodeId, request: Connect, near: Stream) -> None:
-        """Relay a circuit until it closes. Raises Busy, LinkLost or WrongPeer."""
+        """Forward traffic between the requesting peer and its target until either closes. Raises Busy, LinkLost or WrongPeer."""
         is_full = self._carried.total() >= self._settings.max_circuits
         if is_full or self._carried[asker] >= self._settings.max_circuits_of_one:
             raise Busy("it has reached its limit of relayed connections")

@@ -59,7 +59,7 @@ class LinkTls:
     """This node's TLS contexts, as client and as server, under one key ring."""
 
     def __init__(self, key: NodeKey, ring: KeyRing) -> None:
-        """Build both contexts. Raises StateError if `secret_file` does."""
+        """Build the client and server TLS contexts. Raises StateError if the temporary key file cannot be written."""
         # The X.509 modules use over a megabyte of memory, so they are imported only if the node has a mesh key.
         from meshd.links.identity.certificates import authority_pem, leaf_pem, secret_file  # noqa: PLC0415
 
@@ -76,7 +76,7 @@ class LinkTls:
 
     def peer_key(self, stream: TlsTransport) -> MeshKey:
         """Return the mesh key that signed the peer's certificate. Raises WrongPeer if it is not in this key ring."""
-        from meshd.links.identity.certificates import issuer_of  # noqa: PLC0415  # as above
+        from meshd.links.identity.certificates import issuer_of  # noqa: PLC0415  # A lazy import saves memory.
 
         mesh_key = issuer_of(stream.certificate(), self.ring.keys)
         if mesh_key is None:
@@ -101,7 +101,7 @@ def _context(protocol: int, shown: Path, authorities: str) -> ssl.SSLContext:
 
 async def prove(stream: TlsTransport) -> NodeId:
     """Run the TLS handshake and return the peer's verified node id. Raises WrongPeer or LinkLost."""
-    from meshd.links.identity.certificates import node_id_untrusted  # noqa: PLC0415  # as in `LinkTls`
+    from meshd.links.identity.certificates import node_id_untrusted  # noqa: PLC0415  # A lazy import saves memory.
 
     try:
         await stream.do_handshake()
@@ -251,13 +251,12 @@ def claimed_id_untrusted(hello: Mapping[str, Any]) -> NodeId:
 Hello = Mapping[str, Any]
 MAIN: Final = "main"
 BULK: Final = "bulk"
-_WIDE_FRAMES_FIELD: Final = (
-    "wide"  # This hello field announces that the sender accepts DATA frames above the normal size limit.
-)
+# This hello field announces that the sender accepts DATA frames above the normal size limit.
+_WIDE_FRAMES_FIELD: Final = "wide"
 _CIRCUITS_FIELD: Final = "circuits"  # This hello field announces support for relayed connections.
 # This hello field means that the sender is reconnecting because its main connections to the peer were lost or stalled.
 _RECONNECT_FIELD: Final = "anew"
-_RUN_TOKEN: Final = "run_token"  # noqa: S105 - the name of a field
+_RUN_TOKEN: Final = "run_token"  # noqa: S105 - This is a field name, not a secret.
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,7 +315,7 @@ class LinkHandshake:
         self._run_secret = secrets.token_bytes(32) if security else b""
 
     async def welcome(self, transport: trio.abc.Stream, way: LinkPath) -> EstablishedConnection:
-        """Handshake on an inbound connection. Raises LinkLost, WrongPeer, BadFrame, or the error of ``on_hello``."""
+        """Perform the handshake on an inbound connection. Raises LinkLost, WrongPeer, BadFrame or any error from ``on_hello``."""
         source = None if way.gateway else Endpoint(way.host, 0)
         stream, proven = await self._secure(transport, dialler=False)
         greeting = HelloExchange(stream, dialler=False)
@@ -338,7 +337,7 @@ class LinkHandshake:
     async def call(
         self, transport: trio.abc.Stream, way: LinkPath, expect: NodeId | None, role: str
     ) -> EstablishedConnection:
-        """Handshake on an outbound connection. Raises LinkLost, WrongPeer, or the error of ``on_hello``."""
+        """Perform the handshake on an outbound connection. Raises LinkLost, WrongPeer or any error from ``on_hello``."""
         stream, proven = await self._secure(transport, dialler=True)
         if proven not in (None, self.node_id):
             self.admit(proven, expect)
@@ -372,7 +371,10 @@ class LinkHandshake:
         return stream, await prove(stream)
 
     def _peer_key(self, stream: trio.abc.Stream) -> MeshKey | None:
-        """Return the peer's mesh key. Call this after the last wait, since the ring can change during a handshake."""
+        """Return the mesh key that the peer authenticated with.
+
+        Call this after the handshake's last await, because the key ring can change in the meantime.
+        """
         if self.security is None or not isinstance(stream, TlsTransport):
             return None
         return self.security.peer_key(stream)
@@ -387,7 +389,7 @@ class LinkHandshake:
         }
 
     def _run_token(self, proven: NodeId | None) -> Hello:
-        """Return the hello's field for `EstablishedConnection.run_token`, which only an authenticated peer gets."""
+        """Return the hello field with the secret that identifies this process to a peer, or {} if the peer is unauthenticated."""
         return {_RUN_TOKEN: hmac.digest(self._run_secret, proven.encode(), "sha256")} if proven else {}
 
     def _check(self, theirs: Hello, proven: NodeId | None, expect: NodeId | None, source: Endpoint | None) -> NodeId:

@@ -58,7 +58,7 @@ class Stream(Protocol):
     """An ordered, bidirectional message stream on a link. Abandoning it without calling `end` cancels it at the peer."""
 
     async def send(self, message: Message) -> None:
-        """Queue a message, and write it as the credit allows.
+        """Queue a message, and send it as flow control allows.
 
         Raises LinkLost, or the peer's error if it ended the stream with one.
         """

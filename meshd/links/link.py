@@ -176,7 +176,7 @@ class PeerLink:
 
     @property
     def is_replaced(self) -> bool:
-        """Whether either end has closed the link for a newer one."""
+        """Whether either end has closed this link because a newer link replaces it."""
         return (self._reason or self._goaway) == REPLACED
 
     @property

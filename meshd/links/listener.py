@@ -110,7 +110,7 @@ class Listener:
                 is_taken = True
         except (MeshdError, OSError) as error:
             _log.debug("an inbound link was refused: %s", error)
-        except Exception:  # noqa: BLE001  # whatever a stranger sends must not stop the node; it is logged whole
+        except Exception:  # noqa: BLE001  # Input from an unauthenticated peer must not crash the node.
             _log.exception("greeting an inbound link failed")
         finally:
             if not is_taken:

@@ -80,7 +80,11 @@ class Assembler:
         return self._open.body_bytes if self._open else 0
 
     def add_untrusted(self, frame: Head | Data, cost: int) -> tuple[int, Inbound | None]:
-        """Add a frame; return the credit to give back at once, and the message if it is now complete. Raises only BadFrame."""
+        """Add a frame to the message that is being reassembled.
+
+        Return the flow-control credit to release immediately, and the message if it is now complete. Raises only
+        BadFrame.
+        """
         if isinstance(frame, Head):
             if self._open is not None:
                 raise BadFrame(f"a message begins before {self._missing_bytes} bytes of the last one came")
@@ -271,7 +275,7 @@ class Multiplexer:
         self._outbox.control(Ping(nonce))
 
     def pong(self, nonce: int, state: Mapping[str, Any]) -> None:
-        """Answer a ping. An unsendable state raises ValueError here rather than in the writer."""
+        """Queue the reply to a ping. If ``state`` cannot be encoded, ValueError is raised here instead of in the writer task."""
         pong = Pong(nonce, state)
         encode(pong)
         self._outbox.control(pong)
@@ -340,7 +344,10 @@ class Multiplexer:
         return events
 
     def consumed(self, stream: int, inbound: Inbound) -> None:
-        """Release a read or discarded message. Call once per `Inbound`, even if the stream is gone."""
+        """Release the flow-control credit of a message that was read or discarded.
+
+        Call this once per `Inbound`, even if its stream has closed.
+        """
         self._unread_bytes -= inbound.reserved_bytes
         state = self._streams.get(stream)
         if state is not None and state.receiving:
@@ -353,7 +360,7 @@ class Multiplexer:
             state.window.limit(limit_bytes)
             self._give_back(stream, state, 0)
 
-    def _take_untrusted(self, frame: Frame) -> Event | None:  # noqa: PLR0911  # one return per frame type
+    def _take_untrusted(self, frame: Frame) -> Event | None:  # noqa: PLR0911  # Each frame type has its own return.
         match frame:
             case Head() | Data():
                 return self._content_untrusted(frame)

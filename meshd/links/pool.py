@@ -48,6 +48,7 @@ from meshd.links.stream import PeerStream
 from meshd.signals import Signal
 from meshd.vocabulary import Endpoint, NodeId
 
+# This is the close reason for a connection whose mesh key has been removed from the key ring.
 KEY_DROPPED: Final = "its mesh key was dropped"
 _REAUTHENTICATE_RETRY_S: Final = 0.25
 
@@ -128,7 +129,7 @@ class LinkPool:
         return await self._dialler.get(node_id, MAIN, deadline_s)
 
     async def dial(self, endpoint: Endpoint, *, deadline_s: float = 3.0) -> PeerLink:
-        """Dial an address whose owner may not be known yet. Raises LinkLost, WrongPeer."""
+        """Connect to an address without knowing which node listens there. Raises LinkLost or WrongPeer."""
         return await self._dialler.dial_address(endpoint, None, MAIN, deadline_s)
 
     def inbound(self) -> _Inbound:
@@ -304,7 +305,8 @@ class LinkPool:
 
     async def _welcome(self, stream: trio.SocketStream, host: str) -> None:
         if self.divert is not None and await self.divert(stream):
-            self._listener.throttle(host)  # Anybody can replay the beginning of an invite's handshake.
+            # The host is rate-limited because an attacker could replay the start of an invite handshake.
+            self._listener.throttle(host)
             return
         self._check_space()
         self.adopt(await self._handshake.welcome(stream, LinkPath(host)))
@@ -341,7 +343,7 @@ class LinkPool:
                 raise BadFrame(f"a {first.kind[:40]!r} stream is not known here")
         except MeshdError as error:
             stream.fail(error)
-        except Exception as error:  # noqa: BLE001  # one peer's stream must not end the node; it is logged whole
+        except Exception as error:  # noqa: BLE001  # An error in one stream must not crash the node.
             _log.exception("a %s stream of %s failed", first.kind, stream.peer)
             stream.fail(error)
 
@@ -429,7 +431,7 @@ class LinkPool:
     async def _serve(self, link: PeerLink, role: str) -> None:
         try:
             await link.run()
-        except Exception:  # noqa: BLE001  # a fault in one link must not take the others with it; it is logged whole
+        except Exception:  # noqa: BLE001  # An error in one link must not close the other links.
             _log.exception("the link to %s failed", link.peer)
         if link.is_replaced and link.way.gateway is None and (write := link.stalled_write) is not None:
             self._black_holes.stalled(link.peer, write, connected_at=link.connected_at)

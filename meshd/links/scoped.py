@@ -11,7 +11,8 @@ from meshd.links.codec import convert_untrusted
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import Endpoint, NodeId
 
-_KEY: Final = "@"  # This key cannot collide with a message field, and decoders ignore unknown keys.
+# This header key holds the model digest. It cannot collide with a message field, and decoders ignore unknown keys.
+_KEY: Final = "@"
 
 
 def scope_untrusted(first: Message) -> str:

@@ -142,7 +142,7 @@ class PeerStream:
             """
             try:
                 take(message)
-            except Exception as error:  # noqa: BLE001  # raised below
+            except Exception as error:  # noqa: BLE001  # The loop below re-raises the error.
                 failures.append(error)
                 self._take = None
                 self._arrived.unpark_all()
@@ -211,7 +211,7 @@ class PeerStream:
         self._arrived.unpark_all()
 
     def break_off(self, error: MeshdError) -> None:
-        """Abort both directions. The first error wins."""
+        """Abort the stream in both directions. If it has already failed, the earlier error is kept."""
         if self._error is None:
             self._error = error
         self._arrived.unpark_all()

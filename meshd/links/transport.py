@@ -18,7 +18,8 @@ import trio
 
 from meshd.system import socket_read, socket_write
 
-READ_BYTES: Final = 64 << 10  # This is below the size at which malloc maps and unmaps memory for each allocation.
+# This is the default socket read size. It is below the size at which malloc maps and unmaps memory for each allocation.
+READ_BYTES: Final = 64 << 10
 # This larger size is used after a read fills its buffer, because each wait for the socket costs as much as copying 200
 # KB.
 _BULK_READ_BYTES: Final = 8 * READ_BYTES
@@ -250,9 +251,9 @@ class BufferedTransport(Transport):
 
 
 class ClosedTransport(Transport):
-    """Replaces a closed transport, to free its TLS buffers (70 kB) at once.
+    """A placeholder that replaces a closed transport, so that its TLS buffers (70 kB) are freed immediately.
 
-    Tracebacks may keep the link itself alive until cycles are collected.
+    Tracebacks may keep the link itself alive until the garbage collector runs.
     """
 
     @property

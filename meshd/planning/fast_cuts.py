@@ -18,9 +18,8 @@ from meshd.planning.room import RoomDevice
 from meshd.planning.token_time import TimedHop, fastest_hops, hop_times_us
 from meshd.vocabulary import GpuMemory, LayerRange, ModelSpec, NodeId
 
-_MAX_PERMUTED_DEVICES: Final = (
-    5  # Every subset and order of this many devices is tried. Each extra device doubles the cost.
-)
+# Every subset and order of this many devices is tried. Each extra device doubles the cost.
+_MAX_PERMUTED_DEVICES: Final = 5
 # The search considers at most this many devices. Those beyond `_MAX_PERMUTED_DEVICES` are tried only for the first
 # layers and in a fixed order.
 _MAX_DEVICES: Final = 12

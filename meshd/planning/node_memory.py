@@ -152,9 +152,8 @@ def draft_size(small: Footprint, most_tokens: int, unused_bytes: int) -> DraftSi
 # The in-memory engine frees memory only gradually. That is fast enough for replicated KV caches, which grow slowly.
 # Weights and KV pools are allocated all at once, so they must exclude the ``occupied_bytes`` that it has not yet freed.
 
-MIN_POOL_GROWTH: Final = (
-    1.125  # A KV pool exceeds its sessions' needs by at least this factor, even when memory is short.
-)
+# A KV pool exceeds its sessions' needs by at least this factor, even when memory is short.
+MIN_POOL_GROWTH: Final = 1.125
 # A token's activations in a forward pass take as much memory as this many hidden states (35 were measured).
 WORKING_ROWS: Final = 40
 # Disk-backed weights leave memory free for a pass of this many tokens. Reallocating a KV pool needs the same amount.

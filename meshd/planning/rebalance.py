@@ -37,9 +37,8 @@ from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts
 from meshd.vocabulary import MB, LayerRange
 
-_MAX_PERMUTED_DEVICES: Final = (
-    8  # Every order is tried for up to this many devices. Each extra device doubles the cost.
-)
+# Every order is tried for up to this many devices. Each extra device doubles the cost.
+_MAX_PERMUTED_DEVICES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +117,7 @@ class _View:
         answers: bool,
         loaded: LayerRange | None,
     ) -> None:
-        assert mine.layers is not None, "only holders move"  # noqa: S101 - the callers' contract
+        assert mine.layers is not None, "only holders move"  # noqa: S101 - The callers guarantee this.
         self.sizes, self.settings, self.mine, self.old = sizes, settings, mine, mine.layers
         self.loaded = loaded or self.old
         self.devices = [mine, *others]

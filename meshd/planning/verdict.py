@@ -18,9 +18,8 @@ from meshd.planning.spare_plan import SpareNode, plan_spares
 from meshd.status.coverage import absent
 from meshd.vocabulary import MB, SpareDisk
 
-_MAX_SIZE_TO_MEMORY_RATIO: Final = (
-    2  # A model larger than this multiple of the room's memory is not suggested for download.
-)
+# A model larger than this multiple of the room's memory is not suggested for download.
+_MAX_SIZE_TO_MEMORY_RATIO: Final = 2
 
 
 class Shortage(StrEnum):

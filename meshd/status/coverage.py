@@ -62,7 +62,7 @@ def boundaries(ranges: Iterable[LayerRange]) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class CoverageSegment:
-    """Layers between two neighbouring boundaries, and which of the given ranges (by their index) hold them."""
+    """The layers between two adjacent shard boundaries. ``holders`` lists the indexes of the ranges that contain them."""
 
     layers: LayerRange
     holders: tuple[int, ...]
@@ -101,7 +101,7 @@ class Arrival(Struct, frozen=True):
 
 
 def arriving(gaps: Iterable[LayerRange], loads: Sequence[Arrival]) -> list[Arrival]:
-    """The parts of the gaps that are being loaded, by one node or by several together."""
+    """Return the parts of the missing layer ranges (``gaps``) that are being loaded, each with its mean progress."""
     found = []
     for gap in gaps:
         unloaded = missing((load.layers for load in loads), gap)
@@ -123,7 +123,7 @@ def _progress_of(layer: int, loads: Iterable[Arrival]) -> float:
 
 
 def absent(gaps: Iterable[LayerRange], coming: Sequence[LayerRange]) -> list[LayerRange]:
-    """The parts of the gaps that none of the ``coming`` ranges fills."""
+    """Return the parts of the layer ranges in ``gaps`` that no range in ``coming`` covers."""
     return [part for gap in gaps for part in missing(coming, gap)]
 
 

@@ -67,7 +67,7 @@ class ModelState(_OpenEnum):
 
     @property
     def of_node(self) -> ModelState:
-        """The state of a node whose first model is in this state. A node with an idle model is an observer."""
+        """The overall state of a node whose default model is in this state. An idle model maps to `OBSERVER`."""
         if self.is_unloaded:
             return ModelState.OBSERVER
         return self
@@ -137,17 +137,17 @@ class ModelStatus:
 
     @property
     def is_undecided(self) -> bool:
-        """Whether a node is an observer only until the election, or until the room has a model."""
+        """Whether the node holds no layers only because they have not been assigned yet, or the room has no model yet."""
         return self.state == ModelState.OBSERVER and self.reason.code in (ReasonCode.ELECTING, ReasonCode.NO_MODEL)
 
     @property
     def is_starting(self) -> bool:
-        """Whether a node has yet to learn which layers it takes."""
+        """Whether the node is still starting, and does not know yet which layers it will hold."""
         return self.state == ModelState.STARTING or self.is_undecided
 
     @property
     def is_settled(self) -> bool:
-        """Whether a node's role is decided: it serves layers, or remains an observer."""
+        """Whether the node's role is decided, so that it either serves layers or will continue to hold none."""
         return self.state == ModelState.READY or (self.state.of_node == ModelState.OBSERVER and not self.is_undecided)
 
 
@@ -162,7 +162,7 @@ class _Load(Protocol):
 
 
 class _Residence(Protocol):
-    """Whether the room's memory plan leaves a model idle: the part of `meshd.vocabulary.Residence` that is used here."""
+    """The part of `meshd.vocabulary.Residence` that this module uses. ``idle`` means that the plan leaves the model unloaded."""
 
     @property
     def idle(self) -> bool: ...
@@ -186,7 +186,7 @@ class HostFacts:
 
 
 def judge(host: HostFacts) -> ModelStatus:
-    """The state of a model on a node."""
+    """Derive a model's state on one node, and the reason for it, from the facts in ``host``."""
     if host.draining:
         return ModelStatus(ModelState.DRAINING, host.draining)
     if host.loading is not None and host.loading.stage == "proving":

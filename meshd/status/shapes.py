@@ -1,7 +1,7 @@
-"""Minimal msgspec schemas of a node's responses, to detect another program's JSON before reading from it.
+"""Minimal msgspec schemas of a node's responses, used to reject JSON that comes from some other program.
 
-They require only the fields that every version sends. They are used for validation alone: the client returns the original dicts,
-including unknown fields. Pure.
+The schemas require only the fields that every version sends. They are used only for validation: the client returns the
+original dicts, including unknown fields. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class _LogEvent(Struct):
 
 class _Room(RoomDocument, frozen=True, kw_only=True):
     routing: _Routing
-    events: list[_LogEvent] | UnsetType = UNSET  # type: ignore[assignment]  # checked more closely than it is read
+    events: list[_LogEvent] | UnsetType = UNSET  # type: ignore[assignment]  # This is stricter than the base type.
 
 
 class _AdminResult(Struct):
@@ -154,11 +154,11 @@ DOCUMENTS: Final[Mapping[str, type[Struct]]] = {
     "/admin/drain": _AdminResult,
     "/admin/resume": _AdminResult,
 }
-"""Schemas by path suffix."""
+"""Maps the end of a request's URL path to the schema of its response."""
 
 
 def converted(found: Any, shape: Any) -> Any:
-    """Return parsed JSON as that schema. Raises msgspec.ValidationError."""
+    """Convert parsed JSON to the schema ``shape``. Raises msgspec.ValidationError."""
     try:
         return msgspec.convert(found, shape)
     except UnicodeEncodeError:  # JSON allows lone surrogates, which msgspec cannot encode.

@@ -52,23 +52,26 @@ def status_in(document: Mapping[str, Any]) -> ModelStatus:
 
 
 def damage_in(warnings: Iterable[str]) -> list[Reason]:
-    """The warnings that are about damaged files of a model."""
+    """Select the warnings that report damaged model files, and return them with reason codes."""
     texts = [warning for warning in warnings if "damaged on this disk" in warning]
     return [Reason(ReasonCode.UNREPAIRED if "; not repaired" in text else ReasonCode.DAMAGED, text) for text in texts]
 
 
 def is_unavailable(channel: str) -> bool:
-    """Whether the ``mdns`` or ``beacon`` of ``/status`` has failed. Every version says so in the first word."""
+    """Return whether the ``mdns`` or ``beacon`` field of ``/status`` reports that this discovery channel has failed.
+
+    In every version, such a value starts with "unavailable".
+    """
     return channel.startswith("unavailable")
 
 
 def is_barred(admission: str) -> bool:
-    """Whether the ``admission`` of a PEER object without ``blocked`` says that the member is on the block list."""
+    """Return whether a peer's ``admission`` text says that it is blocked. Older nodes send no ``blocked`` field."""
     return admission == BARRED
 
 
 def refuses_own_id(refusal: str) -> bool:
-    """Whether a peer has refused a hello because it has the same node id."""
+    """Return whether this error text means that a peer rejected the handshake because both nodes have the same id."""
     return refusal.endswith(ITSELF)
 
 

@@ -1,13 +1,15 @@
-"""Admission verdicts on peers, and probe scheduling. Pure; times are in seconds.
+"""Records which peers have been verified to compute correctly, and schedules the tests (probes) that verify them.
 
-A verdict covers one *subject*: a node's engine start with one range of one model. A restart, a new range or a new model needs a
-new probe. Verdicts are never taken from peers. `next_probe` returns the subject to probe. The prober reports `passed`, `failed`
-or `unavailable`. `deadline` returns when to call again.
+A verdict covers one *subject*: one start of a node's engine, with one layer range of one model. A restart, a new range
+or a new model needs a new probe. Verdicts are never taken from peers. `next_probe` returns the subject to probe, and
+the prober then reports `passed`, `failed` or `unavailable`. `deadline` returns when to call again. This module does no
+I/O, and times are in seconds.
 
 Invariants:
-* Probes run one by one, but a silent peer delays the next by only `OVERDUE_S`. At most `MAX_IN_FLIGHT` are in flight.
-* A result without a probe in flight is dropped.
-* Nothing is admitted without a probe, unless admission is off.
+* Probes run one by one, but an unresponsive peer delays the next probe by only `OVERDUE_S`. At most `MAX_IN_FLIGHT` are
+  in flight.
+* A result is ignored unless its probe is in flight.
+* No peer is admitted without a probe, unless admission is off.
 * A probe that could not run (link lost, target busy) gives no verdict and is retried soon.
 * A failed probe is retried with exponential backoff, since the fault may get fixed.
 """
@@ -25,9 +27,12 @@ from meshd.vocabulary import Advert, LayerRange, NodeId
 PROBE_GRACE_S: Final = 20.0
 # The next probe starts after this delay even if one is still running, which happens only with a slow or hung device.
 OVERDUE_S: Final = 0.5
+# At most this many probes run concurrently.
 MAX_IN_FLIGHT: Final = 8
 _FAILED_BACKOFF_S: Final = (5.0, 300.0)  # These are the initial and maximum retry delays.
+# These initial and maximum retry delays apply if a probe could not be run at all.
 _UNAVAILABLE_BACKOFF_S: Final = (0.5, 30.0)
+# A node that computed a wrong result while serving is not tested again for at least this long.
 _QUARANTINE_S: Final = 60.0
 NEVER: Final = float("inf")
 
@@ -61,7 +66,10 @@ class _Entry:
 
 
 class VerdictBook:
-    """This node's verdicts. With ``enabled`` False (``--no-admit``), all peers are admitted and marked as unprobed."""
+    """Records whether each peer has passed this node's correctness test (probe).
+
+    If ``enabled`` is false (``--no-admit``), all peers are admitted without a test.
+    """
 
     def __init__(self, me: NodeId, *, enabled: bool = True) -> None:
         self._me, self._enabled = me, enabled
@@ -70,7 +78,7 @@ class VerdictBook:
         self._out: dict[Subject, tuple[float, float]] = {}
 
     def observe(self, adverts: Iterable[Advert], now: float) -> None:
-        """Set the current (alive or suspect) peers. Forget vanished subjects and their probes in flight."""
+        """Update the set of alive or suspect peers, and discard the verdicts and running probes of engines that are gone."""
         present = {s: a for a in adverts if (s := subject_of(a)) is not None and s.node_id != self._me}
         for gone in self._entries.keys() - present.keys():
             del self._entries[gone]
@@ -95,9 +103,9 @@ class VerdictBook:
         return (entry.admitted, entry.reason) if entry is not None else (None, "not yet probed")
 
     def next_probe(self, digest: str, now: float) -> Subject | None:
-        """Return the subject to probe now; None if none is due or probes in flight must finish first.
+        """Return the peer engine to test next, or None if none is due or running probes must finish first.
 
-        Unprobed subjects go first: a newcomer may be the replica that a request is waiting for.
+        Untested engines go first, because a new node may be the replica that a request is waiting for.
         """
         if not self._enabled or now < self._free_at():
             return None
@@ -112,7 +120,7 @@ class VerdictBook:
         return chosen
 
     def passed(self, subject: Subject) -> bool:
-        """Record a pass. Return True if the verdict is new; an unexpected result is ignored."""
+        """Record that a peer passed its probe. Return False, and ignore the result, if no such probe was running."""
         entry = self._take(subject)
         if entry is None:
             return False
@@ -141,7 +149,7 @@ class VerdictBook:
         return True
 
     def quarantine(self, subject: Subject, reason: str, now: float) -> bool:
-        """Refuse a running node that computed a wrong result, and probe it again later. Return True if the verdict is new."""
+        """Reject a serving node that computed a wrong result, and schedule a new test. Return whether the verdict changed."""
         entry = self._entries.get(subject)
         if entry is None or entry.admitted is False:
             return False
@@ -188,7 +196,11 @@ class ProbeGate:
         self._inside: tuple[NodeId, float] | None = None
 
     def enter(self, prober: NodeId, now: float, limit_s: float = PROBE_GRACE_S) -> bool:
-        """True if the probe may run. The same prober may start over; an expired slot is free."""
+        """Try to acquire the gate for a peer's probe, and return whether that succeeded.
+
+        It succeeds if the gate is free, if this peer already holds it, or if the current holder's time limit has
+        expired.
+        """
         if self._inside is not None and self._inside[0] != prober and now < self._inside[1]:
             return False
         self._inside = prober, now + limit_s

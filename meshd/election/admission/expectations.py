@@ -39,17 +39,20 @@ from meshd.models.storage.store import ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.vocabulary import LayerRange, ModelSpec, NoTrial, stored_name
 
+# Peers are asked for the reference outputs at most this often.
 FETCH_RETRY_S: Final = 5.0
+# A background task looks for missing or replaced reference outputs at this interval.
 RECHECK_S: Final = 10.0
 # A trial run counts as stalled after this long without progress. It gets little CPU time while its device serves
 # requests.
 TRIAL_STALL_S: Final = 900.0
+# A caller that waits for a trial run checks its progress at this interval.
 _POLL_S: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class _LoadedQspec:
-    """The stored qspec that is in use."""
+    """The reference outputs (qspec) that are currently in use, together with the file that they came from."""
 
     file: QspecFile
     expected: RecordedModel
@@ -75,9 +78,8 @@ class Expectations:
         self._served = served
         self._bring_qspec = bring_qspec
         self._log = log
-        self._known: _LoadedQspec | None = (
-            None  # One cached qspec suffices, because an instance serves one model at a time.
-        )
+        # One cached qspec suffices, because an instance serves one model at a time.
+        self._known: _LoadedQspec | None = None
         self._peers_trial = peers_trial
         self._trial = TrialRun(store, served, log, self._publish_obstacle)
         # This is a peer's latest trial run progress, and the time at which that value was first seen.
@@ -113,7 +115,7 @@ class Expectations:
 
     @property
     def records_here(self) -> bool:
-        """Whether this node's own trial run is under way."""
+        """Whether this node is currently recording the model's reference outputs in a trial run."""
         return self._served.trial is not None
 
     @property
@@ -128,7 +130,7 @@ class Expectations:
         return [obstacle[1]] if obstacle else []
 
     async def await_trial(self, progress: Callable[[float], None] = lambda _share: None) -> bool:
-        """Wait for the trial run that records the missing qspec, as long as it makes progress.
+        """Wait for the trial run that records the missing reference outputs (qspec), as long as it makes progress.
 
         ``progress`` is called with the completed fraction. Return whether a trial run ended during the wait,
         successfully or not.
@@ -151,22 +153,25 @@ class Expectations:
         self._ask_from.clear()
 
     def gate(self, layers: LayerRange) -> float:
-        """Return the relative error that the current qspec tolerates for ``layers``; 0 if it sets none."""
+        """Return the relative error that the reference outputs allow for ``layers``, or 0 if they specify no tolerance."""
         return (self._known.expected.gate(layers) if self._known else None) or 0.0
 
     def doubt(self) -> None:
-        """Handle a failure that the qspec may have caused, by replacing the qspec in the background if it is outdated."""
+        """Replace the reference outputs (qspec) in the background if an older version recorded them.
+
+        This is called when outdated reference outputs may be making correct nodes fail verification.
+        """
         if self._known is not None and self._known.file.dated:
             with contextlib.suppress(trio.WouldBlock):
                 self._renew.send_nowait(self._known.file.digest)
 
     def forget(self) -> None:
-        """Discard the cached qspec, so that the next call looks it up again."""
+        """Discard the cached reference outputs (qspec), so that the next call looks them up again."""
         self._known = None
         self._trial.forget()
 
     async def run(self) -> None:
-        """Record and replace qspecs, until cancelled."""
+        """Record missing reference outputs (qspecs) and replace outdated ones, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._trial.run)
             nursery.start_soon(self._keep_seeking)
@@ -175,7 +180,10 @@ class Expectations:
                 await trio.sleep(FETCH_RETRY_S)
 
     async def _keep_seeking(self) -> None:
-        """Look for the qspec regularly once it has been needed, because disks, imports and peers change without notice."""
+        """Look up the reference outputs periodically, starting when they are first needed.
+
+        Polling is necessary because disks, imported files and peers change without notification.
+        """
         await self._was_needed.wait()
         while True:
             await trio.sleep(RECHECK_S)
@@ -185,7 +193,10 @@ class Expectations:
             self._publish_obstacle()
 
     def _obstacle(self) -> tuple[NoTrial, str] | None:
-        """Return why the qspec is missing, as a code and a warning, or None if it is present or being recorded."""
+        """Return a code and a warning that explain why the reference outputs (qspec) are missing.
+
+        Return None if they are present or being recorded.
+        """
         if not self._is_missing or self._served.spec is None:
             return None
         name = stored_name(self._served.spec.name)
@@ -196,7 +207,8 @@ class Expectations:
             return code, f"{name} is not verified, and its trial run will be retried: {failure.message}"
         error = self._fetch_error
         is_coming = self._trial.is_possible or self._trial_share() is not None
-        was_proven = self._known is not None  # A qspec was loaded earlier, and its files have since been deleted.
+        # Reference outputs were loaded earlier, and their files have since been deleted.
+        was_proven = self._known is not None
         if error is None or is_coming or was_proven:
             return None
         if isinstance(error, StoreFull):
@@ -263,7 +275,10 @@ class Expectations:
                 )
 
     def _have_recorded(self) -> bool:
-        """Begin the trial run, unless a peer's is under way. False if no qspec can be made."""
+        """Start recording the reference outputs, unless a peer is already doing so.
+
+        Return False if no peer is recording them and this node cannot.
+        """
         if self._peer_share() is not None:
             return True
         self._trial.begin()
@@ -277,14 +292,15 @@ class Expectations:
             raise ModelRefused(f"{stored.name} has no qspec here ('meshd qspec {stored.name}' records it)")
         file = QspecFile(stored.qspec, stored.manifest.spec)
         if not file.dated:
-            with contextlib.suppress(OSError):  # A saved trial run failure is obsolete once a qspec exists.
+            # A saved failure to record the reference outputs is obsolete once those outputs exist.
+            with contextlib.suppress(OSError):
                 trial_verdict.clear(stored.path)
         lacks_begin_token = file.dated and read_json(stored.path / "tokenizer_config.json").get("add_bos_token") is True
         return _LoadedQspec(file, _expected(file), lacks_begin_token)
 
 
 def recorded_model(path: Path, spec: ModelSpec) -> RecordedModel:
-    """Load the qspec at ``path``. Raises ModelRefused."""
+    """Load a model's reference outputs from the qspec file at ``path``. Raises ModelRefused."""
     return _expected(QspecFile(path, spec))
 
 

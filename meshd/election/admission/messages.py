@@ -14,9 +14,13 @@ from meshd.inference.tolerance import COMPARED
 from meshd.links.codec import Digest, Payload, Size, TokenId, convert_untrusted
 from meshd.vocabulary import LayerRange
 
+# A probe contains at most this many prompts, including the warm-up prompt.
 PROMPTS_CAP: Final = 9
+# Each prompt of a probe has at most this many tokens.
 TOKENS_CAP: Final = 16
+# A spot check covers at most this many token positions.
 ROWS_CAP: Final = 64
+# The hidden state of one token may be at most this large.
 _ROW_CAP_BYTES: Final = 1 << 18
 
 _PromptCount = Annotated[int, Meta(ge=1, le=PROMPTS_CAP)]
@@ -52,7 +56,7 @@ class ProbeRequest(_OfEngine, frozen=True):
         return len(self.rows) // sum(self.lengths)
 
     def prompts(self) -> list[bytes]:
-        """Split ``rows`` into the input rows of each prompt."""
+        """Split the concatenated inputs into one byte string per prompt."""
         found, at = [], 0
         for length in self.lengths:
             found.append(self.rows[at : at + length * self.row_bytes])

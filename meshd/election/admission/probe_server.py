@@ -1,7 +1,7 @@
-"""The probe server: runs peers' probes, one at a time, and their spot checks on this node's engine.
+"""Runs the correctness tests that peers send (probes and spot checks) on this node's engine.
 
-The whole room probes a joining node at once, so probers wait in a bounded queue. The engine batches probes together with its
-sessions. Errors reach the prober through its stream.
+Probes run one at a time. All peers probe a joining node at once, so they wait in a bounded queue. The engine batches
+probes together with ordinary requests. Errors are returned to the peer on its stream.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ async def run_probe(engine: Engine, request: ProbeRequest, stepped: Callable[[],
 
 
 def check(engine: Engine, request: ProbeRequest | SpotRows) -> None:
-    """Raise Conflict unless ``request`` is about this engine."""
+    """Raise Conflict unless the request's engine generation and model digest match this engine."""
     info = engine.info
     if info.generation != request.generation:
         raise Conflict(f"this engine is number {info.generation}, not {request.generation}")
@@ -104,7 +104,7 @@ class _ProbeRunner:
             self._engine.drop(session)
 
     async def prompt(self, session: SessionId, rows: bytes) -> Outcome:
-        """Run one prompt, and return its last four output rows, with their greedy ids if the layers end the model."""
+        """Run one prompt, and return its last four hidden states. The model's final stage also returns the greedy token ids."""
         n = len(rows) // self._row_bytes
         out = b"".join([await self.run(session, rows, step) for step in probe_steps(n)])
         return out, await self._greedy(session, rows, n) if self.ends else ()
@@ -133,7 +133,7 @@ class _ProbeRunner:
         return [found[number] for number in range(len(works))]
 
     async def run(self, session: SessionId, rows: bytes, step: ProbeStep) -> bytes:
-        """Run one step of a prompt and return its residuals."""
+        """Run one prefill or decode step of a prompt, and return the output hidden states."""
         ran = await compute(self._engine, self._step(session, rows, step))
         self._stepped()
         return ran.rows
@@ -168,6 +168,7 @@ class _ProbeRunner:
 
 # --- the server -------------------------------------------------------------------------------------------------------
 
+# At most this many probes, and as many spot checks, may be queued.
 MAX_WAITING: Final = 64
 PROBE_TIMEOUT_S: Final = 15.0
 
@@ -183,7 +184,10 @@ class ProbeServer:
         self.answered = 0
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve one probe. Raises the error to end the stream with: BadFrame, Busy, NotReady, the engine's errors."""
+        """Run a peer's probe or spot check, and send the result.
+
+        Raises BadFrame, Busy, NotReady or an engine error, which the caller sends to the peer.
+        """
         limit_s = self._limit_s()
         work = self._spot(message) if message.kind == SpotRows.KIND else self._probe(peer, message, limit_s)
         answer: Message | None = None
@@ -215,7 +219,7 @@ class ProbeServer:
         return SpotAnswer(asked.digest, asked.generation, asked.layers, asked.n, out).message()
 
     def _limit_s(self) -> float:
-        """Return the timeout: the prober's own, plus a little for queueing."""
+        """Return the timeout for serving a probe, which is a fixed allowance plus the estimated compute time."""
         info = engine.info if (engine := self._engine()) is not None else None
         return PROBE_TIMEOUT_S + (probe_compute_s(info.layers, info.layer_ms_64) if info is not None else 0.0)
 

@@ -1,7 +1,8 @@
-"""The prober: sends admission probes and records the results in the `VerdictBook`.
+"""Sends probes, which are test prompts that verify a peer's outputs, and records the results in the `VerdictBook`.
 
-It wakes as soon as the room changes. `qspec` judges the answers. A probe that could not run (no link, a busy or restarting node,
-a timeout) gives no verdict. Until reference outputs are available, peers stay "not yet probed", with the reason.
+The prober wakes as soon as the room changes, and the `qspec` module evaluates the responses. A probe that could not run
+(no link, a busy or restarting node, a timeout) gives no verdict. Until reference outputs are available, peers are shown
+as "not yet probed", with the reason.
 """
 
 from __future__ import annotations
@@ -29,8 +30,10 @@ _log = logging.getLogger(__name__)
 PROBE_TIMEOUT_S: Final = 4.0
 """The base timeout for a probe's few small forward passes. Slower devices get more, based on their advertised speed."""
 
+# While this node has no model, the prober checks for one at this interval.
 _RETRY_S: Final = 1.0
-# The timeout assumes Wi-Fi that several probes share. A probe of the widest models is several megabytes.
+# A probe's timeout includes the time to send it at this rate, which assumes Wi-Fi that several probes share. For models
+# with the largest hidden size, a probe is several megabytes.
 _SLOW_BYTES_PER_S: Final = 512 << 10
 
 ExpectationSource = Callable[[str], Awaitable[Expected]]
@@ -40,7 +43,11 @@ OnEvent = Callable[[str, Mapping[str, Any]], None]
 
 
 class Prober:
-    """Probes peers. Run it in a nursery and call `wake` when the room changes. ``on_verdict`` is called after each update."""
+    """Verifies peers by sending them test prompts (probes).
+
+    Run it in a nursery, and call `wake` when the room changes. ``on_verdict`` is called whenever a peer's result is
+    updated.
+    """
 
     def __init__(
         self,
@@ -80,7 +87,7 @@ class Prober:
             self.wake()
 
     async def doubt(self, node: NodeId) -> None:
-        """Probe an admitted node again, now; quarantine it if it fails. Nothing happens if it cannot be probed."""
+        """Retest an admitted node immediately, and quarantine it if it fails. Nothing happens if the test cannot be run."""
         member = self._directory().get(node)
         subject = subject_of(member.advert) if member is not None else None
         if member is None or subject is None:
@@ -95,7 +102,7 @@ class Prober:
             self.quarantine(node, verdict.reason)
 
     async def run(self) -> None:
-        """Probe until cancelled."""
+        """Send probes to unverified peers as they become due, until cancelled."""
         async with trio.open_nursery() as probes:  # `VerdictBook` limits the number of concurrent probes.
             while True:
                 self._wakeup = trio.Event()
@@ -123,7 +130,7 @@ class Prober:
         except MeshdError as error:
             self._missed(subject, error.message)
             return
-        except Exception as error:  # noqa: BLE001 # such as a disk error; it must not end the node
+        except Exception as error:  # noqa: BLE001 # A disk error, for example, must not crash the node.
             self._failed(subject, error)
             return
         try:
@@ -133,7 +140,7 @@ class Prober:
         except MeshdError as error:
             self._missed(subject, error.message)
             return
-        except Exception as error:  # noqa: BLE001  # one peer's probe must not end the node
+        except Exception as error:  # noqa: BLE001  # An error while probing a peer must not crash the node.
             self._failed(subject, error)
             return
         if verdict.passed:

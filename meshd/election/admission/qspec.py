@@ -40,10 +40,12 @@ from meshd.inference.tolerance import COMPARED, OUTLIER_FACTOR, PROMPTS, STEPS, 
 from meshd.models.dtypes import DTYPES, WIRE_BYTES
 from meshd.vocabulary import LayerRange
 
+# A greedy token is checked only if the top two reference logits differ by more than this.
 MIN_LOGIT_MARGIN: Final = 1.0
 EXACT: Final = "hash"  # This is the synthetic test model's dtype. Its outputs are hashes, which must match exactly.
 _PASSES_PER_PROBE: Final = 20  # A probe takes this many forward passes on a device that does not batch the prompts.
-_MAX_COMPUTE_S: Final = 240.0  # This caps the allowed time, however slow a node claims to be.
+# The compute time allowed for a probe is capped at this value, however slow a node claims to be.
+_MAX_COMPUTE_S: Final = 240.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,18 +95,18 @@ class Judgement:
 
 
 def probe_steps(length: int) -> list[ProbeStep]:
-    """Return the steps for a prompt of ``length`` ids (at least `COMPARED`)."""
+    """Return the prefill and decode steps for a test prompt of ``length`` tokens, which must be at least `COMPARED`."""
     prefill = length - STEPS
     return [ProbeStep(0, prefill, 1), *(ProbeStep(at, 1, 1) for at in range(prefill, length))]
 
 
 def probe_compute_s(layers: LayerRange, layer_ms_64: float) -> float:
-    """Return the compute time allowed for a probe of ``layers``. A small board with wide layers needs a minute."""
+    """Return the seconds of compute time allowed for testing ``layers``. A single-board computer may need a minute."""
     return min(_MAX_COMPUTE_S, max(0.0, _PASSES_PER_PROBE * len(layers) * layer_ms_64 / 1000.0))
 
 
 def choose_prompts(prompts: Sequence[GoldenPrompt], rng: Random, count: int = PROMPTS) -> list[int]:
-    """Return random prompt indexes for one probe, so that a stage cannot pass by memorising answers."""
+    """Choose random test prompts and return their indexes, so that a node cannot pass by memorising outputs."""
     usable = [i for i, prompt in enumerate(prompts) if len(prompt.ids) >= COMPARED]
     return rng.sample(usable, min(count, len(usable)))
 
@@ -112,11 +114,10 @@ def choose_prompts(prompts: Sequence[GoldenPrompt], rng: Random, count: int = PR
 def judge(
     answers: Sequence[PromptOutcome], *, hidden_size: int, dtype: str, wire_dtype: str, gate: float | None = None
 ) -> Judgement:
-    """Judge whether a probe's answers match the recorded outputs.
+    """Decide whether a node's outputs for the test prompts match the reference outputs.
 
-    ``gate`` is the tolerance, by default that of ``dtype``. Rows arrive in ``wire_dtype``.
-
-    Raises BadTensor for rows of the wrong size.
+    ``gate`` is the relative error tolerance, which defaults to that of ``dtype``. The hidden states are encoded in
+    ``wire_dtype``. Raises BadTensor if they have the wrong size.
     """
     if not answers:
         return Judgement(False, "the qspec has no prompt long enough")
@@ -142,7 +143,10 @@ def judge(
 
 
 def _wrong_id(answers: Sequence[PromptOutcome]) -> str:
-    """Describe the first wrong greedy id with a decisive margin; "" if there is none, or noise may explain them."""
+    """Describe the first greedy token that differs from the reference, ignoring near ties between logits.
+
+    Return "" if there is none, or if numerical noise could explain the differences.
+    """
     decisive = [
         (got, answer.prompt.argmax[at], at)
         for answer in answers
@@ -157,7 +161,7 @@ def _wrong_id(answers: Sequence[PromptOutcome]) -> str:
 def odd_one_out(
     rows: Sequence[bytes], n: int, *, hidden_size: int, dtype: str, wire_dtype: str, gate: float = 0.0
 ) -> int | None:
-    """Return the index of the replica whose rows of a prefill disagree with the other two; None if undecidable."""
+    """Return the index of the replica whose hidden states disagree with the other two, or None if that is unclear."""
     pairs = ((0, 1, 2), (0, 2, 1), (1, 2, 0))
     left_out = [
         other
@@ -168,14 +172,14 @@ def odd_one_out(
 
 
 def agree(a: bytes, b: bytes, n: int, hidden_size: int, *, dtype: str, wire_dtype: str, gate: float = 0.0) -> bool:
-    """Whether two replicas' hidden states are equal within rounding error.
+    """Return whether two replicas' hidden states are equal within rounding error.
 
-    ``gate`` counts if it is wider than the tolerance of ``dtype``.
+    The tolerance is based on the larger of ``gate`` and the default for ``dtype``.
     """
     if a == b or dtype == EXACT:
         return a == b
     left, right = (decode_untrusted(rows, n, hidden_size, wire_dtype) for rows in (a, b))
-    # Both may be off by the tolerance, in opposite directions.
+    # The limit is doubled because the two replicas may each be off by the tolerance, in opposite directions.
     return relative_error(left, right) <= 2 * max(gate, DTYPES.get(dtype, DTYPES["bf16"]).tolerance)
 
 
@@ -204,7 +208,7 @@ def decode_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> array
 
 
 def encode(values: bytes, dtype: str) -> bytes:
-    """Encode fp32 rows in a stage's dtype, rounded to nearest."""
+    """Convert fp32 hidden states to ``dtype``, rounding to the nearest value."""
     if len(values) % 4 or dtype not in WIRE_BYTES:
         raise BadTensor(f"{len(values)} bytes of fp32 cannot become {dtype}")
     if dtype == "bf16":
@@ -231,13 +235,17 @@ def relative_error(got: array[float], want: array[float]) -> float:
 
 
 def relative_errors(got: array[float], want: array[float], n: int) -> list[float]:
-    """`relative_error` of each of ``n`` rows."""
+    """Split both arrays into ``n`` hidden states, and return the relative error of each."""
     width = len(want) // n
     return [relative_error(got[at : at + width], want[at : at + width]) for at in range(0, n * width, width)]
 
 
 def _to_bf16(values: bytes) -> bytes:
-    """Round to bf16 by adding half a unit to all values at once, as one long integer. A carry never leaves a finite value."""
+    """Convert fp32 values to bf16, rounding to the nearest value.
+
+    The buffer is treated as one long integer, so that a single addition adds half a bf16 unit to every value. For
+    finite values, the carry never reaches the next value.
+    """
     halves = int.from_bytes(b"\x00\x80\x00\x00" * (len(values) // 4), "little")
     rounded = (int.from_bytes(values, "little") + halves).to_bytes(len(values) + 1, "little")[: len(values)]
     short = bytearray(len(values) // 2)
@@ -287,11 +295,14 @@ class Expected(Protocol):
 
 
 RecordedRows = Callable[[int, int, int, int], bytes]
-"""(prompt, boundary, start, end) -> fp32 rows of positions ``[start, end)`` of that prompt entering layer ``boundary``."""
+"""A function of (prompt index, layer, start, end) that returns recorded fp32 hidden states.
+
+They are the inputs to that layer for the prompt's positions ``[start, end)``.
+"""
 
 
 class RecordedModel:
-    """A model's reference outputs, as its qspec has recorded them."""
+    """A model's reference outputs, as recorded in its qspec file."""
 
     def __init__(
         self,

@@ -34,16 +34,18 @@ from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.supervisor import Loader
 from meshd.vocabulary import Q8, LayerRange, NodeId
 
-QSPEC_TIMEOUT_S: Final = 15.0  # The qspec may have to be fetched from a peer.
+# Obtaining the reference outputs (qspec) may take this long, because they may have to be fetched from a peer.
+QSPEC_TIMEOUT_S: Final = 15.0
 STEP_TIMEOUT_S: Final = 60.0  # Each step gets this timeout, plus the estimated compute time of the whole probe.
-RETRY_S: Final = 10.0  # A deferred probe is retried if the engine is full or the qspec is still missing.
+# A deferred self-check is retried at this interval while the engine is full or the reference outputs are missing.
+RETRY_S: Final = 10.0
 _MAX_QUEUED_CHECKS: Final = 8
 
 Progress = Callable[[str, float], None]
 
 
 class TrialState(Protocol):
-    """The state of the trial run that makes a missing qspec: see `expectations.Expectations`."""
+    """The state of the trial run that records a model's missing reference outputs. `Expectations` implements it."""
 
     @property
     def records_here(self) -> bool: ...
@@ -55,7 +57,7 @@ class TrialState(Protocol):
 
 
 class DeferredSelfChecks:
-    """Probes the engines that began serving before a qspec existed, and closes those that fail.
+    """Tests the engines that began serving before reference outputs (a qspec) existed, and closes those that fail.
 
     Run it in a nursery. After a failure, the next load of those layers fails for the same reason. ``report`` receives
     the layers and the reason, which is empty on success.
@@ -176,7 +178,7 @@ class VerifyingLoader:
             await self._later.add(engine, partial(self._find_fault, engine, lambda *_: None, may_defer=False))
 
     async def _expected(self, digest: str) -> Expected | str:
-        """Return the reference outputs, or why there are none."""
+        """Return the reference outputs, or a message that explains why they are unavailable."""
         with trio.move_on_after(QSPEC_TIMEOUT_S + self._transfer_s):
             try:
                 return await self._expectations(digest)

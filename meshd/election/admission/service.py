@@ -83,7 +83,7 @@ class AdmissionService:
         roster.changed.subscribe(self._on_directory)
 
     async def run(self) -> None:
-        """Probe peers and make spot checks, until cancelled."""
+        """Verify peers with test prompts and with spot checks of real requests, until cancelled."""
         unsubscribe = self._log.subscribe(self._on_event)
         try:
             async with trio.open_nursery() as nursery:
@@ -110,7 +110,7 @@ class AdmissionService:
         self._prober.wake()
 
     async def _seek_qspec(self) -> None:
-        """Start the trial run if the pull deferred it, whether or not this node will hold layers."""
+        """Start recording the reference outputs if the download deferred that, even if this node will hold no layers."""
         await self._has_model.wait()
         if (spec := self._served.spec) is not None and is_slow_to_record(spec):
             with contextlib.suppress(MeshdError):
@@ -129,12 +129,12 @@ class AdmissionService:
             self._expectations.doubt()
 
     def consider(self, ids: Sequence[int], route: Route) -> None:
-        """Offer a prefill for a spot check. One in a hundred is computed twice."""
+        """Randomly select about one prefill in a hundred for a spot check, in which a second replica recomputes it."""
         if self._enabled and (spec := self._served.spec):
             self._spots.consider(ids[: spot_rows(spec.hidden_size)], route)
 
     def forget_qspec(self) -> None:
-        """Forget a qspec that was deleted from the store, so that a new one is fetched or recorded on demand."""
+        """Discard cached reference outputs (a qspec) that were deleted from the store, so that new ones are obtained."""
         self._expectations.forget()
 
     def proving(self, load: Loader) -> VerifyingLoader:
@@ -155,7 +155,7 @@ class AdmissionService:
         )
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a peer's probe stream. Raises the error to end it with."""
+        """Run a correctness test that a peer has sent to this node. The caller sends any exception back to the peer."""
         await self._server.serve(peer, message, stream)
 
     @property

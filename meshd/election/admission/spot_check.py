@@ -29,16 +29,19 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 _log = logging.getLogger(__name__)
 
+# This fraction of requests is selected for a spot check.
 SAMPLE_RATE: Final = 0.01
 RESPONSE_TIMEOUT_S: Final = 10.0
+# The hidden states of one spot check contain at most this many values in total.
 _MAX_TENSOR_VALUES: Final = ROWS_CAP * 16_384
 MAX_QUEUED_CHECKS: Final = 2
 
 
 def spot_rows(hidden_size: int) -> int:
-    """Return how many rows a spot check uses.
+    """Return how many prompt tokens a spot check recomputes.
 
-    Very wide models get fewer, since the full number would not cross Wi-Fi in time and would stall the daemon.
+    Models with a very large hidden size use fewer, because their hidden states would take too long to send over Wi-Fi
+    and would stall the daemon.
     """
     return min(ROWS_CAP, max(_MAX_TENSOR_VALUES // hidden_size, 2))
 
@@ -74,7 +77,7 @@ class SpotChecker:
         self.counters = {"spot_checks": 0, "spot_disagreements": 0}
 
     def consider(self, ids: Sequence[int], route: Route) -> None:
-        """Offer a prefill of ``ids`` over ``route`` for a check. Never waits; checks are dropped while others run."""
+        """Queue a spot check of this prompt with probability `SAMPLE_RATE`. If the queue is full, the check is skipped."""
         if len(ids) > 1 and not any(hop.from_disk for hop in route) and self._rng.random() < SAMPLE_RATE:
             try:
                 self._put.send_nowait((tuple(ids[:ROWS_CAP]), route))
@@ -88,7 +91,7 @@ class SpotChecker:
                 await self._check(ids, route)
             except MeshdError:
                 continue  # Gossip and routing handle unreachable nodes.
-            except Exception:  # noqa: BLE001  # a check must not end the node; it is logged whole
+            except Exception:  # noqa: BLE001  # A failed check must not crash the node.
                 _log.exception("a spot check failed")
 
     async def _check(self, ids: Sequence[int], route: Route) -> None:

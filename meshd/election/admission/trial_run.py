@@ -29,9 +29,11 @@ from meshd.system.job_lines import JobLine
 from meshd.system.jobs import JobResult, run_job
 from meshd.system.python import module_command
 
-# The pauses after consecutive attempts; the last one repeats. An attempt on a full disk fails early, so it is repeated sooner.
+# These are the delays after consecutive attempts. The last value applies to all further attempts.
 PAUSES_S: Final = (5.0, 30.0, 60.0, 120.0, 300.0)
+# The delay is capped at this value if the disk was full, because such an attempt fails early.
 DISK_FULL_PAUSE_S: Final = 20.0
+# The recorder's required priority is checked at this interval.
 _POLL_S: Final = 0.25
 
 
@@ -45,7 +47,10 @@ class _Priority(Enum):
 
 @dataclass(slots=True)
 class _Candidate:
-    """One import of a model that this node can record, and the outcome of its attempts. ``stamp`` identifies the import."""
+    """A stored model whose reference outputs this node can record, and the results of the attempts so far.
+
+    ``stamp`` changes when the model is imported again.
+    """
 
     model: StoredModel
     stamp: str
@@ -57,7 +62,10 @@ class _Candidate:
 
 
 class TrialRun:
-    """Records the served model's qspec. Run it in a nursery. ``on_change`` is called when `refusal` or `failure` changes."""
+    """Runs the served model once to record its reference outputs (qspec).
+
+    Run it in a nursery. ``on_change`` is called when `refusal` or `failure` changes.
+    """
 
     def __init__(
         self, store: ModelStore, served: ServedModel, log: Callable[[str], None], on_change: Callable[[], None]
@@ -95,7 +103,7 @@ class TrialRun:
             await self._save_verdict(known)
 
     def begin(self) -> None:
-        """Start the trial run, if it is possible and due."""
+        """Start recording the reference outputs, if this node is able to and any retry delay has passed."""
         candidate = self._candidate
         if candidate is None or candidate.refusal or self._served.trial is not None:
             return
@@ -105,13 +113,13 @@ class TrialRun:
             self._served.note_trial(0.0)
 
     async def cancel(self) -> None:
-        """Stop the recording and delete its temporary file, because the qspec was obtained elsewhere."""
+        """Stop the recording and delete its temporary file, because the reference outputs were obtained elsewhere."""
         if self._candidate is not None:
             await trio.to_thread.run_sync(self._store.finish_qspec_draft, self._candidate.model.manifest.spec)
         self._scope.cancel()
 
     def forget(self) -> None:
-        """Allow another recording at once."""
+        """Discard the results of earlier attempts, so that a new recording can start without a retry delay."""
         self._candidate = None
 
     async def run(self) -> None:
@@ -222,10 +230,11 @@ class TrialRun:
         return done
 
     def _priority(self) -> _Priority:
-        """Return the priority at which the recorder should run now.
+        """Return the priority at which the recorder process should run now.
 
-        It also yields during a model load, because the node benchmarks its layers then and placement depends on the
-        result. Even at low priority it slows the load by half, since both compete for the disk and for free memory.
+        The recorder gives way to a model load, because the node benchmarks its layers then and placement depends on the
+        result. Even at low priority the recorder slows the load by half, since both compete for the disk and for free
+        memory.
         """
         spec = self._served.spec
         stage = self._served.stage

@@ -24,9 +24,8 @@ from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 
-PEER_DISCOVERY_WAIT_S: Final = (
-    3.0  # A pull from the source waits this long, because peer discovery takes a second or two.
-)
+# A pull from the source waits this long, because peer discovery takes a second or two.
+PEER_DISCOVERY_WAIT_S: Final = 3.0
 # The search waits this long before it retries a download from the source, or a fetch that the local disk refused.
 RETRY_S: Final = 10.0
 

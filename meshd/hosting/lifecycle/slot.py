@@ -176,6 +176,6 @@ class Slot:
         self.warn(self.search.warning)
         self.found.emit(local)
         await self._started.wait()
-        assert self.host is not None  # noqa: S101 - set before the event
+        assert self.host is not None  # noqa: S101 - `start` sets the host before it sets the event.
         async with writer.retaining(local.folder):
             await self.host.run()

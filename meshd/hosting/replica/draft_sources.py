@@ -57,9 +57,8 @@ from meshd.vocabulary import MB, ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)
 
-MAX_REMOTE_DRAFT_STREAMS: Final = (
-    32  # The node drafts for at most this many concurrent requests from other entry nodes.
-)
+# The node drafts for at most this many concurrent requests from other entry nodes.
+MAX_REMOTE_DRAFT_STREAMS: Final = 32
 # A node without layers, or without its own draft model, unloads the draft model this long after the last request.
 KEEP_ALIVE_S: Final = 300.0
 # The service checks the draft model's health and memory, or looks for a pause between requests, at this interval.
@@ -73,9 +72,8 @@ MAX_BACKOFF_S: Final = 120.0
 _PAUSE_BYTES_PER_S: Final = 2 * MB
 # The draft and target vocabularies may differ by this many tokens, because models of one family pad them differently.
 _MAX_VOCAB_DIFFERENCE: Final = 128
-_MIN_ACCEPTANCE_RATE: Final = (
-    0.1  # A lower acceptance rate triggers a warning, after `_MIN_DRAFT_SAMPLES` draft tokens.
-)
+# A lower acceptance rate triggers a warning, after `_MIN_DRAFT_SAMPLES` draft tokens.
+_MIN_ACCEPTANCE_RATE: Final = 0.1
 _MIN_DRAFT_SAMPLES: Final = 50
 
 

@@ -34,9 +34,8 @@ from meshd.system.memory_offer import MemoryOffer, memory_offer
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, Capability, GpuMemory, ModelSpec
 
-MIN_INTEGRATED_GPU_SPEEDUP: Final = (
-    1.5  # An integrated GPU must beat the CPU by this factor to justify losing bit-exact output.
-)
+# An integrated GPU must beat the CPU by this factor to justify losing bit-exact output.
+MIN_INTEGRATED_GPU_SPEEDUP: Final = 1.5
 # An integrated GPU needs no speedup if it adds more than this much memory that the CPU cannot use.
 _LARGE_INTEGRATED_GPU_MB: Final = 8192
 # Efficiency cores are used only if they speed up the benchmark by this factor. The margin is needed because a real

@@ -31,7 +31,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from meshd.links.identity.certificates import NOT_VALID_AFTER, NOT_VALID_BEFORE, key_usage
 from meshd.links.identity.mesh_key import MeshKey
 
-LEAF_DAYS: Final = 397  # Apple devices accept this validity period even for publicly trusted certificates.
+# Server certificates are valid for this many days, which Apple devices accept even for publicly trusted certificates.
+LEAF_DAYS: Final = 397
 _PRIVATE_NAMES: Final = ("local", "localhost")
 _PRIVATE_NETWORKS: Final = tuple(
     ipaddress.ip_network(network)

@@ -16,11 +16,14 @@ import hmac
 from collections.abc import Iterable
 from typing import Final
 
+# A client sends its challenge to this HTTP path to get the node's certificate and proof.
 PATH: Final = "/mesh/certificate"
 CERTIFICATE_HEADER: Final = "X-Mesh-Certificate"  # The value is a base64-encoded DER certificate.
 PROOF_HEADER: Final = "X-Mesh-Proof"
+# Over plain HTTP, a client sends its challenge to this path instead (see `address_proof`).
 ADDRESS_PATH: Final = "/healthz"
-UNKNOWN_KEY: Final = "unknown-key"  # A node sends this in place of an address proof.
+# A node sends this value instead of a proof if the challenge matches none of its API keys.
+UNKNOWN_KEY: Final = "unknown-key"
 NONCE_BYTES: Final = 16
 
 

@@ -30,6 +30,7 @@ from meshd.errors import StateError, UsageError
 from meshd.system.state_folder import require_privacy, write_whole
 
 SECRET_BYTES: Final = 32
+# The text form of a key ends with a checksum of this size, which detects typos.
 CHECK_BYTES: Final = 4
 MAX_KEYS: Final = 3
 PREFIX: Final = "mesh-key-v1:"
@@ -133,11 +134,11 @@ class KeyRing:
         return self.keys[0]
 
     def api_key(self) -> str:
-        """The API key to send."""
+        """Return the API key that clients should send, which is derived from the first mesh key."""
         return self.first.api_key()
 
     def api_keys(self) -> tuple[str, ...]:
-        """The API keys to accept: during a rotation a client may still send the old one."""
+        """Return all API keys that the node accepts. During a key rotation, a client may still send the old key."""
         return tuple(key.api_key() for key in self.keys)
 
     def mesh_id(self) -> str:

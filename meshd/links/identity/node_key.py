@@ -79,7 +79,7 @@ class Identity:
 
 
 def begin_run(folder: StateFolder) -> Identity:
-    """Return the identity with a new epoch, already persisted. Creates the key at first start."""
+    """Increment and save the epoch, and return the node's identity for this run. The key is created on the first start."""
     key = _load(folder)
     if key is None:
         require_privacy(folder.path)

@@ -31,12 +31,15 @@ from meshd.links.identity.mesh_key import KeyRing
 from meshd.vocabulary import NodeId
 
 MAX_DATAGRAM_BYTES: Final = 1200
+# The anti-replay window covers this many of a sender's most recent counter values.
 WINDOW: Final = 1024
+# Anti-replay state is kept for at most this many sender processes.
 MAX_RUNS: Final = 4096
-# A cached cipher uses 2 kB, and recreating one takes about as long as processing one datagram.
+# At most this many ciphers are cached. Each uses 2 kB, and recreating one takes about as long as processing a datagram.
 MAX_CIPHERS: Final = 256
 BOOT_BYTES: Final = 8
 
+# The header fields are magic, version, key id, sender, boot id and counter.
 _HEAD: Final = struct.Struct(">2sB4s16s8sQ")
 _SEALED, _PLAIN = b"mS", b"mP"
 _VERSION: Final = 1
@@ -108,7 +111,7 @@ class ReplayWindow:
         self._seen = 0
 
     def is_new(self, counter: int) -> bool:
-        """Whether a datagram's counter is unseen, and not too old for the window. Read-only."""
+        """Return whether a datagram's counter is unseen and not too old for the window. This does not mark it as seen."""
         if counter > self._highest:
             return True
         age = self._highest - counter
@@ -135,7 +138,7 @@ class Opener:
         self.rekey(ring)
 
     def rekey(self, ring: KeyRing | None) -> None:
-        """Accept another ring from now on; replay windows are kept."""
+        """Switch to a new set of accepted keys. The anti-replay windows are kept."""
         self._gossip_keys = {key.key_id(): key.gossip_key() for key in ring.keys} if ring else {}
 
     def open_untrusted(self, data: bytes) -> tuple[NodeId, bytes, bytes]:

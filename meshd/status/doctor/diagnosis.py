@@ -8,7 +8,8 @@ from meshd.status.doctor import https, layers, models, network, nodes, prompts, 
 from meshd.status.doctor.evidence import Documents
 from meshd.status.documents import Finding
 
-# While the room's home network is unreachable, these findings are only symptoms, and their remedies would mislead.
+# These findings are hidden while the room's home network is unreachable, because they are then only symptoms and their
+# remedies would mislead.
 _EFFECTS_OF_ISOLATION: Final = (
     "listed_model",
     "no_model",
@@ -21,7 +22,7 @@ _EFFECTS_OF_ISOLATION: Final = (
 
 
 def diagnose(documents: Documents) -> list[Finding]:
-    """Return all findings: errors before warnings, each in the order list, layers, models, nodes, network, HTTPS, prompts."""
+    """Run all checks and return their findings. Errors come before warnings, and otherwise the order of the checks is kept."""
     groups = (room_list, layers, models, nodes, network, https, prompts)
     found = [finding for group in groups for finding in group.findings(documents)]
     if cause := documents.status.home_unreachable:

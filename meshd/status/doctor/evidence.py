@@ -30,16 +30,18 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Documents:
-    """One node's view of the room.
+    """The status reports of one node, from which the room is diagnosed.
 
-    ``me`` is its own PEER object and ``peers`` holds the others. ``t`` is the snapshot time, on the clock of its events.
+    ``me`` describes that node and ``peers`` describes the others. ``t`` is the time of the snapshot, on the same clock
+    as the event timestamps.
     """
 
     status: StatusDocument
     me: PeerEntry | None
     peers: Sequence[PeerEntry]
     hive: HiveDocument
-    # This converts a capacity to its weight budget. It is passed in because this package must not import `planning`.
+    # This function returns how many MB of a node's capacity may hold weights. It is passed in because this package must
+    # not import `planning`.
     weights_mb: Callable[[float], float]
     events: Sequence[Mapping[str, Any]] = ()
     probes: Sequence[Probe] = ()
@@ -49,7 +51,7 @@ class Documents:
 
     @classmethod
     def of(cls, room: RoomDocument, weights_mb: Callable[[float], float], probes: Sequence[Probe] = ()) -> Documents:
-        """Build the doctor's view from a room's document and the probes."""
+        """Build the diagnostic inputs from a ``/mesh/room`` response and the results of connection tests."""
         return cls(
             status=room.status,
             me=room.peers.me,
@@ -65,7 +67,7 @@ class Documents:
 
     @property
     def everybody(self) -> list[PeerEntry]:
-        """The node itself first, then its peers."""
+        """All known nodes, starting with the queried node."""
         return [self.me, *self.peers] if self.me else list(self.peers)
 
     @property
@@ -79,7 +81,7 @@ class Documents:
         return [peer for peer in self.present if peer.layers and peer.digest == self.hive.digest]
 
     def node(self, name: str) -> PeerEntry | None:
-        """The node of that name, present or not."""
+        """Return the node with this name, even if it has left or failed, or None if it is unknown."""
         return next((peer for peer in self.everybody if peer.name == name), None)
 
 
