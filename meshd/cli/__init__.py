@@ -22,6 +22,7 @@ from meshd.system.python import module_command
 from meshd.system.terminal import filter_terminals
 
 _TRACEBACK = "MESHD_TRACEBACK"
+# `meshd start` launches these worker processes early, so that they load in parallel with the daemon's imports.
 _EARLY_WORKERS = ("meshd.inference.text.worker", "meshd.inference.llama_engine")
 
 
@@ -97,9 +98,9 @@ def _command(argv: list[str]) -> int:
 
 
 def _follow_the_node(argv: list[str]) -> None:
-    """Re-execute the command in the node's build, if the room has upgraded the node.
+    """If the node has been upgraded by a peer, re-execute the command with the meshd build that the node now runs.
 
-    Commands that change the installation still run from the installation.
+    Commands that change the installation, such as `install`, always run from the originally installed meshd.
     """
     from meshd import config, system
 
@@ -124,7 +125,7 @@ def _start(flags: list[str]) -> int:
         with naming_the_folder(settings.state):
             place = overlay.for_node(settings.state, adds_engines=settings.install_engine is not False)
     except InstallFailed as error:
-        # The node can run without the overlay environment, and reports any missing engine itself.
+        # The node can run without its extra virtual environment (the overlay), and reports any missing engine itself.
         tell(f"warning: {error}")
     else:
         if place is not None:

@@ -31,8 +31,8 @@ from meshd.status.model import ModelState
 from meshd.system.python import module_command
 from meshd.vocabulary import HTTP_PORT, MESH_PORT
 
-# This range is below the ephemeral ports, which any outbound connection could take before a node starts or while it is
-# down.
+# Local nodes get their ports from this range. It is below the ephemeral ports, which any outbound connection could take
+# before a node starts or while it is down.
 _PORTS: Final = range(12_000, 32_000)
 
 
@@ -137,7 +137,9 @@ class LocalRoom:
             *node.flags,
         ]
         variables = {
-            "MESHD_YIELD": "false",  # Otherwise, the nodes would yield the CPU to their own clients.
+            # Stop the nodes from backing off when other programs use the CPU, because their clients run on the same
+            # machine.
+            "MESHD_YIELD": "false",
             **os.environ,
             "PYTHONUNBUFFERED": "1",
         }

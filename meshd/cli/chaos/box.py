@@ -23,6 +23,7 @@ from meshd.links.identity import mesh_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.vocabulary import MESH_PORT, LayerRange
 
+# These kinds of fault act on processes, so they can be injected without network namespaces.
 PROCESS_KINDS: Final = ("kill", "restart", "freeze")
 _NETWORK_FAULTS: Final = frozenset({"blackhole", "partition"})
 
@@ -129,7 +130,10 @@ def boxed(
     own_flags: Mapping[str, Sequence[str]] | None = None,
     through: Mapping[str, Sequence[str]] | None = None,
 ) -> Iterator[Box]:
-    """Start a `Box` without waiting until it is ready. ``places`` maps node names to layers."""
+    """Start a test room with each node in its own network namespace, without waiting until it is ready.
+
+    ``places`` maps each node's name to its layers.
+    """
     with NetLab(len(places) + 1) as net, LocalRoom(model, store=store, common=flags) as room:
         ring = KeyRing((MeshKey.generate(),))
         mesh_key.save(room.home / "mesh.key", ring)

@@ -26,6 +26,7 @@ FAULT_DURATIONS_S: Final[Mapping[str, tuple[float, float]]] = {
     "partition": (2.0, 8.0),
 }
 OUTAGE: Final = "outage"
+# These are the minimum and maximum duration of an outage, in which all replicas of a layer range are down.
 OUTAGE_S: Final = (4.0, 6.0)
 # These faults reset connections. The other kinds cause no socket error.
 RESETS: Final = frozenset({"kill", "restart", "wipe", OUTAGE})
@@ -46,7 +47,7 @@ class InjectedFault:
 
     @property
     def silent(self) -> bool:
-        """Whether peers get neither a reset nor a refused connection."""
+        """Whether the fault causes no socket error, so that peers see neither a reset nor a refused connection."""
         return self.kind not in RESETS
 
 

@@ -20,11 +20,13 @@ from dataclasses import dataclass
 from meshd.cli.chaos.schedule import OUTAGE, InjectedFault
 from meshd.vocabulary import LayerRange
 
+# These are the possible outcomes of a request. Only the first two count as a pass.
 RIGHT = "right"
 EXPECTED_503 = "honest 503"
 WRONG = "wrong tokens"
 FALSE_503 = "503 although held"
 LATE = "late"
+# The request failed with an error other than the 503 for unavailable layers.
 LOST = "lost"
 
 STALL_S = 0.15  # Shorter gaps between tokens do not count as stalls.

@@ -8,14 +8,17 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Final
 
+# A launched coding agent sends its name to the node in this HTTP header.
 _HEADER: Final = "X-Mesh-Agent"
+# This environment variable passes the room's API key to a coding agent.
 _KEY: Final = "MESHD_API_KEY"
-# The agent's timeout can be this long because the node aborts requests that make no progress.
+# Coding agents get this request timeout. It can be long, because the node aborts requests that make no progress.
 _TIMEOUT_S: Final = 24 * 3600
 _TIMEOUT_MS: Final = 1000 * _TIMEOUT_S
 _MAX_OUTPUT_TOKENS: Final = 32_000
 # With a shorter context than this, Claude Code's token reserve makes it compact the conversation every few calls.
 _CLAUDE_MIN_AUTO_COMPACT_CONTEXT: Final = 50_000
+# These are the suffixes of the CLAUDE_CODE_USE_* variables, which select other providers and are unset.
 _CLAUDE_CLOUDS: Final = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "GATEWAY*", "ANTHROPIC_*")
 _OPENCODE_AGENTS: Final = ("build", "plan", "general", "explore", "compaction")
 

@@ -12,6 +12,7 @@ from meshd.cli.launch.agents import Agent
 from meshd.errors import LocalError
 from meshd.system.state_folder import naming_the_folder, write_whole
 
+# This subfolder of the state folder holds the CA bundles that are generated for coding agents.
 _FOLDER: Final = "trusted"
 # This variable adds to the system's CAs, whereas other agents' variables may replace them.
 _EXTRA_CA_VARIABLE: Final = "NODE_EXTRA_CA_CERTS"

@@ -15,14 +15,17 @@ from meshd.models.dtypes import SAFETENSORS
 from meshd.models.names import quantisation_in, short_name
 
 _COLUMN_GAP: Final = 2
-# The last column may wrap between words, but is hard to read if it gets narrower than this.
+# This is the minimum width of the last column, which may wrap between words but is hard to read if narrower.
 _MIN_WRAPPED_WIDTH: Final = 12
 
 _Rows = Sequence[Mapping[str, str | None]]
 
 
 def quantisation_label(name: str, declared: str | None, dtype: str | None) -> str | None:
-    """Return the quantisation to show. A GGUF's ``dtype`` comes last, because its file may mix several types."""
+    """Return the quantisation to display: the declared one, else the one in the model's name, else ``dtype``.
+
+    ``dtype`` is the last resort, because a GGUF file may mix several tensor types.
+    """
     return declared or (None if dtype in SAFETENSORS else quantisation_in(name)) or dtype
 
 

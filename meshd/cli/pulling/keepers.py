@@ -27,16 +27,16 @@ from meshd.planning.settings import ElectionSettings
 from meshd.planning.storage import StoringDevice, shares_of
 from meshd.vocabulary import MB, NodeId
 
-# This is longer than the node's own timeout for a peer that stores layers, so that the node times out first.
+# This is the timeout for requests to this device's node. It is longer than the node's own timeout for a peer that
+# stores layers, so that the node times out first.
 _TIMEOUT_S: Final = 330.0
 
 
 class OwnRoom:
-    """A client for the nodes that store the parts of a model that is pulled onto several disks.
+    """A client for storing parts of a downloaded model on other nodes' disks. It implements `KeeperRoom`.
 
-    It works through the node of ``state``, if that node uses ``store``.
-
-    It implements `KeeperRoom`. ``stack`` closes its connections.
+    Requests go through the node in the state folder ``state``, provided that this node uses the model store ``store``.
+    The connections are closed when ``stack`` exits.
     """
 
     def __init__(self, stack: ExitStack, state: Path, store: ModelStore) -> None:

@@ -32,7 +32,7 @@ DISCOVERY_S: Final = 4.0  # A newly started node discovers its peers within this
 
 
 def ensure(folder: Path) -> RunningNode:
-    """Return the folder's node. If none runs, it is started."""
+    """Return the running node of the state folder ``folder``, starting it first if necessary."""
     if (node := background.find(folder)) is not None:
         return node
     node = start(folder)
@@ -53,14 +53,17 @@ def explained(error: NoEntry) -> NoEntry:
 
 
 def state_to_control(given: Path | None) -> Path | None:
-    """Return the state folder for stopping or starting the node. Under sudo the default one is root's, and has no node."""
+    """Return the state folder of the node to stop or start, or None for the default folder.
+
+    Under sudo, the default folder is root's and usually has no node, so the system service's folder is used instead.
+    """
     if given is not None or os.environ.get("MESHD_STATE_DIR"):
         return given
     return state_for_root(state_dir(None))
 
 
 def start(folder: Path) -> RunningNode:
-    """Start the folder's service, or else a node in the background."""
+    """Start the state folder's node through its boot service, or as a background process if it has no service."""
     if (service := installed(folder)) is None:
         return background.start(folder)
     try:
@@ -98,7 +101,8 @@ def url(folder: Path, state: Path | None = None) -> str:
 def url_for_asking(folder: Path) -> str | None:
     """Return the URL of this device's node. If the node is stopped, start it and wait for the room's model.
 
-    Return None if no node that could have a model has run on this device.
+    Return None without starting anything if the node has never run, if it has neither a model nor a room, or if another
+    node already listens at its address.
     """
     if holder_of(folder):
         return background.own_url(folder)

@@ -54,9 +54,10 @@ def connect(urls: Iterable[str] | None, state: Path | None, *, timeout_s: float 
 
 
 def foreign_urls(given: Sequence[str] | None, state: Path | None) -> list[str]:
-    """Return the URLs of the node that a command addresses; none if it is the state folder's own node.
+    """Return the URLs of the node that a command targets, or an empty list if it is the state folder's own node.
 
-    Without ``--url`` and ``--state-dir``, a container or another user's service may answer at this device's address.
+    Even without ``--url`` and ``--state-dir`` the target may be another node, because a container or another user's
+    service may listen at this device's address.
     """
     folder = state_dir(state)
     if not given and (state is not None or holder_of(folder)):
@@ -123,7 +124,10 @@ def is_device(name: str, folder: Path) -> bool:
 
 
 def kept(folder: Path) -> dict[str, bool]:
-    """Map each model that `meshd run` saved for the node's next start to whether it is for this node only."""
+    """Return the models that `meshd run` saved for the node to reload at its next start.
+
+    Each name maps to True if the model should run on this node only, rather than across the room.
+    """
     from meshd.hosting.lifecycle import kept_models
 
     try:
@@ -154,7 +158,7 @@ def returning(folder: Path) -> list[str]:
 
 
 def ran_here(folder: Path) -> dict[str, int]:
-    """Map each model that was run on this node only to a number that is highest for the most recent one."""
+    """Return a sequence number for each model that was run on this node only. A higher number means a more recent run."""
     return saved_list(folder).own.ran_here
 
 

@@ -31,7 +31,7 @@ def status_of(client: Client) -> StatusDocument:
 
 
 def peers_of(client: Client, model: str = "") -> PeersDocument:
-    """Fetch the room's nodes, with their layers and admission status for ``model`` (default: their first models)."""
+    """Fetch the room's nodes, with their layers and verification status for ``model`` (default: each node's first model)."""
     query = f"?model={quote(model, safe='')}" if model else ""
     return read(PeersDocument, client.get(f"/mesh/peers{query}"))
 

@@ -14,6 +14,7 @@ from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, NotFound
 from meshd.install.upgrade.trial import HAND_OVER_S
 
+# This is how long to wait for a restarted node to respond again.
 RESTART_S: Final = 60.0
 
 _T = TypeVar("_T")
