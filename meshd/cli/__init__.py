@@ -106,8 +106,8 @@ def _follow_the_node(argv: list[str]) -> None:
 
     words = [part for word in argv for part in (word.split("=", 1) if word.startswith("--state-dir=") else [word])]
     named = dict(pairwise(words)).get("--state-dir") or os.environ.get("MESHD_STATE_DIR")
-    state = Path(os.path.expanduser(named)) if named else config.default_state_dir()  # noqa: PTH111 - never raises
-    if os.path.exists(state / "env") and not {"start", "install", "uninstall", "service", "join"} & {*argv[:1]}:  # noqa: PTH110 - as well
+    state = Path(os.path.expanduser(named)) if named else config.default_state_dir()  # noqa: PTH111 - Unlike pathlib, os.path never raises here.
+    if os.path.exists(state / "env") and not {"start", "install", "uninstall", "service", "join"} & {*argv[:1]}:  # noqa: PTH110 - Unlike pathlib, os.path never raises here.
         from meshd.install import overlay
 
         if (place := overlay.for_commands(state)) is not None:

@@ -144,7 +144,7 @@ class LocalRoom:
             "PYTHONUNBUFFERED": "1",
         }
         with node.log.open("ab") as out:
-            node.process = subprocess.Popen(  # noqa: S603  # our own interpreter with our own arguments
+            node.process = subprocess.Popen(  # noqa: S603 - meshd builds this command itself.
                 command, stdout=out, stderr=out, stdin=subprocess.DEVNULL, env=variables
             )
         node.starts += 1

@@ -91,7 +91,7 @@ class SshSession:
         self._transports: dict[Device, SshTransport] = {}
         # Raise the open-file limit: each connection takes three descriptors, and macOS allows 256 by default.
         if sys.platform != "win32":
-            import resource  # noqa: PLC0415 - Windows has none
+            import resource  # noqa: PLC0415 - This module does not exist on Windows.
 
             soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
             with contextlib.suppress(OSError, ValueError):
@@ -164,9 +164,9 @@ class _Connection:
     """One ssh process. Its stderr goes to a file, because a pipe would go unread."""
 
     def __init__(self, words: list[str]) -> None:
-        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115 - lives until `close`
+        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115 - The file stays open until `close` is called.
         pipe = subprocess.PIPE
-        self._process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=self._stderr)  # noqa: S603 - our own arguments
+        self._process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=self._stderr)  # noqa: S603 - meshd builds this command itself.
         self._stdin, self._stdout = cast("tuple[IO[bytes], IO[bytes]]", (self._process.stdin, self._process.stdout))
         self._unsent = agent.program()
 

@@ -370,7 +370,7 @@ def _download(url: str) -> bytes:
     parts = urlsplit(url)
     login, _, host = parts.netloc.rpartition("@")
     try:
-        request = urllib.request.Request(url.replace(parts.netloc, host, 1))  # noqa: S310 - the user's index
+        request = urllib.request.Request(url.replace(parts.netloc, host, 1))  # noqa: S310 - The user configured this package index.
         if login:
             pair = unquote(login if ":" in login else f"{login}:")
             request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(pair.encode()).decode()}")
@@ -791,7 +791,7 @@ def hold_engines(folder: Path, *, held: bool) -> None:
 
 def _compile_kernels(python: Path, source: str) -> None:
     """Compile a checkout's kernels for this device before running pip, which would hide progress and errors."""
-    if os.path.isfile(os.path.join(source, "meshd/install/kernels.py")):  # noqa: PTH113, PTH118 - it may be a long URL
+    if os.path.isfile(os.path.join(source, "meshd/install/kernels.py")):  # noqa: PTH113, PTH118 - `source` may be a long URL.
         subprocess.call([python, "-Em", "meshd.install.kernels", "best"], cwd=source)
 
 
@@ -852,7 +852,7 @@ def links_to(link: Path) -> list[Path]:
     """Return the ``meshd`` and ``mass-equip`` symlinks that point into an installation."""
     folders = dict.fromkeys(folder.resolve() for folder in command_folders())
     commands = (folder / name for folder in folders for name in ("meshd", "mass-equip"))
-    return [each for each in commands if os.path.islink(each) and each.readlink().is_relative_to(link)]  # noqa: PTH114  never raises
+    return [each for each in commands if os.path.islink(each) and each.readlink().is_relative_to(link)]  # noqa: PTH114 - Unlike pathlib, os.path never raises here.
 
 
 def expose(program: Path, *, for_all: bool = False, sudo: Sequence[str] = ()) -> str:

@@ -157,7 +157,7 @@ class Downloads:
 def read(url: str, most_bytes: int) -> bytes:
     """Download up to ``most_bytes`` of a small document, authenticated only by the server's TLS certificate."""
     try:
-        with _respond(urllib.request.Request(url), proxy=True) as response:  # noqa: S310 - the caller's constant
+        with _respond(urllib.request.Request(url), proxy=True) as response:  # noqa: S310 - Callers pass a fixed URL.
             return response.read(most_bytes)
     except urllib.error.HTTPError as error:
         error.close()
@@ -223,7 +223,7 @@ class _Transfer:
     def _open(self) -> http.client.HTTPResponse:
         rest = {"Range": f"bytes={self._incoming.size}-"} if self._incoming.size else {}
         try:
-            request = urllib.request.Request(self._url, headers=rest)  # noqa: S310 - the hash decides, whatever the scheme
+            request = urllib.request.Request(self._url, headers=rest)  # noqa: S310 - The download is verified by its hash.
             return _respond(request, proxy=self._proxy, pin=self._pin)
         except urllib.error.HTTPError as error:
             error.close()

@@ -91,7 +91,7 @@ def why_not_by_itself() -> str:
     """Return why a node may not install an engine automatically, or "" if it may."""
     if sys.prefix == sys.base_prefix:
         return "meshd is not in an environment of its own"
-    if any(os.path.exists(folder / NO_AUTO_INSTALL_FILE) for folder in location.engines_folders()):  # noqa: PTH110 - never raises
+    if any(os.path.exists(folder / NO_AUTO_INSTALL_FILE) for folder in location.engines_folders()):  # noqa: PTH110 - Unlike pathlib, os.path never raises here.
         return "meshd was installed without an engine"
     writable = os.access(location.engines_folder().parent, os.W_OK)
     return "" if writable else f"this node may not write to {sys.prefix}"

@@ -55,7 +55,7 @@ def run(
     if sys.platform == "linux":  # `systemctl --user` needs XDG_RUNTIME_DIR to find its bus, and not every sshd sets it.
         environment.setdefault("XDG_RUNTIME_DIR", f"/run/user/{os.getuid()}")
     try:
-        ended = subprocess.run(  # noqa: S603 - our own arguments, no shell
+        ended = subprocess.run(  # noqa: S603 - meshd builds this command itself.
             words,
             input=text,
             stdout=subprocess.PIPE,
@@ -95,7 +95,7 @@ def run_script(script: str, path: str, timeout_s: float) -> CommandResult:
     streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": writing, "stderr": writing}
     words, env = ["sh", "-c", script], {**os.environ, "PATH": path}
     try:
-        with subprocess.Popen(words, env=env, **streams) as process:  # noqa: S603 - running it is the request
+        with subprocess.Popen(words, env=env, **streams) as process:  # noqa: S603 - The administrator asked to run this script.
             while time.monotonic() < give_up:
                 code = process.poll()
                 if select.select([reading], [], [], 0.05)[0]:

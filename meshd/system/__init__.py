@@ -8,6 +8,6 @@ Start with `posix` (Linux, Android, macOS), which documents each function. `wind
 import sys
 
 if sys.platform == "win32":
-    from meshd.system.windows import *  # noqa: F403  # the names of its __all__
+    from meshd.system.windows import *  # noqa: F403 - The module's __all__ limits the imported names.
 else:
     from meshd.system.posix import *  # noqa: F403

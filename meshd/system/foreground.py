@@ -38,7 +38,7 @@ def run_in_foreground(command: Sequence[str], environment: Mapping[str, str]) ->
             is_ignored = signal.getsignal(each) == signal.SIG_IGN
             if each.name in (*_FROM_KEYBOARD, *_FORWARDED_SIGNALS) and not is_ignored:
                 handlers.callback(signal.signal, each, signal.signal(each, on_signal))
-        child = subprocess.Popen(command, env=environment)  # noqa: S603  # the program that the user named
+        child = subprocess.Popen(command, env=environment)  # noqa: S603 - The user chose this program.
         for number in early:
             on_signal(number, None)
         status = _wait(child)

@@ -76,7 +76,7 @@ async def run_job(
             except OSError as error:
                 failure = error  # Raise it outside the nursery, which would wrap it in an exception group.
             else:
-                assert process.stdout is not None  # noqa: S101 - it is a pipe
+                assert process.stdout is not None  # noqa: S101 - stdout was opened as a pipe.
                 nursery.start_soon(_read_lines, process.stderr or process.stdout, said, on_line)
                 if not says_on_stdout:
                     nursery.start_soon(_read_all, process.stdout, output)

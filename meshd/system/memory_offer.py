@@ -52,7 +52,7 @@ def memory_offer(own_bytes: int) -> MemoryOffer:
     memory = device.memory()
     memory = replace(memory, free=memory.free + own_bytes)
     if sys.platform == "darwin":
-        import psutil  # noqa: PLC0415  # installed only where there is no /proc
+        import psutil  # noqa: PLC0415 - psutil is installed only on systems without /proc.
 
         offer = of_mac(memory, psutil.virtual_memory().wired)
     elif sys.platform == "win32":

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NoReturn
 
-assert sys.platform != "win32"  # noqa: S101  # mypy skips the rest there
+assert sys.platform != "win32"  # noqa: S101 - This makes mypy skip the module on Windows.
 
 __all__ = [
     "DETACHED",
@@ -180,7 +180,7 @@ def processor_s(pid: int) -> float:
             after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
             return sum(map(int, after_name[11:13])) / os.sysconf("SC_CLK_TCK")  # These fields are utime and stime.
     else:
-        import psutil  # noqa: PLC0415  # installed only where there is no /proc
+        import psutil  # noqa: PLC0415 - psutil is installed only on systems without /proc.
 
         with contextlib.suppress(psutil.Error):
             return float(sum(psutil.Process(pid).cpu_times()[:2]))
@@ -196,7 +196,7 @@ def descendants(pid: int) -> list[int]:
                 for child in map(int, (task / "children").read_bytes().split()):
                     found += [child, *descendants(child)]
     else:
-        import psutil  # noqa: PLC0415  # installed only where there is no /proc
+        import psutil  # noqa: PLC0415 - psutil is installed only on systems without /proc.
 
         with contextlib.suppress(psutil.NoSuchProcess):
             found = [child.pid for child in psutil.Process(pid).children(recursive=True)]
@@ -242,7 +242,7 @@ def is_admin() -> bool:
 
 def prepare_daemon() -> None:
     """Set up a long-running process. Call it once, at the start."""
-    import ctypes  # noqa: PLC0415  # a fleet's agent runs on Pythons without it
+    import ctypes  # noqa: PLC0415 - mass-equip may run this file on a Python that lacks this module.
 
     # Use one malloc arena. glibc's per-thread arenas keep memory that `trim_heap` cannot release (measured: 5 MB after
     # hashing a model).
@@ -295,7 +295,7 @@ def lower_session_priority(nice: int) -> None:
 
 def trim_heap() -> None:
     """Return freed memory to the system. glibc keeps it otherwise: 60-90 MB after an engine has loaded (measured)."""
-    import ctypes  # noqa: PLC0415  # a fleet's agent runs on Pythons without it
+    import ctypes  # noqa: PLC0415 - mass-equip may run this file on a Python that lacks this module.
 
     with contextlib.suppress(AttributeError):  # Only glibc has or needs this call.
         ctypes.pythonapi.malloc_trim(0)
@@ -303,8 +303,8 @@ def trim_heap() -> None:
 
 def discard_pages(address: int, size: int) -> None:
     """Release the whole pages in an address range to the OS. The range stays mapped, but its contents are lost."""
-    import ctypes  # noqa: PLC0415  # as above
-    import mmap  # noqa: PLC0415  # the same
+    import ctypes  # noqa: PLC0415 - mass-equip may run this file on a Python that lacks this module.
+    import mmap  # noqa: PLC0415 - mass-equip may run this file on a Python that lacks this module.
 
     start = address + -address % mmap.PAGESIZE
     length = (address + size - start) // mmap.PAGESIZE * mmap.PAGESIZE

@@ -139,7 +139,7 @@ class Child:
                 await trio.aclose_forcefully(self.stream)
 
     async def _drain(self) -> None:
-        assert self._process.stderr is not None  # noqa: S101  # asked for in start
+        assert self._process.stderr is not None  # noqa: S101 - stderr was opened as a pipe.
         rest = b""
         async for data in self._process.stderr:
             *lines, rest = (rest + data).split(b"\n")

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO, Final, NoReturn
 
 import psutil
 
-assert sys.platform == "win32"  # noqa: S101  # mypy skips the rest elsewhere
+assert sys.platform == "win32"  # noqa: S101 - This makes mypy skip the module on other systems.
 
 __all__ = [
     "DETACHED",
@@ -354,7 +354,7 @@ def restart(after_s: int) -> NoReturn:
             f"import subprocess, sys, time; time.sleep({after_s}); subprocess.Popen(sys.argv[1:], stdout=1, stderr=2)"
         )
         command = [sys.executable, "-P", "-c", later, sys.executable, *sys.orig_argv[1:]]
-        subprocess.Popen(command, stdout=1, stderr=2)  # noqa: S603  # our own command line
+        subprocess.Popen(command, stdout=1, stderr=2)  # noqa: S603 - meshd builds this command itself.
     os._exit(1)
 
 

@@ -64,7 +64,7 @@ class Clients:
         return sum(thread.is_alive() for thread in self._threads)
 
     def _run(self, seed: str) -> None:
-        rng = random.Random(seed)  # noqa: S311  # chaos needs no cryptography
+        rng = random.Random(seed)  # noqa: S311 - Tests need no cryptographic randomness.
         try:
             with self._struck.inside(), self._struck.room.client() as client:
                 while not self._over.is_set():
@@ -72,7 +72,7 @@ class Clients:
                     asked = self.ask(client, rng.randrange(len(self._prompts)))
                     self._heard(asked)
                     self._over.wait(FAILURE_BACKOFF_S if asked.code else 0.0)
-        except BaseException as error:  # noqa: BLE001  # raised again where the clients are stopped
+        except BaseException as error:  # noqa: BLE001 - `stop` re-raises the error.
             self._failed.append(error)
 
     def ask(self, client: Client, prompt: int) -> ObservedRequest:

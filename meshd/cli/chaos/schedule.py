@@ -71,7 +71,7 @@ def strikes(places: Mapping[str, LayerRange | None], plan: FaultPlan, seed: int)
 
     `places` maps each node name to its layers, or to None for an entry node without layers.
     """
-    rng = random.Random(seed)  # noqa: S311  # chaos needs no cryptography
+    rng = random.Random(seed)  # noqa: S311 - Tests need no cryptographic randomness.
     found = _outages(places, plan, rng)
     for i in range(1, int(plan.seconds / plan.every_s)):
         at_s = i * plan.every_s

@@ -19,7 +19,7 @@ def served_url(url: str) -> str:
     if not url.lower().startswith("http://"):
         return url
     try:
-        answer = httpx.head(f"{url}/healthz", timeout=_REQUEST_TIMEOUT_S, trust_env=False, verify=False)  # noqa: S501 - no TLS
+        answer = httpx.head(f"{url}/healthz", timeout=_REQUEST_TIMEOUT_S, trust_env=False, verify=False)  # noqa: S501 - The URL is plain HTTP.
     except httpx.HTTPError:  # The next request will report the error.
         return url
     return str(https_url(httpx.URL(url))) if HTTPS_HEADER in answer.headers else url

@@ -106,7 +106,7 @@ def url_for_asking(folder: Path) -> str | None:
     """
     if holder_of(folder):
         return background.own_url(folder)
-    if not os.path.exists(folder / node_key.KEY_FILE) or foreign_urls(None, None):  # noqa: PTH110 - never raises
+    if not os.path.exists(folder / node_key.KEY_FILE) or foreign_urls(None, None):  # noqa: PTH110 - Unlike pathlib, os.path never raises here.
         return None
     settings = background.settings(folder)
     if not (settings.models or settings.join or settings.mesh_key_path.exists() or kept(folder) or returning(folder)):

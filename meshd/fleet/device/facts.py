@@ -124,7 +124,7 @@ def _macs() -> list[str]:
 def _hardware_address(interface: str) -> set[bytes]:
     """Return an interface's MAC address, if any. Linux only."""
     if sys.platform != "win32":
-        import fcntl  # noqa: PLC0415 - Windows has none
+        import fcntl  # noqa: PLC0415 - This module does not exist on Windows.
 
         with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
             return {fcntl.ioctl(asked, _SIOCGIFHWADDR, struct.pack("256s", interface.encode()[:15]))[18:24]}

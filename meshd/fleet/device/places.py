@@ -78,7 +78,7 @@ def receive(files: IO[bytes], folder: Path) -> None:
         with tarfile.open(fileobj=files, mode="r|", bufsize=1 << 16) as tar:
             # Debian 12's Python 3.11.2 has no extraction filters or argument for them.
             tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _path: member)
-            tar.extractall(folder)  # noqa: S202 - filtered where supported
+            tar.extractall(folder)  # noqa: S202 - An extraction filter is set where Python supports one.
     except tarfile.TarError as error:
         raise InstallFailed(f"the files did not arrive whole: {error}") from None
 

@@ -111,6 +111,6 @@ def ask(path: str) -> Any:
 
 def _fetch(where: str, key: str) -> Any:
     headers = {"Authorization": f"Bearer {key}"} if key else {}
-    request = urllib.request.Request(where, headers=headers)  # noqa: S310 - http, from above
+    request = urllib.request.Request(where, headers=headers)  # noqa: S310 - The URL always uses HTTP.
     with _OPENER.open(request, timeout=HTTP_TIMEOUT_S) as answer:
         return json.load(answer)

@@ -50,7 +50,7 @@ class BareScript(FileService):
     def start(self) -> None:
         self.stop()
         detach = ["sh", "-c", '"$0" </dev/null >/dev/null 2>&1 &', str(self.file)]
-        subprocess.run(detach, check=True, **system.DETACHED)  # noqa: S603  # our own script
+        subprocess.run(detach, check=True, **system.DETACHED)  # noqa: S603 - meshd builds this command itself.
 
     def stop(self) -> None:
         stop(self.pid)
@@ -169,8 +169,8 @@ def _run_crontab(flag: str, table: str = "") -> str:
     Unlike `shell.run`, this preserves the crontab byte for byte, and does not mix warnings from stderr into it.
     """
     try:
-        done = subprocess.run(  # noqa: S603 - our own arguments
-            ["crontab", flag],  # noqa: S607 - wherever the system has it
+        done = subprocess.run(  # noqa: S603 - meshd builds this command itself.
+            ["crontab", flag],  # noqa: S607 - The program's path differs between systems.
             input=os.fsencode(table),
             capture_output=True,
             timeout=_CRONTAB_S,

@@ -100,7 +100,7 @@ class SystemdUnit(FileService):
         return int(self._facts().get("MainPID") or 0) or None
 
     def warning(self) -> str:
-        if (models := self._models_dir()) and not os.path.isdir(models):  # noqa: PTH112 - never raises
+        if (models := self._models_dir()) and not os.path.isdir(models):  # noqa: PTH112 - Unlike pathlib, os.path never raises here.
             return (
                 f"{self.owner} cannot make {models} (models_dir): make it, give it to {self.owner}, and run this again"
             )
@@ -152,7 +152,7 @@ class SystemdUnit(FileService):
             return None
         # Under sudo, a bare ~ would expand to root's home.
         in_home = re.sub(r"^~(?=/|$)", lambda _: f"~{self.owner}", text)
-        folder = Path("/", os.path.expanduser(in_home)).resolve()  # noqa: PTH111 - never raises
+        folder = Path("/", os.path.expanduser(in_home)).resolve()  # noqa: PTH111 - Unlike pathlib, os.path never raises here.
         # A line break would let the node's user inject lines into a unit that root runs.
         if re.search(r"[\r\n]", str(folder)):
             raise InstallFailed(f"models_dir leads to {str(folder)!r}, and a unit cannot name a path with a line break")

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-assert sys.platform != "win32"  # noqa: S101 - mypy skips the rest there
+assert sys.platform != "win32"  # noqa: S101 - This makes mypy skip the module on Windows.
 
 _TICKS_PER_INTERVAL = 30
 # The daemon gets ten watchdog intervals to send its first notification, because its first start compiles bytecode,

@@ -27,7 +27,7 @@ def is_given(config: Config) -> bool:
     """Return whether the device's owner allows other nodes to upgrade meshd on it."""
     if config.allow_upgrades is not None:
         return config.allow_upgrades
-    return bool(config.upgrades_from) or os.path.exists(config.state / FILE)  # noqa: PTH110 - never raises
+    return bool(config.upgrades_from) or os.path.exists(config.state / FILE)  # noqa: PTH110 - Unlike pathlib, os.path never raises here.
 
 
 def distrust(config: Config, sender: NodeId, *, keyed: bool) -> str:

@@ -56,7 +56,7 @@ def ask(mailbox: StateFolder, node: NodeId, order: Packed, timeout_s: float) -> 
 
 def has_mail(state: Path) -> bool:
     """Return whether an upgrade request is waiting in the mailbox."""
-    return os.path.exists(state / FOLDER / "order")  # noqa: PTH110 - never raises
+    return os.path.exists(state / FOLDER / "order")  # noqa: PTH110 - Unlike pathlib, os.path never raises here.
 
 
 def take(state: Path) -> MailboxMessage | None:

@@ -180,7 +180,7 @@ class UpgradeService:
             place = await trio.to_thread.run_sync(
                 builds.prepare, sent, self._config, self._argv, refusal, abandon_on_cancel=True
             )
-        except Exception as error:  # noqa: BLE001 - whatever a build holds, the running one goes on
+        except Exception as error:  # noqa: BLE001 - A faulty new build must not crash the running node.
             self._phase, self._prepared = "idle", None
             self._failure = str(error) if isinstance(error, InstallFailed) else repr(error)
             self._log_line(f"{sent.version} is not installed: {self._failure}", "warning")
