@@ -1,8 +1,8 @@
-"""The context length that a room announces for a model: the most that its best route holds when idle.
+"""Computes the context length that the room announces for a model.
 
-Clients discard their history when a prompt is too long, so a temporary shortage must not shorten the context. The
-length is therefore kept for `CONTEXT_HOLD_S` after a node of that route disappears. This module is pure, and times are
-monotonic seconds.
+This is the number of tokens that the best route can hold while it serves no other request. Clients discard their
+history when a prompt is too long, so a temporary shortage must not shorten the context. The length is therefore kept
+for `CONTEXT_HOLD_S` after a node of that route disappears. This module does no I/O, and times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from meshd.planning.node_memory import released_tokens
 from meshd.status import coverage
 from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, NodeStatus
 
-SHORT_CONTEXT_TOKENS: Final = 32_768  # A shorter context is too small for documents and coding agents.
+# A context below this many tokens counts as short, because it is too small for documents and coding agents.
+SHORT_CONTEXT_TOKENS: Final = 32_768
 # The context length is kept this long after a node disappears, so the node can restart and load its layers.
 CONTEXT_HOLD_S: Final = 120.0
 
@@ -63,7 +64,9 @@ def _widest(
         for member in directory.members.values()
         if _present(member) and member.advert.offer.digest == digest and (layers := member.advert.offer.layers)
     ]
-    holders += [  # Spares fill the gaps. A spare has the same token capacity as its node's loaded layers.
+    # Layers that no node has in memory are covered by spares, which run them from disk. A spare can hold as many tokens
+    # as its node's in-memory layers can.
+    holders += [
         (spare.advert.offer.kv_tokens, spare.node_id, part)
         for gap in coverage.missing((layers for _, _, layers in holders), LayerRange(0, max(num_layers, 1)))
         for spare in directory.spares(digest)

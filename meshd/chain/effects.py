@@ -18,7 +18,7 @@ from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
 
 
 class Send(Struct, frozen=True):
-    """Send ``message`` to ``to``, through ``via`` if there is no live link."""
+    """An instruction to send ``message`` to the node ``to``, relayed by the node ``via`` if there is no direct link."""
 
     to: NodeId
     message: ChainMessage
@@ -26,7 +26,7 @@ class Send(Struct, frozen=True):
 
 
 class Compute(Struct, frozen=True):
-    """Submit a run to the engine, then report the outcome to `HopTable.settle`."""
+    """An instruction to run a forward pass in the engine and report the outcome to `HopTable.settle`."""
 
     session: SessionId
     layers: LayerRange
@@ -53,7 +53,10 @@ class Begin(Struct, frozen=True):
 
 
 class ReadLog(Struct, frozen=True):
-    """Read rows ``[start, end)`` of the boundary log, then report the outcome to `HopTable.settle`."""
+    """An instruction to read the stage's saved output hidden states for token positions ``[start, end)``.
+
+    The outcome is reported to `HopTable.settle`.
+    """
 
     session: SessionId
     layers: LayerRange
@@ -72,14 +75,17 @@ class TakeOver(Struct, frozen=True):
 
 
 class Vacate(Struct, frozen=True):
-    """Drop a session's state in the engine of ``generation``, because another engine of this node runs its layers now."""
+    """An instruction to free a session's state in one engine, because another local engine now runs its layers.
+
+    ``generation`` identifies the old engine.
+    """
 
     session: SessionId
     generation: int
 
 
 class Forget(Struct, frozen=True):
-    """Drop the engine's state of a session that is over here, and stop its computations."""
+    """An instruction to cancel the computations and free the engine state of a session that has ended on this node."""
 
     session: SessionId
     computed: Computed | None = None
@@ -95,14 +101,20 @@ class Emit(Struct, frozen=True):
 
 
 class Watch(Struct, frozen=True):
-    """Keep a link to ``node``; if it closes or cannot be opened, call `Session.unreachable` with this ticket."""
+    """An instruction to monitor the link to ``node``.
+
+    If the link closes or cannot be opened, `Session.unreachable` must be called with this ``ticket``.
+    """
 
     node: NodeId
     ticket: int
 
 
 class Failover(Struct, frozen=True):
-    """Report a failover to another route. With ``hedge``, the current one keeps running."""
+    """A notification that the request is failing over to another route.
+
+    If ``hedge`` is True, the old route keeps running in parallel.
+    """
 
     swaps: tuple[Swap, ...]
     route: Route
@@ -110,7 +122,7 @@ class Failover(Struct, frozen=True):
 
 
 class Recovered(Struct, frozen=True):
-    """Report that a token came over a changed route."""
+    """A notification that a failover has succeeded, because the new route has delivered a token."""
 
     recovery: Recovery
 

@@ -18,7 +18,8 @@ from meshd.errors import BadFrame
 from meshd.inference.engine import Constraint
 from meshd.links.codec import Position, TokenId, pack, unpack_untrusted
 
-_GUIDE_SENTINEL: Final = (1 << 31) - 1  # This id is in no vocabulary, so it can mark a history that ends with a guide.
+# This value ends a token history that has an encoded `Guide` appended. It is not a token id in any vocabulary.
+_GUIDE_SENTINEL: Final = (1 << 31) - 1
 
 
 class Guide(Struct, frozen=True, array_like=True):
@@ -34,7 +35,10 @@ class Guide(Struct, frozen=True, array_like=True):
     targets: tuple[TokenId, ...] = ()
 
     def after(self, earlier: Guide | None) -> Guide | None:
-        """Complete this incremental guide from an earlier step's full one; None if the constraint or some ids are missing."""
+        """Merge this incremental update into the complete guide of an earlier step, and return the result.
+
+        Returns None if the sampling constraint or some token ids are missing.
+        """
         constraint = self.constraint or (earlier.constraint if earlier else None)
         before = earlier.ids[: self.known] if earlier else ()
         if constraint is None or len(before) < self.known:
@@ -42,9 +46,10 @@ class Guide(Struct, frozen=True, array_like=True):
         return Guide(constraint, 0, before + self.ids, self.targets)
 
     def as_history(self) -> bytes:
-        """Encode the guide as int32 token ids, to travel in a step's history.
+        """Encode the guide as int32 values that can be appended to a step's token history.
 
-        Each holds three bytes, so that it is a valid id. The number of bytes and a mark follow.
+        Each value holds only three bytes of data, so that it passes validation as a token id. The data is followed by
+        its length in bytes and by `_GUIDE_SENTINEL`.
         """
         data = pack(self)
         padded = data + bytes(-len(data) % 3)

@@ -53,14 +53,20 @@ from meshd.links.frame import clip
 from meshd.links.interface import Message
 from meshd.vocabulary import Hop, LayerRange, Route, SessionId
 
+# A route has at most this many pipeline stages.
 MAX_HOPS: Final = 32
+# A stage reports at most this many nodes that hold its replicated KV cache.
 MAX_STANDBYS: Final = 8
 MAX_ROWS: Final = 4096  # One message carries at most this many token positions.
+# One reply carries at most this many sampled or scored tokens.
 MAX_CHOICES: Final = 64
 MAX_DRAFTS_IN_FLIGHT: Final = 32  # A request has at most this many draft tokens in flight.
+# The error description in a `Lost` message is truncated to this length.
 MAX_DETAIL_CHARS: Final = 200
+# This limits the encoded size of a `Plan`, which holds a step's route and request settings.
 MAX_PLAN_BYTES: Final = 8 << 10
-PLAN_CACHE_SIZE: Final = 128  # The cache of decoded plans (2 kB each) covers twice a node's default session limit.
+# This many decoded `Plan` objects (2 kB each) are cached, which is twice a node's default session limit.
+PLAN_CACHE_SIZE: Final = 128
 
 _Name = Annotated[str, Meta(max_length=128)]
 _Guess = Annotated[tuple[TokenId, ...], Meta(max_length=MAX_DRAFTS_IN_FLIGHT)]
@@ -108,7 +114,8 @@ class Plan(Struct, frozen=True, dict=True):
             for name, value in structs.asdict(self).items()
             if value or name not in ("rank", "queues", "answers", "spans")
         }
-        # Send the penalty window separately, because the first release rejects a tenth sampling value.
+        # Send the penalty window as a separate field, because the first release of meshd accepts only nine sampling
+        # parameters.
         *fields["sampling"], window = structs.astuple(self.sampling)
         if window:
             fields["penalty_window"] = window
@@ -117,7 +124,7 @@ class Plan(Struct, frozen=True, dict=True):
 
 @lru_cache(PLAN_CACHE_SIZE)
 def plan_untrusted(raw: bytes) -> Plan:
-    """Decode a plan whose route leads from the sender's layers to the end of the model without a gap."""
+    """Decode a `Plan`, and check that its route covers every layer after the sender's without a gap."""
     fields = unpack_untrusted(raw, dict[str, Any])
     route = [_hop_untrusted(hop) for hop in convert_untrusted(fields.get("route"), _FlatRoute)]
     if "penalty_window" in fields:
@@ -250,20 +257,21 @@ class Step(Payload, frozen=True):
 
     @property
     def final(self) -> int:
-        """How many of the positions before ``start`` hold confirmed ids."""
+        """The number of positions before ``start`` that hold committed tokens rather than unverified drafts."""
         return min(self.start, self.end - len(self.guess))
 
     @property
     def speculative(self) -> bool:
-        """Whether all rows of the step are draft tokens. Only nodes that have `Offer.pipelines` get such steps."""
+        """Whether the step consists only of draft tokens. Such steps go only to nodes that advertise `Offer.pipelines`."""
         return 0 < self.n <= len(self.guess)
 
     @property
     def first_drafts(self) -> int:
-        """The number of draft tokens that are returned together with the sampled token.
+        """The number of MTP draft tokens that the last stage returns together with the sampled token.
 
-        With that token, they fill a step of ``draft_width`` rows. The rest follow the reply, ``draft_width`` at a time.
-        Older releases drop that field, in which case the token waits for all drafts.
+        The sampled token and these drafts make up one step of ``draft_width`` tokens. The remaining drafts are sent
+        after the reply, in groups of ``draft_width``. Older releases drop that field, in which case the reply is
+        delayed until all drafts are computed.
         """
         return min(self.drafts, self.draft_width - 1) if self.draft_width else self.drafts
 
@@ -279,10 +287,10 @@ class _OfAttempt(Payload, frozen=True):
 
 
 class Need(_OfAttempt, frozen=True):
-    """A hop's request for input rows that it is missing.
+    """A stage's request for inputs (token ids or hidden states) that it is missing.
 
-    The hop for ``layers`` has ``have`` positions, and requests those up to ``upto`` from the hop ``origin``, or from
-    the entry node if that is None.
+    The stage that runs ``layers`` has computed ``have`` tokens, and needs the inputs up to position ``upto``.
+    ``origin`` is the layer range of the stage that should supply them, or None for the entry node.
     """
 
     KIND = "chain.need"
@@ -359,7 +367,7 @@ class Void(_OfAttempt, frozen=True):
 
 
 class Skipped(_OfAttempt, frozen=True):
-    """Reports that a hop has dropped the speculative step (attempt, seq), because it lacks the rows before it."""
+    """Reports that a stage has dropped a speculative step, because it has not computed the preceding tokens."""
 
     KIND = "chain.skipped"
 
@@ -367,7 +375,11 @@ class Skipped(_OfAttempt, frozen=True):
 
 
 class LossReason(StrEnum):
-    """Why a hop was lost. RESET, REFUSED, SILENT and ROWS refer to another node, the rest to the sender."""
+    """The reason why a pipeline stage failed.
+
+    RESET, REFUSED, SILENT and ROWS describe a node other than the one that reports the failure. The other values
+    describe the reporting node itself.
+    """
 
     RESET = "reset"
     REFUSED = "refused"
@@ -408,7 +420,7 @@ class Ask(_OfAttempt, frozen=True):
 
 
 class Phase(StrEnum):
-    """The processing state of a step at one hop, from unseen to sent on."""
+    """The processing state of a step at one pipeline stage, from not yet received to forwarded."""
 
     UNSEEN = "unseen"
     QUEUED = "queued"
@@ -436,16 +448,16 @@ class Progress(_OfAttempt, frozen=True):
 
 
 class End(_OfAttempt, frozen=True):
-    """Ends the session, unless the hop has seen an attempt after ``attempt``."""
+    """Tells a stage to end the session. It is ignored if the stage has seen an attempt newer than ``attempt``."""
 
     KIND = "chain.end"
 
 
 class Open(_OfAttempt, frozen=True):
-    """A prefix cache lookup: asks ``hop`` how much of a new session's prompt it holds.
+    """A prefix cache lookup, which asks the stage ``hop`` how much of a new session's prompt it has cached.
 
-    Hops get the ids, not cache keys: a wrong key would leak one tenant's rows to another. A node that sees a residual could
-    recover the ids anyway.
+    The message carries token ids rather than cache keys, because a wrong key would leak one tenant's cached state to
+    another. This reveals nothing new, since a node could recover the ids from the hidden states anyway.
     """
 
     KIND = "chain.open"
@@ -506,7 +518,10 @@ class Transcribe(Packed, frozen=True):
 
 
 ForEntry = Reply | Lost | Progress | Opened | Skipped
-"""Messages from hops to the entry. Named because an inline union is rebuilt for every message."""
+"""The messages that stages send to the entry node.
+
+The union has a name because an inline union would be rebuilt for every message.
+"""
 
 ChainMessage = Open | Opened | Step | Need | Fill | Reply | Void | Skipped | Lost | Ask | Progress | End | Transcribe
 

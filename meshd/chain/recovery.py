@@ -26,11 +26,14 @@ class Replicas(Protocol):
     def replace(
         self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float, spares: bool = False
     ) -> Route | None:
-        """Return hops that cover exactly ``layers``, or None. With ``spares``, spares run the layers that no replica has."""
+        """Return stages that cover exactly ``layers``, or None.
+
+        If ``spares`` is True, layers that no replica has in memory may be run from disk.
+        """
         ...
 
     def on_disks(self, missing: Iterable[LayerRange], avoid: Collection[NodeId]) -> bool:
-        """Whether nodes outside ``avoid`` have the ``missing`` layers on disk, but do not yet run them as spares."""
+        """Return whether nodes not in ``avoid`` store the ``missing`` layers on disk, but are not serving them yet."""
 
     def pending(self, layers: LayerRange) -> bool:
         """Return whether a live node holds some of ``layers`` and is about to be verified."""
@@ -103,7 +106,7 @@ class Swap:
 
 @dataclass(frozen=True, slots=True)
 class Rerouted:
-    """A new route and its swaps, or the missing layers."""
+    """The result of rerouting: the new route and its node replacements, or the layers for which no node was found."""
 
     route: Route
     swaps: tuple[Swap, ...]
@@ -111,7 +114,7 @@ class Rerouted:
 
 
 def chained(before: tuple[Swap, ...], after: tuple[Swap, ...]) -> tuple[Swap, ...]:
-    """Merge two series of swaps for the client, omitting intermediate replacements."""
+    """Merge two consecutive lists of node replacements, so that A to B followed by B to C is reported as A to C."""
     merged = list(before)
     for swap in after:
         at = next((i for i, old in enumerate(merged) if old.to == swap.source and old.layers == swap.layers), None)
@@ -215,6 +218,7 @@ def _cover(
 # alternate for ever. Its record is cleared by a new epoch or engine generation, or when it returns from a brief outage
 # (`entry/hiccups.py`).
 
+# A request avoids a failed or slow node for this long, unless there is no alternative.
 PENALTY_S: Final = 30.0
 MISSED_PING_S: Final = 0.45  # Silence this long means a missed PING, since a monitored node answers one every 0.25 s.
 SILENCE_TIMEOUT_S: Final = 1.5  # A node that is silent for this long is replaced.
@@ -232,9 +236,10 @@ class _FailureRecord:
 
     @property
     def hopeless(self) -> bool:
-        """True if the node has failed too often to be retried for this token.
+        """Whether the node has failed too often to be retried for the current token.
 
-        Each silence costs 1.5 s; other failures may be a single restart.
+        An unresponsive or full node is not retried; each timeout costs 1.5 s. Other failures allow one retry, because
+        the node may only have restarted.
         """
         return self.times >= (1 if self.why in (LossReason.SILENT, LossReason.FULL) else 2)
 
@@ -247,7 +252,7 @@ class NodeFailures:
         self._cases: dict[NodeId, _FailureRecord] = {}
 
     def add(self, node: NodeId, why: LossReason | None, now: float) -> None:
-        """Record that ``node`` was lost (``why``) or is slow (None)."""
+        """Record that ``node`` has failed for the reason ``why``, or that it is only slow if ``why`` is None."""
         old, stamp = self._cases.get(node), self._stamp(node)
         times = old.times if old and old.stamp == stamp else 0
         self._cases[node] = _FailureRecord(why, now, stamp, times + (why is not None))
@@ -277,7 +282,10 @@ class NodeFailures:
         self._cases.pop(node, None)
 
     def progressed(self, through: Iterable[NodeId]) -> None:
-        """On a new token or chunk, clear the nodes it came through and reset the others' loss counts."""
+        """Record that the nodes in ``through`` have computed a token or a prefill chunk.
+
+        Their failure records are deleted, and the failure counts of all other nodes are reset.
+        """
         for node in through:
             self._cases.pop(node, None)
         for case in self._cases.values():
@@ -297,7 +305,7 @@ class HopLiveness:
         self._reached: set[NodeId] = set()
 
     def watch(self, node: NodeId, now: float, *, direct: bool) -> bool:
-        """Start watching; return False if already watched."""
+        """Start monitoring ``node``. Returns False if it is already monitored."""
         if direct:
             self._reached.add(node)
         if node in self._heard:
@@ -306,7 +314,7 @@ class HopLiveness:
         return True
 
     def drop(self, node: NodeId) -> None:
-        """Stop watching."""
+        """Stop monitoring ``node``."""
         self._heard.pop(node, None)
         self._reached.discard(node)
 
@@ -353,11 +361,17 @@ class HopLiveness:
 # 5. Spares, unless a replica is only full. No hedge takes one: it is slower than any replica, and would be woken in vain.
 
 REPLICATION_WAIT_S: Final = 7.0
-"""A request stays on a spare for up to this long while its KV cache is replicated. The remainder is recomputed."""
+"""A request keeps running from disk for up to this long while its KV cache is sent to an in-memory replica.
+
+Whatever has not arrived by then is recomputed.
+"""
 
 
 class ReplacementPolicy:
-    """Chooses replacements for one request from its failures and the nodes tried for this token. `session` decides when."""
+    """Chooses replacement nodes for one request, based on its failures and the nodes already tried for this token.
+
+    `Session` decides when a replacement is needed.
+    """
 
     def __init__(self, self_id: NodeId, replicas: Replicas) -> None:
         self._self = self_id
@@ -369,7 +383,11 @@ class ReplacementPolicy:
         self._memory_since: float | None = None
 
     def lost(self, node: NodeId, why: LossReason, reporter: NodeId, now: float) -> None:
-        """Record a loss. Unless ``node`` was only full, penalise it for all requests of this entry."""
+        """Record that ``node`` has failed.
+
+        Unless it was only out of capacity, it also gets a routing penalty that applies to all requests from this entry
+        node.
+        """
         self._failures.add(node, why, now)
         if why is not LossReason.FULL:
             self._replicas.penalise(node, reporter=reporter, now=now)
@@ -394,7 +412,7 @@ class ReplacementPolicy:
         self._failures.allow_retry_of_full()
 
     def full(self, route: Route, bad: Set[NodeId], now: float, *, spares: bool = True) -> bool:
-        """True if a route around ``bad`` would exist if the full nodes had space."""
+        """Return whether the ``bad`` nodes could be replaced if the nodes that are at capacity had free space."""
         full = self._failures.full()
         tiers = [self._failures.hopeless() - full]
         return bool(full) and not self._reroute(route, bad, "full", tiers, now, spares=spares).missing
@@ -408,7 +426,8 @@ class ReplacementPolicy:
         avoid, hopeless = bad | self._failures.avoid(now), self._failures.hopeless()
         found = self._reroute(route, bad, reason, [avoid, bad | hopeless], now)
         another = reason == "reset" and reporter != self._self and reporter not in bad
-        # Blame the reporter's link only once, and trust a second report.
+        # The fault may be in the reporting node's own link, so try replacing that node instead. This is done only once
+        # per token.
         if found.missing and another and not self._bypassed:
             self._bypassed = True
             instead = self._reroute(route, {reporter}, reason, [avoid | {reporter}], now)
@@ -420,18 +439,20 @@ class ReplacementPolicy:
         return found
 
     def _over_spares(self, route: Route, bad: Set[NodeId], reason: str, hopeless: Set[NodeId], now: float) -> Rerouted:
-        """Replace the ``bad`` hops of a route, with spares where no replica is left.
+        """Replace the stages on the ``bad`` nodes, running layers from disk where no replica is left.
 
-        A node that only reloads keeps the state of the hops at its spares, so those stay as they are.
+        A node that is only reloading its in-memory layers keeps the state of the stages that it runs from disk, so
+        those stages are not replaced.
         """
         at_bad = [hop for hop in route if hop.node_id in bad]
         lost = [hop for hop in at_bad if hop.node_id in hopeless or not self._replicas.has_spare(hop)] or at_bad
         return reroute(route, lost, reason=reason, replicas=self._replicas, tiers=[hopeless], now=now, spares=True)
 
     def beside(self, route: Route, slow: Set[NodeId], reason: str, now: float) -> Rerouted | None:
-        """Return a hedging route without the ``slow`` nodes, or None. They are not retried for this token.
+        """Return a route to run in parallel that avoids the ``slow`` nodes, or None.
 
-        The route may use lost nodes, which other hops may still reach, but never full ones.
+        The slow nodes are not tried again for this token. The route may use nodes that were reported unreachable, since
+        other stages may still reach them, but never nodes that are at capacity.
         """
         self._tried |= slow
         for node in slow:

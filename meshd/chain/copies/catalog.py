@@ -15,6 +15,7 @@ from meshd.chain.transcript import Transcript
 from meshd.directory import Directory
 from meshd.vocabulary import LayerRange, NodeId, SessionId
 
+# The catalogue keeps records for at most this many sessions whose replication has finished.
 MAX_ENDED_SESSIONS: Final = 64
 
 
@@ -68,6 +69,9 @@ class Catalog(dict[SessionId, CopyRecord]):
 def matches(
     holdings: Iterable[CopyRecord], wanted: Transcript, layers: LayerRange, arith: str
 ) -> list[tuple[int, CopyRecord]]:
-    """Return the holdings that match ``wanted``, each with its reusable positions in ``layers``, longest first."""
+    """Return the cache records that share a token prefix with ``wanted``, longest match first.
+
+    Each record is paired with the number of token positions that can be reused in ``layers``.
+    """
     found = [(min(usable, one.have(layers)), one) for one in holdings if (usable := one.usable(wanted, arith))]
     return sorted(found, key=lambda pair: -pair[0])

@@ -29,10 +29,10 @@ class CopyOffer(Packed, frozen=True):
 
 
 class Fragment(Packed, frozen=True):
-    """A message with the next bytes of a piece of KV state.
+    """A message that carries part of a chunk of exported KV cache to a standby.
 
-    The last fragment of a piece carries the transcript's new ``tokens``. If the piece belongs to a snapshot of
-    recurrent state, ``snapshot_at`` is the snapshot's position.
+    The chunk's last fragment also carries, in ``tokens``, the token ids that the standby has not received yet. If the
+    chunk belongs to a snapshot of recurrent state, ``snapshot_at`` is the token position of that snapshot.
     """
 
     KIND = "copy.fragment"

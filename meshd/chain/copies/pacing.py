@@ -16,19 +16,24 @@ from typing import Final
 
 from meshd.chain.copies.messages import MAX_FRAGMENT_BYTES
 
+# This is the normal time between two fragments of replicated KV cache that are sent to the same peer.
 SEND_INTERVAL_S: Final = 0.008
+# The sender slows down when the link's queueing delay exceeds this value.
 TARGET_DELAY_S: Final = 0.004
 MIN_FRAGMENT_BYTES: Final = 1 << 10
+# Fragments grow to at most this size. Higher rates are reached by sending them more often.
 FULL_FRAGMENT_BYTES: Final = MAX_FRAGMENT_BYTES // 2
 _MAX_BYTES_PER_INTERVAL: Final = 8 * FULL_FRAGMENT_BYTES
-_MAX_BACKOFF_FRAGMENT_BYTES: Final = (
-    64 << 10
-)  # This caps the fragment size when fragments are sent less than once per interval.
+# After congestion, the sender uses fewer but larger fragments, which it enlarges to at most this size.
+_MAX_BACKOFF_FRAGMENT_BYTES: Final = 64 << 10
 _ACKS_PER_ROUND: Final = 4  # The rate is adjusted after this many acknowledgements.
+# The send rate is multiplied by this factor when the link is congested.
 _BACKOFF_FACTOR: Final = 0.6
-_GROWTH_STEP: Final = 0.01  # The growth rate rises by this much with each consecutive uncongested round.
+# Each consecutive round without congestion adds this much to the factor by which the send rate grows.
+_GROWTH_STEP: Final = 0.01
 _BACKOFF_ROUNDS: Final = 3  # A backoff ends after this many uncongested rounds.
-_BASE_RTT_PERIOD_S: Final = 30.0  # Network paths change, so the base RTT expires after one to two of these periods.
+# The link's minimum round-trip time is forgotten after one to two of these periods, because network paths change.
+_BASE_RTT_PERIOD_S: Final = 30.0
 
 
 class Pacer:
@@ -58,7 +63,7 @@ class Pacer:
             self._capacities[1] = max(self._capacities[1], size / (now - sent_at))
 
     def acked(self, size: int, sent_at: float, now: float) -> None:
-        """Adjust the pace when a full fragment of ``size`` bytes, sent at ``sent_at``, is acknowledged."""
+        """Adjust the send rate when the peer acknowledges a full fragment of ``size`` bytes that was sent at ``sent_at``."""
         if now >= self._base_until:
             self._bases, self._base_until = [self._bases[1], math.inf], now + _BASE_RTT_PERIOD_S
             self._capacities = [self._capacities[1], 0.0]

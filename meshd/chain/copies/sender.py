@@ -40,14 +40,18 @@ from meshd.links.interface import Links, Stream
 from meshd.models.sizes.experts import has_experts
 from meshd.vocabulary import MB, Hop, NodeId
 
-ACK_TIMEOUT_S: Final = 20.0  # The timeout is long because a standby's engine stores pieces only between its own steps.
+# The sender waits this long for an acknowledgement. The timeout is long because the standby's engine stores incoming
+# data only between its own forward passes.
+ACK_TIMEOUT_S: Final = 20.0
 # The retry delay for a failed standby starts at the first value and doubles up to the second.
 RETRY_BACKOFF_S: Final = (1.0, 30.0)
+# The KV cache is exported in chunks called pieces. These are the lower and upper limits on their target size.
 PIECE_BYTES: Final = (128 << 10, 4 * MB)
 _PIECE_TRANSFER_S: Final = 0.25  # Within `PIECE_BYTES`, a piece is sized to take this long to transmit.
-# An export blocks the engine, and large buffers need fresh allocations all along the way. So pieces stay this small
-# unless replication is far behind.
+# Exported chunks of KV cache are limited to this size unless replication is far behind. An export blocks the engine,
+# and large buffers need fresh allocations at every step of the transfer.
 _SMALL_PIECE_BYTES: Final = 384 << 10
+# When replication is far behind, each chunk may grow to the size of the backlog divided by this number.
 _BACKLOG_PIECES: Final = 6
 # Replication waits this long, so that the inference step gets the CPU and the link first.
 _POST_STEP_DELAY_S: Final = 0.003
@@ -57,9 +61,9 @@ _CAUGHT_UP_LAG_TOKENS: Final = 128  # A standby that lags by at most this many p
 _MAX_UNACKED_FRAGMENTS: Final = 16
 _MAX_ENDED_HOPS: Final = 64  # At most this many finished hops are queued for replication.
 _MAX_CACHED_CONVERSATIONS: Final = 8  # A standby that joins later receives this many recent conversations.
-_MAX_SEND_ATTEMPTS: Final = (
-    3  # Attempts per cached conversation and standby are limited, since the standby may be full.
-)
+# A cached conversation is sent to a standby at most this many times, because the standby may be out of memory.
+_MAX_SEND_ATTEMPTS: Final = 3
+# The sender checks at this interval whether any cached conversation still needs to be replicated.
 _IDLE_POLL_S: Final = 2.0
 
 _log = logging.getLogger(__name__)
@@ -67,7 +71,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _PeerPacing:
-    """The pacing state for copies to one peer, shared by all sessions."""
+    """The rate control state for KV replication to one peer, shared by all sessions."""
 
     pacer: Pacer = field(default_factory=Pacer)
     turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
@@ -113,12 +117,13 @@ class _ReplicatedHop:
 
 @dataclass(slots=True, eq=False)
 class _CachedHop:
-    """An ended hop whose first ``end`` positions may stay in the prefix cache until the time ``until``."""
+    """A finished pipeline stage whose first ``end`` tokens may stay in the prefix cache until the time ``until``."""
 
     replicated: _ReplicatedHop
     end: int
     until: float
-    # The key is a standby and its epoch. The value is 0 once the standby has all the state.
+    # This maps each standby and its epoch (which changes on a restart) to the number of transfer attempts left. The
+    # number is set to 0 once the standby has all the state.
     tries_left: dict[tuple[Hop, int], int]
     is_urgent: bool = True  # Replication that is not urgent waits until the node is idle.
 
@@ -208,11 +213,12 @@ class CopySender:
         return next(earlier, None) or next(alike, frozenset())
 
     def _is_due(self, one: _ReplicatedHop, run: Run, *, in_crowd: bool) -> bool:
-        """Return whether a hop's new positions should be replicated now.
+        """Return whether a stage's newly computed KV cache entries should be replicated now.
 
-        A short prompt's first token takes priority. Compute time is ignored if all standbys are spares, which recompute
-        missing tokens while waiting for the disk. With concurrent requests, a few tokens are never sent just because
-        they were slow: they are cheap to recompute as a batch, and sending each would cost a slow device a fifth of its
+        Nothing is sent after a prompt that fits in one step, so that its first token is not delayed. Compute time is
+        ignored if all standbys run their layers from disk, because they can recompute missing tokens while waiting for
+        the disk. With concurrent requests, a long compute time alone does not trigger the transfer of a few tokens.
+        Those tokens are cheap to recompute as a batch, and sending each one would cost a slow device a fifth of its
         time.
         """
         if not (run.start or one.unread_rows):
@@ -226,7 +232,7 @@ class CopySender:
         return has_rows or (took_long and is_worth_a_piece)
 
     def replicate_now(self) -> None:
-        """Make every hop send its uncopied KV state to its standbys now."""
+        """Make every pipeline stage on this node send its unreplicated KV cache to its standbys now."""
         for one in self._replicated.values():
             one.hurried = True
             one.due.set()
@@ -246,9 +252,10 @@ class CopySender:
                 one.due.set()
 
     def _room_changed(self, _directory: Directory) -> None:
-        """Wake the hops that run from disk and have no standby.
+        """Wake the replication tasks of the stages that run from disk and have no standby.
 
-        A replica may just have joined, and such a hop's next step can be a long time away.
+        A node that can act as their standby may just have joined, and the next step of such a slow stage can be a long
+        time away.
         """
         for one in self._replicated.values():
             if one.hop.stage.from_disk and not one.feeds:
@@ -299,7 +306,8 @@ class CopySender:
             if hop.stage.from_disk:
                 hop.standbys = tuple(standby for standby in hop.standbys if standby in chosen)
             else:
-                hop.standbys = chosen or hop.standbys  # A stale standby is better than none.
+                # If no standby is available now, keep reporting the previous ones.
+                hop.standbys = chosen or hop.standbys
         healths = [member.health for standby in one.feeds if (member := directory.get(standby.node_id))]
         load = max((health.jammed + min(health.queue_depth, 8) / 4 for health in healths), default=0.0)
         one.slack = 1.0 + load
@@ -343,7 +351,10 @@ class CopySender:
                 cached.is_urgent = False
 
     def _note_cached(self, one: _ReplicatedHop) -> None:
-        """Record an ended hop that the prefix cache keeps, replacing the record of its conversation's earlier turn."""
+        """Record a finished stage whose KV state stays in the prefix cache.
+
+        The record replaces the one for the previous turn of the same conversation.
+        """
         hop = one.hop
         known = hop.transcript
         is_reused = known.chat or known.prompt_len >= BLOCK_TOKENS
@@ -416,9 +427,9 @@ class CopySender:
                 _close(one, standby)
 
     async def _send_cached(self, engine: Engine, one: _ReplicatedHop, end: int) -> list[Hop]:
-        """Send up to ``end`` positions from the prefix cache, through a temporary session.
+        """Replicate up to ``end`` tokens of KV state from the prefix cache, using a temporary engine session.
 
-        Return the standbys that have them.
+        Returns the standbys that have received all of that state.
         """
         hop = one.hop
         known = hop.transcript
@@ -451,9 +462,10 @@ class CopySender:
         return member is not None and member.advert.offer.follows_turns
 
     async def _send_marks(self, engine: Engine, one: _ReplicatedHop) -> None:
-        """Send the standbys their missing snapshots for the cache breakpoints that they have reached.
+        """Send each standby the snapshots of recurrent state that it lacks for cache breakpoints.
 
-        These precede later snapshots, so after a failover the standby either has a breakpoint's state or computes it.
+        Only breakpoints within the standby's replicated tokens are sent. They go before later snapshots, so after a
+        failover the standby either has a breakpoint's state or computes it.
         """
         for standby, feed in list(one.feeds.items())[::-1]:
             with self._failures(one, standby):
@@ -527,8 +539,9 @@ class CopySender:
         path = self._paths[standby.node_id]
         async with path.turn:
             size = self._piece_bytes(path, PIECE_BYTES[1])
-            # Keep pieces small, with these exceptions. During prefill, the engine exports only one piece per chunk.
-            # Snapshots and moves from disk to memory must wait for all positions. A spare pays a fixed cost per piece.
+            # Keep the exported chunks small, except in three cases. During prefill, the engine exports only once per
+            # prompt chunk. A snapshot, or a migration from disk to memory, cannot proceed until all tokens are
+            # replicated. A standby that runs from disk has a fixed cost for every chunk that it receives.
             if not (one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk or standby.from_disk):
                 size = min(size, max(_SMALL_PIECE_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
@@ -554,7 +567,7 @@ class CopySender:
     async def _send_piece(
         self, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, piece: bytes, end: int, *, snapshot_at: int = 0
     ) -> None:
-        """Send a piece on an open stream, and wait until the standby has stored it and has ``end`` positions."""
+        """Send a chunk of KV cache to a standby, and wait for it to confirm that it has stored ``end`` tokens."""
         path, stream = self._paths[standby.node_id], feed.stream
         if stream is None:
             raise PeerError("the standby has no stream")
@@ -576,9 +589,10 @@ class CopySender:
         return structs.replace(hop.transcript, foreign=self._roster.self_id)
 
     async def _send_paced(self, path: _PeerPacing, stream: Stream, piece: memoryview) -> bytes:
-        """Send a piece in paced fragments, except for the last fragment, which is returned.
+        """Send a chunk of KV cache as rate-limited fragments, and return the last fragment unsent.
 
-        The last one's ack waits for the standby's engine, so it does not measure the link.
+        The standby acknowledges the last fragment only after its engine has stored the chunk, so that acknowledgement
+        cannot be used to measure the link's delay.
         """
         unacked: list[tuple[int, float]] = []  # Each item is a fragment's size and send time.
         while len(piece) > (size := path.pacer.fragment_bytes) or unacked:

@@ -25,10 +25,11 @@ from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import Hop, LayerRange, NodeId
 
-HANDOVER_TIMEOUT_S: Final = (
-    5.0  # A handover must finish well within the time for which replicas promise to keep their layers.
-)
-SPARE_ANNOUNCE_S: Final = 1.0  # Entry nodes learn about a new spare within this time.
+# Before an engine closes, transferring its KV cache may take at most this long. The limit must be well below the time
+# for which other replicas promise to keep their layers.
+HANDOVER_TIMEOUT_S: Final = 5.0
+# When layers move from memory to disk, the old engine stays open this long so that entry nodes learn of the change.
+SPARE_ANNOUNCE_S: Final = 1.0
 # A handover tolerates this many tokens of lag per session, because decoding continues meanwhile.
 _HANDOVER_LAG_TOKENS: Final = 4
 
@@ -112,9 +113,9 @@ class CopyService:
         return engine, member.running(layers).advert.offer.arith
 
     def _expire(self) -> None:
-        """Drop the copies that are too old, or come from a node that has lost its admission.
+        """Drop the replicated KV caches that have expired or came from a node that has since failed verification.
 
-        Runs whenever the roster is published, which is at least once a second.
+        This runs whenever the member list is published, which is at least once a second.
         """
         for session in self.standby.catalog.expire(trio.current_time(), self._roster.directory):
             for engine in self._copying_engines():
@@ -123,7 +124,11 @@ class CopyService:
     # --- planned changes ------------------------------------------------------------------------------------------------
 
     async def hand_over(self, old: Engine, new: Engine | None) -> None:
-        """Prepare to close ``old``: let the standbys catch up, and copy the retained layers' KV state to ``new``."""
+        """Prepare to close the engine ``old`` without losing its KV cache.
+
+        The standbys are brought up to date, and the engine ``new`` receives the KV state of the layers that it shares
+        with ``old``.
+        """
         if new is not None and new.info.from_disk:
             await trio.sleep(SPARE_ANNOUNCE_S)
         if not self._served.layout:

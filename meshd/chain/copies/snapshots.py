@@ -16,15 +16,21 @@ from meshd.links.codec import MAX_POSITION
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import MB, LayerRange, SessionId
 
-SNAPSHOT_PIECE_BYTES: Final = 8 * MB  # A piece exceeds this size only if a single layer's state does.
-# A failover should replay at most 128 tokens. The margin allows for varying transfer times, and for the sender checking
-# only every 16 steps.
+# A snapshot is exported in chunks of at most this size, unless a single layer's state is larger.
+SNAPSHOT_PIECE_BYTES: Final = 8 * MB
+# A new snapshot should reach the standby before the previous one is this many tokens old. The goal is that a failover
+# replays at most 128 tokens; the margin allows for varying transfer times, and for the sender checking only every 16
+# steps.
 REPLAY_ROWS: Final = 104
-_TIGHT_REPLAY_ROWS: Final = 120  # This smaller margin applies if the link must stay busy to meet the 128-token target.
-# A MoE spare gets a snapshot after this many tokens, which means at each of the sender's checks.
+# On a slow link, the pause between snapshots is shortened to keep the latest one at most this many tokens old.
+_TIGHT_REPLAY_ROWS: Final = 120
+# A standby that runs a MoE model from disk gets a snapshot after this many tokens, which in practice means every time
+# that the sender checks.
 _MOE_SPARE_INTERVAL_TOKENS: Final = 12
-_MOE_SPARE_SPACING_FACTOR: Final = 3  # Snapshots for a MoE spare are spaced by this multiple of their transfer time.
-# Prefill is cheap per token, so a snapshot during prefill must save this much compute per MB.
+# The interval between snapshots for a standby that runs a MoE model from disk is this multiple of their transfer time.
+_MOE_SPARE_SPACING_FACTOR: Final = 3
+# During prefill, a snapshot is sent only if it would save this many milliseconds of recomputation per MB of its size,
+# because prefill is cheap per token.
 _MIN_PREFILL_MS_PER_MB: Final = 100.0
 
 
@@ -53,9 +59,10 @@ class SnapshotSpacing:
         return behind_rows >= max(REPLAY_ROWS - self.passed_rows, rested)
 
     def due_for_experts_on_disk(self, behind_rows: int) -> bool:
-        """Like `due`, but for a MoE spare, which gets snapshots as often as a mostly idle link allows.
+        """Return whether to send a snapshot to a standby that runs a MoE model from disk.
 
-        Each replayed token makes the spare read more experts from disk, and a hundred tokens touch nearly all of them.
+        Such a standby gets snapshots as often as is possible while leaving the link mostly idle. Each replayed token
+        makes it read more experts from disk, and a hundred tokens touch nearly all of them.
         """
         rested = _MOE_SPARE_SPACING_FACTOR * self.passed_rows if self.is_timed and not self.fresh else 0
         return behind_rows >= max(_MOE_SPARE_INTERVAL_TOKENS, rested) or self.due(behind_rows)

@@ -20,11 +20,12 @@ from meshd.links.interface import Stream
 from meshd.vocabulary import MB, NodeId, SessionId
 
 STREAM_IDLE_TIMEOUT_S: Final = 120.0
-MIN_RETENTION_S: Final = (
-    60.0  # State is kept at least this long after its stream closes, since a failover or resume may follow.
-)
+# A replicated KV cache is kept at least this long after its stream closes, because a failover or resume may follow.
+MIN_RETENTION_S: Final = 60.0
+# A standby accepts at most this many concurrent KV replication streams.
 MAX_STREAMS: Final = 256
-MAX_BUFFERED_BYTES: Final = 60 * MB  # This limit covers the partly received pieces of all streams.
+# All streams together may buffer at most this many bytes of partly received KV cache chunks.
+MAX_BUFFERED_BYTES: Final = 60 * MB
 
 
 class Standby:
@@ -41,7 +42,7 @@ class Standby:
         self._writers: Counter[tuple[SessionId, int]] = Counter()  # The key is the session and the engine's generation.
 
     async def serve(self, engine: Engine, peer: NodeId, arith: str, offer: CopyOffer, stream: Stream) -> None:
-        """Store the pieces of one stream until it ends. An incomplete last piece is dropped."""
+        """Store the KV cache chunks that arrive on a stream until it ends. An incomplete last chunk is dropped."""
         if len(self._buffers) >= MAX_STREAMS:
             raise Busy(f"{MAX_STREAMS} KV caches are already being replicated to this node")
         self._buffers[stream] = bytearray()
@@ -59,9 +60,10 @@ class Standby:
     async def _take_fragment(
         self, engine: Engine, offer: CopyOffer, holding: CopyRecord, stream: Stream, ack: Ack
     ) -> Ack | None:
-        """Send ``ack`` and take the next fragment. Return its acknowledgement, or None at the end.
+        """Send ``ack``, process the next fragment, and return its acknowledgement (None if the stream ended).
 
-        The fragment is freed on return. Streams are idle most of their life, and there may be hundreds.
+        This is a separate method so that the fragment's memory is freed on return. There may be hundreds of streams,
+        and they are idle most of the time.
         """
         with trio.fail_after(STREAM_IDLE_TIMEOUT_S):
             await stream.send(ack.message())
@@ -86,7 +88,7 @@ class Standby:
         return Ack(have)
 
     async def store(self, engine: Engine, piece: StorePiece) -> int:
-        """Store a piece with `Engine.store`, and count its bytes or its rejection."""
+        """Store a chunk of KV cache in the engine, and update the counter of received bytes or of rejected chunks."""
         try:
             end = await engine.store(piece)
         except BadTensor:

@@ -24,11 +24,13 @@ from meshd.vocabulary import ModelSpec, NodeId, NodeStatus, Route
 
 log = logging.getLogger(__name__)
 
-INVITE_TIMEOUT_S: Final = 300.0  # The timeout is long because the peer may have to download the draft model.
+# A peer has this long to load the draft model after being asked to. It may have to download the model first.
+INVITE_TIMEOUT_S: Final = 300.0
 REFUSAL_BACKOFF_S: Final = 60.0  # A peer that refuses is not invited again for this long.
 MAX_INVITATIONS: Final = 4  # One request tries at most this many peers.
 _DEFAULT_DRAFT_COST: Final = 0.125  # A draft token is assumed to cost this fraction of a target model pass.
-# A peer must beat this node by this factor, since drafting uses its memory and advertised speeds are rough.
+# The draft model runs on a peer only if that is expected to be this many times faster than running it locally. The
+# margin exists because drafting uses the peer's memory, and advertised speeds are rough.
 _MIN_REMOTE_SPEEDUP: Final = 1.1
 
 
@@ -94,7 +96,10 @@ def _can_draft(member: Member, digest: str) -> bool:
 
 
 class DraftPeers:
-    """The drafters of the model ``spec`` at other nodes. Invitations run in ``nursery``."""
+    """Manages the peers that run a draft model for the target model ``spec``.
+
+    The tasks that ask peers to load the draft model run in ``nursery``.
+    """
 
     def __init__(self, roster: Roster, links: Links, spec: ModelSpec, nursery: trio.Nursery) -> None:
         self._roster, self._links, self._spec, self._nursery = roster, links, spec, nursery
@@ -108,7 +113,10 @@ class DraftPeers:
         return {node: drafters[node] for node in self._ranked(route, drafters) if node in drafters}
 
     def seek(self, route: Route, own: ModelDrafter | None, model: str, *, own_is_coming: bool) -> None:
-        """Invite the peers that would be better for ``route`` than any that is ready, until one accepts."""
+        """Ask peers in turn to load the draft model, until one accepts.
+
+        Only peers that would be faster for ``route`` than every drafter that is already loaded are asked.
+        """
         drafters, now, better = self._all(own), trio.current_time(), []
         self._refused_until = {node: until for node, until in self._refused_until.items() if now < until}
         for node in () if self._inviting else self._ranked(route, drafters):

@@ -21,14 +21,15 @@ from meshd.inference.supervisor import compute
 from meshd.links.codec import Amount, Count, Packed, Position, TokenId
 from meshd.vocabulary import SessionId
 
-ATTENTION_SINK_TOKENS: Final = (
-    16  # The first tokens act as attention sinks, so they are always kept (Xiao et al., 2023).
-)
+# This many leading tokens are kept when the text is truncated, because they act as attention sinks (Xiao et al., 2023).
+ATTENTION_SINK_TOKENS: Final = 16
 _ENGINE_CALL_S: Final = 0.0003  # This is the round-trip time to the engine process.
 # The latency estimate decays by this factor per token, so that a slow drafter is eventually retried.
 _LATENCY_DECAY: Final = 0.998
+# This is the weight of a new sample in the moving average of the drafting latency.
 _EWMA_WEIGHT: Final = 0.25
-# A sample is capped at this multiple of the estimate, since it may include a one-off wait for a core.
+# A latency sample is capped at this multiple of the current estimate, since it may include a one-off wait for a CPU
+# core.
 _MAX_SAMPLE_RATIO: Final = 2.0
 
 
@@ -46,9 +47,10 @@ class BeginLine(Packed, frozen=True):
 
 
 class DraftToken(Packed, frozen=True):
-    """A draft token, computed for a `DraftSequence` as it stood after its change number ``seq``.
+    """A token proposed by the draft model.
 
-    ``compute_ms`` is 0 if more than one row was computed.
+    ``seq`` is the number of `DraftSequence.change` calls that preceded it, and identifies stale results. ``compute_ms``
+    is 0 if the forward pass processed more than one token.
     """
 
     KIND = "draft.guess"
@@ -78,9 +80,9 @@ class DraftSequence(Protocol):
 
 
 class DraftLatency:
-    """An estimate of the seconds that a drafter needs per draft token while it has a core.
+    """An estimate of the seconds that a draft model needs per token, when a CPU core is available to it.
 
-    It includes ``way_s``, the network round trip.
+    The estimate includes ``way_s``, the network round-trip time.
     """
 
     def __init__(self, compute_s: float, way_s: float = 0.0) -> None:
@@ -135,7 +137,7 @@ def left_out(length: int, context: int) -> int:
 
 
 class LocalSequence:
-    """A token sequence (`DraftSequence`) that a draft model on this node continues, in a session of its engine."""
+    """A `DraftSequence` that is extended by a draft model on this node, using one engine session."""
 
     def __init__(self, drafter: LocalDrafter, begin: BeginLine) -> None:
         self.ids: list[int] = []

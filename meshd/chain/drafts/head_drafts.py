@@ -37,7 +37,8 @@ class HeadDrafts:
         self._step = (-1, -1)  # This is the attempt and sequence number of the last reply.
         self._start = 0  # This many tokens were committed when the last reply arrived.
         self._draft_tokens: tuple[int, ...] = ()  # These are the last reply's draft tokens.
-        # This maps each future position to its first draft token, which is the one that is sent.
+        # This maps each future token position to the first draft token proposed for it. Only that proposal is sent for
+        # verification.
         self._open: dict[int, int] = {}
         self._tried = self._right = 0.0
 
@@ -84,5 +85,5 @@ class HeadDrafts:
 
 
 def own_head(_request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:
-    """The `DraftSource` of the model's own head."""
+    """Create one request's source of draft tokens from the model's multi-token prediction (MTP) head."""
     return HeadDrafts()

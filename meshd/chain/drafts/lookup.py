@@ -17,24 +17,32 @@ from collections.abc import Callable, Sequence
 from itertools import cycle, islice
 from typing import Final, NamedTuple
 
-MAX_MATCH_TOKENS: Final = 64  # Matches longer than this many tokens predict no better.
+# The search matches at most this many trailing tokens, because longer matches do not give better predictions.
+MAX_MATCH_TOKENS: Final = 64
 _MIN_COPY_STREAK: Final = 4  # This many consecutive correct draft tokens show that the model is copying.
-# A match of 1, 2, 3 or 4 tokens resumes copying if it is within this many tokens of where copying stopped.
+# After an edit, a match of 1, 2, 3 or 4 tokens is accepted if it lies within the corresponding number of tokens from
+# the place where the response stopped copying earlier text.
 _RESUME_DISTANCES: Final = (8, 64, 512, 2048)
 _NEAR_BONUS: Final = 8  # A distant match must exceed a nearby one by more than this many tokens to win.
+# An edit of at most this many tokens may be treated as a renamed identifier.
 _MAX_IDENTIFIER_TOKENS: Final = 8
+# This many preceding tokens are stored with a renamed identifier, to recognise where the rename applies.
 _RENAME_CONTEXT_TOKENS: Final = 2
+# At most this many renamed identifiers are remembered per request.
 _MAX_RENAMES: Final = 32
 _RETOKENIZE_BATCH_TOKENS: Final = 256  # The response is retokenized in batches of this many tokens.
 
-# These are the match-length buckets, followed by the acceptance rates assumed for them until some are measured.
+# Acceptance rates are tracked per bucket of match length. These are the buckets' lower bounds, in tokens.
 _MATCH_LENGTHS: Final = (1, 2, 3, 4, 6, 8, 12, 16, 32, MAX_MATCH_TOKENS)
+# These acceptance rates, one per bucket, are assumed until real rates have been measured.
 _PRIOR_RATES: Final = (0.15, 0.3, 0.45, 0.55, 0.65, 0.8, 0.93, 0.97, 0.99, 0.995)
+# These initial acceptance rates apply instead to a match that continues after a small edit.
 _PRIOR_RATES_AFTER_EDIT: Final = (0.7, 0.91, 0.93, 0.95, 0.96, 0.97, 0.98, 0.985, 0.99, 0.995)
 _PRIOR_REJECTIONS: Final = 2.0  # The assumed rate has the weight of a sample with this many rejections.
 _STATS_DECAY: Final = 0.9  # The counts decay by this factor with each rejected draft token.
 
 _ORIGINAL_TEXT: Final = 0  # This is the index of the original prompt and response in the list of searched texts.
+# This is the index of the reformatted and retokenized text in the list of searched texts.
 _RETOKENIZED_TEXT: Final = 1
 
 Respell = Callable[[Sequence[int], Callable[[Sequence[int]], None]], None]
@@ -67,7 +75,10 @@ class _Rename(NamedTuple):
 
 
 class _Match(NamedTuple):
-    """A match of the response's last ``length`` tokens, ending at ``place``. It is ``resumed`` if it follows a small edit."""
+    """An earlier occurrence of the response's last ``length`` tokens, which ends at ``place``.
+
+    ``resumed`` is True if the match continues a previous one after a small edit.
+    """
 
     place: _TextPosition
     length: int
@@ -75,7 +86,10 @@ class _Match(NamedTuple):
 
 
 class _Break(NamedTuple):
-    """The ``place`` where the response stopped copying, when the sequence was ``written`` tokens long."""
+    """The point at which the response stopped copying earlier text.
+
+    ``place`` is the position in that text, and ``written`` is the number of prompt and response tokens at the time.
+    """
 
     place: _TextPosition
     written: int
@@ -133,7 +147,10 @@ class LookupDrafts:
     # --- drafting -----------------------------------------------------------------------------------------------------
 
     def _behind(self, ids: Sequence[int], ahead: Sequence[int]) -> tuple[_Match | None, int]:
-        """Return the match that continues ``ids`` and ``ahead``, and how many of its draft tokens are in flight."""
+        """Return the match that predicts what follows the committed ``ids`` and the unverified drafts ``ahead``.
+
+        The second result is the number of that match's tokens that have already been sent as drafts.
+        """
         self._follow(ids)
         if not ahead or (self._match and self._read(self._match.place, len(ahead)) == tuple(ahead)):
             return self._match, len(ahead)
@@ -282,7 +299,10 @@ def _context(text: str, at: int) -> str:
 
 
 def _string(ids: Sequence[int]) -> str:
-    """Return a character for each id. No vocabulary is as large as Unicode, but a peer may send any id."""
+    """Encode token ids as a string with one character per id.
+
+    Ids beyond the Unicode range are clamped: no vocabulary is that large, but a peer may send any id.
+    """
     if max(ids, default=0) > sys.maxunicode:
         ids = [min(token, sys.maxunicode) for token in ids]
     return struct.pack(f"<{len(ids)}I", *ids).decode("utf-32-le", "surrogatepass")

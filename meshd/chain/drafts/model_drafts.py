@@ -21,16 +21,20 @@ from meshd.chain.steps import tenant_key
 from meshd.errors import MeshdError
 from meshd.vocabulary import NodeId
 
-OVERDUE_S: Final = 1.0  # Other sources are used while a draft token takes longer than this, for example during prefill.
-DRAFTER_TIMEOUT_S: Final = (
-    10.0  # A drafter times out after this, plus `_TIMEOUT_PER_TOKEN_S` per token in case it must prefill again.
-)
+# If the draft model takes longer than this for a token, for example during its prefill, other sources of draft tokens
+# are used meanwhile.
+OVERDUE_S: Final = 1.0
+# This is the base timeout for computing one draft token.
+DRAFTER_TIMEOUT_S: Final = 10.0
+# The timeout grows by this much per token of context, in case the draft model has to repeat its prefill.
 _TIMEOUT_PER_TOKEN_S: Final = 0.05
-_SHORT_RESPONSE_TOKENS: Final = 4  # A response this short finishes before drafting could help.
+# The draft model is not used for responses of at most this many tokens, which finish before drafting could help.
+_SHORT_RESPONSE_TOKENS: Final = 4
 _PRIOR_ACCEPTANCE_RATE: Final = 0.7  # This acceptance rate is assumed before any is measured.
 _PRIOR_WEIGHT: Final = 4.0  # The assumed rate counts as this many observed draft tokens.
 _STATS_DECAY: Final = 0.02  # The statistics decay by this fraction per token, scaled by the overall acceptance rate.
-# A new request ages the statistics by this many tokens, since acceptance is far higher for code than for prose.
+# At the start of a request, the acceptance statistics decay as if this many tokens had been generated. The next request
+# may be very different: acceptance is far higher for code than for prose.
 _NEW_REQUEST_DECAY_TOKENS: Final = 100
 
 
@@ -163,7 +167,10 @@ class ModelDrafts:
             self._silence.deadline = self._silent_at()
 
     def _silent_at(self) -> float:
-        """Return the deadline for a draft token started now. There is none during prefill, which starves the drafter."""
+        """Return the deadline for a draft token whose computation starts now.
+
+        There is no deadline during the target model's prefill, which can starve the draft model of CPU time.
+        """
         if not self._has_answered:
             return math.inf
         return trio.current_time() + DRAFTER_TIMEOUT_S + _TIMEOUT_PER_TOKEN_S * (len(self._ids) + len(self._tail))

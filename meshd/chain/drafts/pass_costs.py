@@ -29,44 +29,61 @@ from typing import Final, NamedTuple
 from meshd.chain.messages import MAX_DRAFTS_IN_FLIGHT, Trace
 from meshd.inference.engine import MAX_DRAFTS
 
-NARROW_ROWS: Final = 9  # A narrow window has at most this many tokens: the last token and its drafts.
-# Wide windows come in few sizes, because each needs its own compute graph. Every release accepts the largest, and it
-# fits in a reply with all its logprobs.
+# A verification batch (the last sampled token and its draft tokens) of at most this size is called a narrow window.
+NARROW_ROWS: Final = 9
+# These are the allowed sizes, in tokens, of large verification batches (wide windows). There are few sizes because each
+# needs its own compute graph. Every release accepts the largest, and its results fit in one reply with all their
+# logprobs.
 WIDE_ROWS: Final = (12, 16, 24, MAX_DRAFTS_IN_FLIGHT)
+# Draft tokens are sent only if the expected speedup over plain decoding exceeds this factor.
 MIN_SPEEDUP: Final = 1.08
-# A token waits for its drafts at most this long, or for one forward pass if that is longer.
+# A decode step waits for draft tokens at most this long, or for the duration of one forward pass if that is longer.
 MAX_DRAFT_WAIT_S: Final = 0.2
 # An extra token is first assumed to cost this small fraction of a pass, so that drafts get tried and measured.
 _INITIAL_ROW_COST: Final = 0.03
+# Until the cost of an extra token has been measured, a narrow window holds at most this many tokens.
 _MAX_UNMEASURED_WIDTH: Final = 3
 _MEMORY_BOUND_ROWS: Final = 4  # A CPU is memory-bound up to this batch size, and further tokens cost more.
 _CPU_ROW_COST: Final = 0.25  # On a CPU in a busy room, an extra token typically costs this fraction of a pass.
-_HIGH_ROW_COST: Final = 0.8  # At this relative cost per extra token, highly predictable text is still worth drafting.
-# Until measured, a token in a wide window is assumed to cost this fraction of a pass, as on a CPU.
+# This is a pessimistic cost for an extra token, as a fraction of a forward pass. Most measurements are capped at this
+# value, at which highly predictable text is still worth drafting.
+_HIGH_ROW_COST: Final = 0.8
+# Until the cost is measured, each token in a large verification batch is assumed to cost this fraction of a forward
+# pass, as it does on a CPU.
 _INITIAL_WIDE_ROW_COST: Final = 0.25
-_MIN_WIDE_ACCEPTANCE_RATE: Final = 0.9  # Below this acceptance rate, most of a wide window would be wasted.
-_MAX_WIDE_PASS_S: Final = 10.0  # No token is streamed during a wide pass, so it must be too short to look like a stall.
+# Large batches of draft tokens are sent only at this acceptance rate or above. Below it, most of the batch would be
+# wasted.
+_MIN_WIDE_ACCEPTANCE_RATE: Final = 0.9
+# A large batch of draft tokens is sent only if verifying it should take at most this long. No token is streamed
+# meanwhile, so a longer pass would look like a stall.
+_MAX_WIDE_PASS_S: Final = 10.0
 _STEP_OVERHEAD_S: Final = 0.0005  # The daemons add this much overhead to each step.
+# Acceptance rates are capped at this value, because the speedup formulas divide by one minus the rate.
 _MAX_ACCEPTANCE_RATE: Final = 0.995
+# This is the default weight of a new sample in the moving averages of measured costs.
 _EWMA_WEIGHT: Final = 0.2
-_EWMA_WEIGHT_WIDE: Final = 0.5  # Wide passes are rare and long, so each sample weighs more in the moving average.
-_EWMA_WEIGHT_OVERLAPPED: Final = 0.1  # The weight is low so that a few slow passes do not disable drafting.
+# Samples from large batches get this higher weight in the moving average, because such passes are rare and long.
+_EWMA_WEIGHT_WIDE: Final = 0.5
+# Samples from passes that overlap in the pipeline get this lower weight, so that a few slow ones do not disable
+# drafting.
+_EWMA_WEIGHT_OVERLAPPED: Final = 0.1
 # The measured slowdown of overlapping passes decays by this fraction with each pass that runs alone.
 _SLOWDOWN_DECAY: Final = 0.04
 # Costs that are measured only while drafting decay by this fraction per pass, so that drafting is retried.
 _COST_DECAY: Final = 0.002
-_CONFIDENCE_DECAY: Final = (
-    0.007  # Confidence in the cost of an extra token decays by this fraction with each single-token pass.
-)
+# Confidence in the measured cost of an extra token decays by this fraction with each single-token pass.
+_CONFIDENCE_DECAY: Final = 0.007
+# The measured cost per token of a large batch is capped at this multiple of a single-token pass.
 _MAX_ROW_COST: Final = 1.25
+# The measured cost of rolling back a rejected draft is capped at this multiple of a single-token pass.
 _MAX_ROLLBACK_COST: Final = 3.0
 
 
 class DraftPlan(NamedTuple):
     """A plan for how many draft tokens to send.
 
-    ``window`` drafts go with the last token, and steps of ``width`` follow until ``depth`` steps are in flight.
-    ``gain`` is the expected speedup over plain decoding.
+    ``window`` is the number of draft tokens that share a step with the last sampled token. Further steps of ``width``
+    draft tokens follow until ``depth`` steps are in flight. ``gain`` is the expected speedup over plain decoding.
     """
 
     gain: float = 1.0
@@ -81,6 +98,7 @@ class DraftPlan(NamedTuple):
 
 
 NO_DRAFTS: Final = DraftPlan()
+# This plan sends a single draft token, in order to measure what drafting costs.
 TRIAL_PLAN: Final = DraftPlan(MIN_SPEEDUP, window=1)
 
 
@@ -101,12 +119,16 @@ class RowCost:
     trust: float = 1.0
     wide: float | None = None
     many: float = 0.0
-    widths: set[int] = field(default_factory=set)  # These step widths have been sent before.
+    widths: set[int] = field(default_factory=set)  # These are the batch sizes, in tokens, that have been used before.
 
 
 @dataclass(slots=True)
 class _StageTimes:
-    """The compute seconds for one row: the sum over all stages, the slowest stage's, and the drafting one's."""
+    """The compute times of a single-token forward pass, in seconds.
+
+    The fields give the total over all stages, the time of the slowest stage, and the time of the stages on the node
+    that computes draft tokens.
+    """
 
     total_s: float
     slowest_s: float
@@ -191,7 +213,10 @@ class PassCosts:
         self._row_cost.trust = 1.0
 
     def _learn_wide(self, share: float) -> None:
-        """Record the cost per token of a wide window. Only two consecutive slow passes suspend wide windows."""
+        """Record the measured cost per token of a large verification batch.
+
+        The value is capped so that it takes two consecutive slow passes to disable such batches.
+        """
         known = self._row_cost.wide
         was_dear = known is not None and known >= _HIGH_ROW_COST
         self._row_cost.wide = min(
@@ -287,7 +312,9 @@ class PassCosts:
         drafting_s = times.drafting_s * self._relative_pass_cost(width) + width * guess_s
         interval_s = max(times.slowest_s * self._relative_pass_cost(width) + exit_s + _STEP_OVERHEAD_S, drafting_s)
         depth = min(math.ceil((pass_s + lag_s) / interval_s - 0.1), MAX_DRAFTS_IN_FLIGHT // width, deepest)
-        if self._others:  # Use half of a fair share, to leave the stages mostly free for other requests.
+        # Limit the steps in flight to half of this request's fair fraction, to leave the stages mostly free for other
+        # requests.
+        if self._others:
             depth //= 2 * (1 + self._others)
         if depth < 2:
             return DraftPlan(0.0)
@@ -298,7 +325,7 @@ class PassCosts:
         return DraftPlan(self._pass_s(alone, 1) / (1.0 - chance) / taken_s, first - 1, width, depth)
 
     def _wait_s(self, alone: _StageTimes, guess_s: float, rows: int) -> float:
-        """Return how long the last token waits for the drafts of a window of ``rows``, or infinity if that is too long."""
+        """Return how long a step of ``rows`` tokens must wait for its draft tokens, or infinity if that exceeds the limit."""
         wait_s = (rows - 1) * guess_s * (1 + self._others)
         return wait_s if wait_s <= max(MAX_DRAFT_WAIT_S, alone.total_s) else math.inf
 

@@ -28,10 +28,11 @@ from meshd.inference.engine import MAX_DRAFTS
 from meshd.vocabulary import NodeId
 
 MIN_STEP_ACCEPTANCE: Final = 0.05  # A speculative step that is less likely than this to be accepted is not sent.
+# This margin is added to the time for which a decode step waits for its draft tokens.
 _DRAFT_WAIT_MARGIN_S: Final = 0.02
-_DRAFT_MODEL_PAUSE_TOKENS: Final = (
-    16  # The draft model pauses for this many tokens after a wide window, since prompt lookup usually resumes by then.
-)
+# After a large batch of drafts from prompt lookup, the draft model is not used for this many tokens, because prompt
+# lookup usually finds another match by then.
+_DRAFT_MODEL_PAUSE_TOKENS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,13 +49,16 @@ class Speculation:
 
 
 def wide_draft_count(attempt: Attempt) -> int:
-    """Return the number of draft tokens in an in-flight wide window, or 0. Such a step takes as long as a short prefill."""
+    """Return the number of draft tokens in flight if they form a large batch (a wide window), and otherwise 0.
+
+    Verifying such a batch takes as long as a short prefill.
+    """
     has_many_rows = bool(attempt.unacked) and attempt.unacked[0].rows > NARROW_ROWS
     return len(attempt.guesses) if has_many_rows else 0
 
 
 def is_wide(reply: Reply) -> bool:
-    """Whether ``reply`` answers a wide window, whose time says little about a plain step's."""
+    """Return whether ``reply`` is for a large batch of draft tokens, whose timing is not typical of a decode step."""
     return bool(reply.guess) and len(reply.choices) > NARROW_ROWS
 
 
@@ -89,7 +93,10 @@ class Pipeline:
         return max(self._proposed, key=self._proposed.__getitem__, default="none")
 
     def window(self, attempt: Attempt, now: float) -> bool:
-        """Add to ``attempt`` the draft tokens to send with the last token. Return False if that token must wait for them."""
+        """Choose the draft tokens to verify in the next decode step, and add them to ``attempt``.
+
+        Returns False if the step must wait because the draft tokens are still being computed.
+        """
         plain = attempt.sent == len(self._steps.ids) - 1 >= self._steps.prompt_len
         if plain and (best := self._best(attempt)):
             plan, source, chance = best
@@ -104,10 +111,14 @@ class Pipeline:
         return True
 
     def follow(self, attempt: Attempt) -> tuple[int, ...]:
-        """Add the next speculative step's draft tokens to ``attempt`` and return them; () if no step is due."""
+        """Choose the draft tokens for the next speculative step, add them to ``attempt``, and return them.
+
+        The result is empty if no such step should be sent now.
+        """
         ids, ahead = self._steps.ids, attempt.guesses
         if wide_draft_count(attempt):
-            return ()  # A wide window may use the bulk connection, so a later step could overtake it.
+            # A large batch of drafts may travel on the bulk connection, where a later step could overtake it.
+            return ()
         if not attempt.pipelines or attempt.skipped or attempt.sent < len(ids) or not (best := self._best(attempt)):
             return ()
         plan, source, chance = best
@@ -163,9 +174,10 @@ class Pipeline:
             self._missed = not drafts_accepted(reply.guess, reply.choices)
 
     def _is_cost_sample(self, source: Drafts, rows: int) -> bool:
-        """Return whether a pass of ``rows`` tokens is a valid cost sample for ``source``.
+        """Return whether a forward pass of ``rows`` tokens is a valid cost sample for ``source``.
 
-        The first pass of each width includes building a graph. It is skipped for a draft model, which sends many more.
+        The first pass of each batch size includes building a compute graph. That sample is skipped if the source is a
+        draft model, which will provide many more samples.
         """
         if rows == 1 or source is not self._last_source:
             return rows == 1
@@ -199,9 +211,9 @@ class Pipeline:
         return max(plan, TRIAL_PLAN) if untried and costs.quiet else plan
 
     def _add(self, attempt: Attempt, guess: tuple[int, ...], source: Drafts, chance: float) -> tuple[int, ...]:
-        """Record draft tokens as in flight, stopping before any end token, and return the recorded ones.
+        """Record draft tokens as in flight, up to the first end-of-sequence token, and return the recorded ones.
 
-        Nothing follows an end token, so its row is not worth computing.
+        Nothing is sampled after an end-of-sequence token, so there is no need to run it through the model.
         """
         if guess := tuple(takewhile(lambda token: token not in self._steps.eos_ids, guess)):
             attempt.guesses += guess

@@ -19,7 +19,9 @@ from meshd.links.codec import Amount, Packed, Position, TokenId
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import NodeId
 
-IDLE_TIMEOUT_S: Final = 3600.0  # The timeout is long because the stream is idle during the target model's prefill.
+# A drafting stream is closed after this long without a message. The timeout is long because the stream is idle during
+# the target model's prefill.
+IDLE_TIMEOUT_S: Final = 3600.0
 
 
 class DraftInvite(Packed, frozen=True):
@@ -71,7 +73,7 @@ async def invite(links: Links, node: NodeId, model: str) -> Ready:
 
 
 class RemoteSequence:
-    """A token sequence (`DraftSequence`) that a peer's draft model continues, reached over a stream."""
+    """A `DraftSequence` that is extended by a draft model on a peer, over a network stream."""
 
     def __init__(self, drafter: RemoteDrafter, begin: BeginLine) -> None:
         self._drafter, self._begin = drafter, begin

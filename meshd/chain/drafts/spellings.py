@@ -19,8 +19,10 @@ from meshd.errors import MeshdError
 from meshd.inference.text.text import Text, encode_piece
 
 MAX_RETOKENIZED_TOKENS: Final = 32_768  # Only this many of the most recent tokens are retokenized.
-BLOCK_TOKENS: Final = 2048  # Text is processed in blocks, so that neither the event loop nor another prompt waits long.
-# Some templates render a tool result as a JSON string, so a line may also start after an escaped newline.
+# Text is retokenized in blocks of this many tokens, so that the event loop and other prompts are not blocked for long.
+BLOCK_TOKENS: Final = 2048
+# This matches a line number at the start of a line. Some chat templates render a tool result as a JSON string, so a
+# line may also start after an escaped newline.
 _LINE_NUMBER: Final = re.compile(r"(^|\n|\\n) {0,8}L?\d{1,6}(?:\t|\\t|\u2192|\u2502| ?\| ?|: ?)")
 
 

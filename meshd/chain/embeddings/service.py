@@ -37,12 +37,15 @@ from meshd.links.rpc import ask_peer
 from meshd.signals import Signal
 from meshd.vocabulary import Loading, NodeId, NodeStatus
 
+# A waiting request checks at least this often for failed replicas, overdue batches and timeouts.
 POLL_S: Final = 0.1
 # A request survives this long without a replica, so an engine can restart or another node can take over.
 NO_REPLICA_TIMEOUT_S: Final = 15.0
 # A request fails after this long without progress, plus the slowest replica's time for the longest input.
 STALL_TIMEOUT_S: Final = 120.0
-MAX_ENGINE_FAILURES: Final = 3  # Retries of a batch are limited, so that a bad input cannot keep crashing engines.
+# A request fails once one of its batches has caused this many engine failures, plus one per replica. The limit stops a
+# bad input from crashing engines repeatedly.
+MAX_ENGINE_FAILURES: Final = 3
 _MAX_SLOWDOWN: Final = 20.0  # A long input on a busy device may be this many times slower than advertised.
 _RELAY_MS_PER_TOKEN: Final = 0.001  # This small penalty for peers breaks ties in favour of the local node.
 
@@ -261,7 +264,10 @@ class _Request:
 
 
 def results_untrusted(body: bytes, count: int, dimensions: int) -> list[bytes]:
-    """Split a batch's results. Raises BadTensor unless they are ``count`` times ``dimensions`` finite values."""
+    """Split a batch's output into one vector per input.
+
+    Raises BadTensor unless there are ``count`` vectors of ``dimensions`` finite values each.
+    """
     size = dimensions * VALUE_BYTES
     if not size or len(body) != count * size:
         raise BadTensor(f"{len(body)} bytes are not {count} results of {dimensions} values")

@@ -17,10 +17,10 @@ from typing import Final
 from meshd.inference.pooling import MAX_BATCH_INPUTS
 from meshd.vocabulary import NodeId
 
+# A batch holds at most this many tokens, unless a single input is longer.
 BATCH_TOKENS: Final = 1024
-BATCHES_PER_REPLICA: Final = (
-    2  # A replica holds this many batches of a request, so the next is ready when one finishes.
-)
+# A request keeps this many batches in flight per replica, so that the next is ready when one finishes.
+BATCHES_PER_REPLICA: Final = 2
 MIN_HEDGE_DELAY_S: Final = 0.5
 FAILURE_BACKOFF_S: Final = 0.5  # A replica gets no work for this long after a failed call.
 # A batch is overdue after this multiple of the fastest replica's expected time, including queueing.
@@ -42,7 +42,7 @@ class PoolReplica:
 
 @dataclass(frozen=True, slots=True)
 class InputBatch:
-    """Inputs ``[start, end)`` of the request."""
+    """A batch that consists of the request's inputs with indices ``[start, end)``."""
 
     start: int
     end: int
@@ -54,7 +54,7 @@ Call = tuple[InputBatch, NodeId]
 
 
 def batches_of(lengths: Sequence[int]) -> list[InputBatch]:
-    """Cut inputs of these lengths into batches, in their order."""
+    """Group consecutive inputs into batches, given the length of each input in tokens."""
     most = min(BATCH_TOKENS, max(_MIN_BATCH_TOKENS, sum(lengths) // _MIN_BATCHES))
     found, start, tokens = [], 0, 0
     for end, length in enumerate(lengths, 1):
@@ -81,7 +81,7 @@ class BatchScheduler:
         return not self._waiting and not self.calls
 
     def assign(self, replicas: Sequence[PoolReplica], now: float) -> list[Call]:
-        """Return the calls to start now."""
+        """Assign batches to the replicas that have capacity, and return the (batch, node) pairs to start now."""
         held = Counter(node for _, node in self.calls)
         ready = [replica for replica in replicas if self._paused.get(replica.node, -math.inf) <= now]
         ready = [replica for replica in ready if not replica.last_resort] or ready
@@ -97,11 +97,14 @@ class BatchScheduler:
         return started
 
     def answered(self, batch: InputBatch) -> None:
-        """End all calls for a batch that has its results."""
+        """Record that a batch's results have arrived, and remove all outstanding calls for that batch."""
         self.calls = {call: due for call, due in self.calls.items() if call[0] != batch}
 
     def failed(self, call: Call, now: float) -> None:
-        """Pause the replica of a call that failed or lost its node, and queue the batch again unless another call has it."""
+        """Handle a failed call by briefly giving its replica no work.
+
+        The batch is queued again unless another replica is already computing it.
+        """
         batch, node = call
         self._paused[node] = now + FAILURE_BACKOFF_S
         if self.calls.pop(call, None) is not None and not any(other == batch for other, _ in self.calls):

@@ -1,4 +1,4 @@
-"""Decides whether a request waits for a replica's admission instead of running from a spare.
+"""Decides whether a request waits for a new replica to be verified, instead of running its layers from disk.
 
 This module does no I/O.
 """
@@ -10,12 +10,16 @@ from typing import Final
 from meshd.directory import Directory
 from meshd.vocabulary import NodeId, NodeStatus, Route
 
-# This allows for dialling a replica, also through a gateway, and for a probe that has to be retried.
+# Requests wait at most this long for a new replica to be verified. That allows time to connect to it, possibly through
+# a gateway, and to retry the verification.
 ADMISSION_WAIT_S: Final = 10.0
 
 
 class AdmissionWait:
-    """One timeout for each pending replica, shared by all requests, so a replica that cannot be probed delays only the first."""
+    """Tracks how long requests may wait for each replica that has not been verified yet.
+
+    All requests share one deadline per replica, so a replica that cannot be verified delays only the earliest requests.
+    """
 
     def __init__(self) -> None:
         self._expires: dict[tuple[NodeId, int, int], float] = {}  # The key is the node, its epoch and its generation.

@@ -14,7 +14,10 @@ from meshd.vocabulary import NodeId, Route
 
 
 class Attempts:
-    """The attempts since a request's last token. Before the first, `current` is a placeholder that holds the route."""
+    """The attempts (tries on a route) that a request has made since its last token.
+
+    Until the first attempt begins, `current` is a placeholder that only holds the planned route.
+    """
 
     def __init__(self, route: Route, now: float) -> None:
         self.number = 0  # This is the highest attempt number allocated so far.
@@ -37,7 +40,7 @@ class Attempts:
 
     @property
     def awaited(self) -> frozenset[NodeId]:
-        """The nodes of all live attempts, or else those of the last route."""
+        """The nodes used by the attempts that are still running, or the nodes of the latest route if none is running."""
         return frozenset(node for attempt in self.live for node in attempt.nodes) or frozenset(self.current.nodes)
 
     def get(self, number: int) -> Attempt | None:
@@ -57,7 +60,7 @@ class Attempts:
         self.current = Attempt(0, route, 0, now, swaps, dead=True)
 
     def begin(self, route: Route, swaps: tuple[Swap, ...], now: float, *, position: int, replayed: int) -> None:
-        """Make a new attempt the current one. It sends from ``position`` on."""
+        """Start a new attempt that sends tokens from ``position`` onwards, and make it the current attempt."""
         self.current = Attempt(self.next_number(), route, position, now, swaps, replayed)
         self._by_number[self.number] = self.current
 
@@ -68,7 +71,7 @@ class Attempts:
 
     def keep_only(self, winner: Attempt, now: float, *, position: int) -> None:
         """Keep only the attempt that delivered the token at ``position``, and discard the others."""
-        # Renumber the winner, because hops that saw a later attempt would ignore it.
+        # Give the winning attempt a new number, because stages that have seen a higher number would ignore its steps.
         if winner.number < max(self._by_number):
             winner = Attempt(self.next_number(), winner.route, position, now, windows=winner.windows)
         winner.swaps = ()
@@ -104,5 +107,8 @@ def recovery_of(swap: Swap, winner: Attempt, stall_ms: float) -> Recovery:
 
 
 def with_inexact(swaps: tuple[Swap, ...], given_up: Attempt) -> tuple[Swap, ...]:
-    """Return ``swaps`` plus an abandoned attempt's inexact replacements, which may still have affected the output."""
+    """Return ``swaps`` plus the node replacements of an abandoned attempt that were not bit-exact.
+
+    Those are still reported because they may have affected the output.
+    """
     return (*swaps, *(swap for swap in given_up.swaps if not swap.exact and swap not in swaps))

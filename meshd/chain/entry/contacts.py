@@ -25,7 +25,7 @@ class Contacts:
         self._tickets: dict[NodeId, int] = {}  # This maps each node to the number of its current watch.
 
     def watch(self, route: Route, now: float) -> list[Watch]:
-        """Watch the nodes of ``route``, and return the watches that are new."""
+        """Start monitoring the nodes of ``route``, and return a `Watch` effect for each that was not yet monitored."""
         watches = []
         for hop in route:
             self._touched[hop.node_id] = None
@@ -36,7 +36,7 @@ class Contacts:
         return watches
 
     def is_current(self, node: NodeId, ticket: int) -> bool:
-        """Whether ``ticket`` is that of the node's present watch."""
+        """Return whether ``ticket`` identifies the current link monitor for ``node``, rather than an earlier one."""
         return self._tickets.get(node) == ticket
 
     def unwatched(self, route: Route) -> set[NodeId]:
@@ -65,12 +65,12 @@ class Contacts:
             self._tickets.pop(node, None)
 
     def end(self, nodes: list[NodeId], attempt: int) -> list[Send]:
-        """End the session at ``nodes``, for all attempts up to this number."""
+        """Stop monitoring ``nodes``, and return the messages that end the session there for all attempts up to ``attempt``."""
         self.unwatch(nodes)
         for node in nodes:
             self._touched.pop(node, None)
         return [Send(node, End(self._session, attempt)) for node in nodes]
 
     def end_all(self, attempt: int) -> list[Send]:
-        """End the session at every node that may still have it."""
+        """Return the messages that end the session on every node that may still hold its state."""
         return self.end(list(self._touched), attempt)

@@ -86,7 +86,7 @@ PARTITION_TIMEOUT_S: Final = 0.75
 
 @dataclass(frozen=True, slots=True)
 class EntryParts:
-    """An entry's dependencies."""
+    """The services and settings that `Entry` depends on."""
 
     self_id: NodeId
     links: Links
@@ -169,7 +169,7 @@ class _ResponseStream:
 
 
 def _nothing() -> None:
-    """Do nothing: the stop callback while no session runs."""
+    """Do nothing. This is the default stop callback, used until a session is running."""
 
 
 def _penalises_drafts_alike(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
@@ -231,7 +231,7 @@ class _RunningSession:
 
 
 class Entry:
-    """Runs requests of this node's clients. Its signals tell subscribers what happens to them."""
+    """Coordinates the requests of this node's clients, and emits signals about their routes and failovers."""
 
     def __init__(self, parts: EntryParts) -> None:
         self._parts = parts
@@ -277,8 +277,11 @@ class Entry:
 
     @property
     def seems_partitioned(self) -> bool:
-        """True if this node seems partitioned: requests wait for several peers and all are silent. Abandoned attempts do not
-        count."""
+        """Whether this node appears to be cut off from the network.
+
+        That is the case if its requests are waiting for at least two peers and none of them responds. Peers that are
+        used only by abandoned attempts are ignored.
+        """
         awaited = {node for driven in self._driven.values() for node in driven.core.nodes} - {self._parts.self_id}
         if len(awaited) < 2:
             return False  # If only one peer is silent, assume that the peer is at fault.
@@ -287,7 +290,7 @@ class Entry:
         return trio.current_time() > max([heard, *(link.last_heard for link in links)]) + PARTITION_TIMEOUT_S
 
     def serves(self, session: SessionId) -> bool:
-        """True while a request of this entry runs as that session."""
+        """Return whether ``session`` belongs to a request that this node is currently coordinating."""
         return session in self._driven
 
     async def run(
@@ -305,7 +308,10 @@ class Entry:
 
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[Events]:
-        """Run ``request`` in this context. Caller errors are raised here, mesh errors by the iterator."""
+        """Run ``request`` for the duration of the context, and yield an iterator over its events.
+
+        An invalid request raises on entering the context, while failures in the cluster are raised by the iterator.
+        """
         observed: Observed = Signal()
         self.requests.emit(request, observed)
         outcome = "cancelled"
@@ -349,14 +355,15 @@ class Entry:
         """Run a request only for its prefill. It has no client, and so does not count against the limit on requests."""
         members = [self._parts.roster.directory.get(node) for node in request.pinned]
         if len(members) > 1 and all(member and serves_parts(member) for member in members):
-            # A list of nodes cannot describe a split route, so let the cache lookup find it.
+            # These nodes may each have computed only some of their layers, which a list of pinned nodes cannot express.
+            # Let the cache lookup find the route instead.
             request = replace(request, pinned=())
         if (spec := self._parts.served.spec) is not None:
             answer = _ResponseStream(self._new_id(), self._checked(request, spec), spec, Signal())
             await self._one_session(answer, answer.request, answer.session)
 
     def deliver(self, source: NodeId, message: ChainMessage) -> bool:
-        """Deliver a message to its session; return False if that is unknown."""
+        """Deliver a message to its session. Returns False if the session is unknown."""
         driven = self._driven.get(message.session)
         if driven is None:
             return False
@@ -366,7 +373,10 @@ class Entry:
         return True
 
     def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
-        """Handle an unreachable ``node``. Without ``attempt``, only a stream broke, so this counts as a reconnection."""
+        """Tell a session that ``node`` is unreachable.
+
+        If ``attempt`` is None, only a stream has broken, and the event is handled like a reconnection.
+        """
         if attempt is None:
             self.reconnected(session, node)
         elif (driven := self._driven.get(session)) is not None:
@@ -435,7 +445,7 @@ class Entry:
     async def _from_state(
         self, answer: _ResponseStream, request: GenerationRequest, session: SessionId, warm: WarmRoute
     ) -> None:
-        """Run a request as one session, on the ``warm`` route if that is best."""
+        """Run a request as one session, preferring the route ``warm``, which has part of the prompt cached."""
         planned = await self._parts.routes.choose(answer.spec, request, answer.wait, warm)
         answer.started(planned)
         request = replace(request, deadline_s=answer.wait.left_s())
@@ -465,7 +475,8 @@ class Entry:
         parts, spec, began = self._parts, answer.spec, trio.current_time()
         drafted = request.drafts and _penalises_drafts_alike(request.sampling, spec, parts.roster.directory)
         offers = (member.advert.offer for hop in planned.hops if (member := parts.roster.directory.get(hop.node_id)))
-        # A hop runs an older release, so all hops must prefill the way that it does.
+        # If any stage runs an older release, every stage must prefill earlier responses as plain prompt text, as that
+        # release does.
         if not all(offer.follows_turns for offer in offers):
             request = replace(request, answers=None)
         drafted = drafted and not request.pictures  # A draft source would propose the placeholder ids of image tokens.
@@ -557,7 +568,7 @@ class Entry:
             self._carry(driven, driven.core.guessed(trio.current_time()))
 
     def _too_little_memory(self, request: GenerationRequest, spec: ModelSpec) -> StageUnavailable | None:
-        """The error for a request that fits the announced context, but not the nodes that are there now."""
+        """Return an error if the request fits the announced context length but not the remaining nodes' memory."""
         tokens = best_route(self._parts.roster.directory, spec)[0]
         if len(request.prompt) + min(request.max_tokens, RESERVE_TOKENS) <= tokens:
             return None
@@ -570,7 +581,7 @@ class Entry:
         )
 
     async def _drive(self, driven: _RunningSession) -> MeshdError | None:
-        """Tick a session at its deadlines until it is over; return its error, if any."""
+        """Run a session's timers until the session ends, and return its error, if any."""
         core = driven.core
         while not core.over:
             self._hear(driven)
@@ -604,7 +615,10 @@ class Entry:
         driven.nursery.start_soon(run)
 
     async def _watch(self, driven: _RunningSession, watch: Watch) -> None:
-        """Keep pinging a hop; report when its link closes or cannot be opened, and dial again while it may return."""
+        """Monitor the link to a stage's node, and tell the session when it closes or cannot be opened.
+
+        Reconnection is retried for as long as the node is expected to return.
+        """
         while True:
             why = await self._until_lost(watch.node)
             self._carry(driven, driven.core.unreachable(watch.node, why, trio.current_time(), ticket=watch.ticket))

@@ -1,4 +1,4 @@
-"""The events and counters that tell an operator what happened to an entry's sessions."""
+"""Event logging and counters for the requests that this node coordinates."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from meshd.vocabulary import NodeId, SessionId
 
 
 class EntryLog:
-    """Writes an entry's routes, failovers and recoveries to the event log, and counts the last two."""
+    """Logs the routes, failovers and recoveries of this node's requests, and counts the failovers and recoveries."""
 
     def __init__(self, entry: Entry, roster: Roster, log: EventLog) -> None:
         self._roster = roster

@@ -14,8 +14,11 @@ from meshd.chain.request import Recovery
 from meshd.chain.steps import Attempt
 from meshd.vocabulary import NodeId
 
+# A migration is abandoned if the new route has not built its KV cache within this time.
 PREPARE_TIMEOUT_S: Final = 10.0
+# A request on a draining node looks for another route at this interval.
 _SEARCH_INTERVAL_S: Final = 1.0
+# A request that runs layers from disk looks for an in-memory replica at this interval.
 _SEARCH_INTERVAL_ON_DISK_S: Final = 0.25
 
 
@@ -75,7 +78,8 @@ class Handover:
         prepared = self._prepared
         if prepared is None:
             return None
-        # Wait for in-flight steps, whose replies would make the old route win again.
+        # Switch only when no steps are in flight, because a reply from the old route would make that route the current
+        # one again.
         is_over = not current.unacked if prepared.is_ready else now >= prepared.until
         if not is_over:
             return None

@@ -17,8 +17,10 @@ from meshd.chain.recovery import Replicas, Rerouted, Stamp, Swap
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.vocabulary import LayerRange, NodeId, Route
 
+# A request checks at this interval whether its unreachable nodes have returned.
 _POLL_INTERVAL_S: Final = 0.1
-_MAX_OUTAGE_S: Final = 60.0  # After an outage this long, the hop has discarded the session.
+# An outage is tracked for at most this long, because by then the unreachable node has discarded the session.
+_MAX_OUTAGE_S: Final = 60.0
 
 
 @dataclass(slots=True)
@@ -35,16 +37,18 @@ class OutageTracker:
     def __init__(self, replicas: Replicas, route: Route) -> None:
         self._replicas = replicas
         self._absences: dict[NodeId, _Outage] = {}
-        # The home route holds the KV state. Its swaps have not been reported to the client yet.
+        # This is the route that holds the request's KV cache, with the node replacements that have not been reported to
+        # the client yet.
         self._home: Rerouted | None = Rerouted(route, ())
-        # This is True if the request has returned to its home route since it last made progress.
+        # This is True if, since it last made progress, the request has switched back to the route that holds its KV
+        # cache.
         self._went_home = False
         self._reconnect = ReconnectDeadline()
         self.listen_at = math.inf  # `returned` should next be called at this time.
 
     @property
     def home(self) -> set[NodeId]:
-        """The nodes of the route that has the request's state. They must keep it."""
+        """The nodes of the route that holds the request's KV cache. The session must not be ended on these nodes."""
         return _nodes(self._home.route) if self._home else set()
 
     @property
@@ -82,7 +86,10 @@ class OutageTracker:
         self._reconnect.extend(paused_s)
 
     def record_success(self, route: Route, swaps: tuple[Swap, ...], *, with_token: bool) -> None:
-        """Record progress on ``route``, and make it the home route unless it is a temporary detour over spares."""
+        """Record that ``route`` has made progress, and remember it as the route that holds the KV cache.
+
+        A route that only runs layers from disk until an unreachable node returns is not remembered.
+        """
         self._went_home = False
         self._reconnect.reset()
         if self._absences:
@@ -113,7 +120,7 @@ class OutageTracker:
         return back
 
     def restored_home_route(self, back: Collection[NodeId], *, has_route: bool) -> Rerouted | None:
-        """Return the home route if the nodes that are ``back`` make it complete again, or None.
+        """Return the route that holds the KV cache if the nodes in ``back`` make it usable again, or None.
 
         A working route is abandoned at most once without progress, so that a flapping node cannot stall the request.
         """
@@ -132,7 +139,11 @@ class OutageTracker:
         return member is not None and member.may_return and self._replicas.stamp(node) == self._absences[node].stamp
 
     def _stands_in(self, route: Route, swaps: tuple[Swap, ...]) -> bool:
-        """Return whether ``route`` differs from the home route only by bit-exact spares for nodes that may return."""
+        """Return whether ``route`` is only a temporary substitute for the route that holds the KV cache.
+
+        That is the case if every replaced node is expected back, and its layers now run from disk with bit-identical
+        results.
+        """
         if not self._absences or not any(hop.from_disk for hop in route):
             return False
         left_behind = self.home - _nodes(route)

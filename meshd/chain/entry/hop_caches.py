@@ -20,13 +20,16 @@ from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.pictures import cut_before
 from meshd.vocabulary import Hop, NodeId, Route
 
-TRANSCRIPT_INTERVAL_S: Final = (
-    0.25  # Hops receive the generated tokens at this interval. A resume recomputes any later ones.
-)
+# The generated token ids are sent to the stages at this interval. A resumed request has to recompute the tokens that
+# were generated after the last update.
+TRANSCRIPT_INTERVAL_S: Final = 0.25
 
 
 class HopCaches:
-    """Looks a prompt up in the hops' caches, and sends them the transcript by which they can find its state again."""
+    """Looks up a prompt in the prefix caches of a route's stages.
+
+    It also sends the stages the request's token ids (the transcript), which they use as the cache key for its KV state.
+    """
 
     def __init__(self, steps: StepBuilder, replicas: Replicas, request: GenerationRequest, now: float) -> None:
         self.lookup: PrefixLookup | None = None  # This is set while the hops' caches are being queried.
@@ -45,9 +48,10 @@ class HopCaches:
     # --- the lookup ---------------------------------------------------------------------------------------------------
 
     def begin_lookup(self, route: Route, row_s: float, now: float) -> bool:
-        """Start a cache lookup on a route that takes ``row_s`` per token. Return False if it is not worthwhile.
+        """Start a prefix cache lookup on ``route``, or return False if a lookup is not worthwhile.
 
-        A short chat is mostly template prefix, and only a single-node route can reuse less than one block.
+        ``row_s`` is the route's prefill time per token. A short chat consists mostly of the chat template's prefix, but
+        only a single-node route can reuse less than one cache block.
         """
         steps = self._steps
         prompt_s = row_s * len(steps.ids)
@@ -58,7 +62,7 @@ class HopCaches:
         return self.lookup is not None
 
     def ask(self, hops: Iterable[Hop], attempt: int) -> list[Send]:
-        """Return the queries for ``hops``."""
+        """Return the messages that ask each of ``hops`` how much of the prompt it has cached."""
         sends = []
         for hop in hops:
             with_answer = self._replicas.copies(hop.node_id)
@@ -67,7 +71,10 @@ class HopCaches:
         return sends
 
     def fetches(self, place: HopAddress, now: float) -> bool:
-        """Wait longer for a queried hop that reports progress, since it is fetching state. Return False for any other hop."""
+        """Extend the cache lookup's deadline because the stage at ``place`` is still fetching KV state.
+
+        Returns False if that stage is not part of a running lookup.
+        """
         if self.lookup is None or place not in self.lookup.places:
             return False
         self.lookup.prolong(now)
@@ -84,7 +91,11 @@ class HopCaches:
         return lookup if lookup.heard((source, opened.layers), kept_tokens) else None
 
     def reuse(self, lookup: PrefixLookup, most_ahead: int) -> tuple[int, int]:
-        """Apply a lookup's result. Return the position to continue from, and how many earlier tokens some hop is missing."""
+        """Apply the result of a cache lookup.
+
+        Returns the token position at which prefill starts, and the number of tokens before it that at least one stage
+        still has to compute.
+        """
         steps = self._steps
         everywhere = cut_before(steps.spans, lookup.cached_tokens)
         start = everywhere if steps.begun else cut_before(steps.spans, lookup.start(most_ahead))
@@ -93,7 +104,11 @@ class HopCaches:
         return start, start - everywhere
 
     def attempt_begins(self) -> None:
-        """End the lookup. If none runs, the attempt follows a fault, in which any hop may have lost its transcript."""
+        """End the cache lookup, because an attempt is starting.
+
+        If no lookup was running, the attempt is treated as a failover, and the token ids will be sent again because any
+        stage may have lost them.
+        """
         self._has_failed_over = self.lookup is None
         if self._has_failed_over:
             self._transcribed.clear()
@@ -108,10 +123,11 @@ class HopCaches:
     # --- transcripts --------------------------------------------------------------------------------------------------
 
     def introduce(self, new: Iterable[NodeId], attempt: int) -> list[Send]:
-        """Send the prompt's tokens to a route's ``new`` nodes, if it is cached, has breakpoints, or was looked up
-        elsewhere.
+        """Return the messages that send the request's token ids to the nodes that are ``new`` on its route.
 
-        The nodes can then find its state under an earlier session, and index it for later ones.
+        The nodes use the ids to find the prompt's KV state from an earlier session, and to index it for later sessions.
+        The ids are sent only if part of the prompt was cached, the prompt has cache breakpoints, or a failover followed
+        the cache lookup.
         """
         if not (self.cached or self._steps.marks or (self._warm and self._has_failed_over)):
             return []
@@ -148,5 +164,5 @@ class HopCaches:
 
 
 def _is_settled(attempt: Attempt) -> bool:
-    """Whether an attempt runs, and all its hops have taken part in the last token."""
+    """Return whether the attempt is still running and all of its stages helped to compute the last token."""
     return not (attempt.swaps or attempt.dead)

@@ -50,7 +50,10 @@ def spared(directory: Directory, digest: str) -> list[LayerRange]:
 
 
 def stored(directory: Directory, digest: str, avoid: Collection[NodeId] = ()) -> list[LayerRange]:
-    """Return the layers that nodes store beyond their assigned range, and will run as spares if no node holds them."""
+    """Return the layer ranges that nodes store on disk in addition to their assigned layers.
+
+    The nodes run these layers from disk if no other node has them in memory.
+    """
     return [
         layers
         for member in directory.members.values()
@@ -181,9 +184,10 @@ class DirectoryReplicas:
         avoid: Collection[NodeId],
         arith: str,
     ) -> Route | None:
-        """Return a route over the healthy standbys, with other replicas in the gaps, or None.
+        """Return a route for ``layers`` that uses the healthy nodes holding their replicated KV cache, or None.
 
-        If ``plain`` is bit-exact, only bit-exact standbys are used.
+        Other replicas cover the remaining layers. If the planner's default choice, ``plain``, gives bit-identical
+        results, only standbys that also do so are used.
         """
         directory, exact = self._directory(), all(self.arith(hop) == arith for hop in plain)
         hops = [
@@ -282,7 +286,11 @@ class DirectoryReplicas:
         return (member.advert.epoch, member.advert.offer.generation) if member else None
 
     def draining(self, node: NodeId) -> bool:
-        """Return whether to move off a node: it `must_leave`, or it is yielding and has bit-exact replicas."""
+        """Return whether requests should migrate away from ``node``.
+
+        They should if `must_leave` is true, or if the node is freeing resources for its owner's programs and other
+        replicas give bit-identical results.
+        """
         member = self._directory().get(node)
         if member is not None and member.health.yielding and (layers := member.advert.offer.layers) is not None:
             others = [

@@ -12,7 +12,7 @@ PAUSED_S: Final = 0.5  # A timer that fires this late indicates that this proces
 
 
 class RequestClock:
-    """Ends a request at its deadline or, without one, after ``stall_s`` without computation."""
+    """Tracks when a request times out: at its deadline if it has one, otherwise after ``stall_s`` without progress."""
 
     def __init__(self, request: GenerationRequest, now: float) -> None:
         self.expires = math.inf if request.deadline_s is None else now + request.deadline_s

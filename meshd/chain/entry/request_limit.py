@@ -15,12 +15,13 @@ from typing import Final
 
 from meshd.errors import Busy
 
+# This is the tenant name for requests from the room's owner.
 OWNER: Final = ""
 HEAD_START_S: Final = 600.0
-"""The owner's requests are queued as if they arrived this much earlier.
+"""The owner's requests are queued as if they had arrived this many seconds earlier.
 
-Requests from an API key that already has one running count as this much later, so a busy key neither blocks others nor
-starves.
+A request whose API key already has a request running is queued as if it had arrived this much later. A busy API key
+therefore cannot block other keys, and is not starved either.
 """
 
 

@@ -20,12 +20,16 @@ from meshd.errors import Busy, MeshdError, StageUnavailable
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 VERIFICATION_WAIT_S: Final = 1.0  # A request waits this long for layers that are about to be verified.
+# A request that has no usable route looks for one again at this interval.
 RETRY_S: Final = 0.05
-# The wait for a slot exceeds the time that a hop takes to free a session whose entry node is unresponsive.
+# A new request retries replicas that are at capacity for this long. That is longer than a stage takes to free a session
+# whose entry node is unresponsive.
 SLOT_WAIT_S: Final = 2.0
+# This is the delay between retries while all replicas are at capacity.
 SLOT_RETRY_S: Final = 0.4
 # These failures may be caused by the network rather than the node.
 _NETWORK_FAILURES: Final = (LossReason.SILENT, LossReason.RESET, LossReason.REFUSED)
+# This maps each internal cause of a stage failure to the failover reason that is logged and reported to clients.
 _REASONS: Final = {
     LossReason.RESET: "reset",
     LossReason.REFUSED: "reset",
@@ -49,11 +53,10 @@ class BlockedFailover:
 
 
 class Rerouter:
-    """Collects the faults of one request, and decides on its next route. The session carries that out.
+    """Records the node failures of one request and chooses its next route, which the session then switches to.
 
-    ``context`` returns the room's context length, which another model may shorten.
-
-    ``spare_start_s`` returns how long the spares may take that are starting for some layers.
+    ``context`` returns the room's current context length, which can shrink because of another model. ``spare_start_s``
+    returns how many seconds nodes may need to start running the given layers from disk.
     """
 
     def __init__(
@@ -87,7 +90,7 @@ class Rerouter:
     # --- evidence -----------------------------------------------------------------------------------------------------
 
     def lost(self, nodes: Set[NodeId], route: Route, why: LossReason, reporter: NodeId, now: float) -> None:
-        """Record that ``reporter`` has lost ``nodes``, while the request is on ``route``."""
+        """Record that the node ``reporter`` has reported ``nodes`` as failed while the request is using ``route``."""
         for node in nodes:
             self._replacements.lost(node, why, reporter, now)
             if why in _NETWORK_FAILURES:
@@ -121,7 +124,7 @@ class Rerouter:
         self.hiccups.record_success(attempt.route, attempt.swaps, with_token=False)
 
     def record_token(self, winner: Attempt, now: float) -> None:
-        """Record that a live attempt has delivered a token, and penalise the slow or silent nodes that it left out."""
+        """Record that an attempt has delivered a token, and penalise the slow or unresponsive nodes that it replaced."""
         for swap in winner.swaps:
             if swap.reason == "slow" or (swap.reason == "silent" and swap.source in self.hiccups.unheard):
                 self._replicas.penalise(swap.source, reporter=self._self, now=now)
@@ -139,7 +142,7 @@ class Rerouter:
     # --- routes -------------------------------------------------------------------------------------------------------
 
     def around(self, route: Route, bad: frozenset[NodeId], why: LossReason, reporter: NodeId, now: float) -> Rerouted:
-        """Return ``route`` without the ``bad`` nodes, or the layers that it would lack."""
+        """Return ``route`` with the ``bad`` nodes replaced. If that is impossible, the result lists the missing layers."""
         return self._replacements.around(route, bad, _REASONS[why], reporter, now)
 
     def beside(self, route: Route, slow: set[NodeId], reason: str, now: float) -> Rerouted | None:
@@ -157,13 +160,14 @@ class Rerouter:
         return self.hiccups.restored_home_route(back, has_route=has_route)
 
     def is_loss_likely(self, attempt: Attempt) -> bool:
-        """Whether ``attempt`` leads through a node that this one could not reach for the pending token."""
+        """Return whether ``attempt`` uses a node to which the entry node failed to connect during the current token."""
         return bool(attempt.nodes & self._refused)
 
     def blame(self, before: Hop | None, hop: Hop) -> list[Hop]:
-        """Return the hops to hedge around, best first, because data from ``before`` never reached ``hop``.
+        """Return the stages to try replacing, in order, because data from ``before`` never reached ``hop``.
 
-        The first call for a token returns none, since the cause may be one lost message rather than a broken link.
+        The first call for a token returns an empty list, since the cause may be one lost message rather than a broken
+        link.
         """
         was_resent = self._resent
         self._resent = True

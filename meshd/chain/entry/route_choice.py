@@ -44,11 +44,15 @@ from meshd.models.dtypes import chunk_rows_of
 from meshd.reconnect import ReconnectDeadline
 from meshd.vocabulary import ModelSpec, Route
 
-# A route with free KV memory may be this many times slower, since an eviction roughly doubles the cost anyway.
+# A route with free KV memory is preferred even if it is up to this many times slower than the fastest route, because
+# evicting another chat roughly doubles the cost anyway.
 _MAX_SLOWDOWN: Final = 2.0
-# A request spends at most this fraction of its remaining time waiting for verification, and then uses spares.
+# A request waits for a new replica's verification for at most this fraction of its remaining time, and then runs the
+# layers from disk.
 _ADMISSION_WAIT_FRACTION: Final = 0.3
-PLACEMENT_WAIT_S: Final = 15.0  # Layer placement takes 2 to 4 s, and several times longer on a busy device.
+# A request waits this long for missing layers to be assigned to a node. That normally takes 2 to 4 s, and several times
+# longer on a busy device.
+PLACEMENT_WAIT_S: Final = 15.0
 
 
 class RouteWait:
@@ -71,7 +75,7 @@ class RouteWait:
         return max(0.0, self._began + self._deadline_s - trio.current_time())
 
     def admission_s(self) -> float:
-        """Return how long the request may wait for a replica's admission while spares could run it."""
+        """Return how many seconds the request may wait for a replica to be verified instead of running layers from disk."""
         left_s = self.left_s()
         return ADMISSION_WAIT_S if left_s is None else min(ADMISSION_WAIT_S, _ADMISSION_WAIT_FRACTION * left_s)
 
@@ -82,7 +86,7 @@ class RouteWait:
 
 
 class RouteChooser:
-    """Chooses the first route of each request of one entry."""
+    """Chooses the initial route for each request that this node coordinates."""
 
     def __init__(
         self, roster: Roster, planner: Planner, served: ServedModel, guessing: Callable[[], DraftEstimate]
@@ -98,7 +102,10 @@ class RouteChooser:
     async def choose(
         self, spec: ModelSpec, request: GenerationRequest, wait: RouteWait, warm: WarmRoute = COLD
     ) -> PlannedRoute:
-        """Return a route, after a wait for missing layers if that is worth it. Raises StageUnavailable, DeadlineExceeded."""
+        """Return a route for the request, waiting first if missing layers are expected to become available.
+
+        Raises StageUnavailable or DeadlineExceeded.
+        """
         proven_by = trio.current_time() + VERIFICATION_WAIT_S
         admitted_by = trio.current_time() + wait.admission_s()
         while True:
@@ -138,7 +145,8 @@ class RouteChooser:
             return chosen
         chosen = self._with_space(spec, request, space, chosen, now)
         running = self._planner.running
-        # Require the full reservation, because a move that does not fit loses the cached state.
+        # Move the chat only if the new route has space for its full KV reservation, because a failed move loses the
+        # cached state.
         reserved = replace(space, tokens=len(request.prompt) + RESERVE_TOKENS)
         has_better_place = reserved.holds(chosen.hops) and not space.is_wasted_by(chosen.hops)
         is_outgrown = not may_stay and has_better_place and not holds_the_only_state(directory, warm.hops)
@@ -152,7 +160,7 @@ class RouteChooser:
     def _with_space(
         self, spec: ModelSpec, request: GenerationRequest, space: KvSpace, fastest: PlannedRoute, now: float
     ) -> PlannedRoute:
-        """Return the ``fastest`` route, or one that costs other chats less memory and is not much slower."""
+        """Return the ``fastest`` route, or a moderately slower one that leaves more KV cache memory to other chats."""
         directory = space.directory
         if space.is_wasted_by(fastest.hops):
             fastest = self._planner.choose(directory, spec.digest, spec.num_layers, now=now)
@@ -183,7 +191,10 @@ class RouteChooser:
         return PlannedRoute(begun, "exploit", label(directory, spec.digest, begun), spec.digest)
 
     def _shape(self, spec: ModelSpec, request: GenerationRequest, cached: int) -> RequestShape | None:
-        """Describe a request for the planning of a split route; None if several replicas cannot share it."""
+        """Return the request's sizes, which the planner needs to divide its layers among several replicas.
+
+        Returns None if the request cannot be divided in that way.
+        """
         local = self._served.local
         if local is None or request.pictures or not request.sticky:
             return None

@@ -85,15 +85,21 @@ from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 MAX_LIVE_ATTEMPTS: Final = 3  # At most this many attempts (the original and its hedges) run at once.
-MAX_PREFILL_PAUSE_S: Final = 0.9  # A prefill pause must end before the hops treat the silent session as abandoned.
+# Prefill pauses at most this long to let other requests reuse a shared prefix. After a longer pause, the stages would
+# treat the session as abandoned.
+MAX_PREFILL_PAUSE_S: Final = 0.9
+# A prefill that is expected to take at least this long is not hedged merely because a directly connected node misses a
+# PING.
 LONG_PREFILL_S: Final = 10.0
+# A step in one of these phases is waiting for the engine or is being computed by it.
 _IN_ENGINE: Final = (Phase.QUEUED, Phase.COMPUTING)
 
 
 class Session:
-    """The state machine of one request at its entry.
+    """The state machine of one request on its entry node.
 
-    Call `start` first, once. See `Rerouter` for ``context`` and ``spare_start_s``.
+    Call `start` exactly once, before any other method. `Rerouter` describes the arguments ``context`` and
+    ``spare_start_s``.
     """
 
     def __init__(
@@ -114,7 +120,8 @@ class Session:
         spare_start_s: Callable[[Collection[LayerRange]], float] = lambda _missing: 0.0,
     ) -> None:
         self.session = session
-        self.recoveries: list[Recovery] = []  # These failovers have gone on to deliver a token.
+        # This lists the successful failovers, meaning those whose new route delivered a token.
+        self.recoveries: list[Recovery] = []
         self.hedges = 0  # This counts the hedged attempts that were started.
         self.over = False  # This becomes True when the request finishes, fails or is cancelled.
         self._self = self_id
@@ -194,7 +201,7 @@ class Session:
 
     @property
     def unfinished(self) -> Route:
-        """The route that computed part of the prompt, while the prefill is incomplete; else ()."""
+        """The route that has computed part of the prompt, or an empty tuple once prefill is complete."""
         return self._window.unfinished
 
     @property
@@ -249,13 +256,17 @@ class Session:
     def unreachable(
         self, node: NodeId, why: LossReason, now: float, *, ticket: int = 0, attempt: int = 0
     ) -> list[Effect]:
-        """Handle a failed link to ``node``, reported by a watch (``ticket``) or a step (``attempt``)."""
+        """Handle a failed link to ``node``.
+
+        ``ticket`` is set if a link monitor detected the failure, and ``attempt`` is set if sending a step failed.
+        """
         if self.over or (ticket and not self._contacts.is_current(node, ticket)):
             return []
         if attempt and self._attempts.get_live(attempt) is None:
             return []
         if why is LossReason.REFUSED and node != self.route[0].node_id:
-            # The node may be unreachable only from here, so hedge until the adjacent hop reports it lost.
+            # Other nodes may still reach this node. Start a second route in parallel, and keep the current one until
+            # the adjacent stage also reports the failure.
             self._rerouter.refused(node)
             if (lookup := self._caches.lookup) and lookup.leave_out(node):
                 return self._begin_warm(lookup, now)
@@ -316,7 +327,11 @@ class Session:
         return due
 
     def due(self) -> float:
-        """Return `deadline` without recording it, to check whether a running wait must be shortened."""
+        """Return the time at which `tick` is next due.
+
+        Unlike `deadline`, this has no side effect, so the caller can use it to check whether its timer must fire
+        earlier.
+        """
         if stuck := self._rerouter.stuck:
             return min(self._clock.ends_at, stuck.again_at)
         return min(
@@ -495,7 +510,7 @@ class Session:
     def _ask_again(
         self, lookup: PrefixLookup, route: Route, swaps: tuple[Swap, ...], nodes: frozenset[NodeId], now: float
     ) -> list[Effect]:
-        """Move a lookup to ``route``, and query its new hops and those at ``nodes``."""
+        """Continue the cache lookup on ``route``, querying the stages that are new or that run on one of ``nodes``."""
         self._rerouter.record_resend()
         self._attempts.plan(route, swaps, now)
         return self._ask_caches(lookup.reroute(route, nodes, now), now)
@@ -631,7 +646,10 @@ class Session:
         return [*ends, *self._begin(home.route, swaps, now)]
 
     def _merge(self, full: Lost, now: float) -> list[Effect]:
-        """Retry with a full node's hops merged into one, since each takes as much memory as all together."""
+        """Retry after merging the stages on a node that is out of memory into a single stage.
+
+        This saves memory because each separate stage takes as much as the merged one.
+        """
         old = self._current
         old.dead = True
         exact = is_repeatable(self._replicas.arith(Hop(full.node, full.layers)))
@@ -702,13 +720,17 @@ class Session:
             return self._resend(now)
         phase = current.phase(hop)
         if phase is Phase.NEEDING and self._hedge_timer.first:
-            return []  # The hop retries its own request for the missing rows.
+            return []  # The stage is waiting for missing inputs, and will request them again by itself.
         if phase in (Phase.UNSEEN, Phase.NEEDING):
             return self._bridge(self._rerouter.blame(before, hop), now)
         return self._hedge({hop.node_id}, "slow", now)
 
     def _bridge(self, blamed: Sequence[Hop], now: float) -> list[Effect]:
-        """Handle rows that never reached a hop: hedge around the first of ``blamed`` that has a replica, or else re-send."""
+        """Handle input data that never reached a stage.
+
+        A parallel attempt replaces the first stage in ``blamed`` that has another replica. If there is none, the step
+        is sent again.
+        """
         for hop in blamed:
             if around := self._hedge({hop.node_id}, "slow", now):
                 return around

@@ -20,9 +20,10 @@ MAX_STEP_TIMEOUT_S: Final = 86_400.0  # A step waits at a hop for at most this l
 
 
 class StepWindow:
-    """Splits a request's tokens into steps of at most ``chunk_rows``, with ``window_rows`` in flight.
+    """Splits a request's tokens into steps, and limits how many tokens are in flight.
 
-    ``expires`` is the request's deadline, which the steps pass on to the hops.
+    ``chunk_rows`` is the number of tokens per step, and ``window_rows`` is the limit on unacknowledged tokens.
+    ``expires`` is the request's deadline, which the steps pass on to the stages.
     """
 
     def __init__(
@@ -35,7 +36,7 @@ class StepWindow:
         self._chunk_rows = chunk_rows
         self._window_rows = window_rows
         self._expires = expires
-        self._computed_on: Route = ()  # This route has computed the furthest.
+        self._computed_on: Route = ()  # This is the route that acknowledged the highest token position.
 
     @property
     def is_in_prefill(self) -> bool:
@@ -43,7 +44,7 @@ class StepWindow:
 
     @property
     def unfinished(self) -> Route:
-        """The route that computed part of the prompt, while the prefill is incomplete; else ()."""
+        """The route that has computed part of the prompt, or an empty tuple once prefill is complete."""
         return self._computed_on if self.is_in_prefill else ()
 
     @property
@@ -70,7 +71,7 @@ class StepWindow:
         return not attempt.dead and attempt.sent == self.acked and self.acked in self.forks
 
     def rows_ahead(self, attempt: Attempt) -> int:
-        """Return the number of rows in flight or to be replayed, beyond the single row of a decode step."""
+        """Return the number of tokens that are in flight or must be replayed, not counting the one token of a decode step."""
         under_way = min(attempt.unacked[-1].end, len(self._steps.ids)) - self.acked if attempt.unacked else 0
         if under_way:  # Assume the default window, because a smaller one does not make prefill chunks faster.
             under_way = max(under_way, min(self._steps.prompt_len - self.acked, WINDOW_ROWS))

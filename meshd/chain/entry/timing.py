@@ -18,15 +18,21 @@ from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 MIN_HEDGE_DELAY_S: Final = 0.6
+# A second route is tried in parallel (a hedge) once a step has taken this multiple of its expected time.
 HEDGE_FACTOR: Final = 8.0
-# A backlog gets this multiple of its estimated time, because nodes advertise their idle speed.
+# The estimated time for a node's queued prefill work is multiplied by this factor, because nodes advertise their speed
+# when idle.
 BACKLOG_FACTOR: Final = 3.0
+# A prefill must have at least this many tokens to give a valid measurement of speed.
 MIN_PREFILL_SAMPLE_TOKENS: Final = 64
+# A stage's decode speed is reported only after this many forward passes have been timed.
 MIN_DECODE_SAMPLES: Final = 8
 _MAX_DECODE_SAMPLES: Final = 64
+# After this long without progress, the entry node starts polling the stages for their status.
 PROGRESS_POLL_DELAY_S: Final = 0.3
 PROGRESS_POLL_INTERVAL_S: Final = 0.25
-TRIES_LEFT: Final = 4  # One wait uses at most a quarter of the request's remaining time.
+# The hedge delay is capped at the request's remaining time divided by this number, to leave time for further tries.
+TRIES_LEFT: Final = 4
 
 
 class HedgeTimer:
@@ -38,7 +44,8 @@ class HedgeTimer:
     def __init__(self, now: float) -> None:
         self.step_s = 0.0
         self.row_s = 0.0
-        # This counts the draft tokens of a wide window in flight. At worst, each takes as long as a step.
+        # If a large batch of draft tokens is in flight, this is its size. At worst, each of its tokens takes as long as
+        # a decode step.
         self.guesses = 0
         self.progress_at = now
         self.ask_at = now
@@ -47,11 +54,11 @@ class HedgeTimer:
 
     @property
     def first(self) -> bool:
-        """True at the first suspected stall since the last token."""
+        """Whether at most one stall has been suspected since the last token."""
         return self._factor <= 2.0
 
     def progressed(self, now: float, rows: int, left_s: float) -> None:
-        """Restart the timers; ``left_s`` remain until the request times out."""
+        """Restart the polling and hedging timers. ``left_s`` is the number of seconds until the request times out."""
         self.progress_at = now
         wait_s = self._wait_s(rows, left_s)
         is_slow_anyway = (
@@ -84,16 +91,23 @@ class HedgeTimer:
         self.hedge_at = now + self._wait_s(rows, left_s, self._factor)
 
     def learn_prompt(self, elapsed_s: float, rows: int) -> None:
-        """Record a prefill time. For a short prompt it is mostly pass overhead or a fault, not per-row cost."""
+        """Update the estimated prefill time per token.
+
+        A short prompt is counted as `MIN_PREFILL_SAMPLE_TOKENS` tokens, because its time mostly reflects fixed overhead
+        or a fault.
+        """
         self.row_s = max(self.row_s, elapsed_s / max(MIN_PREFILL_SAMPLE_TOKENS, rows))
 
     def learn_step(self, elapsed_s: float) -> None:
-        """Record a plain step's time."""
+        """Update the moving average of the time that a normal decode step takes."""
         self.step_s = elapsed_s if self.step_s == 0.0 else 0.8 * self.step_s + 0.2 * elapsed_s
 
     def _wait_s(self, rows: int, left_s: float, factor: float = 1.0) -> float:
-        """Return the hedge delay: short enough to leave the hedge time to work, long enough for the next prompt chunk to
-        arrive."""
+        """Return how many seconds to wait for progress before trying a second route.
+
+        The delay is short enough to leave that route time to work, but long enough for the next prompt chunk to
+        complete.
+        """
         limit_s = max(MIN_HEDGE_DELAY_S, HEDGE_FACTOR * (self.step_s + rows * self.row_s)) * factor
         next_s = self.step_s + min(rows, CHUNK_ROWS) * self.row_s
         return min(limit_s, max(MIN_HEDGE_DELAY_S, next_s, left_s / TRIES_LEFT)) + self.guesses * self.step_s
@@ -121,7 +135,10 @@ class HopTimings:
         self._work: defaultdict[Hop, _Work] = defaultdict(_Work)
 
     def computed(self, route: Route, trail: tuple[Trace, ...], prompt_rows: int) -> None:
-        """Record each hop's compute time for a step through ``route``: a prefill of ``prompt_rows``, or else a decode pass."""
+        """Record each stage's compute time for one step on ``route``.
+
+        ``prompt_rows`` is the number of prefilled tokens, or 0 for a decode step.
+        """
         if len(trail) != len(route) or any(trace.others for trace in trail):
             return
         for hop, trace in zip(route, trail, strict=True):

@@ -78,7 +78,7 @@ class HeldSteps:
         self._guess: tuple[int, ...] = ()  # These are the last step's draft tokens, which end at position ``have``.
 
     def reaches(self, step: Step) -> bool:
-        """True if all rows before the step's start are held and correct. Discards wrong ones."""
+        """Return whether the KV cache is valid for all tokens before ``step``. Rejected draft tokens are discarded."""
         final = step.final
         known_from = final - len(step.recent)
         while self.sure < min(self.have, final):
@@ -102,12 +102,12 @@ class HeldSteps:
         return self.sure + same_ids(struct.pack(f"<{len(drafts)}i", *drafts), ids[4 * self.sure :])
 
     def ran(self, step: Step) -> None:
-        """Record that the step's rows were computed."""
+        """Record that the engine has computed the tokens of ``step``."""
         self.have, self._guess = step.end, step.guess
         self.sure = step.end - len(step.guess)
 
     def filled(self, end: int) -> None:
-        """Record that missing rows were recomputed up to ``end``. They are committed, and later rows are discarded."""
+        """Record that the committed tokens up to position ``end`` are in the KV cache, and discard any later positions."""
         self.have = self.sure = end
         self._guess = ()
 
@@ -121,11 +121,14 @@ class HeldSteps:
 # --- one session ------------------------------------------------------------------------------------------------------
 
 MAX_QUEUED_STEPS: Final = 64
-MAX_PENDING_NEEDS: Final = 8  # At most this many downstream `Need` requests can wait for rows from upstream.
+# At most this many requests (`Need`) from later stages can wait for inputs that this stage must fetch first.
+MAX_PENDING_NEEDS: Final = 8
 FILL_ROWS: Final = 256  # One `Fill` message carries at most this many token positions.
-# One `Need` asks for at most this many rows, since they are all sent at once and must fit the send queue.
+# One `Need` message requests the inputs of at most this many tokens, since they are all sent at once and must fit in
+# the send queue.
 NEED_ROWS: Final = 16 * FILL_ROWS
-# This caps both the size of one `Need` and the backlog at which the next is sent. A single `Fill` may exceed it.
+# One `Need` message requests at most this many bytes, and the next is not sent while the backlog is larger than this. A
+# single `Fill` message may exceed the limit.
 NEED_BYTES: Final = 32 << 20
 # The first retry timeout of a `Need` assumes this bandwidth, which is that of poor Wi-Fi.
 _SLOW_BYTES_PER_S: Final = 2 << 20
@@ -133,7 +136,11 @@ NEED_RETRY_S: Final = 1.0  # An unanswered `Need` is first retried after this de
 
 
 def fill_pieces(need: Need, spans: Spans) -> list[tuple[int, int]]:
-    """Return the start and length of each `Fill`. They are grid-aligned, since a split block would round differently."""
+    """Return the start position and token count of each `Fill` message that responds to ``need``.
+
+    Boundaries are aligned to multiples of `FILL_ROWS`, because splitting a prefill block would change its
+    floating-point rounding.
+    """
     grid = range(need.have - need.have % FILL_ROWS + FILL_ROWS, need.upto, FILL_ROWS)
     edges = {need.have, *(min(cut_after(spans, edge), need.upto) for edge in grid), need.upto}
     return [(start, end - start) for start, end in pairwise(sorted(edges))]
@@ -176,9 +183,10 @@ class HopSession:
     """The state machine of one layer range of one session at this node."""
 
     def __init__(self, self_id: NodeId, step: Step, source: NodeId, tickets: Iterator[int]) -> None:
-        """Create the hop from its first step.
+        """Create the stage's state from its first step.
 
-        ``tickets`` are unique per node, so results for a session's earlier hop never match this one.
+        ``tickets`` yields ids for engine calls. They are unique on this node, so a late result for an earlier stage of
+        the session cannot be mistaken for this stage's.
         """
         self.session = step.session
         self.layers = step.layers
@@ -191,12 +199,15 @@ class HopSession:
         self.others = 0  # This counts the node's other sessions (`Trace.others`).
         self.transcript = Transcript()  # The session's tokens are the key under which its state is cached.
         self.standbys: Route = ()  # These nodes hold the replicated KV cache. Changes are reported to the entry node.
-        # This many positions may be restorable from a replicated KV cache. It is reset after one try.
+        # This many tokens may be restorable from a replicated KV cache. The value is reset after the first attempt to
+        # restore them.
         self.copy_ends = 0
         self._announced: Route = ()  # These standbys were last reported to the entry node.
-        self._restoring: int | None = None  # This is the ticket of the pending `TakeOver`, if any.
+        # This is the id of the pending engine call that restores a replicated KV cache, if any.
+        self._restoring: int | None = None
         self._copied = 0  # This counts the positions restored from a replicated KV cache since the last reply.
-        self._guide: Guide | None = None  # The exit stage keeps the latest complete sampling guide here.
+        # The last stage keeps the current sampling constraint and the response's token ids here.
+        self._guide: Guide | None = None
         self._self = self_id
         self._held = HeldSteps()  # This tracks the positions that the engine has computed.
         # This is the first position that was computed by a step rather than taken from the cache.
@@ -209,17 +220,20 @@ class HopSession:
         self._sampled: tuple[int, int] | None = None
         self._latest = step  # This is the latest non-empty step.
         self._queue: deque[_Queued] = deque()  # These steps are waiting to run.
-        self._fills: deque[Fill] = deque()  # Missing rows that have arrived are computed before queued steps.
-        # This is the ticket and the work item that the engine is computing.
+        # These are the received inputs for missing tokens. They are computed before the queued steps.
+        self._fills: deque[Fill] = deque()
+        # This holds the id of the running engine call and the work that it is computing.
         self._running: tuple[int, _Queued | Fill] | None = None
-        # This is the ticket of a pending MTP drafting run, and the step that requested it.
+        # This holds the id of a pending engine call for MTP draft tokens, and the step that requested them.
         self._drafting: tuple[int, _Queued] | None = None
-        # The current engine run includes these missing rows, possibly followed by a step's own.
+        # These inputs for missing tokens are part of the running forward pass, which may also include a step's tokens.
         self._filling: Fill | None = None
-        self._want: _RowRequest | None = None  # This is the outstanding request for rows from upstream.
-        # These downstream requests are waiting for rows that this hop does not have yet.
+        # This is the outstanding request to the previous stage or the entry node for missing inputs.
+        self._want: _RowRequest | None = None
+        # These requests from later stages are waiting for hidden states that this stage has not computed yet.
         self._owed: list[tuple[Need, NodeId]] = []
-        self._reads: dict[int, tuple[Need, NodeId]] = {}  # Pending reads of the boundary log are keyed by ticket.
+        # This maps the id of each pending read of saved hidden states to the request and node that it serves.
+        self._reads: dict[int, tuple[Need, NodeId]] = {}
         self._tickets = tickets
         self._filled = 0  # This counts the tokens replayed since the last reply.
         # The attempt and node of the last `Lost` are kept to avoid duplicate reports.
@@ -252,7 +266,7 @@ class HopSession:
 
     @property
     def neighbours(self) -> set[NodeId]:
-        """The nodes of the session that this hop knows: the entry, the hop before it, and those after it."""
+        """The session's nodes that are known to this stage: the entry node, the previous stage and the rest of the route."""
         return {self.entry, self.upstream, *(hop.node_id for hop in self._latest.plan.route)}
 
     @property
@@ -272,7 +286,7 @@ class HopSession:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def step(self, step: Step, source: NodeId, now: float) -> list[Effect]:
-        """Queue a step. With n = 0 it only prepares the hop."""
+        """Queue a step. A step with no tokens only makes this stage build its KV cache up to the step's start."""
         key = step.key
         if key <= self._last or any(item.step.key == key for item in self._queue):
             return []
@@ -280,7 +294,8 @@ class HopSession:
             return []
         if step.guide is not None and len(step.plan.route) == 1:
             guide = step.guide
-            # A speculative step already carries the ids up to its first row, so its guide omits them.
+            # The guide of a speculative step omits the response's recent token ids, so take them from the step's other
+            # fields.
             if step.speculative:
                 guide = structs.replace(guide, ids=(*step.recent, *step.guess[: step.start - step.final + 1]))
             self._guide = guide.after(self._guide)
@@ -317,7 +332,7 @@ class HopSession:
         self._held.filled(have)
 
     def fill(self, fill: Fill, now: float) -> list[Effect]:
-        """Accept requested rows; ignore stale fills."""
+        """Queue the missing inputs that this stage requested. Replies to outdated requests are ignored."""
         want = self._want
         if want is None or (fill.attempt, fill.seq) != want.key or fill.start != want.next:
             return []
@@ -329,7 +344,7 @@ class HopSession:
         return [*self._ask_for_more(now), *self._start_next(now)]
 
     def need(self, need: Need, source: NodeId) -> list[Effect]:
-        """Serve the next hop's request for missing rows."""
+        """Handle the next stage's request for hidden states that it is missing."""
         return [self._read(need, source)]
 
     @property
@@ -339,7 +354,7 @@ class HopSession:
         return running.n if running and running.start < running.plan.prompt_len else 0
 
     def progress(self, attempt: int, seq: int) -> Progress:
-        """Return the step's phase."""
+        """Return a progress report for the step that ``attempt`` and ``seq`` identify."""
         key = (attempt, seq)
         if (running := self._running_step) and running.key == key:
             phase = Phase.COMPUTING
