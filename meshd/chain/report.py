@@ -31,7 +31,7 @@ def route_json(hops: Sequence[HopReport], directory: Directory) -> list[dict[str
 
 
 def answer_fields(finished: Finished, tokens: int, directory: Directory) -> dict[str, Any]:
-    """Fields of the ``answer`` event: how a request was computed, without its content."""
+    """Return the fields of the ``answer`` log event, which give a request's route and timings but none of its text."""
     rate = finished.timings.tokens_per_s
     stalls = f", {len(finished.recoveries)} recovered" if finished.recoveries else ""
     names = " -> ".join(directory.label(hop.node_id) for hop in finished.route)

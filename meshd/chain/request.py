@@ -1,7 +1,7 @@
-"""Generation requests and their events: the contract between `api` and `chain`.
+"""Generation requests and their events, which form the interface between `api` and `chain`.
 
-Ids only: text, templates and stop strings belong to the API. The event stream is: `Started`, any number of `Tokens`, then exactly
-one `Finished`, or an exception from `meshd.errors`.
+This interface deals only in token ids; the API handles text, chat templates and stop strings. A request's event stream
+consists of `Started`, any number of `Tokens`, and then either one `Finished` or an exception from `meshd.errors`.
 """
 
 from __future__ import annotations
@@ -50,11 +50,13 @@ class GenerationRequest:
     answers: Answers | None = None
     pictures: PromptPictures = field(default_factory=PromptPictures)
     marks: Marks = ()
-    instructions: int = 0  # This is the token count of a launched agent's system prompt, which is cached on disk.
+    # For a coding agent started by ``meshd launch``, this is the token count of its system prompt, whose KV state is
+    # cached on disk.
+    instructions: int = 0
 
     @property
     def guided(self) -> bool:
-        """Whether the request has a constraint or scores its prompt, and so needs an exit with `Offer.guides`."""
+        """Whether the request uses constrained sampling or prompt logprobs, which its last stage must support."""
         return self.constraint is not None or self.score_prompt
 
     @property
@@ -104,7 +106,11 @@ class RouteUse:
 
 @dataclass(frozen=True, slots=True)
 class Timings:
-    """Request latency. ``ttft_ms`` counts from arrival. ``tokens_per_s`` excludes the first token unless it is the only one."""
+    """The latency and speed of a request.
+
+    ``ttft_ms`` is measured from the request's arrival. ``tokens_per_s`` excludes the first token, unless that is the
+    only token.
+    """
 
     ttft_ms: float
     total_ms: float
@@ -132,7 +138,10 @@ class Started:
 
 
 class Tokens(Struct, frozen=True, omit_defaults=True):
-    """New tokens in order. An end token is included (the API leaves it out of text)."""
+    """An event with newly generated tokens, in order.
+
+    It includes any end-of-sequence token, which the API omits from the text.
+    """
 
     choices: tuple[Choice, ...]
     prompt: tuple[Choice, ...] = ()  # With ``score_prompt``, this has the logprobs of all prompt tokens but the first.
@@ -200,7 +209,10 @@ NextTurn = Callable[[], Awaitable[GenerationRequest | None]]
 
 
 class Chain(Protocol):
-    """The interface through which the API has tokens generated. Leaving the context cancels the request everywhere."""
+    """The interface that the API uses to generate tokens.
+
+    Exiting the context manager that `generate` returns cancels the request on all nodes.
+    """
 
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]: ...
 

@@ -1,7 +1,7 @@
-"""The chain service of one node: its entry, its relay and their session streams.
+"""The inference pipeline service of one node, which combines its roles as entry node and as pipeline stage.
 
-Composition and dispatch only. The daemon calls `run` in its nursery, hands inbound streams of kind ``chain.*`` to `handle`, and
-gives `generate` to the API.
+This module only connects the components and dispatches messages. The daemon calls `run` in its nursery, passes inbound
+streams of kind ``chain.*`` to `handle`, and gives `generate` to the API.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
+# This is the default limit on concurrent requests from this node's own clients.
 MAX_REQUESTS: Final = 64
+# This is the default limit on the sessions for which this node computes layers.
 MAX_RELAYED: Final = 256
 
 
@@ -103,7 +105,7 @@ class ChainService:
         self.hops.copied = states.copied
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the entry, the relay and their streams until cancelled; started once requests can be taken."""
+        """Run the service until cancelled. ``task_status`` is signalled once requests can be accepted."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._streams.run)
             await nursery.start(self._relay.run, self._streams)
@@ -134,17 +136,17 @@ class ChainService:
 
     @property
     def seems_partitioned(self) -> bool:
-        """True while requests wait for several peers and all are silent."""
+        """Whether this node appears to be cut off, because its requests wait for several peers and none responds."""
         return self._entry.seems_partitioned
 
     @property
     def sessions(self) -> int:
-        """The number of sessions of any entry with state at this node."""
+        """The number of sessions that have state on this node, whichever node coordinates them."""
         return self._relay.sessions
 
     @property
     def running(self) -> int:
-        """The number of sessions whose entry is alive. A draining node lets them finish."""
+        """The number of sessions whose entry node is still connected. A draining node lets them finish."""
         return self._relay.running
 
     @property
@@ -154,7 +156,7 @@ class ChainService:
 
     @property
     def counters(self) -> Mapping[str, int]:
-        """The entry's counters: recoveries, replayed_tokens, hedges, failovers."""
+        """The counts of failovers, hedges, recoveries and replayed tokens for this node's own requests."""
         return self._entry_log.counters
 
     def _deliver(self, source: NodeId, message: ChainMessage) -> None:
@@ -168,7 +170,7 @@ class ChainService:
                 self._close_unless_served(message.session)
 
     def _is_stray(self, message: ChainMessage) -> bool:
-        """True for a step of this node's own request that has ended or predates a restart."""
+        """Return whether ``message`` is a step of one of this node's requests that has ended or predates a restart."""
         return (
             isinstance(message, Step) and message.plan.entry == self._self and not self._entry.serves(message.session)
         )

@@ -37,28 +37,41 @@ from meshd.vocabulary import MB, Hop, LayerRange, NodeId, Route, SessionId
 LOCAL_USER: Final = "user "  # This prefix marks the tenant of a client without an API key.
 WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # At most this many prefill tokens are sent but not yet acknowledged.
 RESERVE_TOKENS: Final = 256  # A session's KV reservation grows by this many tokens at a time.
-_MAX_CHUNK_BLOCKS: Final = 4  # A single node's prefill chunk has at most this many blocks.
-_MAX_CHUNK_S: Final = 6.0  # A chunk must take much less time than `reuse.prefix_lookup.MAX_LOOKUP_TIMEOUT_S`.
-_MAX_GPU_CHUNK_S: Final = 60.0  # Only a software-emulated GPU takes this long for a chunk.
+# When one node runs the whole model, a prefill chunk combines at most this many of the engine's token blocks.
+_MAX_CHUNK_BLOCKS: Final = 4
+# Prefill chunks are enlarged only while they take at most this long on a CPU. This must stay well below
+# `reuse.prefix_lookup.MAX_LOOKUP_TIMEOUT_S`.
+_MAX_CHUNK_S: Final = 6.0
+# This is the corresponding time limit for a prefill chunk on a GPU. Only a software-emulated GPU reaches it.
+_MAX_GPU_CHUNK_S: Final = 60.0
 _CHUNK_BYTES: Final = 16 * MB  # This caps the hidden states that one chunk sends between two stages.
 # This caps the hidden states in flight, which may all queue up before the slowest stage or link.
 _WINDOW_BYTES: Final = 8 * _CHUNK_BYTES
 
 
 def window_rows_of(row_bytes: int) -> int:
-    """Return how many prefill rows may be in flight at once. With several residual streams, a row has up to 250 kB."""
+    """Return how many prefill tokens may be in flight at once.
+
+    ``row_bytes`` is the size of one token's hidden state, which can reach 250 kB in a model with several residual
+    streams.
+    """
     return min(WINDOW_ROWS, max(_WINDOW_BYTES // row_bytes, 1))
 
 
 def leading_rows(chunk_rows: int, stages: int) -> int:
-    """Return a prefill window that keeps all stages busy, but is small enough to pause for a new shared prefix."""
+    """Return the limit on in-flight tokens for a prefill whose prefix other requests may share.
+
+    It keeps all stages busy, but is small enough that the prefill can still pause where a newly arrived prompt
+    diverges.
+    """
     return 2 * (stages + 1) * chunk_rows
 
 
 def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_bytes: int) -> int:
-    """Return the prefill chunk size, in rows, for a route with a GPU, to which weights in RAM are copied once per chunk.
+    """Return the prefill chunk size, in tokens, for a route that includes a GPU.
 
-    A block takes ``gpu_s`` in the slowest stage with a GPU, and ``processor_s`` in the slowest without one.
+    Large chunks are preferred, because weights in RAM are copied to the GPU once per chunk. A block of ``block_rows``
+    tokens takes ``gpu_s`` on the slowest GPU stage, and ``processor_s`` on the slowest CPU stage.
     """
     rows = GPU_PASS_ROWS
     while rows > block_rows:
@@ -82,10 +95,11 @@ def lone_chunk_rows(block_rows: int, block_s: float) -> int:
 
 @dataclass(slots=True)
 class SentStep:
-    """A step of ``rows`` tokens that was sent at time ``at``.
+    """A record of a step of ``rows`` tokens that was sent at the time ``at``.
 
-    It counts as acknowledged once position ``end`` is, which excludes draft tokens after its first row. ``overlapped``
-    is True if it is speculative or directly followed by a speculative step.
+    The step is complete once the last stage has acknowledged position ``end``. Draft tokens after the step's first
+    token do not count towards ``end``. ``overlapped`` is True if the step is speculative or is directly followed by a
+    speculative step.
     """
 
     seq: int
@@ -127,7 +141,7 @@ class Attempt:
         return {hop.node_id for hop in self.route}
 
     def record(self, step: Step, now: float) -> None:
-        """Record that ``step`` is on its way."""
+        """Record that ``step`` has been sent and awaits acknowledgement."""
         end = step.start + 1 if step.speculative else step.end - len(step.guess)
         self.unacked.append(SentStep(step.seq, end, step.n, now))
         if not step.speculative:
@@ -148,9 +162,9 @@ class Attempt:
         del self.guesses[:count], self.chances[:count]
 
     def roll_back_to(self, position: int) -> int | None:
-        """Roll the attempt back so that positions from ``position`` on count as unsent.
+        """Roll the attempt back so that tokens from ``position`` onwards count as unsent.
 
-        If steps begin there or later, return the seq of the last.
+        Returns the sequence number of the last step that this cancels, or None if no step is cancelled.
         """
         self.sent = min(self.sent, position)
         del self.guesses[position - self.sent :], self.chances[position - self.sent :]
@@ -167,7 +181,7 @@ class Attempt:
                 return
 
     def oldest(self) -> int | None:
-        """Return the seq of the oldest unacknowledged step."""
+        """Return the sequence number of the oldest unacknowledged step, or None."""
         return self.unacked[0].seq if self.unacked else None
 
     def phase(self, hop: Hop) -> Phase | None:
@@ -189,7 +203,7 @@ class Attempt:
 
 
 class StepBuilder:
-    """Makes the steps of one request."""
+    """Holds one request's tokens, and builds the messages that send them through the pipeline."""
 
     def __init__(
         self, session: SessionId, entry: NodeId, request: GenerationRequest, digest: str, num_layers: int
@@ -215,9 +229,11 @@ class StepBuilder:
         # This is True if the client wants the prompt's logprobs.
         self.scoring = request.score_prompt and not request.forced
         self.scores: tuple[Choice, ...] = ()  # The prompt's logprobs start at position 1.
-        # This maps the exit stage that has the constraint to the number of response tokens that it has received.
+        # For a last stage that has already received the sampling constraint, this holds the number of response tokens
+        # that it knows.
         self.guided: dict[Hop, int] = {}
-        self.queues = False  # This becomes `Plan.queues` from the next attempt on.
+        # If this is True, later attempts ask stages that are out of memory to queue their steps (`Plan.queues`).
+        self.queues = False
         self._rank = request.rank  # This is the request's wound-wait priority when memory is short.
         self._seq = 0  # This is the sequence number of the latest step.
         self._planned: Plan | None = None  # The latest step's plan is cached here.
@@ -315,10 +331,10 @@ class StepBuilder:
         return taken
 
     def confirmed(self, reply: Reply) -> int:
-        """Return how many of the positions that the exit stage computed hold committed tokens.
+        """Return how many of the positions that the last stage has computed hold committed tokens.
 
-        The last token never counts, because its successor is still needed, even if its reply was lost and a later one
-        arrived.
+        The newest token is never counted, because the token after it is still needed. That matters if the reply with
+        that next token was lost and a later reply arrived.
         """
         return min(self._verified(reply), len(self.ids) - 1)
 
@@ -342,16 +358,16 @@ class StepBuilder:
         drafts: int = 0,
         draft_width: int = 0,
     ) -> Step:
-        """Build the next step, with tokens ``[start, start + n)`` followed by draft tokens.
+        """Build the next step, with the committed tokens ``[start, start + n)`` followed by draft tokens.
 
-        A token is sampled at every row from the last committed token on. ``guess`` begins after the committed tokens,
-        and a speculative step (``n`` = 0) starts inside it.
+        The last stage samples at the last committed token and at every draft token. ``guess`` holds all draft tokens
+        that follow the committed ones. For a speculative step, ``n`` is 0 and ``start`` lies within those drafts.
         """
         self._seq += 1
         final = min(start, len(self.ids))
         ids = [*self.ids[start : start + n], *guess[start - final :]]
         emit = min(len(ids), 1 + len(guess)) if start + n >= len(self.ids) else 0
-        # A speculative step assumes the draft tokens up to its first row.
+        # A speculative step is valid only if the draft tokens up to and including its first one are accepted.
         assumed = () if n else guess[: start - final + 1]
         if guess:
             self._drafted = range(self._drafted.start or len(self.ids), max(self._drafted.stop, start + len(ids)))
@@ -380,9 +396,10 @@ class StepBuilder:
         )
 
     def _history(self, assumed: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the tokens that sampling penalties apply to, omitting the response if a guide carries it.
+        """Return the tokens to which sampling penalties apply.
 
-        The penalty window is applied here, so that it also works on older releases.
+        With constrained sampling, the response is omitted because the step's `Guide` already carries it. The penalty
+        window is applied here, so that it also works on older releases.
         """
         start = self._sampling.history_start(self.prompt_len, len(self.ids))
         return tuple(self.ids[start : self.prompt_len]) if self._constraint else (*self.ids[start:], *assumed)
@@ -417,7 +434,10 @@ class StepBuilder:
         return self._planned
 
     def _reserve(self, end: int) -> int:
-        """Return the KV positions to reserve: the ids so far and a few hundred more, but no more than the request can use."""
+        """Return the number of KV cache tokens to reserve.
+
+        This is the current length plus up to a few hundred tokens, but never more than the request can use.
+        """
         grown = max(1, -(-(max(end, len(self.ids)) - self.prompt_len) // RESERVE_TOKENS)) * RESERVE_TOKENS
         return self.prompt_len + min(self._max_tokens, grown)
 
@@ -428,10 +448,13 @@ def scored_rows(alternatives: int | None) -> int:
 
 
 def tenant_key(tenant: str) -> str:
-    """Return the hash by which hops tell tenants apart, with a prefix for a device's own user, who has no key."""
+    """Return the hash that identifies a tenant to the pipeline stages.
+
+    A local user without an API key keeps the prefix `LOCAL_USER`.
+    """
     return LOCAL_USER * tenant.startswith(LOCAL_USER) + hashlib.sha256(tenant.encode()).hexdigest()
 
 
 def pack_ids(ids: list[int]) -> bytes:
-    """Pack token ids as int32: the rows for a range that starts at layer 0."""
+    """Pack token ids as int32 values, which is the input format of the first pipeline stage."""
     return struct.pack(f"<{len(ids)}i", *ids)

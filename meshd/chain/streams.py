@@ -28,8 +28,11 @@ from meshd.links.interface import LinkReplaced, Links, Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
 BULK_ROWS: Final = 16  # Messages with more token positions than this use the bulk connection.
+# At most this many messages can wait to be sent on one stream.
 OUTBOX_CAPACITY: Final = 128
+# At most this many messages that a node sends to itself can wait for delivery.
 LOOPBACK_CAPACITY: Final = 4096
+# These message types carry token ids or hidden states, and so can be large.
 _WITH_ROWS: Final = (Step, Fill)
 
 Deliver = Callable[[NodeId, ChainMessage], None]
@@ -50,7 +53,7 @@ class _Outbox:
         self.sequel: _Rows | None = None  # This identifies the message that would continue the last bulk message.
 
     def offer(self, message: ChainMessage) -> bool:
-        """Send ``message`` now if nothing goes before it and the stream has space."""
+        """Send ``message`` immediately if the queue is empty and the stream has space. Returns whether it was sent."""
         if self.waiting or self.stream is None or not self.stream.offer(message.message()):
             return False
         self.attempt = message.attempt
@@ -58,9 +61,10 @@ class _Outbox:
 
 
 class SessionStreams:
-    """The streams of all sessions. ``deliver`` gets inbound messages; ``lost`` gets unreachable peers.
+    """Manages the network streams of all sessions.
 
-    ``reconnected`` gets a peer whose stream broke because a new connection has replaced a stuck one.
+    ``deliver`` is called for each inbound message, and ``lost`` when a peer is unreachable. ``reconnected`` is called
+    when a stream breaks because a stuck connection was replaced by a new one.
     """
 
     def __init__(
@@ -84,7 +88,7 @@ class SessionStreams:
         return len(self._outboxes) + sum(map(len, self._inbound.values()))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Carry the sessions' messages until cancelled."""
+        """Send and deliver the sessions' messages until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -102,7 +106,7 @@ class SessionStreams:
                 await self._local_waits.park()
 
     def send(self, to: NodeId, message: ChainMessage, via: NodeId | None = None) -> None:
-        """Queue ``message``. Failures go to ``lost`` and are never raised."""
+        """Queue ``message`` for sending. Failures are reported to the ``lost`` callback and are never raised."""
         if to == self._self:
             self._send_local(message)
             return
@@ -205,7 +209,7 @@ class SessionStreams:
                 del self._inbound[session]
 
     async def _write(self, place: _StreamKey, outbox: _Outbox) -> None:
-        """Send an outbox's messages on its stream; open the stream if the peer did not."""
+        """Send the queued messages of an outbox, first opening a stream unless the peer has already opened one."""
         why = LossReason.REFUSED
         try:
             async with trio.open_nursery() as readers:
@@ -260,7 +264,10 @@ class SessionStreams:
             return None
 
     def _drop(self, place: _StreamKey, outbox: _Outbox | None) -> None:
-        """Close an outbox whose stream is over: what is queued still goes out, and the next message opens another."""
+        """Close the outbox of a stream that has ended.
+
+        Queued messages are still sent, and the next message opens a new stream.
+        """
         if outbox is not None and self._outboxes.get(place) is outbox:
             del self._outboxes[place]
             outbox.put.close()

@@ -1,4 +1,7 @@
-"""The transcript of a session: the tokens that its state was computed from. It decides which state another request may reuse."""
+"""The transcript of a session, meaning the tokens from which its KV state was computed.
+
+Comparing transcripts shows how much of that state another request may reuse.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,9 @@ from meshd.inference.schedule import Answers, Schedule, same_ids
 from meshd.links.codec import HexNodeId, Position
 from meshd.vocabulary import LayerRange, SessionId
 
-BLOCK_TOKENS: Final = 64  # This is a multiple of every engine's prefill block size.
+# Cached prefixes are matched in blocks of this many tokens, which is a multiple of every engine's prefill block size.
+BLOCK_TOKENS: Final = 64
+# A transcript holds at most this many tokens.
 MAX_TOKENS: Final = 1 << 20
 
 Tenant = Annotated[str, Meta(max_length=128)]
@@ -29,12 +34,15 @@ class Transcript(Struct):
     ids: Annotated[bytes, Meta(max_length=4 * MAX_TOKENS)] = b""
     start: Position = 0
     foreign: HexNodeId | None = (
-        None  # If set, this node computed some of the state with different numerics, or did not forward the schedule.
+        # If set, this names a node that computed some of the state with different numerics, or that did not forward the
+        # positions of earlier responses.
+        None
     )
     answers: Answers = ()  # These ranges locate earlier responses in the prompt.
     chat: bool = False  # This is True if a later chat turn may reuse the response.
     marks: Marks = ()
-    instructions: Position = 0  # This many leading tokens are a launched agent's system prompt.
+    # This many leading tokens are the system prompt of a coding agent that was started by ``meshd launch``.
+    instructions: Position = 0
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4:
@@ -58,7 +66,7 @@ class Transcript(Struct):
         return structs.replace(self, ids=self.ids[4 * (position - self.start) :], start=position)
 
     def up_to(self, end: int) -> Transcript:
-        """Return the first ``end`` tokens, with nothing about later ones."""
+        """Return the transcript truncated to ``end`` tokens, without any metadata about later tokens."""
         return structs.replace(
             self,
             prompt_len=min(end, self.schedule.turn_prompt_len(end)),
@@ -69,7 +77,7 @@ class Transcript(Struct):
         )
 
     def mark(self, *positions: int) -> None:
-        """Ask for checkpoints at these positions, unless they are computed already."""
+        """Add cache breakpoints at these token positions. They have no effect on tokens that are already computed."""
         self.marks = with_marks(self.marks, *positions)
 
     def extend(self, more: Transcript) -> None:
@@ -85,7 +93,7 @@ class Transcript(Struct):
     def shared(self, other: Transcript) -> int:
         """Return the length of the prefix for which this transcript and ``other`` give bit-identical KV state.
 
-        Tenants share nothing.
+        The result is 0 if they belong to different tenants.
         """
         if self.tenant != other.tenant or self.start or other.start:
             return 0

@@ -23,6 +23,7 @@ import ifaddr
 from meshd.gossip.messages.adverts import MAX_ADDRESSES
 from meshd.vocabulary import Endpoint
 
+# Network interfaces whose names start with these prefixes are not treated as part of the LAN.
 _NON_LAN_PREFIXES: Final = (
     *("tun", "tap", "utun", "ppp", "zt", "ipsec", "gre", "sit", "teredo", "isatap"),
     *("docker", "br-", "virbr", "cni", "flannel", "cali", "vmnet", "vboxnet", "lxcbr", "lxdbr", "podman"),
@@ -32,11 +33,14 @@ _NON_LAN_PREFIXES: Final = (
     # These are virtual adapters on Windows.
     *("vEthernet (WSL", "vEthernet (Default", "VMware", "VirtualBox", "ZeroTier", "OpenVPN"),
 )
-_VPN_PREFIXES: Final = ("wg", "tailscale", "utun", "Tailscale", "WireGuard")  # macOS names every tunnel utun.
+# These name prefixes identify VPN interfaces. "utun" is included because macOS uses that name for every tunnel.
+_VPN_PREFIXES: Final = ("wg", "tailscale", "utun", "Tailscale", "WireGuard")
+# Tailscale assigns addresses from these ranges.
 _TAILNET: Final = (ipaddress.ip_network("100.64.0.0/10"), ipaddress.ip_network("fd7a:115c:a1e0::/48"))
 _INTERFACES: Final = Path("/sys/class/net")
 _IFF_UP: Final = 0x1
 _IFF_POINTOPOINT: Final = 0x10
+# These name prefixes identify physical network interfaces, whose addresses are advertised first.
 _PHYSICAL_PREFIXES: Final = ("eth", "en", "em", "wl", "ww", "Ethernet", "Wi-Fi")
 
 
@@ -48,7 +52,8 @@ class Interface:
     addresses: tuple[str, ...]
     up: bool = True
     point_to_point: bool = False
-    # Linux reports the device type. The name is not enough, since wg-quick takes it from the config file.
+    # This is True if Linux reports a WireGuard device. The interface's name does not show that, since wg-quick takes it
+    # from the config file.
     wireguard: bool = False
 
     @property
@@ -133,7 +138,11 @@ def _read(name: str, file: str) -> str:
 
 
 def advertised(bound: Endpoint, advertise: Endpoint | None, present: Iterable[Interface]) -> tuple[Endpoint, ...]:
-    """Return the addresses to advertise, best first: ``--advertise``, else the bound one, else the interfaces'."""
+    """Return the addresses to advertise to peers, best first.
+
+    ``--advertise`` takes precedence, followed by the socket's bound address. If that is a wildcard, the addresses of
+    the network interfaces are used.
+    """
     if advertise is not None:
         return (Endpoint(advertise.host, advertise.port or bound.port),)
     if _wildcard_version(bound.host) is None:
@@ -173,7 +182,10 @@ def _ranked(bound: Endpoint, present: Iterable[Interface], *, link_local: bool) 
 
 
 def advertised_http(bound: Endpoint, advertise: Endpoint | None) -> Endpoint:
-    """Return ``--advertise-http``, or the bound HTTP address. For a wildcard, peers use the link's host."""
+    """Return the HTTP address to advertise: ``--advertise-http`` if set, and otherwise the bound address.
+
+    Peers replace a wildcard host with the address at which they reach this node.
+    """
     return bound if advertise is None else Endpoint(advertise.host, advertise.port or bound.port)
 
 

@@ -369,7 +369,7 @@ class HopSession:
     # --- engine results -----------------------------------------------------------------------------------------------
 
     def computed(self, ticket: int, ran: Ran, now: float) -> list[Effect]:
-        """Handle the finished run of ``ticket``: pass its result on, and start what can run next."""
+        """Handle the result of the forward pass identified by ``ticket``, and start the next queued work."""
         item = self._finished(ticket)
         if item is None:
             return []
@@ -386,7 +386,7 @@ class HopSession:
         return self._done(item, ran, now)
 
     def _done(self, item: _Queued, ran: Ran, now: float) -> list[Effect]:
-        """Pass a step's result on, and start what can run next."""
+        """Send a step's result to the next stage or the entry node, and start the next queued work."""
         effects: list[Effect] = []
         if self._queue and self._queue[0] is item:  # Otherwise the step was superseded while it ran.
             self._queue.popleft()
@@ -431,7 +431,7 @@ class HopSession:
         return [*self._serve_pending_needs(now), *self._start_next(now)]
 
     def needs(self, ticket: int, have: int, now: float) -> list[Effect]:
-        """Handle a run that the engine refused because its state ends at ``have``, before the run's start."""
+        """Handle a forward pass that the engine refused because its KV cache holds only ``have`` of the preceding tokens."""
         item = self._finished(ticket)
         if item is None:
             return []
@@ -444,9 +444,9 @@ class HopSession:
         return [*self._serve_pending_needs(now), *self._start_next(now)]
 
     def failed(self, ticket: int, why: LossReason, detail: str, now: float, *, passing: bool = False) -> list[Effect]:
-        """Report an engine failure: this hop is lost to the current attempt.
+        """Report to the entry node that a forward pass has failed, so that it replaces this stage.
 
-        ``ROWS`` blames the previous hop for invalid rows instead, unless they came from the entry.
+        If the cause is invalid input (``ROWS``) from the previous stage, that stage is reported as failed instead.
         """
         item = self._finished(ticket)
         if item is None:
@@ -474,7 +474,10 @@ class HopSession:
         return [self._lost(self.attempt, LossReason.FULL, "preempted by an earlier request", passing=True)]
 
     def log_read(self, ticket: int, rows: bytes, now: float) -> list[Effect]:
-        """Send rows of the boundary log as fills, or as the result of a repeated step."""
+        """Send the saved hidden states that the engine has read back.
+
+        They either serve a later stage's `Need` request, or are the result of a step that was sent twice.
+        """
         if isinstance(item := self._finished(ticket), _Queued):
             return self._done(item, Ran(rows=rows), now)
         asked = self._reads.pop(ticket, None)
@@ -489,7 +492,10 @@ class HopSession:
         ]
 
     def log_missing(self, ticket: int, have: int, now: float) -> list[Effect]:
-        """Handle a boundary log that eviction cut to ``have`` rows: refill it from upstream, then answer the `Need`."""
+        """Handle a read of saved hidden states that failed because eviction left only ``have`` tokens.
+
+        The missing tokens are recomputed from the previous stage's outputs, and then the `Need` request is served.
+        """
         if self._finished(ticket):
             return self._recompute_step(now)
         asked = self._reads.pop(ticket, None)
@@ -499,14 +505,15 @@ class HopSession:
         if len(self._owed) < MAX_PENDING_NEEDS:
             self._owed.append((need, source))
         if self.computing:
-            return []  # Wait for the running computation, whose result shows where the log really ends.
+            return []  # Wait for the running forward pass, whose result shows how many tokens the engine really holds.
         self._held.lost(have)
         return self._serve_pending_needs(now)
 
     def log_failed(self, ticket: int, why: LossReason, detail: str, now: float) -> list[Effect]:
-        """Report this hop as lost to the attempt that needs its unreadable log.
+        """Handle an error in reading saved hidden states, by reporting this stage as failed for the requesting attempt.
 
-        The held rows are unaffected. Refilling the log would fail the same way for ever.
+        The KV cache is unaffected. The hidden states are not recomputed, because reading them would keep failing in the
+        same way.
         """
         if self._finished(ticket):
             return self._recompute_step(now)
@@ -514,7 +521,7 @@ class HopSession:
         return [] if asked is None else [self._lost(asked[0].attempt, why, detail)]
 
     def _recompute_step(self, now: float) -> list[Effect]:
-        """Compute a repeated step after all, because the log lacks its result."""
+        """Recompute a step that was sent twice, because its saved output is no longer available."""
         self._stepped_from = math.inf
         return [*self._serve_pending_needs(now), *self._start_next(now)]
 
@@ -540,7 +547,7 @@ class HopSession:
         return [Send(self.entry, lost, self.upstream)]
 
     def tick(self, now: float) -> list[Effect]:
-        """Retry an unanswered Need."""
+        """Resend the request for missing inputs (`Need`) if it has timed out."""
         want = self._want
         if want is None or now < want.again_at:
             return []
@@ -552,7 +559,7 @@ class HopSession:
         return self._ask_upstream(want, now)
 
     def deadline(self) -> float:
-        """When `tick` next has something to do."""
+        """Return the time at which `tick` must next be called."""
         return self._want.again_at if self._want else math.inf
 
     def supersede(self, attempt: int) -> None:
@@ -568,7 +575,7 @@ class HopSession:
     # --- internals ----------------------------------------------------------------------------------------------------
 
     def _adopt(self, item: _Queued) -> None:
-        """Take the upstream and next hop from a step with rows."""
+        """Update this stage's record of the previous and next nodes from a non-empty step."""
         self._latest = item.step
         self.upstream = item.source
         self._origin = item.step.plan.origin
@@ -576,7 +583,7 @@ class HopSession:
         self._next = route[1].node_id if len(route) > 1 else None
 
     def _start_next(self, now: float) -> list[Effect]:
-        """Start the next queued fill or step if this hop is not computing, or request the rows that the step lacks."""
+        """Start the next queued computation if this stage is idle, or request the inputs that it still needs."""
         if self.computing:
             return []
         if self._fills:
@@ -619,7 +626,10 @@ class HopSession:
         return ReadLog(self.session, self.layers, ticket, item.step.start, item.step.end)
 
     def _joins_step(self, fill: Fill) -> bool:
-        """Return whether to batch missing rows with the waiting step. On a spare, every run reads all weights from disk."""
+        """Return whether to compute replayed tokens and the waiting step in a single forward pass.
+
+        This is done for a stage that runs from disk, where every pass reads all weights again.
+        """
         if not (self.stage.from_disk and self._queue) or self._fills:
             return False
         step = self._queue[0].step
@@ -630,7 +640,7 @@ class HopSession:
         return step.speculative and step.key <= self._voided
 
     def _continues(self, step: Step) -> bool:
-        """Whether a speculative step may run."""
+        """Return whether a speculative step builds on the tokens that this stage has computed, and so may run."""
         drawn = len(step.plan.route) > 1 or self._sampled == (step.start, step.guess[-step.n])
         return drawn and self._held.reaches(step)
 
@@ -765,9 +775,9 @@ class HopSession:
         return self._ask_upstream(self._want, now)
 
     def _ask_for_more(self, now: float) -> list[Effect]:
-        """Ask upstream for the next missing rows, once few enough wait here.
+        """Request the next batch of missing inputs, provided that the local backlog is small enough.
 
-        Rows travel faster than they are computed, so a long session would otherwise pile up here.
+        Inputs arrive faster than they are computed, so those of a long session would otherwise accumulate in memory.
         """
         want = self._want
         has_space = sum(len(fill.rows) for fill in self._fills) <= NEED_BYTES
@@ -791,7 +801,7 @@ class HopSession:
         return ReadLog(self.session, self.layers, ticket, need.have, need.upto)
 
     def _serve_pending_needs(self, now: float) -> list[Effect]:
-        """Answer the pending `Need` requests whose rows are here now; ask upstream for the other rows."""
+        """Serve the pending `Need` requests whose tokens are now computed, and fetch the inputs for the others."""
         if not self._owed:
             return []
         effects: list[Effect] = []

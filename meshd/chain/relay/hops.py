@@ -55,9 +55,13 @@ from meshd.signals import Signal
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
 SESSION_IDLE_TIMEOUT_S: Final = 60.0
+# A session is deleted this long after the link to its entry node has closed, unless a new message arrives.
 ORPHAN_TIMEOUT_S: Final = 30.0
+# A session that has received no message for this long counts as abandoned, and may be evicted.
 ABANDONED_AFTER_S: Final = 1.5
+# This many ids of ended sessions are remembered, so that late messages for them are ignored.
 MAX_TOMBSTONES: Final = 1024
+# This limits the memory for token ids that arrive before the first step of their session.
 MAX_PENDING_TRANSCRIPT_BYTES: Final = 8 << 20
 
 
@@ -73,29 +77,30 @@ class HeldLayers(Struct, frozen=True):
 
 
 class LoggedRows(Struct, frozen=True):
-    """The rows that were read from the boundary log."""
+    """The result of reading a stage's saved output hidden states (its boundary log)."""
 
     rows: bytes
 
 
 class Missing(Struct, frozen=True):
-    """The outcome of a call that needs more than the ``have`` positions which the engine has."""
+    """The result of an engine call that failed because the engine holds only the session's first ``have`` tokens."""
 
     have: int
 
 
 class RunFailed(Struct, frozen=True):
-    """The outcome of a call that the engine refused, or during which it died."""
+    """The result of an engine call that was refused, or during which the engine process exited."""
 
     why: LossReason
     detail: str = ""
 
 
 class CachedPrefix(Struct, frozen=True):
-    """The outcome of opening a session: the engine began it with ``have`` cached positions."""
+    """The result of opening a session. ``have`` is the number of tokens whose KV state was found in a cache."""
 
     have: int
-    foreign: NodeId | None = None  # If set, this node computed some of the positions with different numerics.
+    # If set, this names a node that computed some of the cached tokens with different floating-point arithmetic.
+    foreign: NodeId | None = None
     parted_at: int = 0  # An earlier prompt matched up to this position, but left no checkpoint there.
     crowded: int = 0  # A running session had this many matching positions, but there was no memory to copy them.
     lost: str = ""  # This is the reason for a cache miss, as in `Reuse`.
@@ -105,7 +110,7 @@ Outcome = Ran | LoggedRows | Missing | RunFailed | CachedPrefix
 
 
 class _SessionHops:
-    """One session at this node: its hops by range, and its expiry time."""
+    """The state of one session on this node, including its stages (keyed by layer range) and its expiry time."""
 
     __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned", "queues", "rank", "transcript")
 
@@ -120,7 +125,7 @@ class _SessionHops:
         self.begun: dict[LayerRange, int] = {}
 
     def hear(self, now: float) -> None:
-        """Postpone the session's expiry, because a message came."""
+        """Postpone the session's expiry, because a message for it has arrived."""
         self.heard_at, self.forget_at, self.orphaned = now, now + SESSION_IDLE_TIMEOUT_S, False
 
     def abandoned(self, now: float) -> bool:
@@ -135,7 +140,10 @@ class _SessionHops:
         return any(self.begun.values()) or any(hop.have for hop in self.hops.values())
 
     def computed(self) -> Computed | None:
-        """Return the tokens and positions that the engine may keep in its prefix cache, or None for just the prompt."""
+        """Return the token ids and positions that the engine may keep in its prefix cache.
+
+        None means that the engine keeps only the prompt.
+        """
         known = self.transcript
         if known.foreign:
             return Computed()
@@ -148,7 +156,7 @@ class _SessionHops:
 
 
 def _stop_unused_spares(state: _SessionHops, step: Step) -> None:
-    """Drop the queued work of spares that the new attempt no longer uses."""
+    """Drop the queued work of stages that run from disk and are no longer on the session's route."""
     for hop in state.hops.values():
         if step.n and hop.stage.from_disk and 0 <= hop.attempt < step.attempt and hop.stage not in step.plan.route:
             hop.supersede(step.attempt)
@@ -180,7 +188,8 @@ class HopTable:
         self._tickets = itertools.count(1)
         self._sessions: dict[SessionId, _SessionHops] = {}
         self._ended: OrderedDict[SessionId, int] = OrderedDict()
-        # Transcripts that precede their first step are keyed by session and entry node, oldest first.
+        # This holds token ids that arrived before their session's first step. It is keyed by session and entry node,
+        # oldest first.
         self._expected: dict[tuple[SessionId, NodeId], Transcript] = {}
         self._queue = MemoryQueue()
 
@@ -206,11 +215,11 @@ class HopTable:
 
     @property
     def running(self) -> int:
-        """Number of sessions whose entry is alive."""
+        """The number of sessions whose entry node is still connected."""
         return sum(not state.orphaned for state in self._sessions.values())
 
     def entry_of(self, session: SessionId) -> NodeId | None:
-        """Return the session's entry, if known."""
+        """Return the session's entry node, or None if the session is unknown."""
         state = self._sessions.get(session)
         return state.entry if state else None
 
@@ -220,7 +229,7 @@ class HopTable:
         return next(iter(state.hops.values())).upstream if state and state.hops else None
 
     def receive(self, message: ChainMessage, source: NodeId, now: float) -> list[Effect]:
-        """Dispatch a message to its hop. Messages for an entry are ignored."""
+        """Dispatch a message to the stage that it addresses. Messages meant for an entry node are ignored."""
         state = self._sessions.get(message.session)
         if state is not None:
             state.hear(now)
@@ -324,7 +333,7 @@ class HopTable:
                 state.orphaned = True
 
     def tick(self, now: float) -> list[Effect]:
-        """Expire silent sessions, and retry unanswered Needs and the first run that waits for memory."""
+        """Expire idle sessions, resend unanswered `Need` requests, and retry the first computation waiting for memory."""
         effects: list[Effect] = []
         for session, state in list(self._sessions.items()):
             if now >= state.forget_at:
@@ -335,7 +344,7 @@ class HopTable:
         return [*effects, *self._queue.try_next()]
 
     def deadline(self) -> float:
-        """When `tick` next has something to do."""
+        """Return the time at which `tick` must next be called."""
         return min(
             (
                 min([state.forget_at, *(hop.deadline() for hop in state.hops.values())])
@@ -347,7 +356,7 @@ class HopTable:
     # --- internals ----------------------------------------------------------------------------------------------------
 
     def _expect(self, told: Transcribe, entry: NodeId) -> None:
-        """Keep the transcript of a session that is about to come here from another node, until its first step."""
+        """Store the token ids of a session that is moving to this node, until its first step arrives."""
         expected = self._expected
         if not told.tokens.start and told.attempt > self._ended.get(told.session, -1):
             expected[told.session, entry] = told.tokens
@@ -437,9 +446,10 @@ class HopTable:
         return [*freed, *hop.step(step, source, now)]
 
     def _retire_overlapped(self, state: _SessionHops, step: Step) -> None:
-        """End the hops of earlier attempts whose state the engine replaces for ``step``.
+        """End the stages of earlier attempts whose layers overlap those of ``step`` in the same engine.
 
-        With steps of a prompt still queued, they and the new hop would undo each other's work for ever.
+        The engine replaces their state. If they still had prefill steps queued, the old and new stages would keep
+        overwriting each other's work.
         """
         for layers, hop in list(state.hops.items()):
             is_replaced = layers != step.layers and layers.overlaps(step.layers)
@@ -459,7 +469,10 @@ class HopTable:
         return next((hop for hop in (*before, *step.plan.route[1:]) if self.has_other_kv_type(hop.node_id)), None)
 
     def _change_engine(self, state: _SessionHops, step: Step) -> list[Effect]:
-        """End a hop whose layers move between this node's disk and memory engines. Its successor restores replicated state."""
+        """End a stage whose layers are moving between this node's disk-backed and in-memory engines.
+
+        The stage that replaces it starts from the replicated KV cache.
+        """
         hop = state.hops.get(step.layers)
         stage = step.plan.route[0]
         if hop is None or not step.n or step.attempt <= hop.attempt:
@@ -529,7 +542,10 @@ class HopTable:
     # --- memory pressure ----------------------------------------------------------------------------------------------
 
     def _no_memory(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
-        """Handle a run refused for lack of memory: evict an abandoned or lower-priority session and retry, or let it wait."""
+        """Handle a forward pass that the engine refused for lack of memory.
+
+        If an abandoned or lower-priority session can be evicted, the pass is retried. Otherwise it waits or fails.
+        """
         state = self._sessions[job.session]
         waiting = {run.session for run in self._queue}
         holders = [
@@ -588,7 +604,7 @@ class HopTable:
         return effects
 
     def _stop_waiting(self, session: SessionId) -> None:
-        """Drop the waiting runs of a session's hops that have ended."""
+        """Remove from the memory queue the computations of this session's stages that have ended."""
         state = self._sessions.get(session)
         self._queue.drop(session, but=state.hops if state else ())
 
@@ -597,7 +613,10 @@ class HopTable:
     def _longest_silent(
         self, now: float, *, beside: _SessionHops | None = None, computing: bool = False
     ) -> list[SessionId]:
-        """Return the longest-silent abandoned session, if any. With ``computing``, it must have a step in the engine."""
+        """Return a list with the abandoned session that has been idle longest, or an empty list.
+
+        If ``computing`` is True, only sessions with a step in the engine are considered.
+        """
         silent = [
             (state.heard_at, session)
             for session, state in self._sessions.items()

@@ -29,7 +29,7 @@ class MemoryQueue:
     """The priority queue of runs that the engine refused for lack of memory, or that must not overtake such a run."""
 
     def __init__(self) -> None:
-        self._waiting: dict[int, _Waiter] = {}  # The key is the run's ticket.
+        self._waiting: dict[int, _Waiter] = {}  # The key is the id (ticket) of the engine call.
         self.trying: Compute | None = None  # This queued run is currently being retried in the engine.
         self.turns = 0  # This counts the retries so far.
 
@@ -57,7 +57,7 @@ class MemoryQueue:
             self.trying = run
 
     def try_next(self) -> list[Compute]:
-        """Return the highest-priority run to try in the engine; [] while another one is being tried."""
+        """Return a list with the highest-priority run to retry, or an empty list if none waits or a retry is in progress."""
         if self.trying is not None or not self._waiting:
             return []
         self.turns += 1
@@ -65,12 +65,12 @@ class MemoryQueue:
         return [self.trying]
 
     def tried(self, run: Compute) -> None:
-        """Remove the run that was tried, once the engine has answered it. If it has refused, the caller adds the run again."""
+        """Remove a run from the queue after its retry. If the engine refused it again, the caller must add it back."""
         self.trying = None
         del self._waiting[run.ticket]
 
     def drop(self, session: SessionId, *, but: Container[LayerRange]) -> None:
-        """Drop a session's runs, except those of the ranges ``but``."""
+        """Remove a session's queued runs, except those whose layer range is in ``but``."""
         ended = [run for run in self if run.session == session and run.layers not in but]
         for run in ended:
             del self._waiting[run.ticket]

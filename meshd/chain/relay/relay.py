@@ -1,6 +1,7 @@
-"""The hop side of a node: a trio shell that executes the effects of `HopTable`.
+"""Runs this node's pipeline stages, as the trio I/O layer that executes the effects of `HopTable`.
 
-Owns pending engine calls and the hops' timer. Decisions are in `hops` and `hop`, transport in `streams`.
+This module owns the pending engine calls and the stages' timer. `hops` and `hop` make the decisions, and `streams`
+transports the messages.
 """
 
 from __future__ import annotations
@@ -25,8 +26,11 @@ from meshd.inference.served import ServedModel
 from meshd.signals import Signal
 from meshd.vocabulary import FIRST_SPARE, LayerRange, ModelSpec, NodeId, Route, SessionId
 
-TICK_S: Final = 0.5  # The timer runs only while sessions exist, and can be coarse because hop timeouts are in seconds.
-KEEPALIVE_INTERVAL_S: Final = 0.1  # A spare sends keepalives at this interval while it opens a session.
+# The stages' timeouts are checked at this interval while any session exists. It can be coarse because those timeouts
+# last seconds.
+TICK_S: Final = 0.5
+# A stage that runs from disk sends keepalives to the entry node at this interval while it opens a session.
+KEEPALIVE_INTERVAL_S: Final = 0.1
 _NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any more")
 
 
@@ -81,9 +85,10 @@ class _Stepped(Struct):
 
 
 class Relay:
-    """Serves this node's layers to any entry node. ``forgotten`` is called when a session ends here.
+    """Computes this node's layers for requests from any entry node.
 
-    An active spare reduces the context length, so a node with a spare can reclaim memory (`HopTable.reclaim`).
+    ``forgotten`` is called when a session ends on this node. ``reclaim`` requests more KV cache memory
+    (`HopTable.reclaim`). It is used only while the node also runs layers from disk, which reduces its context length.
     """
 
     def __init__(
@@ -117,11 +122,11 @@ class Relay:
 
     @property
     def running(self) -> int:
-        """The number of sessions whose entry is alive."""
+        """The number of sessions whose entry node is still connected."""
         return self.hops.running
 
     def serves(self, session: SessionId) -> bool:
-        """Whether this node is a hop of ``session``."""
+        """Return whether this node runs a pipeline stage of ``session``."""
         return self.hops.entry_of(session) is not None
 
     async def run(
@@ -138,7 +143,7 @@ class Relay:
                 self._nursery = None  # The node is stopping, so no further work is started.
 
     async def _keep_time(self) -> None:
-        """Tick the hops while there are any."""
+        """Check the stages' timeouts periodically, sleeping while this node has no sessions."""
         while True:
             if not len(self.hops):
                 self._busy = trio.Event()
@@ -147,7 +152,7 @@ class Relay:
             self._carry(self.hops.tick(trio.current_time()))
 
     def deliver(self, source: NodeId, message: ChainMessage) -> None:
-        """Deliver a message to a hop, or forward it towards its entry."""
+        """Deliver a message to a local stage, or forward it if it is meant for the session's entry node."""
         if isinstance(message, ForEntry):
             entry = self.hops.entry_of(message.session)
             upstream = self.hops.upstream_of(message.session)
@@ -170,7 +175,7 @@ class Relay:
         self._carry(self.hops.unreachable(session, node, why, attempt))
 
     def reconnected(self, session: SessionId, node: NodeId) -> None:
-        """Tell the hops of ``session`` that what they have sent to ``node`` may be lost with a replaced connection."""
+        """Tell the session's stages that the connection to ``node`` was replaced, so messages may have been lost."""
         self._carry(self.hops.reconnected(session, node))
 
     def _carry(self, effects: Iterable[HopEffect | _Stepped]) -> None:
@@ -266,10 +271,10 @@ class Relay:
         self._carry(self.hops.settle(job, outcome, trio.current_time()))
 
     async def _open_spare(self, job: Begin) -> Outcome:
-        """Open a session on a spare's engine.
+        """Open a session on an engine that runs its layers from disk (a spare).
 
-        The spare may have to wake up first. That is faster than repeating the prefill, so keepalives make the entry
-        node wait.
+        The engine may have to wake up first. Waiting for that is faster than repeating the prefill, so keepalives are
+        sent to stop the entry node from timing out.
         """
 
         async def keep_waiting() -> None:

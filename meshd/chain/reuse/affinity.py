@@ -56,7 +56,7 @@ def _yielding(directory: Directory, route: Route) -> set[NodeId]:
 
 
 def holds_the_only_state(directory: Directory, route: Route) -> bool:
-    """Whether some stage of ``route`` cannot copy its KV state, and all its stages are ready for work."""
+    """Return whether ``route`` is healthy and has a stage whose KV cache cannot be transferred to another node."""
     members = [member for hop in route if (member := directory.get(hop.node_id))]
     is_ready = not any(member.last_resort for member in members)
     return is_ready and any(not member.advert.offer.layout for member in members)
@@ -72,9 +72,10 @@ def prefers_warm_route(
     cached: int,
     max_tokens: int,
 ) -> bool:
-    """Return whether the ``warm`` route, with ``cached`` of ``rows`` tokens, is at least as fast as ``cold``.
+    """Return whether to use the route ``warm``, which has part of the prompt cached, rather than ``cold``.
 
-    A route whose KV state cannot be transferred is preferred regardless of advertised speeds.
+    ``rows`` is the prompt's length and ``cached`` the cached length, in tokens. The warm route wins if it is expected
+    to be at least as fast. If its KV state cannot be transferred, it wins regardless of advertised speeds.
     """
     if outgrown(directory, warm, rows, max_tokens) or _yielding(directory, warm) - _yielding(directory, cold):
         return False

@@ -35,10 +35,13 @@ from meshd.links.codec import Position, pack, unpack_untrusted
 from meshd.system.deletion import delete_own, entries, is_real_file
 from meshd.vocabulary import LayerRange
 
-FOLDER: Final = "kv-cache"  # This path is relative to the node's state folder.
+FOLDER: Final = "kv-cache"  # This is the on-disk KV cache's folder, relative to the node's state folder.
 _SUFFIX: Final = ".span"
+# This matches the names of cache files. Unfinished files have no suffix.
 _NAME: Final = re.compile(r"[0-9a-f]{24}(\.span)?")
+# This is the length prefix of each chunk of KV state in a file.
 _LENGTH: Final = struct.Struct("<I")
+# A file ends with the length and the SHA-256 hash of its metadata.
 _FOOTER: Final = struct.Struct("<I32s")
 _MAX_METADATA_BYTES: Final = 8 << 20  # This limits a file's metadata, which includes the token ids.
 _MIN_FREE_DISK_BYTES: Final = 1 << 30  # Nothing is written if the disk has less free space than this.
@@ -63,7 +66,10 @@ class Span(Struct, frozen=True):
 
 @dataclass(slots=True, eq=False)
 class SpanFile:
-    """A span on the disk. ``used`` is the time of its last use, by the wall clock. ``sha256`` is that of ``span``."""
+    """One file of the on-disk KV cache.
+
+    ``used`` is the wall-clock time of its last use, and ``sha256`` is the hash of its metadata, ``span``.
+    """
 
     path: Path
     span: Span
@@ -85,7 +91,7 @@ class SpanFile:
                 yield _exactly(file, min(size, self.size_bytes))
 
     def touch(self, now: float) -> None:
-        """Record a use. A disk that has turned read-only still serves its files."""
+        """Update the file's time of last use. A read-only file system is not an error, because the file can still be loaded."""
         self.used = now
         try:
             os.utime(self.path, (now, now))
@@ -95,7 +101,7 @@ class SpanFile:
 
 
 def own_files(folder: Path) -> list[Path]:
-    """The files that a `SpanWriter` has made. The folder may be a link to one that has other files too."""
+    """Return the cache files that meshd created in ``folder``, which may be a symlink to a folder with unrelated files."""
     paths = (folder / path.name for path in entries(folder.resolve()))
     return list(filter(_is_own, paths))
 
@@ -114,7 +120,7 @@ def _is_own(path: Path) -> bool:
 
 
 def erase(folder: Path) -> None:
-    """Delete all conversations. Raises OSError."""
+    """Delete all files of the on-disk KV cache. Raises OSError."""
     delete_own(folder, own_files(folder))
 
 
@@ -212,9 +218,10 @@ def remove(paths: Iterable[Path]) -> None:
 
 
 def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
-    """Return, in order, the files that extend a session of ``have`` positions furthest.
+    """Return the sequence of cache files that restores the longest prefix of ``wanted``.
 
-    Each comes with the position at which its usable state ends. Files that have sliding windows are preferred.
+    The session already holds its first ``have`` tokens. Each file is paired with the token position at which its usable
+    state ends. Files that include the sliding-window layers are preferred.
     """
     reaches = [
         (file, min(file.span.end, file.span.transcript.shared(wanted))) for file in files if file.span.end > have
@@ -243,15 +250,16 @@ def chain_to_window(files: Sequence[SpanFile], wanted: Transcript, have: int = 0
 
 
 def snapshots_for(files: Sequence[SpanFile], wanted: Transcript) -> dict[int, SpanFile]:
-    """Return the files with a recurrent state of ``wanted``, by its position."""
+    """Return the files that hold a snapshot of recurrent state for a prefix of ``wanted``, keyed by token position."""
     snapshots = (file for file in files if file.span.start == file.span.end)
     return {file.span.end: file for file in snapshots if file.span.transcript.shared(wanted) >= file.span.end}
 
 
 def chain_to_snapshot(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
-    """Return the files to load for a model with recurrent layers.
+    """Return the cache files to load for a model with recurrent layers.
 
-    As in `chain_for`, but the list ends with the latest snapshot that the spans reach, or is empty.
+    The result is like that of `chain_for`, but ends with the latest snapshot of recurrent state that the cached KV data
+    reaches. It is empty if there is no such snapshot.
     """
     chain = chain_for(files, wanted, have)
     # The last token must be computed in order to sample the next one.

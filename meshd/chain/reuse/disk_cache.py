@@ -41,17 +41,24 @@ from meshd.vocabulary import MB, LayerRange, SessionId
 
 AUTO_BYTES: Final = 4000 * MB  # This is the default cache size, used when only system prompts are kept.
 _AUTO_DISK_DIVISOR: Final = 10  # The default size is also capped at a tenth of the disk.
-# A file's contents are held in memory alongside the session while it loads, so files are kept small.
+# One cache file holds at most about this many bytes. Files are kept small because loading one holds its contents in
+# memory alongside the session.
 SPAN_BYTES: Final = 32 * MB
+# KV state is exported from the engine and written to disk in chunks of up to this size.
 PIECE_BYTES: Final = 2 * MB
 MIN_SPEEDUP: Final = 2.0  # The cache is used only if loading is this many times as fast as recomputing.
+# A cache file is deleted when it has not been used for this long.
 MAX_UNUSED_S: Final = 30 * 86400.0
 DAILY_WRITES: Final = 2  # Writes per day are limited to this multiple of the cache size.
 SUGGEST_CACHE_S: Final = 30.0  # A prefill that takes this long triggers a suggestion to enable the cache.
-_USER_MESSAGE_TOKENS: Final = 256  # A user message is assumed to have at most this many tokens.
+# An extra snapshot of recurrent state is saved this many tokens before the end, where the last user message is assumed
+# to start at the earliest.
+_USER_MESSAGE_TOKENS: Final = 256
 _DAY_S: Final = 86400.0
 _CLEANUP_INTERVAL_S: Final = 2.0
+# Loading from disk is abandoned after this long without progress.
 _STALL_TIMEOUT_S: Final = 5.0
+# This is the numerics fingerprint (``arith``) that identifies the synthetic test model.
 _TEST_MODEL_ARITH: Final = "hash"
 _MAX_QUEUED_SAVES: Final = 32
 
@@ -79,9 +86,12 @@ class Unsaved:
 class DiskCache:
     """One node's on-disk KV cache for all its models. Run it in a nursery.
 
-    If ``most_bytes`` is 0 it keeps nothing, and if None only the system prompts of launched agents. ``tenants`` returns
-    the tenants of the known API keys, and ``mesh`` the id of the mesh key. ``is_deleted`` takes a model's digest and
-    whether it is a synthetic test model; a deleted model's conversations are removed.
+    ``most_bytes`` is the size limit, and 0 disables the cache. If it is None, the cache has a default size and stores
+    only the system prompts of coding agents that were started by ``meshd launch``.
+
+    ``tenants`` returns the tenant names of the known API keys, and ``mesh`` returns the id of the mesh key.
+    ``is_deleted`` returns whether a model has been deleted, given its digest and whether it is a synthetic test model.
+    The cache files of deleted models are removed.
     """
 
     def __init__(
@@ -107,7 +117,8 @@ class DiskCache:
         self._loading = trio.Lock()  # Loads are serialised because all of a model's files share one session id.
         self._disk = trio.CapacityLimiter(2)  # A stalled disk must not exhaust the shared thread pool.
         self._pays: dict[str, bool] = {}  # This records, per model and numerics, whether loading beats recomputing.
-        # This records, with the same key, an amount of free space that proved too small for a file.
+        # This records, per model and numerics, an amount of free cache space that turned out to be too small for
+        # another file.
         self._too_few_bytes: dict[str, int] = {}
         self._warnings: dict[str, str] = {}
         self._day_began, self._written_bytes = time.time(), 0
@@ -172,7 +183,7 @@ class DiskCache:
         return f"{engine.info.arith} {engine.info.layout} {self._mesh()}"
 
     def _files_of(self, engine: Engine, layers: LayerRange | None = None) -> list[SpanFile]:
-        """The files that this engine can load, for ``layers`` if given."""
+        """Return the cache files that ``engine`` can load. If ``layers`` is given, the files must cover those layers."""
         info, arithmetic = engine.info, self._arithmetic(engine)
         return [
             file
@@ -233,7 +244,8 @@ class DiskCache:
                         have = end
                         if engine.info.snapshot_bytes and file is not chain[-1][0]:
                             continue  # The KV data is unusable until the recurrent state is loaded too.
-                        # Otherwise keep the partial block, which the next file completes.
+                        # Free the loaded data only if all of it was restored. Otherwise it ends in a partial block,
+                        # which the next file completes.
                         if await restore(session, end) >= end:
                             engine.end_copy(session, keep=False)
                 finally:
@@ -254,9 +266,10 @@ class DiskCache:
     # --- saving -------------------------------------------------------------------------------------------------------
 
     def note(self, unsaved: Unsaved, have: int) -> None:
-        """Queue an ended session of ``have`` positions for saving, if it is long.
+        """Queue a finished session of ``have`` tokens to be saved to disk, if it is long enough.
 
-        If nothing of it is kept and the prefill was slow, suggest ``--cache-disk-mb`` in a warning.
+        If the current settings exclude the session and its prefill was slow, add a warning that suggests
+        ``--cache-disk-mb``.
         """
         if have < thresholds.SAVE_TOKENS or unsaved.transcript.foreign:
             return
@@ -344,7 +357,10 @@ class DiskCache:
         return [mark for mark in transcript.marks if mark not in held]
 
     async def _touch(self, files: list[SpanFile], transcript: Transcript, now: float) -> None:
-        """Mark a conversation's files as used, even if it was served from memory. Those that were erased are forgotten."""
+        """Mark a conversation's cache files as recently used, even if the request was served from memory.
+
+        Files that can no longer be accessed are removed from the cache.
+        """
         for file in files:
             if file.span.transcript.shared(transcript) >= min(file.span.start + 1, file.span.end):
                 try:
@@ -401,7 +417,10 @@ class DiskCache:
         return sorted(positions - held.keys(), reverse=True)
 
     async def _write(self, unsaved: Unsaved, start: int, end: int, most_bytes: int, now: float) -> SpanFile:
-        """Write the next span towards ``end``. Either all of its positions have their sliding windows, or none."""
+        """Write one cache file with the KV state from position ``start`` up to at most ``end``.
+
+        A file includes the sliding-window layers either for all of its tokens or for none.
+        """
         engine, layers, at = unsaved.engine, unsaved.layers, start
         windowless = False
         with await self._new_file() as writer:

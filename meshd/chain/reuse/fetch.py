@@ -26,7 +26,10 @@ from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import MB, LayerRange, NodeId
 
 GRACE_FRACTION: Final = 0.25  # A lookup may waste at most this fraction of the time that recomputing would take.
-STALL_S: Final = 5.0  # Twice this value must stay below the entry node's lookup timeout.
+# This caps how far a KV cache fetch may fall behind recomputation, and how long a lookup waits for peers. Twice this
+# value must stay below the entry node's lookup timeout.
+STALL_S: Final = 5.0
+# Fetched KV state is moved into the session each time that about this many bytes have arrived.
 SPAN_BYTES: Final = 8 * MB
 
 Parts = Sequence[tuple[LayerRange, KvLocation]]
@@ -89,7 +92,7 @@ class SpanFetch:
 
     @property
     def reached(self) -> int:
-        """The position that all parts have reached."""
+        """The token position up to which the KV state of every layer range has been received."""
         return min(self.end, *self.have.values())
 
     async def run(self, bring: FetchPart) -> set[NodeId]:
@@ -113,7 +116,10 @@ class SpanFetch:
         return {node} - {self._here} if self.have[slowest] < self.end else set()
 
     def explain(self, offered: int, taken: int) -> FetchFailure | None:
-        """Return why fewer positions were ``taken`` than ``offered``, or None if only block rounding is responsible."""
+        """Return why only ``taken`` of the ``offered`` cached tokens were restored.
+
+        Returns None if the difference is due only to rounding down to a whole block.
+        """
         if self.failure and taken < offered:
             return self.failure
         if offered - taken < BLOCK_TOKENS:
@@ -134,7 +140,10 @@ class SpanFetch:
         self._wake()
 
     async def arrived(self, part: LayerRange, have: int) -> bool:
-        """Record that a part has ``have`` positions, and wait for slower parts. Return False if no more is needed."""
+        """Record that ``have`` tokens of the layer range ``part`` have arrived, and wait for slower ranges to catch up.
+
+        Returns False if no more data is needed for this range.
+        """
         self._due += (have - self.have[part]) * self._info.prompt_row_s(part)
         self.have[part] = have
         self._wake()

@@ -1,7 +1,8 @@
 """Finds the nodes with free KV memory for a chat, so that cache capacity grows with the room.
 
-The planner considers only speed. It would put every chat on the fastest node, or split each across all nodes, where the
-state of some layers takes as much memory as that of all. This module does no I/O.
+The route planner considers only speed. It would put every chat on the fastest node, or divide each chat's layers among
+all nodes. Dividing them wastes memory, because a node needs as much KV memory for some of its layers as for all of
+them. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,14 +18,20 @@ from meshd.links.codec import Position, Size
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.vocabulary import ModelSpec, NodeId, Route
 
-# A new chat is split only while a node's KV usage stays below this fraction, to leave space for unsplit chats.
+# A new chat's layers are divided among several replicas only if each one's KV memory usage stays below this fraction.
+# The rest is left for chats that run on a single replica.
 MAX_USAGE_TO_SPLIT: Final = 0.5
-# Above this KV usage, a split chat moves to a single node while one still has space.
+# Above this fraction of KV memory usage, a chat that is divided among several replicas moves to a single node, if one
+# still has space.
 _MAX_USAGE_TO_STAY_SPLIT: Final = 0.6
 
 
 class KvLoad(Struct, frozen=True):
-    """A node's KV memory usage. Sessions and active chats use ``kept_bytes`` of ``total_bytes``, which fit ``tokens``."""
+    """A node's KV cache memory usage.
+
+    ``kept_bytes`` is the memory used by running sessions and active chats. ``total_bytes`` is the capacity, and
+    ``tokens`` is the same capacity in tokens.
+    """
 
     kept_bytes: Size
     total_bytes: Size
@@ -33,7 +40,10 @@ class KvLoad(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class KvSpace:
-    """Checks where a chat of ``tokens`` fits, given the nodes' reported ``loads``. Other nodes count as empty."""
+    """Checks which nodes have enough free KV cache memory for a chat of length ``tokens``.
+
+    ``loads`` holds the usage that nodes have reported. A node without a report is assumed to be empty.
+    """
 
     directory: Directory
     spec: ModelSpec
@@ -45,12 +55,12 @@ class KvSpace:
         return self.full_nodes().isdisjoint(hop.node_id for hop in route)
 
     def keeps(self, route: Route, cached: int) -> bool:
-        """Whether ``route``, which has the first ``cached`` tokens, has memory for the rest."""
+        """Return whether ``route``, which already holds the chat's first ``cached`` tokens, has memory for the remainder."""
         is_wasteful = any(self._share_with(node, cached) > _MAX_USAGE_TO_STAY_SPLIT for node in self._with_parts(route))
         return not is_wasteful and all(self._share_with(hop.node_id, cached) <= 1.0 for hop in route)
 
     def is_wasted_by(self, route: Route) -> bool:
-        """Whether ``route`` uses only a part of some node's layers, and would leave that node too little for whole chats."""
+        """Return whether ``route`` would take too much KV memory on a node that computes only some of its layers for it."""
         return any(self._share_with(node) > MAX_USAGE_TO_SPLIT for node in self._with_parts(route))
 
     def full_nodes(self) -> set[NodeId]:

@@ -1,4 +1,8 @@
-"""The long prompts at one entry, as the leaders and followers of a shared prefill (`shared_prefill.py`)."""
+"""Tracks the long prompts on one entry node, so that requests with a common prefix prefill it only once.
+
+The request that computes the prefix is the leader, and those that wait for it are its followers (see
+`shared_prefill.py`).
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.inference.schedule import ID_BYTES, same_ids
 from meshd.vocabulary import NodeId, Route
 
-_MAX_FOLLOWERS: Final = 256  # This limit applies to each leader.
+_MAX_FOLLOWERS: Final = 256  # At most this many requests can wait for one request to prefill their common prefix.
 
 
 def _block_hashes(request: GenerationRequest) -> bytes:
@@ -35,7 +39,7 @@ class PrefillLeader(Protocol):
     latest: ReadSoFar
 
     async def wait(self) -> bool:
-        """Wait for the next report. False if the leader has ended instead."""
+        """Wait for the next progress report. Returns False if the request that prefills the prefix has ended."""
         ...
 
     def release(self) -> None:
@@ -44,9 +48,10 @@ class PrefillLeader(Protocol):
 
 
 class LongPrefill:
-    """A request with a long prompt, which can lead or follow a shared prefill.
+    """The prefill progress of a long prompt, whose prefix may be shared with concurrent requests.
 
-    ``on_forks`` is called whenever ``forks`` changes.
+    ``forks`` lists the positions at which the prompts of waiting requests diverge from this one. ``on_forks`` is called
+    whenever that list changes.
     """
 
     def __init__(self, request: GenerationRequest) -> None:
@@ -55,7 +60,8 @@ class LongPrefill:
         self.forks: list[int] = []  # Prefill pauses at these positions, one for each follower.
         self.on_forks: Callable[[], None] = lambda: None
         self.leader: PrefillLeader | None = None
-        self.followed = 0  # A leader has prefilled this many tokens for this request.
+        # This many of the prompt's tokens have been prefilled by another request with the same prefix.
+        self.followed = 0
         self.cached: int | None = None  # The cached token count is None until the request's session starts.
         self.read = 0
         self.route: Route = ()
@@ -64,7 +70,10 @@ class LongPrefill:
         self.changed = trio.Event()
 
     def advance(self, read: int, cached: int | None, route: Route) -> None:
-        """Record prefill progress, and release this request's leader once its own session has started."""
+        """Record prefill progress.
+
+        Once this request's session has started, the request whose prefix it reuses is allowed to continue.
+        """
         if (read, cached, route) != (self.read, self.cached, self.route):
             self.read = read
             self.cached = cached
@@ -93,7 +102,10 @@ class LongPrefill:
         self.leave_leader()
 
     def report(self, shared: int) -> ReadSoFar:
-        """Return the report for a follower that has ``shared`` tokens of this prompt in whole blocks."""
+        """Return a progress report for a waiting request.
+
+        ``shared`` is the length of the common prefix in tokens, rounded down to whole blocks.
+        """
         if self.cached is not None and self.cached >= shared and not self.followed:
             return ReadSoFar(self.request.rank, shared, shared, (), ready=True)
         is_at_fork = self.cached is not None and self.read >= min(_fork_of(shared), len(self.request.prompt))
@@ -106,7 +118,10 @@ def _fork_of(shared: int) -> int:
 
 
 class LocalLeader:
-    """A shared-prefill leader on this entry node. It pauses at the end of the shared prefix until `release`."""
+    """A handle on a local request that is prefilling a shared prefix.
+
+    That request pauses at the end of the prefix until `release` is called.
+    """
 
     def __init__(self, prefill: LongPrefill, shared: int) -> None:
         self._prefill = prefill
@@ -115,7 +130,7 @@ class LocalLeader:
         prefill.on_forks()
 
     async def wait(self) -> bool:
-        """Wait until ``latest`` changes. False if the leader has ended instead."""
+        """Wait until the progress report ``latest`` changes. Returns False if the prefilling request has ended."""
         while (report := self._prefill.report(self.latest.shared)) == self.latest:
             if self._prefill.has_ended:
                 return False

@@ -33,9 +33,9 @@ def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Membe
 
 
 def route_over(directory: Directory, digest: str, found: Sequence[KvLocation], layers: LayerRange) -> tuple[Route, int]:
-    """Return the route over ``layers`` with the most cached positions, and their number.
+    """Return the route for ``layers`` that has the longest cached prefix, and that prefix's length in tokens.
 
-    Spares count where no replica has any.
+    Nodes that run layers from disk are considered only for layers that no in-memory replica has cached.
     """
     routable = [*directory.holders(digest), *directory.spares(digest)]
     stages = {place: member.running(place.layers) for place in found if (member := directory.get(place.node))}

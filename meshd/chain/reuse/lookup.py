@@ -47,12 +47,16 @@ REPLY_TIMEOUT_S: Final = 0.25  # A lookup normally waits this long for the peers
 LOOKUP_WAIT_FRACTION: Final = 0.05
 SLOW_PEER_BACKOFF_S: Final = 60.0  # After a fetch that was too slow, the peer is skipped for this long.
 MAX_QUERIED_PEERS: Final = 16
-MAX_LOCAL_MATCHES: Final = 4  # Several local matches are tried, because the engine may have evicted some.
+# Up to this many matching local sessions are tried, because the engine may have evicted some of them.
+MAX_LOCAL_MATCHES: Final = 4
 MAX_CONCURRENT_FETCHES: Final = 4  # This node serves at most this many fetches at once.
-# Pieces grow from the first size to the second, so that a slow link is detected early.
+# KV state is sent in chunks that double from the first size up to the second. Starting small reveals a slow link early.
 _PIECE_BYTES: Final = (128 << 10, 4 * MB)
 _SEND_TIMEOUT_S: Final = 20.0
-_MAX_MEMORY_WAIT_S: Final = 45.0  # The wait for memory must end before the hop expires the idle session.
+# A new session waits at most this long for the memory to copy a cached prefix. This must be less than the idle timeout
+# of a session.
+_MAX_MEMORY_WAIT_S: Final = 45.0
+# A session that is waiting for memory retries at this interval.
 _POLL_S: Final = 0.1
 
 _Send = Callable[[bytes], Awaitable[bool]]
@@ -165,8 +169,8 @@ class StateLookup:
             if end <= kept.have:
                 break
             ask = structs.replace(_restoring(opening, wanted, found.session, kept.have, end), running=found in running)
-            # A resume moves the old session's state instead of copying it if its entry node failed, or if both do not
-            # fit.
+            # A resumed request takes over the old session's state instead of copying it, if the old entry node has
+            # failed or there is no memory for two sessions.
             resumes = adopt and ask.running and end > wanted.prompt_len
             for move in (self._hops.orphaned(found.session), True) if resumes else (False,):
                 with contextlib.suppress(Busy):
@@ -193,7 +197,10 @@ class StateLookup:
         return structs.replace(opening, cuts_anywhere=is_exact)
 
     async def reopen(self, engine: Engine, layers: LayerRange, wanted: Transcript, session: SessionId) -> int:
-        """Open a temporary session from this node's KV state in memory; return its number of positions. The caller drops it."""
+        """Open a temporary session from the KV state in this node's memory, and return its length in tokens.
+
+        The caller must drop the session.
+        """
         opening = self._with_cuts(engine, wanted.opening(session, layers, 0))
         kept = await self._open_here(engine, opening, wanted, adopt=False)
         return 0 if kept.foreign else kept.have
@@ -280,7 +287,11 @@ class StateLookup:
         kept: CachedPrefix,
         alive: Callable[[], None],
     ) -> CachedPrefix:
-        """Extend a session with the state of ``parts`` if that saves time. On failure, it keeps what has arrived."""
+        """Fetch cached KV state into a session, if that is faster than computing it.
+
+        ``parts`` gives the source node for each layer range. If the fetch fails, the session keeps the state that has
+        already arrived.
+        """
         layers = opening.layers
         me = self._roster.self_id
         alive()
@@ -337,7 +348,7 @@ class StateLookup:
         return kept
 
     async def _pull(self, node: NodeId, ask: FetchState, take: _Send) -> None:
-        """Hand the pieces of a peer's KV state to ``take``. Raises MeshdError."""
+        """Request KV state from a peer, and call ``take`` with each chunk that arrives. Raises MeshdError."""
         stream = await (await self._links.get(node)).open(ask.message(), bulk=True)
         try:
             while (message := await stream.receive()) and await take(StatePiece.read_untrusted(message).piece):
@@ -382,7 +393,10 @@ class StateLookup:
                 engine.drop(ask.session, moved=is_sent)
 
     async def _export(self, engine: Engine, ask: FetchState, send: _Send, most_bytes: int) -> None:
-        """Open a temporary session from this node's cached KV state, and ``send`` that state in pieces. The caller drops it."""
+        """Open a temporary session from this node's cached KV state, and pass that state to ``send`` in chunks.
+
+        The caller must drop the session.
+        """
         opening = self._with_cuts(engine, ask.transcript.opening(ask.session, ask.layers, 0))
         kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
         kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)

@@ -19,6 +19,7 @@ from meshd.inference.schedule import ID_BYTES
 from meshd.links.codec import Count, Digest, HexSessionId, Packed, Position
 from meshd.vocabulary import LayerRange, Route
 
+# A reply to a cache lookup lists at most this many layer ranges.
 MAX_REPORTED_RANGES: Final = 16
 
 
@@ -80,10 +81,11 @@ class Follow(Packed, frozen=True):
 
 
 class ReadSoFar(Packed, frozen=True):
-    """A shared prefill's progress report: ``route`` has processed ``read`` of the ``shared`` tokens.
+    """A progress report for a request that is waiting for another request to prefill their common prefix.
 
-    ``ready`` tells the follower to start; ``route`` is empty if the leader found the tokens in a cache. ``heartbeat``
-    keeps changing unless the leader stalls, even during a slow chunk, a fetch or a wait for memory.
+    ``shared`` is the prefix's length in tokens, and ``read`` is how many of them ``route`` has processed. ``ready``
+    tells the waiting request to start. ``route`` is empty if the prefix was found in a cache. ``heartbeat`` keeps
+    changing unless the prefill stalls, even during a slow chunk, a fetch or a wait for memory.
     """
 
     KIND = "chain.read"

@@ -12,17 +12,22 @@ from meshd.chain.recovery import Swap
 from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
-MIN_LOOKUP_TIMEOUT_S: Final = (
-    0.25  # A lookup waits at least this long. Replies after the timeout count as cache misses.
-)
-MAX_LOOKUP_TIMEOUT_S: Final = 15.0  # The longest timeout exceeds the duration of any prefill chunk.
-_LOOKUP_WAIT_FRACTION: Final = 0.5  # A lookup waits this fraction of the expected prefill time for a busy engine.
+# This is the shortest timeout of a prefix cache lookup. Replies after the timeout count as cache misses.
+MIN_LOOKUP_TIMEOUT_S: Final = 0.25
+# This is the longest timeout of a prefix cache lookup. It exceeds the duration of any prefill chunk.
+MAX_LOOKUP_TIMEOUT_S: Final = 15.0
+# Within those limits, the timeout is this fraction of the expected prefill time, which gives a busy engine time to
+# reply.
+_LOOKUP_WAIT_FRACTION: Final = 0.5
 
 HopAddress = tuple[NodeId, LayerRange]
 
 
 class PrefixLookup:
-    """Collects the hops' prefix cache answers until ``until`` (monotonic seconds). ``prompt_s`` is the expected prefill time."""
+    """Collects the replies of a route's stages to a prefix cache lookup.
+
+    ``until`` is the deadline in monotonic seconds, and ``prompt_s`` is the expected prefill time.
+    """
 
     def __init__(self, route: Route, now: float, prompt_s: float) -> None:
         self.wait_s = min(MAX_LOOKUP_TIMEOUT_S, max(MIN_LOOKUP_TIMEOUT_S, _LOOKUP_WAIT_FRACTION * prompt_s))
@@ -76,5 +81,5 @@ class PrefixLookup:
 
     @property
     def places(self) -> Iterable[HopAddress]:
-        """The queried hops."""
+        """The node and layer range of each stage that was queried."""
         return self._kept

@@ -31,9 +31,9 @@ def has_time(directory: Directory, request: GenerationRequest) -> bool:
 
 
 class Prewarmer:
-    """Prefills the next turn of an entry's latest chat.
+    """Warms the prefix cache for the next turn of this node's most recent chat.
 
-    ``busy`` tells whether the entry has requests, and ``read`` runs one.
+    ``busy`` returns whether the node has running requests, and ``read`` runs the prefill of a request.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Prewarmer:
         nursery.start_soon(self._warm, next_turn, self._scope)
 
     def give_way(self) -> None:
-        """Cancel the prefill, because a request has come."""
+        """Cancel cache warming, because a client's request has arrived."""
         self._scope.cancel()
 
     async def _warm(self, next_turn: NextTurn, scope: trio.CancelScope) -> None:

@@ -1,4 +1,4 @@
-"""The reuse service: connects the lookup and the disk cache to the chain and to the streams of peers."""
+"""The prefix cache service, which makes cached KV state available to local pipeline stages and to peers."""
 
 from __future__ import annotations
 

@@ -33,19 +33,24 @@ from meshd.vocabulary import NodeId, NodeStatus, Route
 
 _QUERY_TIMEOUT_S: Final = 0.25  # Replies from other entry nodes are ignored after this long.
 _MAX_QUERIED_PEERS: Final = 16
-_REPORT_INTERVAL_S: Final = 1.0  # Progress is reported to a remote follower at least this often.
-_REPORT_TIMEOUT_S: Final = 3.0  # A remote leader that sends no report for this long is abandoned.
+# Prefill progress is reported at least this often to a request that is waiting on another node.
+_REPORT_INTERVAL_S: Final = 1.0
+# A request stops waiting for another node's prefill after this long without a progress report.
+_REPORT_TIMEOUT_S: Final = 3.0
 
 
 class _RemoteLeader:
-    """A leader at another entry, which reports on ``stream``."""
+    """A request on another entry node that is prefilling a shared prefix, and reports its progress on ``stream``."""
 
     def __init__(self, stream: Stream, first: ReadSoFar) -> None:
         self.stream = stream
         self.latest = first
 
     async def wait(self) -> bool:
-        """Wait for the next report. False if the leader has ended, or its entry is dead or silent."""
+        """Wait for the next progress report.
+
+        Returns False if the remote request has ended, or its node has failed or timed out.
+        """
         with trio.move_on_after(_REPORT_TIMEOUT_S), suppress(MeshdError):
             if message := await self.stream.receive():
                 self.latest = ReadSoFar.read_untrusted(message)
@@ -110,7 +115,10 @@ class SharedPrefills:
         return warm
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Report on the best leader for another entry's `Follow`, until the follower has begun or left."""
+        """Serve another entry node's `Follow` request with progress reports on the best matching local prefill.
+
+        The stream ends when the waiting request has started or disconnected.
+        """
         if leader := self._leader_here(Follow.read_untrusted(message), peer):
             try:
                 await _report(leader, stream)
@@ -122,7 +130,10 @@ class SharedPrefills:
         return best_leader(self._prefills, self._roster.self_id, ask, entry)
 
     async def _leader_elsewhere(self, ask: Follow, digest: str) -> _RemoteLeader | None:
-        """Return the best leader at the other entries of this site. They are not asked for a prompt that is mostly cached."""
+        """Ask the other entry nodes at this site for a running prefill with the same prefix, and return the best match.
+
+        The query is skipped if most of the prompt is already cached.
+        """
         unread = BLOCK_TOKENS * len(ask.blocks) // ID_BYTES - ask.least
         if ask.least > thresholds.LOCATE_TOKENS > unread:
             return None
@@ -157,7 +168,7 @@ class SharedPrefills:
 
 
 async def _report(leader: LocalLeader, stream: Stream) -> None:
-    """Send a leader's reports, also while they do not change, and then wait for the follower to begin."""
+    """Send regular prefill progress reports, even if unchanged, and then wait for the remote request to start."""
     with trio.move_on_after(_REPORT_TIMEOUT_S) as silence:
         await stream.send(leader.latest.message())
         while not leader.latest.ready:

@@ -2,15 +2,17 @@
 
 from typing import Final
 
-# From this size, the entry node queries the caches on its route. A shorter prompt has no complete block.
+# For a prompt of at least this many tokens, the entry node queries the prefix caches on its route. A shorter prompt has
+# no complete cache block.
 ASK_TOKENS: Final = 64
+# A shorter chat on a single-node route is also looked up if its prefill would take at least this long.
 ASK_S: Final = 0.1
 
-# From this size, the entry node queries the whole room for state and free memory. A shorter prompt is faster to
-# prefill.
+# For a prompt of at least this many tokens, the entry node asks the whole room for cached KV state and free memory. A
+# shorter prompt is faster to prefill.
 LOCATE_TOKENS: Final = 256
 
-# Prompts that take at least this long wait for each other to share a prefill.
+# Concurrent requests wait to share the prefill of a common prefix only if their prefill would take at least this long.
 SHARE_S: Final = 0.25
 
 # Prompts of at least this length are remembered, to explain later cache misses.
@@ -25,6 +27,7 @@ WAIT_TOKENS: Final = 256
 # A hop sets a cache breakpoint if it must recompute at least this many previously seen tokens.
 MARK_TOKENS: Final = 256
 
-# A conversation is saved to disk at the first size, and again whenever it has grown by the second.
+# A conversation's KV cache is saved to disk once it has this many tokens.
 SAVE_TOKENS: Final = 512
+# A saved conversation is extended on disk whenever it has grown by this many tokens.
 APPEND_TOKENS: Final = 256

@@ -1,4 +1,4 @@
-"""An entry's search for the route that has KV state of a request."""
+"""Finds the route whose nodes have already cached part of a request's KV state (a warm route)."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from meshd.chain.transcript import Transcript
 from meshd.directory import Roster
 from meshd.vocabulary import ModelSpec, NodeId, Route
 
+# The routes of this many interrupted prefills are remembered, so that a retry can continue on the same route.
 _MAX_UNFINISHED_PREFILLS: Final = 256
 
 
@@ -36,7 +37,10 @@ COLD: Final = WarmRoute((), 0)
 
 
 class WarmRoutes:
-    """Finds the warm routes of one entry's requests. ``states`` finds cached state in the room, once it is set."""
+    """Finds routes that have cached KV state for this node's requests.
+
+    The lookups go through ``states``, and are disabled while it is None.
+    """
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
@@ -46,7 +50,7 @@ class WarmRoutes:
         self.states: StateSource | None = None
 
     def is_worth_sharing(self, spec: ModelSpec, request: GenerationRequest) -> bool:
-        """Whether a prompt is long and slow, and the nodes can begin it from the state of another request."""
+        """Return whether a prompt is long and slow enough to share its prefill, and the nodes support that."""
         if not self._is_long(request):
             return False
         copying = [member for member in self._roster.directory.holders(spec.digest) if member.advert.offer.layout]
@@ -89,7 +93,7 @@ class WarmRoutes:
             self._unfinished.popitem(last=False)
 
     def take_last_try(self, spec: ModelSpec, request: GenerationRequest) -> Route:
-        """Remove and return the route of `keep_for_retry`; () if there is none."""
+        """Remove and return the route on which this prompt's prefill was interrupted, or an empty tuple."""
         return self._unfinished.pop(_retry_key(spec, request), ())
 
 

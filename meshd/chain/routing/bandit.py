@@ -69,7 +69,9 @@ def _team_key(digest: str, hops: Route) -> str:
 # because one may have a bad cable. Penalties only rank routes and never leave a request without one. Each report prunes expired
 # pairs.
 
+# After one node fails to reach another, routes avoid that link for this long.
 PENALTY_S: Final = 30.0
+# At most this many penalised links are tracked.
 _MAX_PAIRS: Final = 4096
 
 
@@ -90,7 +92,7 @@ class Penalties:
         self._until = {pair: until for pair, until in self._until.items() if pair[1] != node}
 
     def pair(self, reporter: NodeId, node: NodeId, now: float) -> bool:
-        """Whether ``reporter`` should not send to ``node`` now."""
+        """Return whether the link from ``reporter`` to ``node`` is currently penalised."""
         return now < self._until.get((reporter, node), now)
 
     def nodes(self, now: float) -> frozenset[NodeId]:
@@ -102,7 +104,10 @@ class Penalties:
         return frozenset(node for node, reporters in seen.items() if reporters >= 2)
 
     def touched(self, now: float) -> frozenset[NodeId]:
-        """Return the nodes that any reporter lost. They rank last when the sender is not yet known."""
+        """Return the nodes that at least one other node has recently failed to reach.
+
+        They are ranked last when it is not yet known which node would send to them.
+        """
         return frozenset(node for (_, node), until in self._until.items() if now < until)
 
 
@@ -111,7 +116,10 @@ class Penalties:
 
 
 def pinned_route(directory: Directory, digest: str, num_layers: int, pinned: tuple[NodeId, ...]) -> Route:
-    """Build a pinned route: each hop runs from the previous end to the end of its node's range. Raises BadRoute."""
+    """Build a route through the nodes that the client specified.
+
+    Each stage starts where the previous one ended, and runs to the last layer that its node holds. Raises BadRoute.
+    """
     at = 0
     hops: list[Hop] = []
     for node_id in pinned:
@@ -154,9 +162,9 @@ def _why_not(member: Member) -> str:
 def candidate_rows(
     directory: Directory, digest: str, candidates: Sequence[Candidate], shares: Sequence[float]
 ) -> list[dict[str, Any]]:
-    """Return the routing table's row for each candidate, best prior first.
+    """Return a routing table row for each candidate route, in descending order of advertised speed.
 
-    ``shares`` are unrounded, so that the column sums to 1.
+    ``shares`` holds each route's probability of being chosen. The values are not rounded, so that they sum to 1.
     """
     proven = [c.arm.tps for c in candidates if c.arm.status == "proven" and c.arm.tps is not None]
     best = max(proven, default=0.0)
@@ -185,10 +193,13 @@ def _row(directory: Directory, digest: str, candidate: Candidate, share: float, 
 
 # --- the planner ------------------------------------------------------------------------------------------------------
 
+# The planner chooses among at most this many routes, those with the best advertised speeds.
 MAX_CANDIDATES: Final = 8
-# An idle room has no load to spread, so this high exponent sends nearly every request to the fastest route.
+# In an idle room, routes are weighted by their speed raised to this power. There is no load to spread, so nearly every
+# request should take the fastest route.
 _IDLE_ALPHA: Final = 16.0
-# A split route is judged after this many samples, since the first has a cold draft model and texts vary.
+# A route that divides the layers among several replicas is tried until its decayed sample count reaches this value. One
+# sample is not enough, since the draft model starts cold and texts vary.
 _SPLIT_TRIALS: Final = 4.5
 # Each unhealthy hop scales a route's prior speed by this factor, so the route is listed but rarely best.
 _UNHEALTHY_HOP_FACTOR: Final = 0.1
@@ -204,7 +215,8 @@ class _ModelRouting:
     found: list[Route] = field(default_factory=list)
     begun: Counter[Route] = field(default_factory=Counter)
     turns: RoundRobin = field(default_factory=RoundRobin)
-    split: Split | None = None  # This is the most recent split route that was worth trying.
+    # This is the most recent promising route that divides the layers among several replicas.
+    split: Split | None = None
 
 
 class BanditPlanner:
@@ -313,7 +325,10 @@ class BanditPlanner:
         return cover(holders, layers, self._rng, cost)
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
-        """Penalise the link from ``reporter`` to ``node`` for 30 s, and ``node`` itself once two reporters lost it."""
+        """Penalise the link from ``reporter`` to ``node`` for 30 s.
+
+        If two different nodes report ``node``, all routes through it are penalised.
+        """
         self._last_now = now
         self._penalties.report(node, reporter, now)
 
@@ -340,7 +355,11 @@ class BanditPlanner:
         ttft_s: float = 0.0,
         paces: Mapping[NodeId, Pace] | None = None,
     ) -> None:
-        """Record the outcome. The speed goes to the route that ran; a replaced route counts as failed."""
+        """Record a request's outcome.
+
+        Its speed is credited to the route ``ran``, which produced the tokens. If that differs from the planned route,
+        the planned route is counted as having failed.
+        """
         self._last_now = now
         for hop in route.hops:
             left = self._outstanding.get(hop.node_id, 0) - 1
@@ -349,7 +368,9 @@ class BanditPlanner:
             else:
                 self._outstanding.pop(hop.node_id, None)
         if any(hop.from_disk for hop in route.hops):
-            return  # A route over spares could share its statistics key with an in-memory route.
+            # Record nothing for a route that runs from disk, since an in-memory route could have the same statistics
+            # key.
+            return
         planned = arm_key(route.digest, route.hops)
         produced = arm_key(route.digest, ran) if ran else planned
         if failed or produced != planned:
@@ -376,7 +397,7 @@ class BanditPlanner:
         return report_of(self._stats.measured(), now)
 
     def dump(self, now: float) -> dict[str, Any]:
-        """Statistics as plain data, for the state folder."""
+        """Return the route statistics as plain data, to be saved in the state folder."""
         return self._stats.dump(now)
 
     def load(self, data: object, now: float) -> None:
@@ -396,7 +417,7 @@ class BanditPlanner:
     def _spares(
         self, directory: Directory, digest: str, holders: Iterable[Holder], layers: LayerRange, now: float
     ) -> list[Holder]:
-        """Return the spares, each trimmed to a part of ``layers`` that none of the ``holders`` has."""
+        """Return the nodes that can run layers from disk, each limited to a part of ``layers`` that no holder has in memory."""
         return [
             replace(spare, layers=part)
             for gap in missing((holder.layers for holder in holders), layers)
@@ -466,7 +487,10 @@ class BanditPlanner:
         *,
         now: float,
     ) -> tuple[Route, str] | None:
-        """The fastest route and its mode, if idle replicas could share the request; else None."""
+        """Choose a route for a request whose layers could be divided among idle replicas.
+
+        Returns the route and its selection mode, or None if the normal route selection should be used.
+        """
         model = self._routing_of(digest)
         is_quiet = not (self._outstanding or any(each.health.in_flight for each in directory.peers if each.routable))
         if not (is_quiet or work.is_long):
@@ -502,10 +526,10 @@ class BanditPlanner:
         return candidates[index].hops, mode
 
     def _busy_nodes(self, directory: Directory, last: Split | None, work: RequestShape) -> set[NodeId]:
-        """Return the busy nodes that a long prompt's split route should avoid.
+        """Return the nodes that are too busy to take part in the prefill of a long prompt.
 
-        A much shorter request running on the ``last`` split, such as an agent's request for a title, does not make its
-        nodes busy.
+        ``last`` is the most recent route that divided the layers among replicas. A much shorter request on that route,
+        such as an agent's request for a title, does not make its nodes count as busy.
         """
         entries = {member.node_id for member in directory.peers if member.health.in_flight}
         computing = {node for node, member in directory.members.items() if entries and member.health.queue_depth}
@@ -517,7 +541,10 @@ class BanditPlanner:
     def _split_candidate(
         self, directory: Directory, digest: str, split: Split, holders: Sequence[Holder], now: float
     ) -> Candidate:
-        """Return a split route as a candidate. Its prior is its first node's speed alone, times the split's gain."""
+        """Build the `Candidate` for a route that divides the layers among several replicas.
+
+        Its prior speed is the speed of its first node working alone, multiplied by the expected speedup.
+        """
         (candidate,) = self._scored(directory, digest, [split.hops], holders, now)
         first = next(holder for holder in holders if holder.node_id == split.hops[0].node_id)
         alone_tps = tokens_per_s(first.layer_ms, len(first.layers))
@@ -582,7 +609,10 @@ class BanditPlanner:
 
 
 def _unavailable(directory: Directory, digest: str, gaps: list[LayerRange]) -> StageUnavailable:
-    """Return the error that names the missing layers; ``pending`` when nodes that are being probed would fill all of them."""
+    """Return the error that names the missing layers.
+
+    It is marked ``pending`` if nodes that are still being verified would cover all of them.
+    """
     probed = [
         m.advert.offer.layers
         for m in directory.members.values()
@@ -595,15 +625,16 @@ def _unavailable(directory: Directory, digest: str, gaps: list[LayerRange]) -> S
 
 
 def _health_penalty(member: Member, penalised: bool) -> float:
-    """Return a member's health penalty as a hop. Members with higher values are tried later.
+    """Return the routing penalty for a member's health. Members with higher values are tried later.
 
-    A jammed node responds late, and a lost one may not respond at all. A node that gossip suspects is tried last.
+    An overloaded node responds late, whereas an unreachable one may not respond at all. A node that the gossip failure
+    detector suspects is tried last.
     """
     if member.state is NodeStatus.SUSPECT:
         return 2 * UNREACHABLE_PENALTY
     if penalised:
         return UNREACHABLE_PENALTY
-    if member.health.yielding:  # Prefer even a jammed replica to a device that its owner is using.
+    if member.health.yielding:  # Prefer even an overloaded replica to a device that its owner is using.
         return 2 * SLOW_PENALTY
     return SLOW_PENALTY if member.last_resort else 0.0
 

@@ -12,7 +12,7 @@ from meshd.vocabulary import NodeId
 
 
 def black_hole_among(nodes: Iterable[NodeId], member_of: Callable[[NodeId], Member | None]) -> str:
-    """Return an error's cause if a link between two of ``nodes`` or their gateways is a black hole, else ""."""
+    """Return an error message if a link among ``nodes`` and their gateways drops large packets, and otherwise ""."""
     ends = list(filter(None, map(member_of, sorted(nodes))))
     gateways = filter(None, (member_of(end.gateway) for end in ends if end.gateway))
     adverts = {member.node_id: member.advert for member in (*ends, *gateways) if member.is_here}

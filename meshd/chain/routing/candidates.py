@@ -1,10 +1,10 @@
-"""Route search: candidate chains over the whole model, covers of a lost range, and their speed prior.
+"""Searches for routes through the whole model or through a failed stage's layers, and estimates their speed.
 
-Randomness is an argument and only breaks ties, so that entries do not all pick the same replica.
+Randomness is passed in and only breaks ties, so that entry nodes do not all pick the same replica.
 
-A hop runs from the previous hop's end to the end of its node's range. So a node with 0..40 serves 22..40 after a 0..22 hop, and
-no node appears twice. Up to `MAX_ENUMERATED_ROUTES` routes are listed in full.
-A larger room yields `MIN_SAMPLED_ROUTES` to `MAX_ENUMERATED_ROUTES` routes over as
+A stage runs from the end of the previous stage to the last layer that its node holds. For example, a node that holds
+0..40 computes 22..40 after a stage for 0..22, and no node appears twice. If there are at most `MAX_ENUMERATED_ROUTES`
+routes, all are listed. In a larger room, `MIN_SAMPLED_ROUTES` to `MAX_ENUMERATED_ROUTES` routes are sampled to cover as
 many different nodes as possible.
 """
 
@@ -21,18 +21,19 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 MAX_ENUMERATED_ROUTES: Final = 64
 MIN_SAMPLED_ROUTES: Final = 16
+# This is the routing cost of using an overloaded node.
 SLOW_PENALTY: Final = 1.0
-UNREACHABLE_PENALTY: Final = 1000.0  # This penalty outweighs any number of slow hops on a route.
+# This is the routing cost of using a node that may have failed. It outweighs any number of overloaded nodes on a route.
+UNREACHABLE_PENALTY: Final = 1000.0
 _SEARCH_EDGE_BUDGET: Final = 50_000  # One search visits about this many edges, which takes about 20 ms.
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A node that may serve layers.
+    """A node that holds layers and can be used in a route.
 
-    ``doubt`` is its health penalty: 0, `SLOW_PENALTY` (jammed) or `UNREACHABLE_PENALTY` (suspect or penalised).
-    Nodes with a penalty are a
-    last resort.
+    ``doubt`` is its health penalty. It is 0 for a healthy node, `SLOW_PENALTY` for an overloaded one, and
+    `UNREACHABLE_PENALTY` for one that may have failed. Nodes with a penalty are used only as a last resort.
     """
 
     node_id: NodeId
@@ -48,14 +49,15 @@ class Holder:
         return self.doubt > 0.0
 
     def hop(self, start: int, limit: int) -> Hop:
-        """Return this node's hop from ``start`` as far as it holds layers, not past ``limit``."""
+        """Return a stage on this node from layer ``start`` to the end of its layers or to ``limit``, whichever is lower."""
         return Hop(self.node_id, LayerRange(start, min(self.layers.end, limit)), self.generation)
 
 
 def routes(holders: Sequence[Holder], num_layers: int, rng: Random) -> list[Route]:
-    """Return routes over the whole model: the best first, then those over the least used nodes, to spread the load.
+    """Return routes through the whole model, starting with the best.
 
-    All of them if there are at most `MAX_ENUMERATED_ROUTES`, else some that differ in as many nodes as possible.
+    Later routes favour the least used nodes, to spread the load. If there are more than `MAX_ENUMERATED_ROUTES` routes,
+    the result is a sample that covers as many different nodes as possible.
     """
     graph = _Graph(_shuffled(holders, rng), LayerRange(0, num_layers))
     if graph.count() == 0:
@@ -210,7 +212,8 @@ def _ordered(found: list[Route], layer_ms: dict[NodeId, float]) -> list[Route]:
 # measured to advertised speed. A route's prior is that of its slowest hop, the bottleneck under load. Missing or
 # invalid values count as `UNKNOWN_LAYER_MS`.
 
-UNKNOWN_LAYER_MS: Final = 5.0  # This is a slow laptop's decode time per layer. It only needs to be plausible.
+# This decode time per layer is assumed for a node that advertises no valid speed. It is typical of a slow laptop.
+UNKNOWN_LAYER_MS: Final = 5.0
 _MIN_LAYER_MS: Final = 1e-4
 # The ratio of measured to advertised speed is clamped to this range, to limit the effect of outliers.
 _SPEED_RATIO_BOUNDS: Final = (0.01, 4.0)
@@ -227,7 +230,7 @@ def layer_ms(member: Member, own_outstanding: int = 0, *, own: bool = False) -> 
 
 
 def idle_layer_ms(member: Member) -> float:
-    """Return the milliseconds per layer and decode row while the member has no other work."""
+    """Return a member's decode time per layer and token, in milliseconds, when it has no other work."""
     claimed = member.advert.capability.layer_ms_1
     unknown = not math.isfinite(claimed) or claimed <= 0.0
     base = UNKNOWN_LAYER_MS if unknown else max(claimed, _MIN_LAYER_MS)

@@ -28,7 +28,9 @@ class GoneHolder:
     host: str
     layers: LayerRange
     gone_s: float | None
-    is_remote: bool = False  # It was reached over the internet, so the path may have failed and not the device.
+    # This is True if the device was reached over the internet, so the network path may have failed rather than the
+    # device.
+    is_remote: bool = False
 
     def words(self, *, address: bool) -> str:
         where = f" ({self.host})" if address and self.host else ""
@@ -81,13 +83,19 @@ def gone_report(gone: Sequence[GoneHolder]) -> GoneReport | UnsetType:
 
 
 def black_hole_of_model(directory: Directory, digest: str) -> str:
-    """Return an error's cause if there is an MTU black hole among this node and those that hold or load a model, else ""."""
+    """Return an error message if a link between the nodes serving a model drops large packets, and otherwise "".
+
+    The check covers this node and the nodes that hold or are loading the model.
+    """
     holders = (peer.node_id for peer in directory.focused(digest).peers if peer.advert.offer.assigned)
     return black_hole_among({directory.self_id, *holders}, directory.get)
 
 
 def explained(error: StageUnavailable, directory: Directory, digest: str) -> StageUnavailable:
-    """Return ``error`` with a cause and remedy added, unless it has one. Addresses are omitted, since guests see it."""
+    """Return ``error`` with a cause and a remedy added, unless it already names a cause.
+
+    Network addresses are omitted, because guest users can see the message.
+    """
     if error.has_cause:
         return error
     gone = gone_holders(directory, digest, error.missing)

@@ -19,9 +19,14 @@ from typing import Final
 from meshd.chain.routing.stats import MAX_ARMS, MIN_SAMPLE_WEIGHT, Arm, ArmView
 from meshd.vocabulary import NodeId
 
+# Peers' reports about a route are trusted for this many requests, after which this node measures it itself.
 MAX_UNMEASURED_REQUESTS: Final = 32
+# A speed reported by peers is clamped to within this factor of this node's own outdated measurement.
 MAX_DEVIATION_FACTOR: Final = 4.0
-MAX_WEIGHT: Final = 4.0  # With this cap, a sample expires after at most three half-lives.
+# The sample weight that a peer claims is capped at this value, so that its report expires after at most three
+# half-lives.
+MAX_WEIGHT: Final = 4.0
+# Route statistics are kept from at most this many peers.
 MAX_REPORTERS: Final = 32
 MAX_SAMPLES: Final = 64  # One report carries at most this many routes.
 ROUTE_HASH_BYTES: Final = 8
@@ -49,7 +54,7 @@ def report_of(arms: Iterable[tuple[str, Arm]], now: float) -> list[RouteSample]:
 
 
 class PeerRouteStats:
-    """The latest report of each entry, and how many requests have relied on them."""
+    """The latest route statistics from each peer, and the number of requests that have relied on them."""
 
     def __init__(self, half_life_s: float) -> None:
         self._half_life_s = half_life_s
@@ -57,7 +62,7 @@ class PeerRouteStats:
         self._spent: dict[str, int] = {}
 
     def merge(self, reporter: NodeId, samples: Iterable[RouteSample], now: float) -> None:
-        """Replace an entry's report. An empty one removes it."""
+        """Replace the route statistics stored for ``reporter``. If ``samples`` is empty, they are deleted."""
         self._reports.pop(reporter, None)
         if by_route := {sample.route: sample for sample in samples}:
             self._reports[reporter] = now, by_route

@@ -1,4 +1,4 @@
-"""Persists route statistics: loaded as stale at start, saved every minute and at shutdown."""
+"""Saves route statistics every minute and at shutdown, and loads them at start-up, marked as stale."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from meshd.system.state_folder import write_whole
 
 FILE: Final = "routes.json"
 SAVE_INTERVAL_S: Final = 60.0
+# A statistics file that is larger than this is ignored.
 MAX_BYTES: Final = 1 << 20
 
 

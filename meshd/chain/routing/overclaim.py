@@ -1,9 +1,9 @@
-"""Overclaim detection: compares each node's measured speed with its advertised `Capability.layer_ms_1`.
+"""Detects nodes that are much slower than they advertise in `Capability.layer_ms_1`.
 
-The ratio is claimed over measured milliseconds. It is the median of the last 20 unjammed hops, so one outlier has no effect, and
-is unknown before that. A node below a third overclaims: it is flagged, and routing and the election use its measured speed.
-
-This module does no I/O.
+A node's speed ratio is its advertised time per layer divided by the measured time. The median of the last 20
+measurements is used, so one outlier has no effect, and the ratio is unknown until there are 20. Measurements taken
+while the node is overloaded are left out. A node with a ratio below one third is flagged, and routing and layer
+assignment then use its measured speed. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,12 +17,17 @@ from typing import Final
 from meshd.directory import Member
 from meshd.vocabulary import Advert, GpuMemory, LayerRange, NodeId
 
+# A node's speed is judged by the median of this many recent measurements.
 SAMPLE_WINDOW: Final = 20
+# A node is flagged if its measured speed is below this fraction of its advertised speed.
 OVERCLAIM: Final = 1 / 3
-MIN_TOKENS: Final = 8  # Shorter responses are ignored, because prefill dominates their timing.
+MIN_TOKENS: Final = 8  # Responses with fewer tokens than this are not measured, because prefill dominates their timing.
+# Measurements are kept for at most this many nodes.
 MAX_NODES: Final = 1024
 Run = tuple[int, int]
-_MIN_RATIO: Final = 0.01  # The ratio has a floor, since zero would imply an infinite time per layer.
+# This is the lower limit on the ratio of measured to advertised speed, since zero would imply an infinite time per
+# layer.
+_MIN_RATIO: Final = 0.01
 
 
 def as_delivered(member: Member) -> Advert:
@@ -49,7 +54,11 @@ class Overclaims:
     def add(
         self, node: NodeId, run: Run, layers: LayerRange, *, compute_ms: float, claimed_ms: float, tokens: int
     ) -> None:
-        """Record a hop: mean ``compute_ms`` per token over ``layers``, ``claimed_ms`` per layer. Ignored without a claim."""
+        """Record the measured speed of one stage of a request.
+
+        ``compute_ms`` is the mean time per token for all of ``layers``, and ``claimed_ms`` is the advertised time per
+        layer. The sample is ignored if the node advertises no speed.
+        """
         if tokens < MIN_TOKENS or not compute_ms > 0.0 or not claimed_ms > 0.0:
             return
         known, ratios = self._seen.get(node, (run, deque[float](maxlen=SAMPLE_WINDOW)))
@@ -61,6 +70,6 @@ class Overclaims:
         self._seen[node] = run, ratios
 
     def ratio(self, node: NodeId, run: Run) -> float | None:
-        """Return measured over claimed speed for this run; None with too few samples."""
+        """Return the ratio of measured to advertised speed for the engine instance ``run``, or None if samples are too few."""
         known, ratios = self._seen.get(node, (run, deque[float]()))
         return median(ratios) if known == run and len(ratios) == SAMPLE_WINDOW else None

@@ -22,7 +22,10 @@ class PlannedRoute:
 
 
 class Planner(Protocol):
-    """Chooses routes from a directory and learns from their outcomes. Pure: time and randomness are passed in."""
+    """Chooses routes from the member directory, and learns from their outcomes.
+
+    A planner does no I/O; time and randomness are passed in.
+    """
 
     @property
     def running(self) -> Mapping[NodeId, int]:
@@ -39,7 +42,11 @@ class Planner(Protocol):
         work: RequestShape | None = None,
         now: float,
     ) -> PlannedRoute:
-        """Return a route for a new request. With ``work``, it may be a split. Raises StageUnavailable(missing) or BadRoute."""
+        """Return a route for a new request.
+
+        If the request's sizes are given in ``work``, the route may divide the layers among several replicas. Raises
+        StageUnavailable or BadRoute.
+        """
         ...
 
     def replace(
@@ -53,15 +60,18 @@ class Planner(Protocol):
         now: float,
         spares: bool = False,
     ) -> Route | None:
-        """Return hops over exactly ``layers`` without the nodes in ``avoid``, or None.
+        """Return replacement stages that cover exactly ``layers`` without using the nodes in ``avoid``, or None.
 
-        Penalised nodes rank last, and nodes with the same numerics (``arith``) first. With ``spares``, spares run the
-        layers that no replica has.
+        Penalised nodes rank last, and nodes with the same numerics (``arith``) rank first. If ``spares`` is True,
+        layers that no replica has in memory may be run from disk.
         """
         ...
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
-        """Penalise the link from ``reporter`` to ``node`` for 30 s, and ``node`` itself once two reporters lost it."""
+        """Penalise the link from ``reporter`` to ``node`` for 30 s.
+
+        If two different nodes report ``node``, all routes through it are penalised.
+        """
         ...
 
     def clear_penalties(self, node: NodeId) -> None:
@@ -92,7 +102,7 @@ class Planner(Protocol):
         ...
 
     def table(self, directory: Directory, names: Mapping[str, str], *, now: float) -> dict[str, Any]:
-        """The body of ``/v1/routing``. ``names`` are model names by digest."""
+        """Return the response body of ``/v1/routing``. ``names`` maps model digests to model names."""
         ...
 
     def dump(self, now: float) -> dict[str, Any]:

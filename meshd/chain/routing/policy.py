@@ -26,9 +26,8 @@ from typing import Final
 from meshd.chain.routing.stats import ArmView
 from meshd.vocabulary import Route
 
-EQUAL_SPEED_RATIO: Final = (
-    0.8  # Measurements are noisy, so a route with this fraction of another's speed counts as equally fast.
-)
+# A route with at least this fraction of another's speed counts as equally fast, because measurements are noisy.
+EQUAL_SPEED_RATIO: Final = 0.8
 # This looser ratio applies if either route is unmeasured, since advertised speeds are rougher.
 EQUAL_ADVERTISED_RATIO: Final = 0.5
 
@@ -73,7 +72,7 @@ class RouteDistribution:
     weights: tuple[float, ...]
 
     def shares(self) -> list[float]:
-        """The probability of each candidate; sums to 1."""
+        """Return the probability of choosing each candidate route. The values sum to 1."""
         shares = [(1.0 - self.explore) * weight for weight in self.weights]
         if self.scouted is not None:
             shares[self.scouted] += self.explore
@@ -93,7 +92,7 @@ class RoundRobin:
         self._owed: dict[Route, float] = {}
 
     def pick(self, routes: Sequence[Route], weights: Sequence[float]) -> int:
-        """Return the index of the route that is furthest behind its share. ``weights`` sum to 1."""
+        """Return the index of the route that has been picked least relative to its weight. ``weights`` must sum to 1."""
         self._owed = {route: self._owed.get(route, 0.0) + weight for route, weight in zip(routes, weights, strict=True)}
         index = max((i for i, weight in enumerate(weights) if weight), key=lambda i: self._owed[routes[i]])
         self._owed[routes[index]] -= 1.0
@@ -137,7 +136,10 @@ def _least_running(candidates: Sequence[Candidate]) -> list[int]:
 
 
 def _is_equal(one: Candidate, other: Candidate) -> bool:
-    """Whether ``one`` is at least about as fast as ``other``: as measured if both routes were, else as advertised."""
+    """Return whether route ``one`` is roughly as fast as ``other``, or faster.
+
+    Measured speeds are compared if both routes have them, and advertised speeds otherwise.
+    """
     if one.arm.tps is None or other.arm.tps is None:
         return one.prior_tps >= EQUAL_ADVERTISED_RATIO * other.prior_tps
     return one.arm.tps * one.arm.success >= EQUAL_SPEED_RATIO * other.arm.tps * other.arm.success

@@ -24,7 +24,9 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.vocabulary import NodeId, NodeStatus
 
+# This is the kind of message that requests a peer's route statistics.
 PULL: Final = "routes.pull"
+# This is the minimum time between two requests for the same peer's route statistics.
 PULL_INTERVAL_S: Final = 5.0
 
 _EXCHANGE_TIMEOUT_S: Final = 5.0
@@ -81,7 +83,10 @@ class RouteShareService:
                 self._changed = trio.Event()
 
     def _take_due(self, directory: Directory, now: float) -> list[_Run]:
-        """Return the peers to ask now. The report of a refused or blocked peer is dropped; a dead one's only ages."""
+        """Return the peers whose route statistics should be fetched now.
+
+        Statistics from a rejected or blocked peer are deleted, whereas those from a failed peer are left to expire.
+        """
         runs = []
         for member in directory.peers:
             if member.admitted is False:

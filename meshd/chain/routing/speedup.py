@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+# Replicas of a whole model divide one request into at most this many pipeline stages.
 MAX_STAGES: Final = 8
 HOP_OVERHEAD_S: Final = 0.002  # Each daemon on a route adds this much overhead to a step.
-DEFAULT_ACCEPTANCE_RATE: Final = (
-    0.7  # This is the typical acceptance rate on prose for a small draft model of the same family.
-)
+# This is the typical acceptance rate on prose for a small draft model of the same family.
+DEFAULT_ACCEPTANCE_RATE: Final = 0.7
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,9 +31,10 @@ def token_s(stage_s: Sequence[float], links_s: float, chance: float, guess_s: fl
 
 
 def of_one_more(alone_s: Sequence[float], hop_s: float = 0.0) -> Speedup:
-    """Return the speedup from adding one more device like the fastest to replicas of the whole model.
+    """Estimate the speedup from adding one device to a group of replicas that each hold the whole model.
 
-    ``alone_s`` is each replica's time per token on its own.
+    The new device is assumed to match the fastest replica. ``alone_s`` holds each replica's time per token when it
+    works alone.
     """
     now, then = (sorted(team)[:MAX_STAGES] for team in (alone_s, [*alone_s, min(alone_s)]))
     return Speedup(_best_token_s(now, hop_s) / _best_token_s(then, hop_s), _stage_s(now) / _stage_s(then))

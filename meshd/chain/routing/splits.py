@@ -20,19 +20,26 @@ from meshd.directory import Directory, Member
 from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, Stride, boundaries_of
 
 TYPICAL_RESPONSE_TOKENS: Final = 128
-MIN_SPEEDUP: Final = 1.1  # A split must promise at least this speedup, because advertised speeds are rough.
+# A request's layers are divided among replicas only if the expected speedup is at least this factor, because advertised
+# speeds are rough.
+MIN_SPEEDUP: Final = 1.1
+# Dividing a request among replicas must also save at least this many seconds.
 MIN_SAVING_S: Final = 0.25
+# The check for free KV memory assumes a response of at most this many tokens.
 _LONG_RESPONSE_TOKENS: Final = 1024
+# A prompt with at least this many uncached tokens may be prefilled on all idle nodes, even in a busy room.
 _LONG_PROMPT_TOKENS: Final = 1024
 # Moving the shard boundaries must give this speedup, because cached state is tied to them.
 _MIN_REPARTITION_SPEEDUP: Final = 1.03
+# This is the weight of a new sample in the moving average of a node's time per layer.
 _EWMA_WEIGHT: Final = 0.5
-_MEASURED_TOLERANCE: Final = 1.2  # Measurements of identical devices differ by up to this factor.
-# Advertised speeds come from a benchmark of a few milliseconds, so they differ by up to this factor.
+# Measured speeds within this factor are treated as equal, because identical devices vary by that much.
+_MEASURED_TOLERANCE: Final = 1.2
+# Advertised speeds within this factor are treated as equal, because they come from a benchmark of only a few
+# milliseconds.
 _ADVERTISED_TOLERANCE: Final = 1.5
-_ADVERTISED_PREFILL_TOLERANCE: Final = (
-    2.0  # Advertised prefill speeds may differ by this factor if the decode speeds agree.
-)
+# If two nodes decode equally fast, their advertised prefill speeds are treated as equal within this wider factor.
+_ADVERTISED_PREFILL_TOLERANCE: Final = 2.0
 _MTP_DRAFTS_PER_STEP: Final = 2  # An MTP head typically drafts this many tokens per step in flight.
 
 HeadGain = Callable[[Sequence[float], float, float, float], float]
@@ -54,10 +61,10 @@ class DraftEstimate:
 
 @dataclass(frozen=True, slots=True)
 class RequestShape:
-    """A request's size for planning a split: ``prompt_len`` tokens, prefilled in chunks of ``chunk_rows``.
+    """The sizes of a request that are needed to divide its layers among several replicas.
 
-    ``stride`` gives the allowed shard boundaries, and the output head costs as much per token as ``head_layers``
-    layers.
+    The prompt has ``prompt_len`` tokens, and is prefilled in chunks of ``chunk_rows`` tokens. ``stride`` gives the
+    allowed shard boundaries, and the output head costs as much per token as ``head_layers`` layers.
     """
 
     prompt_len: int
@@ -66,7 +73,7 @@ class RequestShape:
     stride: Stride = 1
     head_layers: float = 0.0
     guessing: DraftEstimate = DraftEstimate()  # The default is immutable, so it can be shared.
-    cached: int = 0  # Some route has this many prompt tokens cached.
+    cached: int = 0  # This is the number of prompt tokens that are already cached in the room.
 
     @property
     def is_long(self) -> bool:
@@ -76,9 +83,10 @@ class RequestShape:
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """A split route that is expected to be ``gain`` times as fast as the route that it replaces.
+    """A route on which replicas of the same layers each compute a part of them, as a pipeline.
 
-    ``for_prompt`` is True if most of the gain comes from prefilling the ``prompt_len`` tokens.
+    ``gain`` is the expected speedup over the route that it replaces. ``for_prompt`` is True if most of that gain comes
+    from prefilling the ``prompt_len`` tokens.
     """
 
     hops: Route
@@ -129,14 +137,20 @@ class _Replica:
 
     @classmethod
     def of(cls, member: Member, measured: Pace) -> _Replica:
-        """Return a member with its measured speeds. A missing one is derived from the other by the advertised ratio."""
+        """Create a replica record from a member and its measured prefill and decode speeds.
+
+        If only one speed was measured, the other is derived from it using the ratio of the advertised speeds.
+        """
         claim = member.advert.capability
         rows_a_token = 64 * claim.layer_ms_1 / (claim.layer_ms_64 or claim.layer_ms_1)
         each_s = measured.token_s or measured.row_s * rows_a_token or idle_layer_ms(member) / 1000
         return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s), has_read=bool(measured.row_s))
 
     def beside(self, fastest: _Replica) -> _Replica:
-        """Return this replica with its times snapped to those of ``fastest`` if close, so noise moves no shard boundary."""
+        """Return this replica with its times set equal to those of ``fastest`` where they are close.
+
+        This stops measurement noise from moving the shard boundaries.
+        """
         decodes_alike = _snapped(self.pace.token_s, fastest.pace.token_s, _ADVERTISED_TOLERANCE) == fastest.pace.token_s
         claims_alike = _ADVERTISED_PREFILL_TOLERANCE if decodes_alike else _ADVERTISED_TOLERANCE
         row_s = _snapped(self.pace.row_s, fastest.pace.row_s, _MEASURED_TOLERANCE if self.has_read else claims_alike)
@@ -152,7 +166,7 @@ def _snapped(value: float, to: float, within: float) -> float:
 
 
 def head_layers(spec: ModelSpec) -> float:
-    """The size of the model's head, counted in layers."""
+    """Return the size of the model's output head as a multiple of the size of one layer."""
     return spec.head_bytes / max(1, spec.layer_bytes[-1])
 
 
@@ -170,10 +184,10 @@ def can_split(member: Member) -> bool:
 def best_split(
     members: Sequence[Member], work: RequestShape, paces: Mapping[NodeId, Pace] | None = None, last: Route = ()
 ) -> Split | None:
-    """Return the fastest split route over ``members``, or None if none gains enough.
+    """Return the fastest way to divide a request's layers among ``members``, or None if none gains enough.
 
-    All members must pass `can_split`. The ``last`` split is kept while it is nearly as good. All stages have the
-    fastest node's numerics, so the tokens match what it would generate alone.
+    All members must pass `can_split`. The previous route, ``last``, is kept while it is nearly as good. All stages have
+    the fastest node's numerics, so the tokens match what that node would generate alone.
     """
     team = [_Replica.of(member, (paces or {}).get(member.node_id, Pace())) for member in members]
     plain = replace(work, guessing=DraftEstimate())  # Ignoring drafts makes the estimate cheaper.
@@ -201,10 +215,10 @@ def best_split(
 def sharded_split(
     directory: Directory, idle: Sequence[Member], usual: Route, work: RequestShape, paces: Mapping[NodeId, Pace]
 ) -> Split | None:
-    """Return the fastest-prefilling split of a sharded model, or None if it barely beats the ``usual`` route.
+    """Return the route that prefills a sharded model fastest by using the ``idle`` replicas too.
 
-    For example, two ``idle`` replicas of each half of a model prefill as four stages. All stages have the usual route's
-    numerics.
+    For example, two replicas of each half of a model can prefill as four stages. All stages have the same numerics as
+    the ``usual`` route. Returns None unless the new route is clearly faster than that one.
     """
     stages = [directory.members[hop.node_id] for hop in usual]
     if not all(member.advert.capability.layer_ms_1 > 0 for member in stages):
@@ -230,7 +244,10 @@ def sharded_split(
 
 
 def _partition_within_ranges(team: Sequence[_Replica], num_layers: int, stride: Stride) -> Route:
-    """Return the route with the fastest prefill bottleneck, with nodes in layer order, or () if there is none."""
+    """Return the route that minimises the prefill time of its slowest stage, or an empty tuple if there is none.
+
+    Nodes are used in the order of the layers that they hold.
+    """
     boundaries = boundaries_of(num_layers, stride)
     held = [(layers, each) for each in team if (layers := each.member.advert.offer.layers)]
     best: dict[int, tuple[float, Route]] = {0: (0.0, ())}  # The key is the layer at which a partial route ends.
@@ -244,7 +261,10 @@ def _partition_within_ranges(team: Sequence[_Replica], num_layers: int, stride: 
 
 
 def _if_faster(hops: Route, new: tuple[float, float], old: tuple[float, float], work: RequestShape) -> Split | None:
-    """Return ``hops`` as a split if its ``new`` prefill and decode times beat the ``old`` ones by enough."""
+    """Return a `Split` for ``hops`` if it is sufficiently faster than the route that it would replace, or None.
+
+    ``new`` and ``old`` are the two routes' prefill and decode times.
+    """
     if sum(old) < max(MIN_SPEEDUP * sum(new), sum(new) + MIN_SAVING_S):
         return None
     for_prompt = old[0] - new[0] > old[1] - new[1]
@@ -252,9 +272,9 @@ def _if_faster(hops: Route, new: tuple[float, float], old: tuple[float, float], 
 
 
 def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
-    """Return up to two routes with equal stage times: one balanced for decoding, and one for prefill.
+    """Return up to two routes whose stages take equally long, one balanced for decode and one for prefill.
 
-    The second ignores the output head, which only a prompt's last row passes.
+    The prefill route ignores the output head, because only the prompt's last token goes through it.
     """
     stages = list(team)
     # The first stage is a poor place for the draft model (see `draft_peers.ranked_places`).
@@ -268,7 +288,7 @@ def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
 
 
 def _partition(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[float], stride: Stride) -> Route:
-    """Divide the layers so that all stages take equally long; () if some node would get no layer.
+    """Divide the layers so that all stages take equally long. Returns () if a node would get no layers.
 
     ``more_s`` is each stage's time for work other than its layers.
     """
@@ -297,22 +317,29 @@ def _head_draft_s(last: _Replica, work: RequestShape) -> float:
 
 
 def _drafter_of(team: Sequence[_Replica], work: RequestShape) -> NodeId | None:
-    """Return the stage that would run the draft model; None if there is none, or a node outside the route can."""
+    """Return the node in ``team`` that would run the draft model.
+
+    Returns None if there is no draft model, or if a node outside the route can run it.
+    """
     drafters = work.guessing.nodes
     return drafters[0] if drafters and set(drafters) <= {each.member.node_id for each in team} else None
 
 
 def outgrown(directory: Directory, route: Route, prompt_len: int, max_tokens: int) -> bool:
-    """Whether ``route`` is a split that lacks the memory for this request, as when a chat has grown since its first turn."""
+    """Return whether ``route`` divides the layers among replicas that lack the KV memory for this request.
+
+    That can happen when a chat has grown since its first turn.
+    """
     team = [member for hop in route if (member := directory.get(hop.node_id)) and can_split(member)]
     return len(team) == len(route) > 1 and not _fits(team, prompt_len, max_tokens)
 
 
 def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
-    """Return whether every node of a split has enough KV memory for the request.
+    """Return whether every node has enough KV memory when the request's layers are divided among ``team``.
 
-    Each part's state takes as much memory as the whole model's, and instant failover needs a standby to hold two parts.
-    An older release must hold all parts, because it never finishes a prefill whose hops are merged.
+    Each stage's KV state takes as much memory as the whole model's would, and instant failover needs a node to hold two
+    stages. A node with an older release must have space for all stages, because it cannot finish a prefill whose stages
+    are merged.
     """
     tokens = prompt_len + min(max_tokens, _LONG_RESPONSE_TOKENS)
     offers = (member.advert.offer for member in team)

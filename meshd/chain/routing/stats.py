@@ -15,18 +15,23 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+# A route's statistics are deleted when it has not been used for this long.
 IDLE_EXPIRY_S: Final = 86_400.0
+# Statistics are kept for at most this many routes (the arms of the bandit).
 MAX_ARMS: Final = 512
+# A route's measured speed counts as outdated once its decayed sample count falls below this value.
 MIN_SAMPLE_WEIGHT: Final = 0.5
 _MAX_HISTORY_WEIGHT: Final = 3.0  # The existing average weighs at most this many samples against a new one.
+# This topology epoch marks a route that has not been measured since the daemon started.
 _NO_EPOCH: Final = -1
 
 
 @dataclass(slots=True)
 class Arm:
-    """One route's speed and failure statistics: an arm of the bandit.
+    """The speed and failure statistics of one route, which is one arm of the multi-armed bandit.
 
-    ``mass`` and ``failures`` are as of ``at``; ``epoch`` is that of the last sample.
+    ``mass`` and ``failures`` are decaying counts of samples and failures, last updated at the time ``at``. ``epoch`` is
+    the topology epoch in which the last sample was taken.
     """
 
     at: float

@@ -22,16 +22,21 @@ if TYPE_CHECKING:
 
 FORMATS: Final = ("PNG", "JPEG", "WEBP", "AVIF", "GIF", "BMP")
 MAX_PIXELS: Final = 64_000_000
-MAX_JPEG_PIXELS: Final = 256_000_000  # Phone cameras have up to 200 megapixels.
-MAX_ASPECT: Final = 200  # With a larger aspect ratio, the short side would be scaled to zero.
+# JPEG files have a higher pixel limit, because phone cameras have up to 200 megapixels.
+MAX_JPEG_PIXELS: Final = 256_000_000
+# Images with a larger aspect ratio than this are rejected, because their short side would be scaled to zero.
+MAX_ASPECT: Final = 200
 MAX_OUTPUT_PIXELS: Final = 2048 * 2048  # Images are downscaled to this size, since no projector uses more pixels.
 MAX_MEMORY_BYTES: Final = 1280 << 20
+# An error has this value in ``param`` if decoding the image needs more memory than was allowed.
 NEEDS_MEMORY: Final = "memory"
 _PROCESS_BYTES: Final = 32 << 20  # Python and Pillow themselves use this much memory.
 # These are the peak bytes per pixel. WebP and AVIF decoding makes four copies.
 _PIXEL_BYTES: Final = {"JPEG": 4, "MPO": 4, "WEBP": 18, "AVIF": 18}
-# The limit on PNG metadata is generous because Photoshop stores megabytes of edit history there.
+# This limits the size of a PNG's text metadata. It is generous because Photoshop stores megabytes of edit history
+# there.
 _METADATA_BYTES: Final = 16 << 20
+# These patterns recognise unsupported file formats, so that the error message can name them.
 _OTHER_FORMATS: Final = {
     "HEIC": rb"(?s).{4}ftyp(hei|mif1)",
     "TIFF": rb"II\*\0|MM\0\*",
@@ -95,7 +100,10 @@ def _opened(data: bytes) -> PillowImage:
 
 
 def _background(image: PillowImage) -> str:
-    """Return a background colour that contrasts with the pixels next to transparent areas: white, unless some are light."""
+    """Return a background colour that contrasts with the pixels bordering transparent areas.
+
+    It is white by default, black if some of those pixels are light, and grey if there are both light and dark ones.
+    """
     from PIL import ImageChops, ImageFilter  # noqa: PLC0415  # see `_load`
 
     alpha = image.getchannel("A")
@@ -125,7 +133,7 @@ def _grey_of_8_bits(image: PillowImage) -> PillowImage:
 
 
 def _check_memory(image: PillowImage, full_size: tuple[int, int], file_bytes: int, memory_bytes: int) -> None:
-    """Raise CallerError unless the process's peak stays within ``memory_bytes``."""
+    """Raise CallerError if decoding the image is estimated to need more than ``memory_bytes`` at its peak."""
     pixels = image.width * image.height
     kept = min(pixels, MAX_OUTPUT_PIXELS)
     each = _PIXEL_BYTES.get(image.format or "", 8 if image.has_transparency_data or image.mode.startswith("I") else 5)

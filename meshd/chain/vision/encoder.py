@@ -16,7 +16,7 @@ from meshd.inference.text.worker.serve import RequestHandler, serve
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.projector import Projector
 
-_MEMORY_BYTES: Final = 2 << 30  # This limit is in addition to the projector's weights.
+_MEMORY_BYTES: Final = 2 << 30  # The encoder process may use this much memory in addition to the projector's weights.
 
 
 def _load(folder: str, threads: str) -> RequestHandler:

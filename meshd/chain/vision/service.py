@@ -46,12 +46,16 @@ from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId
 
+# Decoding an image file into pixels may take at most this long.
 DECODE_TIMEOUT_S: Final = 30.0
-ENCODE_TIMEOUT_S: Final = 1800.0  # The timeout allows for a large projector on a single-board computer.
+# Computing an image's embeddings may take this long, which allows for a large projector on a single-board computer.
+ENCODE_TIMEOUT_S: Final = 1800.0
 SILENCE_TIMEOUT_S: Final = 3.0  # A peer that is silent for this long during encoding counts as lost.
+# This limits the number of images in this node's encoding queue.
 MAX_JOBS: Final = 16
 # One message may take this long to transfer, provided that the peer still answers pings.
 _TRANSFER_TIMEOUT_S: Final = 60.0 + MAX_PICTURE_BYTES / (256 << 10)
+# Expired images are removed from the cache at this interval.
 _EXPIRY_INTERVAL_S: Final = 60.0
 
 _T = TypeVar("_T")
@@ -261,8 +265,8 @@ class VisionService:
     async def _decode(self, data: bytes) -> wire.Pixels:
         """Decode an image file in the decoder process.
 
-        The memory plan reserves nothing for the decoder. It uses idle memory, and stops the encoder to use its memory
-        if that is not enough.
+        No memory is reserved for the decoder, so it first tries with the node's unused memory. If that is not enough,
+        the encoder process is stopped to free more.
         """
         idle_bytes = self._idle_bytes()
         try:
@@ -333,9 +337,10 @@ class VisionService:
 
 
 def encoders(directory: Directory, digest: str, sha256: str) -> dict[NodeId, str]:
-    """Return the nodes that offer a projector, mapped to its hash, in the order to try them for this image.
+    """Return the nodes that can encode images, each mapped to the hash of its vision projector.
 
-    Faster devices come first, and devices of similar speed share the images by rendezvous hashing.
+    The nodes are in the order in which to try them for this image. Faster devices come first, and images are spread
+    over devices of similar speed by rendezvous hashing.
     """
     members = [each for each in directory.replicas(LayerRange(0, 1), digest) if each.advert.offer.projector]
     fastest = min((each.advert.capability.layer_ms_64 for each in members), default=0.0) or math.inf

@@ -96,7 +96,7 @@ class BleChannel:
         return await self._handle(await self._bus.receive())
 
     async def _handle(self, message: Message) -> list[bytes]:
-        """Answer a call or read a signal; return the beacons in it. Raises LocalError if the adapter is lost."""
+        """Handle a D-Bus method call or signal, and return any beacons in it. Raises LocalError if the adapter is lost."""
         if message.header.message_type is MessageType.method_call:
             await self._bus.send(self._reply(message))
             return []
@@ -127,9 +127,9 @@ class BleChannel:
         await self._call(new_method_call(adapter, "StartDiscovery"))
 
     async def _call(self, call: Message) -> Any:
-        """Return the body of the reply. Raises LocalError.
+        """Make a D-Bus method call, and return the body of its reply. Raises LocalError.
 
-        jeepney's router would match replies for us, but in 0.9 it raises when it is cancelled.
+        Replies are matched here because the router in jeepney 0.9 raises an error when it is cancelled.
         """
         method, serial = _field(call, HeaderFields.member), next(self._bus.outgoing_serial)
         with trio.move_on_after(_CALL_TIMEOUT_S):
@@ -148,7 +148,7 @@ class BleChannel:
         return {"ManufacturerData": ("a{qv}", {_COMPANY: ("ay", self._sealed)})}
 
     def _reply(self, call: Message) -> Message:
-        """Answer a call to our advertisement. Raises LocalError when BlueZ withdraws it."""
+        """Return the reply to a D-Bus call on our advertisement object. Raises LocalError if BlueZ withdraws it."""
         # The intervals are milliseconds. The default of 1.28 s is longer than a beacon stays current.
         properties = {"Type": ("s", "broadcast"), "MinInterval": ("u", 200), "MaxInterval": ("u", 300), **self._data()}
         match _field(call, HeaderFields.member), *call.body:
