@@ -157,9 +157,8 @@ class Trace(Struct, frozen=True, array_like=True):
     filled: Position
     windows: bool
     copied: Position = 0  # This many positions were restored from a replicated KV cache.
-    standbys: Annotated[
-        tuple[tuple[HexNodeId, LayerRange], ...], Meta(max_length=MAX_STANDBYS)
-    ] = ()  # The standbys are included only when they change.
+    # The standbys are included only when they change.
+    standbys: Annotated[tuple[tuple[HexNodeId, LayerRange], ...], Meta(max_length=MAX_STANDBYS)] = ()
     others: Count = 0
 
 

@@ -107,7 +107,7 @@ def _described_by_psutil(adapters: list[ifaddr.Adapter]) -> list[Interface]:
     Windows identifies an adapter by GUID and keeps its address while it is unplugged. The readable name comes from the
     address entry.
     """
-    import psutil  # noqa: PLC0415 - installed only where there is no /sys
+    import psutil  # noqa: PLC0415 - psutil is installed only where there is no /sys
 
     try:
         down = {name for name, stats in psutil.net_if_stats().items() if not stats.isup}
@@ -173,9 +173,8 @@ def _ranked(bound: Endpoint, present: Iterable[Interface], *, link_local: bool) 
         if address.version == wildcard and not (address.is_loopback or address.is_unspecified or address.is_multicast)
     ]
     usable = [each for each in found if not each[-1].is_link_local]
-    if (
-        not usable and link_local and wildcard == 4
-    ):  # Only IPv4 falls back to link-local. An IPv6 link-local address would need the peer's interface name.
+    # Only IPv4 falls back to link-local. An IPv6 link-local address would need the peer's interface name.
+    if not usable and link_local and wildcard == 4:
         usable = found
     ranked = sorted(usable, key=lambda each: (*each[:-1], str(each[-1])))
     return tuple(dict.fromkeys(Endpoint(str(address), bound.port) for *_, address in ranked))

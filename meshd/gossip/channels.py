@@ -18,7 +18,7 @@ class DiscoveryChannel(Protocol):
 
     @property
     def state(self) -> str:
-        """One line for ``/status``, which shows it under the channel's name."""
+        """A one-line description of the channel's state, which ``/status`` shows under the channel's name."""
         ...
 
     def announce(self, addresses: tuple[Endpoint, ...]) -> None:
@@ -28,10 +28,10 @@ class DiscoveryChannel(Protocol):
     async def run(
         self, found: Callable[[Sequence[Endpoint]], None], gone: Callable[[Sequence[Endpoint]], None]
     ) -> None:
-        """Report numeric mesh addresses as they appear and disappear, until cancelled.
+        """Report other nodes' IP addresses and mesh ports as they appear and disappear, until cancelled.
 
-        Call ``found`` and ``gone`` in trio's thread. Repeats and this node's own addresses are harmless. An exception ends the
-        daemon, so show trouble in `state` instead.
+        ``found`` and ``gone`` must be called in trio's thread. It is harmless to report duplicates or this node's own
+        addresses. An exception terminates the daemon, so report errors through `state` instead.
         """
         ...
 

@@ -94,12 +94,12 @@ class GossipCore:
     # --- queries
 
     def deadline(self) -> float:
-        """Return when ``tick`` is due. ``tick(deadline())`` always advances it."""
+        """Return the time at which ``tick`` must next be called. After that call, the deadline is always later."""
         return self._room.timers.deadline()
 
     @property
     def live_peers(self) -> int:
-        """The number of alive or suspect members, this node not counted."""
+        """The number of alive or suspect members, excluding this node."""
         return self._room.live_peers
 
     @property
@@ -109,7 +109,7 @@ class GossipCore:
 
     @property
     def forged(self) -> int:
-        """The number of statements dropped for a bad signature."""
+        """The number of membership announcements that were dropped because their signature was invalid."""
         return self._table.forged
 
     def members(self, now: float) -> list[Member]:
@@ -161,7 +161,7 @@ class GossipCore:
         return self._done(now)
 
     def withdraw(self, endpoints: Iterable[Endpoint], *, via: str) -> None:
-        """Remove seeds that their channel (mDNS) withdrew. Members are unaffected."""
+        """Remove seed addresses that the discovery channel ``via`` no longer reports. Known members are unaffected."""
         self._dialer.candidates.remove(endpoints, via)
 
     def set_advert(self, advert: Advert, now: float) -> list[Effect]:
@@ -175,7 +175,11 @@ class GossipCore:
         return self._done(now)
 
     def set_health(self, health: Health, now: float) -> list[Effect]:
-        """Record a health sample. A change of ``jammed`` is gossiped at once, and the rest is piggybacked on probes."""
+        """Record a health sample of this node.
+
+        A change of the ``jammed`` (overloaded) flag is gossiped immediately, while other values are piggybacked on
+        failure detector pings.
+        """
         self._enter(now)
         flipped = health.jammed != self._health.jammed
         self._health = health
@@ -213,7 +217,7 @@ class GossipCore:
         return self._done(now)
 
     def lost(self, node_id: NodeId, now: float) -> list[Effect]:
-        """Suspect a node at once after a hop to it failed, and notify it."""
+        """Mark a node as suspect because a request could not reach it, and notify it so that it can refute."""
         self._enter(now)
         record = self._room.records.get(node_id)
         if record is not None and record.live and not self._reach.may_blame_gateway(record, now):
@@ -242,13 +246,13 @@ class GossipCore:
         return self._done(now)
 
     def resumed(self, gap_s: float, now: float) -> list[Effect]:
-        """Recover from a sleep of ``gap_s``, which our clock may not have noticed."""
+        """Recover after the device was suspended for ``gap_s`` seconds, which the monotonic clock may not have counted."""
         self._enter(now)
         self._pause(gap_s, now)
         return self._done(now)
 
     def met(self, endpoint: Endpoint, node_id: NodeId) -> None:
-        """Record that the node answered at ``endpoint``, advertised or not."""
+        """Record that a node responded at ``endpoint``, which need not be one of its advertised addresses."""
         self._dialer.candidates.answered(endpoint, node_id)
 
     def echo(self, source: Endpoint) -> None:
@@ -262,7 +266,7 @@ class GossipCore:
         return self._done(now)
 
     def on_member_cloned(self, node_id: NodeId, source: Endpoint, now: float) -> list[Effect]:
-        """Handle a clone of a member at another address, by sending it the original's advertisement."""
+        """Handle a second device that uses a member's identity key, by sending it that member's advertisement."""
         self._enter(now)
         record = self._room.records.get(node_id)
         # Without a rate limit, two nodes that each consider the other a clone would reply to each other forever.
@@ -374,7 +378,7 @@ class GossipCore:
         self._alive(record, now)
 
     def _answered(self, record: Record, now: float) -> None:
-        """Record an answer over a link, whose handshake cannot be replayed."""
+        """Record that a member replied over its TCP link. Unlike a datagram, such a reply cannot be a replay."""
         record.answered = True
         self._alive(record, now)
 
@@ -413,15 +417,15 @@ class GossipCore:
         self._dial_clones(now)
 
     def _dial_clones(self, now: float) -> None:
-        """Dial a possible clone that gossip reported under this node's id, to see whether it is still alive."""
+        """Connect to a device that gossip has reported under this node's own id, to check whether it is still running."""
         elsewhere, self._pushpull.elsewhere = self._pushpull.elsewhere, ()
         self._refutation.knock(elsewhere, now)
 
     def _jam(self, jam: Jam, now: float) -> None:
         """Merge a gossip update about a node's ``jammed`` (overloaded) flag.
 
-        It is forwarded only if the flag changed. An update's age is fixed when it is encoded, so an echo would look
-        newer.
+        The update is forwarded only if the flag changed. Its age is fixed when it is encoded, so a copy that came back
+        from a peer would otherwise look newer.
         """
         jammed = self._room.jammed(jam.record.who)
         record = self._room.heard_health(jam.record, now)
@@ -446,7 +450,7 @@ class GossipCore:
         self._detector.accused(record)
 
     def _joined(self, record: Record, now: float) -> None:
-        """Handle a new or returning member. The first peer triggers a push-pull."""
+        """Handle a new or returning member. If it is the only live peer, start a full state sync (push-pull) immediately."""
         self._requests.met(record.node_id)
         self._sites.notice(record, now)
         if self._room.live_peers == 1:
@@ -464,11 +468,17 @@ class GossipCore:
         return self._pushpull.begin()
 
     def exchange_reply(self, peer: NodeId, data: bytes, now: float) -> tuple[bytes | None, list[Effect]]:
-        """Handle the peer's answer in a push-pull; return our next message, or None when it is over. Raises BadDatagram."""
+        """Handle the peer's reply in a push-pull sync that this node started.
+
+        Returns the next message to send (None if the sync is complete) and the resulting effects. Raises BadDatagram.
+        """
         return self._exchanged(peer, self._pushpull.reply_untrusted(data, peer, now), now)
 
     def exchange_serve(self, peer: NodeId, data: bytes, now: float) -> tuple[bytes | None, list[Effect]]:
-        """Handle a message of a push-pull that the peer started; return our answer. Raises BadDatagram."""
+        """Handle a message in a push-pull sync that the peer started.
+
+        Returns the reply and the resulting effects. Raises BadDatagram.
+        """
         return self._exchanged(peer, self._pushpull.serve_untrusted(data, peer, now), now)
 
     def _exchanged(self, peer: NodeId, answer: bytes | None, now: float) -> tuple[bytes | None, list[Effect]]:

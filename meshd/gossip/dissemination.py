@@ -64,7 +64,10 @@ class PushPull:
         return None
 
     def _elsewhere_untrusted(self, word: SignedAdvert, said: Statement) -> tuple[Endpoint, ...]:
-        """Return the addresses that a possible clone advertises and this node does not, or () if they are unknown."""
+        """Return the addresses in an advertisement with this node's id that are not this node's own.
+
+        They may belong to a cloned device. The result is empty if the advertisement is missing or invalid.
+        """
         if word.advert is None or short_hash(word.advert) != said.advert_hash:
             return ()
         try:
@@ -81,7 +84,7 @@ class PushPull:
         )
 
     def reply_untrusted(self, data: bytes, peer: NodeId, now: float) -> bytes | None:
-        """Handle a peer's answer, and return the exchange's next message; None at the end."""
+        """Handle the peer's reply, and return the next message of the exchange, or None if it is complete."""
         message = exchange_untrusted(data, peer)
         self._take(message, now)
         if message.step is not ExchangeStep.ENTRIES:
@@ -130,12 +133,12 @@ class PushPull:
                 self._table.receive_suspicion(accusation, now)
 
     def _own_signed_advert(self) -> SignedAdvert:
-        assert self._room.statement is not None  # noqa: S101 - a core has one from the start
+        assert self._room.statement is not None  # noqa: S101 - the statement is signed at start-up
         return SignedAdvert(self._room.statement.encoded, self._room.blob)
 
     def _fingerprint(self) -> bytes:
-        """Return a hash of the statements of all live members."""
-        assert self._room.statement is not None  # noqa: S101 - as above
+        """Return a hash over the signed state of all live members, with which two nodes can compare their tables."""
+        assert self._room.statement is not None  # noqa: S101 - the statement is signed at start-up
         total = int.from_bytes(self._room.statement.digest, "big")
         for record in self._room.records.values():
             if record.live and record.belief.statement is not None and not (record.wants_advert or record.doubted):
@@ -143,7 +146,10 @@ class PushPull:
         return total.to_bytes(HASH_BYTES, "big")
 
     def _versions(self) -> list[tuple[NodeId, tuple[int, int]]]:
-        """Return the statement versions to offer: ours, and those of live or departed members unless possibly stale."""
+        """Return the (epoch, incarnation) of each member whose signed state this node can offer to a peer.
+
+        The list includes this node, and leaves out dead members and records that may be stale.
+        """
         known = [
             (r.node_id, r.belief.statement.version)
             for r in self._room.records.values()
@@ -186,6 +192,7 @@ class PushPull:
 MAX_UNKNOWN_SENDERS: Final = 256
 INCOMPATIBLE_TIMEOUT_S: Final = 30.0  # An incompatible node is considered gone after this long without a packet.
 _PULL_RETRY_PERIODS: Final = 0.25  # A PULL request is repeated only after this fraction of a protocol period.
+# The reply to one PULL request consists of at most this many datagrams.
 _MAX_REPLY_DATAGRAMS: Final = 8
 
 
@@ -256,7 +263,7 @@ class AdvertRequests:
         ]
 
     def incompatible(self, now: float, via: Callable[[Endpoint], str]) -> list[Member]:
-        """Return placeholder members for incompatible nodes heard recently."""
+        """Return placeholder members for the nodes that recently sent packets with an incompatible wire version."""
         return [
             Member(
                 advert=Advert(node_id, node_id[:8], 0, 0, (s.source,), wire=s.wire),
@@ -319,7 +326,7 @@ class Broadcaster:
             self._room.timers.set(("spread", None), now + self._room.settings.spread_s)
 
     def everybody(self, word: bytes, now: float) -> None:
-        """Send a statement directly to all members."""
+        """Send an encoded gossip update directly to every member, bypassing the broadcast queue."""
         for record in self._room.compatible_members():
             for endpoint in record.endpoints()[:2]:
                 self._room.send(Kind.NEWS, endpoint, now, first=[word], riders=False)

@@ -30,20 +30,22 @@ from meshd.gossip.messages.datagrams import Datagram, Kind, SignedAdvert, Suspic
 from meshd.gossip.state import Check, GossipState
 from meshd.vocabulary import Endpoint, NodeId
 
+# This node has at most this many indirect pings outstanding on behalf of other members.
 _MAX_RELAYS: Final = 256
 _VERIFIERS: Final = 3.0  # On average, this many members probe a new suspect immediately.
 
 
 @dataclass(slots=True)
 class _Probe:
-    """A running probe. ``number`` is its timer id."""
+    """A SWIM liveness probe of one member that is in progress. ``number`` identifies its timers."""
 
     number: int
     target: NodeId
     started: float
     repeat: int = 0
     helpers: int = 0
-    # NACKs are counted per helper, because a helper sends one for every address that it tried.
+    # These are the members that were asked for an indirect ping and reported no response. A set is used because each
+    # sends one NACK per address that it tried.
     nacks: set[NodeId] = field(default_factory=set)
 
 
@@ -55,7 +57,10 @@ class _Relay:
 
 
 class SwimDetector:
-    """SWIM probing. Timer keys: ``("probe", None)``, ``("repeat" | "late" | "verdict", number)``, ``("relay", seq)``."""
+    """The SWIM failure detector, which pings members and reports those that do not respond.
+
+    Its timer keys are ``("probe", None)``, ``("repeat" | "late" | "verdict", number)`` and ``("relay", seq)``.
+    """
 
     def __init__(self, room: GossipState, accuse: Callable[[Record, float], None]) -> None:
         self._room = room
@@ -69,7 +74,7 @@ class SwimDetector:
         self._seq = room.rng.randrange(1 << 32)  # A random start prevents the replay of old acks.
 
     def start(self, now: float) -> None:
-        """Begin at a random phase, so that a room powered up together does not probe in step."""
+        """Schedule the first probe after a random delay, so that nodes that start together do not probe simultaneously."""
         self._room.timers.set(("probe", None), now + self._room.rng.random() * self._room.settings.period_s)
 
     def accused(self, record: Record) -> None:
@@ -83,7 +88,7 @@ class SwimDetector:
             self._urgent.append(record.node_id)
 
     def abandon(self, now: float) -> None:
-        """Drop running probes without a verdict, after a local pause."""
+        """Cancel all running probes without suspecting their targets, because this process was paused."""
         for probe in list(self._probes.values()):
             self._finish(probe)
         self._room.timers.set(("probe", None), now + self._room.settings.period_s * self._room.rng.random())
@@ -185,7 +190,8 @@ class SwimDetector:
             record.direct_failures += 1  # The member is alive, but our pings or its acks are being lost.
             return
         if len(probe.nacks) < probe.helpers or not probe.helpers:
-            self._room.awareness.change(1)  # The helpers did not reply either, so the fault may be local.
+            # Not all of the expected replies to the indirect pings arrived either, so the fault may be local.
+            self._room.awareness.change(1)
         self._suspected_at = now
         self._raise_suspicion(record, now)
 
@@ -219,7 +225,7 @@ class SwimDetector:
                 pass
 
     def confirm_reachable(self, node_id: NodeId) -> None:
-        """End a node's probes because TCP reached it, and count a direct UDP failure."""
+        """Complete a node's running probes because it responded over TCP, and count that the direct UDP ping failed."""
         for probe in [p for p in self._probes.values() if p.target == node_id]:
             self._confirm_indirectly(probe)
 

@@ -13,6 +13,7 @@ from meshd.directory import Member
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 
 _MAX_PUBLIC_ADDRESSES: Final = 8
+# This many following ports are tried if a router has mapped the preferred external port to another host.
 _FALLBACK_PORTS: Final = 3
 
 
@@ -50,7 +51,10 @@ class PublicAddressTracker:
         return list(dict.fromkeys((*unheard, *self._remembered)))
 
     def lost_home(self, peers: Sequence[Member]) -> Endpoint | None:
-        """If all peers are gone, return a public address whose node is not known to have stopped. Otherwise return None."""
+        """Return the public address of a home network with which this node seems to have lost contact, or None.
+
+        That requires all peers to be dead or departed, and the address's node not to be known to have stopped.
+        """
         if any(peer.state not in (NodeStatus.DEAD, NodeStatus.LEFT) for peer in peers):
             return None
         stopped = {peer.node_id for peer in peers if _has_stopped(peer)}

@@ -25,12 +25,17 @@ from meshd.gossip.addresses import advertised, interfaces, is_literal
 from meshd.vocabulary import Endpoint, NodeId, is_node_id
 
 SERVICE: Final = "_meshd._udp.local."
+# After an error, mDNS is restarted after this delay.
 RETRY_S: Final = 60.0
-_MAX_ADDRESSES: Final = 8  # An mDNS response must fit in one packet.
+# At most this many addresses are announced or accepted per node, because an mDNS response must fit in one packet.
+_MAX_ADDRESSES: Final = 8
+# Resolving a discovered service to its addresses may take at most this long.
 _INFO_TIMEOUT_MS: Final = 2000
 _CLOSE_TIMEOUT_S: Final = 2.0
 _MAX_DISCOVERED_PEERS: Final = 256
+# The multicast test (`survey`) listens for responses for this long.
 SURVEY_S: Final = 2.0
+# The multicast test sends this many queries on each interface.
 _SURVEY_QUERIES: Final = 2
 # These are the mDNS port, the PTR record type, the IN class and the maximum packet size.
 _PORT, _PTR, _IN, _LONGEST = 5353, 12, 1, 9000
@@ -71,7 +76,7 @@ class MdnsChannel:
         self._changed.set()
 
     async def run(self, found: Found, gone: Found) -> None:
-        """Announce this node and report others until cancelled; never raises for anything the network does."""
+        """Announce this node and report discovered nodes until cancelled. Network errors are retried and never raised."""
         while True:
             self._changed = trio.Event()
             session = _Session(self._node_id, self._bound, self._addresses, self._listener(found, gone))
@@ -79,7 +84,7 @@ class MdnsChannel:
                 await trio.to_thread.run_sync(session.open, abandon_on_cancel=True)
                 self._fault, self._running = None, True
                 await self._changed.wait()
-            except Exception as error:  # noqa: BLE001 - zeroconf raises many kinds; none may stop the node
+            except Exception as error:  # noqa: BLE001 - no zeroconf error may stop the node
                 self._fault = _reason(error)
                 _log.warning("mDNS is unavailable: %s", self._fault)
                 with trio.move_on_after(RETRY_S):
@@ -135,13 +140,13 @@ class _Session:
         self._closed = False
 
     def open(self) -> None:
-        """Announce and browse. Probing the name first takes about a second."""
+        """Register this node's mDNS service and start browsing for peers. The check for name conflicts takes about a second."""
         with self._in_use:
             if not self._closed:
                 self._open()
 
     def _open(self) -> None:
-        import zeroconf  # noqa: PLC0415 - 6 MB and 60 ms that a node without mDNS saves
+        import zeroconf  # noqa: PLC0415 - importing lazily saves 6 MB and 60 ms when mDNS is off
 
         logging.getLogger("zeroconf").addFilter(_without_traceback)
 
@@ -161,7 +166,7 @@ class _Session:
         self._browser = zeroconf.ServiceBrowser(self._zeroconf, SERVICE, handlers=[self._browsed])
 
     def close(self) -> None:
-        """Unregister and stop the threads, once `open` is done."""
+        """Unregister the mDNS service and stop zeroconf's threads, after waiting for `open` to finish."""
         with self._in_use:
             self._closed = True
             if self._browser is not None:
@@ -172,8 +177,11 @@ class _Session:
                 self._zeroconf.close()
 
     def _browsed(self, zeroconf: Any, service_type: str, name: str, state_change: Any) -> None:
-        """Handle a change, in zeroconf's browser thread. Requests run concurrently: one for a dead node times out."""
-        import asyncio  # noqa: PLC0415 - as in `_open`
+        """Handle a service that was added, updated or removed. This runs in zeroconf's browser thread.
+
+        Services are resolved concurrently, because resolving a failed node's service blocks until it times out.
+        """
+        import asyncio  # noqa: PLC0415 - this is imported only when mDNS is used
 
         if (request := self._requests.pop(name, None)) is not None:
             request.cancel()
@@ -186,7 +194,7 @@ class _Session:
 
     async def _ask(self, instance: Any, service_type: str, name: str) -> None:
         """Resolve an mDNS service name to its addresses."""
-        import zeroconf  # noqa: PLC0415 - as in `_open`
+        import zeroconf  # noqa: PLC0415 - this is imported only when mDNS is used
 
         info = zeroconf.ServiceInfo(service_type, name)
         if not await info.async_request(instance, _INFO_TIMEOUT_MS) or info.port is None:
@@ -198,11 +206,12 @@ class _Session:
 
 
 async def survey(bound: Endpoint) -> list[str]:
-    """Test multicast for a node without peers. Returns a line of packet counts per interface, after `SURVEY_S`.
+    """Test whether multicast works, to diagnose a node that finds no peers.
 
-    The query enumerates all services, so printers and phones answer too. Any answer shows that multicast works.
+    The test takes `SURVEY_S`, and returns one line of packet counts per interface. The query enumerates all mDNS
+    services, so printers and phones respond too. Any response shows that multicast works.
     """
-    import zeroconf  # noqa: PLC0415 - as in `_open`
+    import zeroconf  # noqa: PLC0415 - this is imported only when mDNS is used
 
     question = zeroconf.DNSOutgoing(0)
     question.add_question(zeroconf.DNSQuestion("_services._dns-sd._udp.local.", _PTR, _IN))
@@ -249,22 +258,22 @@ def _multicast_on(sock: trio.socket.SocketType, name: str, host: str) -> tuple[s
 
 
 def _without_traceback(record: logging.LogRecord) -> bool:
-    """Strip tracebacks: a down interface needs only one log line."""
+    """Remove the traceback from a zeroconf log record, because one line is enough to report an interface that is down."""
     record.exc_info = None
     return True
 
 
 async def _close(session: _Session) -> None:
-    """Close with a short timeout: multicast may not deliver the goodbye anyway."""
+    """Close a zeroconf session. The timeout is short, because the mDNS goodbye packet may be lost anyway."""
     with trio.CancelScope(deadline=trio.current_time() + _CLOSE_TIMEOUT_S, shield=True):
         try:
             await trio.to_thread.run_sync(session.close, abandon_on_cancel=True)
-        except Exception as error:  # noqa: BLE001 - as when it opens
+        except Exception as error:  # noqa: BLE001 - no zeroconf error may stop the node
             _log.warning("mDNS did not close well: %s", _reason(error))
 
 
 def _interfaces(bound: Endpoint, zeroconf: Any) -> Any:
-    """Return the interfaces for zeroconf: the one that is bound, or all."""
+    """Return the interfaces that zeroconf should use: the bound IP address if it is specific, and otherwise all."""
     if is_literal(bound.host) and not ipaddress.ip_address(bound.host).is_unspecified:
         return [bound.host]
     return zeroconf.InterfaceChoice.All

@@ -27,7 +27,9 @@ from meshd.vocabulary import WIRE, Advert, Endpoint, Health, NodeId, NodeStatus,
 # so updates may arrive in any order, repeatedly and by any path. Only the member's own signed statement with a higher
 # incarnation clears a suspicion.
 
-MAX_ACCUSERS: Final = 8  # Keeping the lowest ids makes the truncation independent of merge order.
+# At most this many suspecting nodes are recorded per member. The lowest ids are kept, so the result does not depend on
+# merge order.
+MAX_ACCUSERS: Final = 8
 
 
 class Rank(IntEnum):
@@ -52,17 +54,17 @@ class Belief:
 
     @property
     def standing(self) -> tuple[int, int, Rank]:
-        """The ordering key of beliefs."""
+        """The sort key that decides which of two states of a member overrides the other."""
         return (self.epoch, self.incarnation, self.rank)
 
     @property
     def live(self) -> bool:
-        """Whether the member is alive or suspect: still counted, probed and talked to."""
+        """Whether the member is alive or suspect, in which case it still takes part in gossip and failure detection."""
         return self.rank <= Rank.SUSPECT
 
 
 def from_statement(statement: Statement) -> Belief:
-    """Convert a verified statement to an alive or left state."""
+    """Return the SWIM state (alive or left) that a member's verified, signed announcement declares."""
     rank = Rank.LEFT if statement.left else Rank.ALIVE
     return Belief(statement.epoch, statement.incarnation, rank, statement=statement)
 
@@ -73,16 +75,17 @@ def from_suspicion(a: SuspicionReport) -> Belief:
 
 
 def is_plausible_incarnation(incarnation: int, known: int) -> bool:
-    """Whether ``incarnation`` is plausible for a node whose newest known one is ``known``.
+    """Return whether ``incarnation`` is plausible for a node whose latest known incarnation is ``known``.
 
-    Incarnations rise by one, so a jump to half the range is forged. Accepting it would soon push the refutation, which must be
-    higher, out of range. All nodes apply this rule, so the subject refutes whatever the others accept.
+    Incarnations increase by one, so a jump to half of the number range must be forged. A refutation needs a still
+    higher number, so accepting such jumps would soon exhaust the range. All nodes apply this rule, so the suspected
+    node refutes every suspicion that the others accept.
     """
     return incarnation <= known or incarnation < MAX_JUMP
 
 
 def merge(a: Belief, b: Belief) -> Belief:
-    """Merge two beliefs about a member, keeping the stronger state and the newer statement."""
+    """Merge two views of a member, keeping the SWIM state with higher precedence and the newer signed statement."""
     strong, weak = (a, b) if a.standing >= b.standing else (b, a)
     accusers = strong.accusers
     if (strong.epoch, strong.incarnation) == (weak.epoch, weak.incarnation) and weak.accusers:
@@ -100,8 +103,12 @@ def _newer(a: Statement | None, b: Statement | None) -> Statement | None:
 
 # Lifeguard's suspicion timeout starts long and shrinks as other members confirm the suspicion. Each incarnation has its
 # own timeout.
+#
+# A flap is a suspicion that the member refuted. The timeout is extended once a member has had more than this many
+# recent flaps.
 
 _FLAPS_BEFORE_DAMPING = 1.0
+# Each further refuted suspicion adds this much to the factor by which the timeout is multiplied.
 _TIMEOUT_FACTOR_PER_FLAP = 0.5
 _MAX_FLAP_TIMEOUT_FACTOR = 3.0
 
@@ -156,12 +163,14 @@ _STATUS = {
     Rank.DEAD: NodeStatus.DEAD,
     Rank.LEFT: NodeStatus.LEFT,
 }
-_RTT_WEIGHT = 0.2  # This is the weight of the newest sample in the moving average.
+_RTT_WEIGHT = 0.2  # This is the weight of the newest sample in the moving average of a member's round-trip time.
 # A remote member counts as local again below this round-trip time. The hysteresis prevents flapping.
 _LOCAL_RTT_MS: Final = 10.0
 _RTT_WINDOW_SAMPLES: Final = 8
-# Several samples are needed, because a busy device or radio can inflate a single round trip.
+# A member is classified as remote only after this many slow round trips, because a busy device or radio can inflate a
+# single one.
 _MIN_REMOTE_RTT_SAMPLES: Final = 3
+# A member's count of refuted suspicions decays with this half-life.
 _FLAP_HALF_LIFE_S = 60.0
 # Connectivity counts as one-way after this many consecutive probes of a live member got no direct UDP ack.
 _ONE_WAY_AFTER = 2
@@ -187,32 +196,37 @@ class Record:
     source: Endpoint | None = None
     rtt_ms: float | None = None
     trips_ms: tuple[float, ...] = ()  # These are the latest round-trip times to ``source``.
-    far_ms: float = 0.0  # See `Member.far_ms`.
+    far_ms: float = 0.0  # This is the minimum recent round-trip time if the member is at another site, and otherwise 0.
     surveyed: int = 0  # This counts the pings that `sites` has sent to measure latency.
     tried_at: float = -1e9  # The addresses that rank above ``source`` were last pinged at this time.
-    answered: bool = False  # The member has replied since this node started, so its datagrams are not replays.
+    # This is True once the member has replied to a request since this node started, which shows that its datagrams are
+    # not replays.
+    answered: bool = False
     via: str = "gossip"
     direct_failures: int = 0
     way: LinkPath | None = None  # This is the network path of the member's latest link.
-    is_linked: bool = False  # The member's latest link is still open.
+    is_linked: bool = False  # This is True while the member's latest link is open.
     dialled: Endpoint | None = None  # This node last connected to the member at this address.
-    carried: bool = False  # The member's datagrams are tunnelled over its link instead of UDP.
+    # This is True if the member's datagrams are tunnelled over its TCP link instead of being sent by UDP.
+    carried: bool = False
     udp_tried_at: float = -math.inf  # UDP was last retried at this time while tunnelling.
     missed_at: float = math.inf  # The member stopped responding through its gateway at this time.
-    sighted: bool = False  # The member's beacons are being received.
+    sighted: bool = False  # This is True while the member's out-of-band beacons are being received.
     awaited_until: float = -math.inf  # The member is expected back until this time (see `awaited`).
-    refuses: bool = False  # The device has refused a connection since the member's last packet.
-    # The record predates a long local pause. The room may have forgotten the member, so the record is not gossiped.
+    refuses: bool = False  # This is True if the device has refused a connection since the member's last packet.
+    # This is True if the record predates a long pause of this process. Other nodes may have removed the member since,
+    # so the record is not gossiped.
     doubted: bool = False
     wire_seen: int | None = None  # This is the member's wire version, if it is incompatible.
     suspicion: Suspicion | None = None
     health: Health = field(default_factory=Health)
     health_at: float | None = None
     health_body: bytes = b""
-    accusation_sent_at: float = -1e9  # The member was last notified of its suspicion at this time.
+    accusation_sent_at: float = -1e9  # The member was last notified at this time that it is suspected.
     checked_at: float = -1e9  # `SuspectProber` last requested a TCP check at this time.
     asked_at: float = -1e9  # The member's statement was last requested at this time.
-    doubled_at: float = -1e9  # This node last replied to a clone of the member at this time.
+    # This node last replied at this time to a second device that uses the member's identity key.
+    doubled_at: float = -1e9
     conflict_due: float = -1e9  # A warning is logged at this time if two devices still use the member's key.
     shown: tuple[int, Rank] | None = None  # These are the epoch and state of the last logged event.
     _flaps: float = 0.0
@@ -238,7 +252,10 @@ class Record:
 
     @property
     def one_way(self) -> bool:
-        """Whether direct pings go unacknowledged, and no open link beyond the LAN compensates for that."""
+        """Whether connectivity to the member appears to be one-way, because it does not acknowledge direct pings.
+
+        This is False if it has an open link through a relay, through NAT or at a public address.
+        """
         is_public = self.way is not None and Endpoint(self.way.host, 0).is_public
         return self.lacks_acks and not (self.is_linked and (self.is_indirect or is_public))
 
@@ -268,17 +285,24 @@ class Record:
 
     @property
     def may_be_dialled(self) -> bool:
-        """Whether dialling the member is expected to reach its own device. Otherwise a refusal says nothing about it."""
+        """Whether a connection to the member's address is expected to reach its own device.
+
+        If not, as behind NAT, a refused connection does not show that the member is down.
+        """
         return not self.is_indirect or (self.way is not None and self.way.dialled is not None)
 
     @property
     def incompatible(self) -> str | None:
-        """The reason for incompatibility, or None."""
+        """The reason why the member's wire protocol is incompatible with this node's, or None if it is compatible."""
         seen = self.wire_seen if self.wire_seen is not None else self.advert.wire if self.advert else WIRE
         return None if is_compatible_wire(seen) else f"speaks wire version {seen}, this node {WIRE}"
 
     def addresses(self) -> list[Endpoint]:
-        """Return the member's addresses: its packet source, any unadvertised one that worked, then the advertised ones."""
+        """Return the member's addresses in order of preference.
+
+        The source address of its packets comes first, then an unadvertised address at which it was reached, and then
+        its advertised addresses.
+        """
         advertised = self.advert.all_addresses if self.advert else ()
         is_own = self.advert is not None and self.dialled in self.advert.addresses
         return list(dict.fromkeys(filter(None, (self.source, None if is_own else self.dialled, *advertised))))
@@ -373,7 +397,7 @@ class Record:
         self._flapped_at = now
 
     def flaps(self, now: float) -> float:
-        """Return the flap count, which halves every minute."""
+        """Return the number of suspicions that the member has recently refuted. The count halves every minute."""
         return self._flaps * math.exp2((self._flapped_at - now) / _FLAP_HALF_LIFE_S)
 
     def snapshot(self, now: float) -> Member | None:

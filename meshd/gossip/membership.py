@@ -22,7 +22,10 @@ MAX_MEMBERS: Final = 4096
 
 
 class MemberTable:
-    """Applies evidence to members. Owns the timer keys ``("suspect", id)`` and ``("forget", id)``."""
+    """Updates the members' SWIM states from their announcements, suspicions and timeouts.
+
+    Its timer keys are ``("suspect", id)`` and ``("forget", id)``.
+    """
 
     def __init__(
         self,
@@ -45,9 +48,9 @@ class MemberTable:
     # --- statements
 
     def learn_untrusted(self, word: SignedAdvert, now: float, *, via: str = "gossip") -> Record | None:
-        """Merge a node's statement from any sender and return its record. Raises BadDatagram.
+        """Verify and merge a member's signed state, which any peer may have relayed, and return its record.
 
-        A malformed advertisement is ignored, but its statement still applies because it is signed.
+        A malformed advertisement is ignored, but the signed state still applies. Raises BadDatagram.
         """
         record = self._newest.get(word.statement)
         if record is not None and (word.advert is None or not record.wants_advert):
@@ -97,7 +100,7 @@ class MemberTable:
 
     def _take_advert(self, record: Record, blob: bytes) -> None:
         if record.take_blob(blob):
-            assert record.belief.statement is not None  # noqa: S101 - take_blob compares with it
+            assert record.belief.statement is not None  # noqa: S101 - `take_blob` fails without a statement
             word = SignedAdvert(record.belief.statement.encoded, blob)
             self._room.rumours.add(record.node_id, "word", pack_statement(word))
             self._announce(record)
@@ -127,7 +130,10 @@ class MemberTable:
             self._on_suspected(record)
 
     def _is_redundant_suspicion(self, record: Record, accusation: SuspicionReport) -> bool:
-        """Return whether a suspicion can be ignored, as most can: it is known, fully confirmed or implausible."""
+        """Return whether a suspicion can be ignored because it is already known, fully confirmed or implausible.
+
+        That is true of most suspicions.
+        """
         b = record.belief
         if not is_plausible_incarnation(
             accusation.incarnation, b.statement.incarnation if b.statement is not None else 0
@@ -139,7 +145,7 @@ class MemberTable:
         return accusation.accuser in b.accusers or len(b.accusers) > self._room.settings.confirmations
 
     def judged(self, record: Record, rank: Rank, now: float) -> None:
-        """Apply the window detector's verdict, which stays local."""
+        """Set a member's state as decided by the heartbeat-based failure detector. The change is not gossiped."""
         before = record.belief
         record.belief = replace(before, rank=rank)
         self._settle(record, before, now)
@@ -154,7 +160,11 @@ class MemberTable:
         self._settle(record, before, now)
 
     def _spread_suspicion(self, record: Record, before: Belief, accusation: SuspicionReport) -> None:
-        """Gossip a suspect or dead report. Dead reports replace queued updates; suspicions spread until fully confirmed."""
+        """Gossip a report that a member is suspect or dead.
+
+        A dead report replaces all queued updates about the member. Suspicions are forwarded only until they have enough
+        confirmations.
+        """
         room, after = self._room, record.belief
         if (accusation.epoch, accusation.incarnation) != (after.epoch, after.incarnation):
             return
@@ -267,7 +277,7 @@ class MemberTable:
                 self._time(record)
 
     def _time(self, record: Record) -> None:
-        assert record.suspicion is not None  # noqa: S101 - both callers have just looked
+        assert record.suspicion is not None  # noqa: S101 - every caller ensures that it is set
         accusers = record.belief.accusers
         heard_already = sum(self._is_unsuspected(node) for node in accusers)
         deadline = record.suspicion.deadline(len(accusers), self._room.unaccused - heard_already)
@@ -296,7 +306,7 @@ class MemberTable:
 
 
 def _event(shown: tuple[int, Rank] | None, b: Belief) -> str | None:
-    """Return the event name for the change from ``shown`` to ``b``."""
+    """Return the name of the event to log when a member's state changes from ``shown`` to ``b``, or None."""
     seen = shown is not None and shown[1] <= Rank.SUSPECT
     match b.rank:
         case Rank.ALIVE:

@@ -21,7 +21,8 @@ from meshd.gossip.state import Changed, GossipState
 from meshd.links.interface import LinkPath
 from meshd.vocabulary import Endpoint, NodeId
 
-_GATEWAYS_PER_GROUP: Final = 2  # Each dial tries this many likely gateways, and as many others.
+# A connection attempt tries this many members that are likely to work as relays, plus the same number of other members.
+_GATEWAYS_PER_GROUP: Final = 2
 _MAX_UDP_RETRY_ADDRESSES: Final = 4  # UDP is retried on at most this many of a member's addresses.
 
 
@@ -60,18 +61,22 @@ class PathTracker:
             self._room.effects.append(Changed())
 
     def checked(self, record: Record) -> None:
-        """Handle a member that replied on its link but not over UDP. On a LAN, one miss does not start tunnelling."""
+        """Start tunnelling gossip over TCP for a member that replied on its link but not over UDP.
+
+        On a LAN, this happens only after repeated UDP failures.
+        """
         if record.is_indirect or record.lacks_acks:
             record.carry(True)
 
     def heard_at(self, record: Record, source: Endpoint, now: float, *, ack: bool) -> None:
-        """Choose between UDP and the link, after a member's datagram from ``source``."""
+        """Decide whether to send a member's gossip by UDP or over its TCP link, after a datagram arrived from ``source``."""
         if not isinstance(source, LinkAddress):
             if ack and record.carried:
                 record.carry(False)
                 record.direct_failures = 0
             return
-        # A suspect must receive its suspicion, so use the link, which is known to work.
+        # A suspected member must learn of the suspicion in order to refute it, so use the TCP link, which is known to
+        # work.
         if record.source is None or record.belief.rank is not Rank.ALIVE:
             record.carry(True)
         if record.carried and now >= record.udp_tried_at + self._room.settings.reconnect_s:

@@ -35,7 +35,7 @@ class SuspectProber:
             self._room.timers.set_earlier(("recall", None), now + settings.recall_s)
 
     def refused(self, record: Record) -> None:
-        """Record that nothing listens at a member's address."""
+        """Record that a connection to the member was refused, which means that its daemon is not running."""
         if not record.refuses:
             record.refuses = True
             self._room.effects.append(Changed())

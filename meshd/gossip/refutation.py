@@ -53,7 +53,7 @@ class LocalAdvert:
         return True
 
     def name_site(self, site: str, now: float) -> None:
-        """Publish a new name of this node's site."""
+        """Advertise a new name for this node's site (its group of nearby nodes)."""
         if site != self.advert.site and not self.left:
             self.change(replace(self._pending or self.advert, site=site), now)
 
@@ -109,7 +109,9 @@ def _without_progress(advert: Advert) -> Advert:
 
 # --- refutation -------------------------------------------------------------------------------------------------------
 
+# Notifications to a suspected member are at least this fraction of a protocol period apart.
 _NOTIFY_INTERVAL_PERIODS: Final = 0.25
+# The warning that two devices share an identity key is logged at most this often.
 _CONFLICT_LOG_INTERVAL_S: Final = 60.0
 
 
@@ -163,7 +165,7 @@ class Refutation:
             self._log(mine, [*mine.addresses[:1], source])
 
     def knock(self, endpoints: Sequence[Endpoint], now: float) -> None:
-        """Dial a possible clone. Over the link, the two devices decide which keeps the key."""
+        """Connect to a device that may share this node's identity key, so that the two can decide which one keeps it."""
         if endpoints and now >= self._knocked_at + self._room.settings.period_s:
             self._knocked_at = now
             self._room.effects.append(Exchange(None, (endpoints[0],)))

@@ -1,6 +1,6 @@
-"""Seed addresses: dials unanswered seeds and dead members, and remembers peers across restarts.
+"""Contacts seed addresses and dead members, and remembers peers' addresses across restarts.
 
-Retries are more frequent while the node is alone. Owns the timer key ``("reconnect", None)``.
+Retries are more frequent while the node has no live peers. The timer key is ``("reconnect", None)``.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ class Seeds:
         self._owner: dict[Endpoint, NodeId] = {}  # This maps each seed to the node that responded there.
 
     def add(self, endpoints: Iterable[Endpoint], via: str) -> list[Endpoint]:
-        """Add seeds; return the new ones worth trying. ``join`` replaces the source of a known seed."""
+        """Add seed addresses from the source ``via``, and return the new ones that are not this node's own.
+
+        If ``via`` is "join", it also becomes the source of addresses that were already known.
+        """
         given = dict.fromkeys(endpoints)
         if via == "join":
             self._via.update({e: via for e in given if e in self._via})
@@ -70,11 +73,11 @@ class Seeds:
         self._own.clear()
 
     def via(self, endpoints: Iterable[Endpoint]) -> str | None:
-        """Return the origin of the first seed among these addresses, if any."""
+        """Return the discovery source, such as mDNS, of the first of these addresses that is a seed, or None."""
         return next((self._via[e] for e in endpoints if e in self._via), None)
 
     def unmet(self, met: Collection[Endpoint], lives: Callable[[NodeId], bool]) -> list[Endpoint]:
-        """Return the seeds without a live member."""
+        """Return the seed addresses that belong neither to a live member nor to this node."""
         answering = {e for e, owner in self._owner.items() if lives(owner)}
         return [e for e in self._via if e not in met and e not in self._own and e not in answering]
 
@@ -93,13 +96,15 @@ class Seeds:
 
 # --- the dialer -------------------------------------------------------------------------------------------------------
 
-_MAX_CONCURRENT_DIALS: Final = 2  # All new seeds are pinged, but only this many are dialled at once.
+# Every new seed address gets a UDP ping, but TCP connections are opened to only this many at once.
+_MAX_CONCURRENT_DIALS: Final = 2
 _MAX_PINGS_PER_ROUND: Final = 8
-_DIAL_PROBABILITY: Final = 0.25  # A round also dials one seed with this probability, in case UDP is blocked.
+# Each retry round also opens a TCP connection to one seed with this probability, in case UDP is blocked.
+_DIAL_PROBABILITY: Final = 0.25
 
 
 class SeedDialer:
-    """Pings and dials seeds and dead members."""
+    """Tries to reach seed addresses and dead members, by UDP ping and over TCP."""
 
     def __init__(self, room: GossipState, defence: Refutation) -> None:
         self._room = room
@@ -110,7 +115,7 @@ class SeedDialer:
         self._room.timers.set(("reconnect", None), now + self._room.settings.reconnect_s * self._room.rng.random())
 
     def join(self, endpoints: Iterable[Endpoint], via: str, now: float) -> None:
-        """Try the new addresses that belong to no live member."""
+        """Add seed addresses, and contact the new ones unless they belong to a live member."""
         met = self._met()
         new = [e for e in self.candidates.add(endpoints, via) if e not in met]
         for endpoint in new:
@@ -162,13 +167,14 @@ class SeedDialer:
 # which is written atomically and ignored if corrupt.
 
 MAX_PEERS: Final = 64
+# A file of remembered peers that is larger than this is ignored.
 _MAX_BYTES: Final = 64 << 10
 
 _log = logging.getLogger(__name__)
 
 
 def read_peers(path: Path) -> list[Endpoint]:
-    """Read the remembered peers; empty if the file is unusable."""
+    """Return the saved peer addresses, or an empty list if the file is missing or invalid."""
     try:
         if path.stat().st_size > _MAX_BYTES:
             return []
@@ -196,7 +202,10 @@ def addresses_to_remember(members: Iterable[Member]) -> list[Endpoint]:
 
 
 def outside_addresses(remembered: Sequence[Endpoint]) -> list[Endpoint]:
-    """Extract the public addresses from an `addresses_to_remember` list: all host names, and a leading public IP."""
+    """Return the public addresses in a list that `addresses_to_remember` made.
+
+    These are all host names, and the first entry if it is a public IP address.
+    """
     return [
         each for index, each in enumerate(remembered) if not is_literal(each.host) or (index == 0 and each.is_public)
     ]

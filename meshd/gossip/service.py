@@ -49,24 +49,33 @@ from meshd.links.rpc import ask_peer
 from meshd.signals import Signal
 from meshd.vocabulary import Advert, Endpoint, Health, NodeId
 
+# These are the kinds of stream that gossip opens on a TCP link: a state sync, a liveness check and a tunnelled
+# datagram.
 PUSH_PULL: Final = "gossip.pushpull"
 CHECK: Final = "gossip.check"
 DATAGRAM: Final = "gossip.datagram"
 
-_REFRESH_S: Final = 1.0  # The roster is refreshed at least this often, because ages and health change without an event.
+# The member list is republished at least this often, because last-seen times and health change without an event.
+_REFRESH_S: Final = 1.0
 _WATCH_S: Final = 5.0  # The service checks this often for address changes and system suspends.
+# Host names given with ``--join`` are resolved again at this interval.
 _RESOLVE_INTERVAL_S: Final = 30.0
 _PUBLIC_ADDRESS_RETRY_S: Final = 1.0
-_LOOK_UP_S: Final = 5.0  # This is the interval between DNS lookups of an unreachable member's public name.
+# This is both the timeout and the interval for DNS lookups of an unreachable member's public host name.
+_LOOK_UP_S: Final = 5.0
 # A public address must be unresponsive for this long before its fallback ports are also tried.
 _FALLBACK_S: Final = 4.0
 _SAVE_PEERS_INTERVAL_S: Final = 10.0
+# This limits the duration of one state sync or liveness check with a peer.
 _EXCHANGE_TIMEOUT_S: Final = 10.0
+# This limits the time to connect for a liveness check, and to deliver a tunnelled datagram.
 _CHECK_TIMEOUT_S: Final = 3.0
-_MAX_CONCURRENT_TASKS: Final = 32  # Exchanges and checks beyond this limit are dropped. The core retries them later.
+# At most this many state syncs and TCP liveness checks run at once. Further ones are dropped, and retried later.
+_MAX_CONCURRENT_TASKS: Final = 32
 _MAX_TUNNELLED: Final = 256  # Tunnelled datagrams in flight beyond this limit are dropped, as with UDP.
 _MAX_TUNNELLED_PER_PEER: Final = 16
 _MAX_LISTED_SENDERS: Final = 8  # The status line lists at most this many unreachable beacon senders.
+# The announcement that this node is leaving is sent once after each of these delays, to cover packet loss.
 _LEAVE_DELAYS_S: Final = (0.0, 0.1, 0.1)
 
 _log = logging.getLogger(__name__)
@@ -84,10 +93,10 @@ class GossipOptions:
 
 
 class GossipService:
-    """Keeps the roster up to date and logs membership events.
+    """Runs the gossip protocol, keeps the member list up to date, and logs membership events.
 
-    ``bound`` is the mesh address with its real port. ``moved`` is emitted when ``addresses`` or ``black_holes`` have changed; its
-    subscriber answers with `set_advert`.
+    ``bound`` is the mesh address with the port that was actually bound. The signal ``moved`` is emitted when
+    ``addresses`` or ``black_holes`` change, and its subscriber must then call `set_advert`.
     """
 
     def __init__(
@@ -172,7 +181,7 @@ class GossipService:
 
     @property
     def counters(self) -> Mapping[str, int]:
-        """The counters of ``/status``."""
+        """The counts of rejected datagrams and of beacons, as shown in ``/status``."""
         counters = {"rejected_datagrams": self.rejected.total()}
         if self.beacons is not None:
             counters |= {f"{outcome}_beacons": count for outcome, count in self.beacons.traffic.items()}
@@ -194,7 +203,7 @@ class GossipService:
     # --- inputs from the daemon ---------------------------------------------------------------------------------------
 
     def join(self, endpoints: Sequence[Endpoint], *, via: str = "join") -> None:
-        """Add numeric addresses to try; for names see `GossipOptions.join`."""
+        """Add IP addresses at which to look for peers. Host names must be given in `GossipOptions.join` instead."""
         self._perform(self._core.join(endpoints, trio.current_time(), via=via))
 
     def set_advert(self, advert: Advert) -> None:
@@ -221,15 +230,15 @@ class GossipService:
         self._perform(self._core.heard(node_id, trio.current_time()))
 
     def lost(self, node_id: NodeId) -> None:
-        """Suspect and notify a node immediately, because a hop to it failed."""
+        """Mark a node as suspect because a request could not reach it, and notify it so that it can refute."""
         self._perform(self._core.lost(node_id, trio.current_time()))
 
     def refused(self, node_id: NodeId) -> None:
-        """Record that nothing listens at a node's address."""
+        """Record that a connection to the node was refused, which means that its daemon is not running."""
         self._perform(self._core.refused(node_id, trio.current_time()))
 
     def cloned(self, source: Endpoint) -> None:
-        """Report a clone: a hello with our key and another boot id."""
+        """Handle a cloned device at ``source``, which presented this node's identity key with a different boot id."""
         self._perform(self._core.cloned(source, trio.current_time()))
 
     def mute(self) -> None:
@@ -307,7 +316,7 @@ class GossipService:
             await trio.lowlevel.checkpoint()
 
     async def _time(self) -> None:
-        """Sleep until the core's deadline, which `_perform` moves."""
+        """Fire the gossip core's timers at their deadlines. `_perform` adjusts the sleep whenever the next deadline changes."""
         while True:
             with trio.CancelScope(deadline=self._core.deadline()) as self._sleep:
                 await trio.sleep_forever()
@@ -372,7 +381,10 @@ class GossipService:
             self.moved.emit()
 
     async def _resolve(self, name: Endpoint) -> None:
-        """Resolve a ``--join`` name periodically: it may appear late or move. One task per name, as a lookup can hang."""
+        """Periodically resolve a ``--join`` host name, whose DNS record may appear late or change.
+
+        Each name has its own task, because a lookup can hang.
+        """
         while True:
             self.join(await literals(name), via="join")
             await trio.sleep(_RESOLVE_INTERVAL_S)
@@ -400,7 +412,8 @@ class GossipService:
             if is_urgent:
                 self._perform(self._core.greet(found, trio.current_time()))
             if homing.lost_home(self._roster.directory.peers) and trio.current_time() - dialled_at >= _FALLBACK_S:
-                # Where UDP is blocked, the seed dialler's random choice could miss the right port for long.
+                # Connect to every candidate port. If UDP is blocked, trying one random seed at a time could take long
+                # to find the right one.
                 dialled_at = trio.current_time()
                 self._perform([Exchange(None, (each,)) for each in found])
             has_names = not all(is_literal(address.host) for address in sought)
@@ -442,7 +455,8 @@ class GossipService:
         self._roster.set_self(me.advert)
         self._roster.set_peers(peers)
         directory = self._roster.build()
-        # Log the display name after the update: a newcomer may share a name, which changes both labels.
+        # Look up display names after the update, because a new member with a duplicate name changes both members'
+        # labels.
         for event in events:
             self._log.emit(event.name, node=event.node, name=directory.label(event.node), **event.fields)
         self._roster.changed.emit(directory)
@@ -453,7 +467,10 @@ class GossipService:
             self._nursery.start_soon(self._bounded, task, effect)
 
     async def _bounded(self, task: Callable[[Any], Any], effect: Effect) -> None:
-        """Run one exchange or check. Errors are only logged: the core already handles absent or faulty peers."""
+        """Run one state sync or liveness check, with a timeout.
+
+        Errors are only logged, because the gossip core already handles unreachable and faulty peers.
+        """
         try:
             with trio.move_on_after(_EXCHANGE_TIMEOUT_S):
                 await task(effect)
@@ -555,7 +572,7 @@ def _suspended_s() -> float:
 
 
 async def literals(name: Endpoint) -> list[Endpoint]:
-    """Resolve a name; empty on failure."""
+    """Resolve a host name to its IP addresses. Returns an empty list if the lookup fails."""
     try:
         found = await trio.socket.getaddrinfo(name.host, name.port, type=trio.socket.SOCK_DGRAM)
     except (OSError, UnicodeError) as error:

@@ -22,7 +22,7 @@ Detector = Literal["swim", "window"]
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """Gossip tuning. Nodes of a room usually share it, but need not."""
+    """The tuning parameters of the gossip protocol. The nodes of a room usually use the same values, but do not have to."""
 
     detector: Detector = "swim"
 
@@ -33,7 +33,8 @@ class GossipSettings:
     helpers: int = 3
     # A probe fails this long after its first ping, plus one period per point of the local health score.
     verdict_s: float = 0.9
-    nack_after_s: float = 0.3  # A helper sends a NACK after this timeout.
+    # A member that was asked for an indirect ping sends a NACK if the target has not responded within this time.
+    nack_after_s: float = 0.3
     tcp_check: bool = True
 
     # --- suspicion (Lifeguard)
@@ -59,7 +60,8 @@ class GossipSettings:
 
     # --- isolation and pause detection
     isolation_s: float = 3.0
-    isolation_max_s: float = 5.0  # After this much further isolation, the peers are presumed to have failed.
+    # If no peer responds for this long beyond ``isolation_s``, the peers are presumed to have failed.
+    isolation_max_s: float = 5.0
     pause_s: float = 1.5  # If the event loop is this late, the process is considered to have been paused.
 
     # --- health
@@ -73,8 +75,9 @@ class GossipSettings:
     # --- switches
     # This enables local health and shrinking suspicion timeouts. Otherwise the minimum timeout always applies.
     lifeguard: bool = True
-    fresh_timer: bool = True  # A suspicion of a higher incarnation starts a new timer.
-    tell_accused: bool = True  # A sender that is considered suspect or dead is notified immediately.
+    fresh_timer: bool = True  # If True, a suspicion of a higher incarnation restarts the suspicion timeout.
+    # If True, a suspect or dead member that sends a packet is notified of its state immediately.
+    tell_accused: bool = True
     isolation_guard: bool = True
     flap_damping: bool = True
     verify_suspicions: bool = True

@@ -20,11 +20,13 @@ from meshd.gossip.state import GossipState
 from meshd.vocabulary import Endpoint
 
 _DISCOVERY_SOURCE: Final = "beacon"
-_MAX_PINGS_PER_ROUND: Final = 8  # A few pings suffice, because gossip supplies the other members once one responds.
+# At most this many beacon senders are pinged per round. A few suffice, because gossip supplies the other members once
+# one responds.
+_MAX_PINGS_PER_ROUND: Final = 8
 
 
 class Sightings:
-    """The newest beacon of each sender, until it expires. Owns the timer key ``("sightings", None)``."""
+    """Stores the newest beacon from each sender until it expires. Its timer key is ``("sightings", None)``."""
 
     def __init__(self, room: GossipState, table: MemberTable, dialer: SeedDialer) -> None:
         self._room, self._table, self._dialer = room, table, dialer
@@ -42,7 +44,7 @@ class Sightings:
             self._room.timers.set(("sightings", None), now)
 
     def unreached(self) -> list[tuple[Beacon, Record | None]]:
-        """Return the beacons that come from no live member, each with its sender's record if there is one."""
+        """Return the beacons whose senders are not live members, each with the sender's record if there is one."""
         records = {short_id(node_id): record for node_id, record in self._room.records.items()}
         pairs = ((beacon, records.get(sender)) for sender, (beacon, _) in self._heard.items())
         return [(beacon, record) for beacon, record in pairs if record is None or not record.live]

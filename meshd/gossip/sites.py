@@ -18,10 +18,13 @@ from meshd.gossip.messages.datagrams import Kind
 from meshd.gossip.state import GossipState
 from meshd.vocabulary import Endpoint, NodeId
 
+# Rounds of latency measurements are this fraction of a protocol period apart.
 _SURVEY_INTERVAL_PERIODS: Final = 0.125
 _MAX_MEMBERS_PER_ROUND: Final = 8
-# This limit resets when the member restarts. Regular probes measure the members that have not replied by then.
+# A member gets at most this many pings to measure its latency, counted since it last restarted. After that, the failure
+# detector's regular pings measure it.
 _MAX_ATTEMPTS_PER_MEMBER: Final = 8
+# At most this many unacknowledged latency pings are tracked.
 _MAX_PINGS: Final = 256
 
 
@@ -71,9 +74,10 @@ class Sites:
         self.notice(record, now)
 
     def _name(self) -> str:
-        """Return the site's name: the lowest id of its nodes, or "" if no member is far.
+        """Return the name of this node's site, which is the lowest id among the nearby nodes.
 
-        Dead members count until they are forgotten, so that a restart renames nothing.
+        The name is "" if no member is remote. Dead members count until their records expire, so that restarting a node
+        does not rename the site.
         """
         records = self._room.records.values()
         if not any(record.far_ms for record in records):

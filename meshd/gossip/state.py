@@ -44,7 +44,10 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """An effect that starts a push-pull with ``node``, or any node at ``endpoints``. Drive it with ``core.exchange_*``."""
+    """An effect that starts a push-pull state sync with ``node``, or with whichever node is at ``endpoints``.
+
+    The caller runs the sync with the core's ``exchange_*`` methods.
+    """
 
     node: NodeId | None
     endpoints: tuple[Endpoint, ...]
@@ -57,7 +60,7 @@ class Changed:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A line for the event log: join, failed, left, suspect, refute, conflict, pause."""
+    """An effect that logs a membership event. ``name`` is join, failed, left, suspect, refute, conflict or pause."""
 
     name: str
     node: NodeId
@@ -90,7 +93,7 @@ class Timers(Generic[K]):
         heapq.heappush(self._heap, (when, self._order, key))
 
     def set_earlier(self, key: K, when: float) -> None:
-        """Fire ``key`` at ``when`` unless it fires sooner anyway."""
+        """Schedule ``key`` for ``when``, unless it already has an earlier deadline."""
         if when < self._when.get(key, math.inf):
             self.set(key, when)
 
@@ -119,7 +122,10 @@ class Timers(Generic[K]):
 
 
 class LocalHealth:
-    """Lifeguard's score of this node's own health, in ``[0, most]``; probes take ``1 + score`` times as long to fail."""
+    """The local health score of the Lifeguard protocol, from 0 (healthy) to ``most``.
+
+    The failure detector waits about ``1 + score`` times as long before it suspects a member.
+    """
 
     def __init__(self, most: int, *, enabled: bool) -> None:
         self._most = most if enabled else 0
@@ -134,7 +140,8 @@ class LocalHealth:
 
 Key = tuple[NodeId, str]
 
-# This bounds the search for an update that fits. When half the room is suspect, thousands of similar size are queued.
+# Filling a datagram stops after this many updates did not fit. When half the room is suspect, thousands of updates of
+# similar size are queued.
 _MAX_SKIPPED_UPDATES: Final = 32
 
 
@@ -241,7 +248,7 @@ class IsolationGuard:
         return late_s
 
     def expects(self, when: float) -> None:
-        """Record that our loop will run again at ``when`` at the latest."""
+        """Record that the event loop is due to run again by ``when``, so that a much later run can be detected as a pause."""
         self._expected = when
 
     def _suspicious(self, silent_s: float, live_peers: int) -> bool:
@@ -262,7 +269,7 @@ ROUND_MODULUS: Final = 1 << 16
 
 
 class Ring:
-    """The probe order: member ids and a round number."""
+    """The ring of member ids that determines which member the failure detector pings in each round."""
 
     def __init__(self, own: NodeId) -> None:
         self._own = own
@@ -291,12 +298,12 @@ class Ring:
         return [node_id for node_id in drawn if node_id != self._own][:count]
 
     def heard(self, round_: int) -> None:
-        """Record the round number of a ping."""
+        """Record the round number in a received ping, so that this node can catch up with its peers' rounds."""
         if _later(round_, self._heard):
             self._heard = round_ % ROUND_MODULUS
 
     def next(self) -> NodeId | None:
-        """Start the next round and return its target; None without peers."""
+        """Start the next round, and return the member to ping, or None if there are no peers."""
         mine = (self.round + 1) % ROUND_MODULUS
         self.round = self._heard if _later(self._heard, mine) else mine
         if not _later(self._heard, self.round):
@@ -316,7 +323,8 @@ def _later(a: int, b: int) -> bool:
 
 TimerKey = tuple[str, object]
 
-# The header holds the map header, version, kind, sequence number, digest, subject and two array headers.
+# This many bytes of a payload are reserved for the map header, version, kind, sequence number, digest, subject and two
+# array headers.
 _HEAD_BYTES: Final = 48
 
 
@@ -402,7 +410,10 @@ class GossipState:
         return node_id is not None and self.records[node_id].health.jammed
 
     def heard_health(self, record: HealthRecord, now: float) -> Record | None:
-        """Store a health record if it is newer, and then return its member."""
+        """Store a member's health sample and return the member.
+
+        Returns None if the member is unknown or the sample is outdated.
+        """
         node_id = self._whose.get(record.who)
         member = self.records.get(node_id) if node_id is not None else None
         sampled_at = now - record.age_s
@@ -432,7 +443,7 @@ class GossipState:
 
     def packed_own_statement(self, *, advert: bool) -> bytes:
         """Return this node's newest signed statement, packed for gossip."""
-        assert self.statement is not None  # noqa: S101 - a core sets its advert before it sends anything
+        assert self.statement is not None  # noqa: S101 - the statement is signed at start-up
         return pack_statement(SignedAdvert(self.statement.encoded, self.blob if advert else None))
 
     def send(

@@ -1,11 +1,11 @@
-"""Gossip's UDP sockets, which send and receive raw datagrams. Parsing, timers and keys are elsewhere.
+"""Gossip's UDP sockets, which send and receive raw datagrams. Parsing, timers and keys are handled elsewhere.
 
-Sockets are plain non-blocking ones: sending never waits, so nothing can be cancelled half-way, and a full buffer is a lost
-datagram. A failed send does not predict the next one: no error here removes an address, closes a socket or ends the daemon
-(EHOSTUNREACH, ENETUNREACH, ENETDOWN, ENOBUFS and EPERM come and go with the radio, with sleep and with firewalls). Errors are
-counted by name and the first of a run of equal ones is logged.
+The sockets are non-blocking. A send never waits, so it cannot be cancelled half-way, and a full buffer counts as packet
+loss. Send errors are treated as transient, so they never remove an address, close a socket or terminate the daemon.
+EHOSTUNREACH, ENETUNREACH, ENETDOWN, ENOBUFS and EPERM all occur temporarily because of Wi-Fi, system sleep or
+firewalls. Errors are counted by name, and consecutive identical errors are logged only once.
 
-Raises LocalError when an address cannot be bound, naming address, port and flag.
+If an address cannot be bound, LocalError is raised with the address, the port and the flag that sets them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from meshd.vocabulary import Endpoint
 
 RECEIVE_BUFFER_BYTES: Final = 1 << 20
 _MAX_READ_BATCH: Final = 1024  # At most this many datagrams are read before yielding to other tasks.
-_RECV_BYTES: Final = 2048  # This exceeds the datagram size limit, so an oversized datagram is detected by its length.
+# This is the buffer size for one read. It exceeds the datagram size limit, so an oversized datagram is detected by its
+# length.
+_RECV_BYTES: Final = 2048
+# A batch of reads from one socket stops after this many errors.
 _MAX_READ_ERRORS: Final = 16
 
 _log = logging.getLogger(__name__)
@@ -110,7 +113,7 @@ class UdpTransport:
         return True
 
     def drain(self, sockets: Iterable[UdpSocket] | None = None) -> Iterator[tuple[bytes, Endpoint]]:
-        """Yield the datagrams that have arrived by now, up to a bound; never waits."""
+        """Yield the datagrams that have already arrived, up to `_MAX_READ_BATCH` per socket, without blocking."""
         for sock in self._sockets if sockets is None else sockets:
             failures = 0
             for _ in range(_MAX_READ_BATCH):

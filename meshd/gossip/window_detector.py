@@ -16,7 +16,7 @@ from meshd.vocabulary import Endpoint, NodeId
 
 
 class WindowDetector:
-    """Heartbeat detector. Owns the timer key ``("probe", None)``."""
+    """A failure detector based on heartbeats and a fixed timeout. Its timer key is ``("probe", None)``."""
 
     def __init__(self, room: GossipState, judged: Callable[[Record, Rank, float], None]) -> None:
         self._room = room
@@ -26,16 +26,16 @@ class WindowDetector:
         self._room.timers.set(("probe", None), now + self._room.rng.random() * self._room.settings.period_s)
 
     def accused(self, record: Record) -> None:
-        """No-op: only the member's own silence counts."""
+        """Do nothing, because this detector ignores other nodes' suspicions and relies only on missed heartbeats."""
 
     def abandon(self, now: float) -> None:
-        """Restart every member's window after a local pause."""
+        """Restart every member's heartbeat timeout, because this process was paused."""
         for record in self._room.records.values():
             if record.last_heard_at is not None:
                 record.last_heard_at = max(record.last_heard_at, now - self._room.settings.period_s)
 
     def confirm_reachable(self, node_id: NodeId) -> None:
-        """No-op: indirect evidence does not count."""
+        """Do nothing, because this detector does not use indirect evidence that a member is alive."""
 
     def timer(self, _key: tuple[str, object], now: float) -> None:
         settings = self._room.settings

@@ -186,9 +186,8 @@ class LocalSequence:
                 self._have = min(self._have, error.have)
                 continue
             self._have, drafter.has_guessed = run.start + run.n, True
-            token = min(
-                drafter.token_of(ran.choices[-1]), drafter.vocab_size - 1
-            )  # The two vocabularies may be padded differently.
+            # The two vocabularies may be padded differently.
+            token = min(drafter.token_of(ran.choices[-1]), drafter.vocab_size - 1)
             return DraftToken(self._seq, token, ran.compute_ms if run.n == 1 else 0.0)
 
     def close(self, *, failed: bool = False) -> None:

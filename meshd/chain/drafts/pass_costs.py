@@ -207,9 +207,8 @@ class PassCosts:
             if self._row_cost.share is not None and self._row_cost.share < share < _HIGH_ROW_COST:
                 return  # Keep the estimate for small batches, which may still be cheap.
         self._row_share = _ewma(self._row_share, share, max(_EWMA_WEIGHT, 1.0 - self._row_cost.trust))
-        self._row_cost.share = min(
-            self._row_share, _HIGH_ROW_COST
-        )  # The cap keeps one slow pass from disabling drafting.
+        # The cap keeps one slow pass from disabling drafting.
+        self._row_cost.share = min(self._row_share, _HIGH_ROW_COST)
         self._row_cost.trust = 1.0
 
     def _learn_wide(self, share: float) -> None:

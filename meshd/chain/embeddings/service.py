@@ -148,10 +148,11 @@ class EmbeddingService:
         fitting = [replica for replica in replicas if replica.longest >= request.longest]
         loads = {(m.node_id, m.advert.offer.loading) for m in members if self._offers(m) and m.advert.offer.loading}
         if loads - request.loads:
+            # Only new loading states count, so a load that keeps failing is not progress.
             request.loads, request.moved_at = (
                 request.loads | loads,
                 now,
-            )  # Only new loading states count, so a load that keeps failing is not progress.
+            )
         if fitting or loads or request.spread.calls:
             request.served_at = now
         if now - request.served_at > NO_REPLICA_TIMEOUT_S:

@@ -63,9 +63,8 @@ class RouteWait:
         self._deadline_s = deadline_s
         # Once the missing layers were seen loading, the request also waits for their verification.
         self.waits_for_load = False
-        self.settles_by = (
-            began + PLACEMENT_WAIT_S
-        )  # Until this time, a node without layers may still start loading some.
+        # Until this time, a node without layers may still start loading some.
+        self.settles_by = began + PLACEMENT_WAIT_S
         self.reconnect = ReconnectDeadline()
 
     def left_s(self) -> float | None:

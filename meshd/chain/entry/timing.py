@@ -61,9 +61,8 @@ class HedgeTimer:
         """Restart the polling and hedging timers. ``left_s`` is the number of seconds until the request times out."""
         self.progress_at = now
         wait_s = self._wait_s(rows, left_s)
-        is_slow_anyway = (
-            wait_s >= 2 * MIN_HEDGE_DELAY_S
-        )  # Poll slow devices later, so that they are not polled for every token.
+        # Poll slow devices later, so that they are not polled for every token.
+        is_slow_anyway = wait_s >= 2 * MIN_HEDGE_DELAY_S
         self.ask_at = now + (MIN_HEDGE_DELAY_S if is_slow_anyway else PROGRESS_POLL_DELAY_S)
         self.hedge_at = now + wait_s
 

@@ -184,7 +184,7 @@ class SpanWriter(contextlib.AbstractContextManager["SpanWriter"]):
         if shutil.disk_usage(folder).free < _MIN_FREE_DISK_BYTES:
             raise OSError("less than 1 GB of the disk is free")
         self._path = folder / secrets.token_hex(12)
-        self._file = open(self._path, "xb", opener=lambda path, flags: os.open(path, flags, 0o600))  # noqa: SIM115 - see __exit__
+        self._file = open(self._path, "xb", opener=lambda path, flags: os.open(path, flags, 0o600))  # noqa: SIM115 - `__exit__` closes the file
         self.size_bytes = self.pieces = 0
 
     def add(self, piece: bytes) -> None:

@@ -41,7 +41,7 @@ class Located(Packed, frozen=True):
     KIND = "copy.located"
 
     places: Annotated[list[tuple[LayerRange, Position]], Meta(max_length=MAX_REPORTED_RANGES)]
-    copied: Annotated[list[LayerRange], Meta(max_length=MAX_REPORTED_RANGES)] = []  # noqa: RUF012  # msgspec copies it
+    copied: Annotated[list[LayerRange], Meta(max_length=MAX_REPORTED_RANGES)] = []  # noqa: RUF012  # msgspec copies the default
     load: KvLoad | None = None
 
 

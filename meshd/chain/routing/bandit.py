@@ -245,7 +245,7 @@ class BanditPlanner:
         self._explore_share = explore_share
         self._alpha = weight_alpha
         self._round_robin = round_robin
-        self._rng = Random(seed)  # noqa: S311 - spreads load, guards nothing
+        self._rng = Random(seed)  # noqa: S311 - this is used for load balancing, not for security
         self._stats = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
         # These statistics cover only uncontended decoding, so that different requests are comparable.
         self._decoding = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
@@ -564,7 +564,7 @@ class BanditPlanner:
             return _after_losses(holder, lost), holder.far_ms, 1.0, self._slowness(holder, hop)
 
         found = cover(holders, LayerRange(0, num_layers), rng, cost)
-        assert found is not None, "holders without a gap always make a route"  # noqa: S101 - checked by `missing`
+        assert found is not None, "holders without a gap always make a route"  # noqa: S101 - the callers check for gaps
         return found
 
     def _slowness(self, holder: Holder, hop: Hop) -> float:
@@ -598,9 +598,9 @@ class BanditPlanner:
         if len(shown) < MAX_CANDIDATES:
             taken = {candidate.hops for candidate in shown}
             # Use a separate generator, so that reading the table does not affect a seeded planner's next choice.
-            others = routes(holders, num_layers, Random(0))  # noqa: S311 - orders equals
+            others = routes(holders, num_layers, Random(0))  # noqa: S311 - this only breaks ties
             if not shown:
-                fallback = self._fallback(holders, num_layers, Random(0), now)  # noqa: S311 - orders equals
+                fallback = self._fallback(holders, num_layers, Random(0), now)  # noqa: S311 - this only breaks ties
                 shown = self._scored(directory, digest, [fallback], holders, now)
                 taken = {fallback}
             shown += self._scored(directory, digest, [route for route in others if route not in taken], holders, now)

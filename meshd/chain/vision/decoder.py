@@ -57,7 +57,7 @@ def decode(data: bytes, memory_bytes: int = MAX_MEMORY_BYTES) -> messages.Pixels
 
     Raises CallerError, whose ``param`` is `NEEDS_MEMORY` if decoding would take more than ``memory_bytes``.
     """
-    from PIL import Image, UnidentifiedImageError  # noqa: PLC0415  # see `_load`
+    from PIL import Image, UnidentifiedImageError  # noqa: PLC0415  # Pillow may not be installed
 
     try:
         image = _opened(data)
@@ -87,7 +87,7 @@ def decode(data: bytes, memory_bytes: int = MAX_MEMORY_BYTES) -> messages.Pixels
 
 def _opened(data: bytes) -> PillowImage:
     """Open an image, reading only its header. Like image viewers, this ignores bad checksums in PNG metadata."""
-    from PIL import AvifImagePlugin, Image, ImageFile, PngImagePlugin  # noqa: PLC0415  # see `_load`
+    from PIL import AvifImagePlugin, Image, ImageFile, PngImagePlugin  # noqa: PLC0415  # Pillow may not be installed
 
     Image.MAX_IMAGE_PIXELS = None  # `_check_size` enforces the limit with a clearer error.
     PngImagePlugin.MAX_TEXT_CHUNK = PngImagePlugin.MAX_TEXT_MEMORY = _METADATA_BYTES
@@ -104,7 +104,7 @@ def _background(image: PillowImage) -> str:
 
     It is white by default, black if some of those pixels are light, and grey if there are both light and dark ones.
     """
-    from PIL import ImageChops, ImageFilter  # noqa: PLC0415  # see `_load`
+    from PIL import ImageChops, ImageFilter  # noqa: PLC0415  # Pillow may not be installed
 
     alpha = image.getchannel("A")
     is_visible = alpha.point(lambda level: 255 * (level >= 32))

@@ -20,7 +20,7 @@ _MEMORY_BYTES: Final = 2 << 30  # The encoder process may use this much memory i
 
 
 def _load(folder: str, threads: str) -> RequestHandler:
-    from meshd.inference.llama_engine.projector import Projector  # noqa: PLC0415  # of an extra
+    from meshd.inference.llama_engine.projector import Projector  # noqa: PLC0415  # this needs an optional dependency
 
     return functools.partial(_answer, Projector(Path(folder), int(threads)))
 

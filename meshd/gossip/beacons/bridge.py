@@ -1,6 +1,7 @@
-"""The beacon bridge: lines ``beacon BASE64`` through a file, a serial port, a FIFO or the standard streams.
+"""Exchanges beacons as text lines (``beacon BASE64``) through a file, serial port, FIFO or the standard streams.
 
-Each class is a `BeaconChannel`. None blocks the event loop or queues beacons for a stalled reader.
+Each class here implements `BeaconChannel`. They never block the event loop, and never queue beacons for a stalled
+reader.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from meshd.errors import LocalError
 from meshd.eventlog import EventLog
 from meshd.gossip.beacons.messages import BeaconLines, line_of
 
+# While there is no input, the channel is polled for new beacons at this interval.
 POLL_S: Final = 0.2
 BACKLOG_BYTES: Final = 64 << 10  # At startup, this many bytes are read from the end of an existing file.
 
@@ -26,7 +28,9 @@ if sys.platform == "win32":
     _QUIETLY = 0  # Windows cannot open a device in non-blocking mode.
 else:
     _QUIETLY = os.O_NONBLOCK | os.O_NOCTTY
-_CHUNK_BYTES: Final = 8 << 10  # A chunk holds about 200 beacons and occupies the event loop for a few milliseconds.
+# Input is read in chunks of this size. One holds about 200 beacons, and occupies the event loop for a few milliseconds.
+_CHUNK_BYTES: Final = 8 << 10
+# This many of the last bytes read are compared on the next read, to detect that the file was rewritten.
 _OVERLAP_BYTES: Final = 256
 _USAGE_HINT: Final = "give a writable file, a FIFO, a serial port, - or ble"
 
@@ -47,7 +51,7 @@ def bridge_at(path: Path, log: EventLog) -> FileBridge | FifoBridge | SerialBrid
 
 
 class _Bridge:
-    """The base of the beacon bridges, which polls `_read` for lines."""
+    """The base class of the text-based beacon channels. It polls `_read` for input lines."""
 
     lifetime_s = 10.0
 
@@ -68,7 +72,7 @@ class _Bridge:
 
 
 class StdioBridge(_Bridge):
-    """Reads beacons from standard input, and writes this node's to the event log. It keeps running after EOF."""
+    """A beacon channel that reads from standard input and writes to the event log. It keeps running after EOF."""
 
     def __init__(self, log: EventLog) -> None:
         super().__init__("standard input")
@@ -85,7 +89,10 @@ class StdioBridge(_Bridge):
 
 
 class FileBridge(_Bridge):
-    """Follows a file like ``tail -F`` and appends to it. Uses threads, as the file may be on a network share."""
+    """A beacon channel that follows a file like ``tail -F``, and appends this node's beacons to it.
+
+    File access runs in threads, because the file may be on a network share.
+    """
 
     def __init__(self, path: Path) -> None:
         super().__init__(str(path))
@@ -127,7 +134,7 @@ class FileBridge(_Bridge):
 
 
 class _SpecialFile(_Bridge):
-    """Keeps a FIFO or a device open, without blocking."""
+    """The base class of the beacon channels that keep a FIFO or device open in non-blocking mode."""
 
     _file: FileIO
 
@@ -165,7 +172,7 @@ class FifoBridge(_SpecialFile):
 
 
 class SerialBridge(_SpecialFile):
-    """Reads and writes a serial port in raw mode, at the speed that it is set to."""
+    """A beacon channel that uses a serial port in raw mode, without changing its baud rate."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, "r+")
@@ -197,8 +204,8 @@ def _raw(port: FileIO) -> Iterator[None]:
     if sys.platform == "win32":
         yield
     else:
-        import termios  # noqa: PLC0415 - not on Windows
-        import tty  # noqa: PLC0415 - not on Windows
+        import termios  # noqa: PLC0415 - this module does not exist on Windows
+        import tty  # noqa: PLC0415 - this module does not exist on Windows
 
         tty.setraw(port.fileno(), termios.TCSANOW)
         try:

@@ -16,11 +16,14 @@ import trio
 
 from meshd.system.state_folder import write_whole
 
+# Each write of the counter file reserves this many sequence numbers.
 RESERVATION_SIZE: Final = 120
 
 _UNIX_TIME_2025_S: Final = 1_735_689_600
-# The counter has 32 bits. With this cap, a clock that is centuries ahead still leaves decades of numbers.
+# This caps the starting value that is derived from the clock. The counter has 32 bits, so even a clock that is
+# centuries ahead leaves enough numbers for decades.
 _MAX_CLOCK: Final = 1 << 31
+# A stored counter at or above this value is ignored as invalid.
 _MAX_STORED: Final = 3 << 30
 
 _log = logging.getLogger(__name__)

@@ -1,11 +1,12 @@
-"""The beacon's wire format: 24 sealed bytes, and the text line that carries them. Pure.
+"""The wire format of a beacon (24 encrypted bytes), and of the text line that carries it.
 
-A legacy Bluetooth advertisement has 31 bytes; its flags and the header of the manufacturer data take 7. The body (big-endian):
-node id prefix 4, IPv4 address 4, mesh port 2, layer range 2, counter 4. An address or range that does not fit is all zeros.
+A legacy Bluetooth advertisement has 31 bytes, of which its flags and the header of the manufacturer data take 7. The
+body is big-endian, and holds a node id prefix (4 bytes), an IPv4 address (4), the mesh port (2), a layer range (2) and
+a counter (4). An address or range that does not fit is sent as zeros.
 
-There is no space for a nonce or a 16-byte tag, so the seal is the SIV construction over HMAC-SHA-256: an 8-byte MAC of the body
-also selects the key stream that encrypts it. There is no key id either, so another room's beacon counts as forged. Without a mesh
-key the secret is empty, and the MAC is only a checksum.
+There is no space for a nonce or a 16-byte tag, so encryption uses the SIV construction over HMAC-SHA-256: an 8-byte MAC
+of the body also selects the key stream that encrypts it. There is no key id either, so another room's beacon counts as
+forged. Without a mesh key the secret is empty, and the MAC is only a checksum. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,10 +26,13 @@ from meshd.links.identity.sealed import RejectedDatagram
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId
 
 BEACON_BYTES: Final = 24
+# Beacons are tracked for at most this many senders.
 MAX_SENDERS: Final = 4096
 MAX_LINE_BYTES: Final = 1024
 
+# A beacon's body holds the node id prefix, IPv4 address, port, first layer, end layer and counter.
 _BODY: Final = struct.Struct(">4sIHBBI")
+# This matches a base64-encoded beacon within a line of text.
 _LINE: Final = re.compile(rb"beacon[ \t]+([A-Za-z0-9+/]{32})(?=beacon|[^A-Za-z0-9+/=]|$)")
 
 
@@ -73,7 +77,7 @@ class BeaconCodec:
         self._keys = [hmac.digest(secret, b"beacon v1", "sha256") for secret in secrets]
 
     def seal(self, beacon: Beacon) -> bytes:
-        """Encode and seal a beacon as a packet of `BEACON_BYTES` bytes."""
+        """Encode and encrypt a beacon as a packet of `BEACON_BYTES` bytes."""
         address = (int(IPv4Address(beacon.address.host)), beacon.address.port) if beacon.address else (0, 0)
         layers = (beacon.layers.start, beacon.layers.end) if beacon.layers else (0, 0)
         body = _BODY.pack(bytes.fromhex(beacon.sender), *address, *layers, beacon.counter)
@@ -81,7 +85,10 @@ class BeaconCodec:
         return _crypt(self._keys[0], mac, body) + mac
 
     def open_untrusted(self, data: bytes) -> Beacon:
-        """Verify and decode. Raises RejectedDatagram with the reason malformed, forged, repeated or old."""
+        """Authenticate and decode a beacon.
+
+        Raises RejectedDatagram with the reason "malformed", "forged", "repeated" or "old".
+        """
         sender, host, port, start, end, counter = _BODY.unpack(self._body_untrusted(data))
         newest = self._newest.get(sender, -1)
         if counter <= newest:
@@ -122,7 +129,10 @@ def line_of(sealed: bytes) -> str:
 
 
 class BeaconLines:
-    """Finds beacons in a byte stream, anywhere in a line: radio decoders and the JSON event log put text around them."""
+    """Extracts beacons from a stream of text.
+
+    A beacon may appear anywhere in a line, because radio decoders and the JSON event log put other text around it.
+    """
 
     def __init__(self) -> None:
         self._partial = b""

@@ -26,6 +26,7 @@ from meshd.vocabulary import Advert
 
 COUNTER_FILE: Final = "beacon-counter"
 SEND_INTERVAL_S: Final = 1.0
+# A beacon channel that has failed is reopened after this delay.
 RETRY_S: Final = 2.0
 
 _log = logging.getLogger(__name__)
@@ -42,7 +43,7 @@ class BeaconChannel(Protocol):
         ...
 
     async def send(self, sealed: bytes) -> bool:
-        """Send a beacon; False if it was dropped because the output is stalled."""
+        """Send a beacon. Returns False if it was dropped because the output is stalled."""
         ...
 
     async def receive(self) -> list[bytes]:
@@ -57,7 +58,7 @@ def beacon_service(config: Config, ring: KeyRing | None, log: EventLog) -> Beaco
 
 def _channel(setting: str, log: EventLog) -> BeaconChannel:
     if setting == "ble":
-        from meshd.gossip.beacons.ble import BleChannel  # noqa: PLC0415 - other nodes need no D-Bus
+        from meshd.gossip.beacons.ble import BleChannel  # noqa: PLC0415 - only Bluetooth needs D-Bus
 
         return BleChannel()
     return StdioBridge(log) if setting == "-" else bridge_at(Path(setting), log)
@@ -77,14 +78,15 @@ class BeaconService:
     async def run(self, advert: Callable[[], Advert], heard: Callable[[Beacon, float], None]) -> None:
         """Send and receive beacons until cancelled.
 
-        ``heard`` gets each accepted beacon of another node, and its lifetime in seconds.
+        ``heard`` is called with each valid beacon from another node, and the number of seconds for which it stays
+        current.
         """
         while True:
             try:
                 async with self.channel.opened(), trio.open_nursery() as nursery:
                     nursery.start_soon(self._send, advert)
                     nursery.start_soon(self._listen, short_id(advert().node_id), heard)
-            except* Exception as errors:  # noqa: BLE001 - drivers and D-Bus raise many kinds; none may stop the node
+            except* Exception as errors:  # noqa: BLE001 - no driver or D-Bus error may stop the node
                 fault = f"{self.channel.name}: {_reason(errors)}"
                 if fault != self.fault:
                     _log.warning("--beacon is unavailable (still trying): %s", fault)

@@ -31,12 +31,12 @@ _NONCE: Final = bytes(12)  # A fixed nonce is safe because each key encrypts onl
 
 
 def invite_key(secret: bytes) -> bytes:
-    """Return the key that the inviting node keeps in place of the secret."""
+    """Derive the invite key from an invite link's secret. The inviting node stores this key instead of the secret."""
     return hmac.digest(secret, b"meshd invite v1", "sha256")
 
 
 def digest_of(key: bytes) -> bytes:
-    """Return the SHA-256 hash that publicly identifies an invite key or an ask-only key."""
+    """Return the SHA-256 hash that publicly identifies an invite key or an inference-only API key."""
     return hashlib.sha256(key).digest()
 
 

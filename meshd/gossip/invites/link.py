@@ -18,10 +18,14 @@ from meshd.vocabulary import HTTP_PORT, MESH_PORT, Endpoint
 
 SECRET_BYTES: Final = 18
 _TOKEN_CHARS: Final = 40  # The token is the base32 encoding of the secret, a 4-byte key id and a 3-byte checksum.
+# This matches the optional ``@ADDRESS`` suffixes of an invite for remote use.
 _MESH: Final = r"((?:@[\w.:\[\]-]{1,300}){0,2})"
+# This matches a full invite link, capturing its host, token and address suffixes.
 _LINK: Final = re.compile(r"([\w.:\[\]-]{1,300})/join/?(?:\\?#|%23)(\w*)" + _MESH, re.ASCII | re.IGNORECASE)
+# This matches the short form of an invite, which is meant to be typed by hand.
 _SHORT: Final = re.compile(r"(?:http://)?([\w.:\[\]-]{1,300})/((?:[a-z0-9]-?){1,40})" + _MESH, re.ASCII | re.IGNORECASE)
-_CODE_CHARS: Final = 18  # The code has 90 bits. Two checksum characters are appended to catch typos.
+# A short invite's code has this many base32 characters (90 bits). Two checksum characters are appended to catch typos.
+_CODE_CHARS: Final = 18
 
 # A loader is a Python one-liner that downloads the wheel (bypassing any proxy), checks its hash and runs the installer
 # inside it. It avoids every character that sh, zsh, fish, cmd or PowerShell expands within double quotes.
@@ -29,6 +33,7 @@ _RUN_INSTALLER: Final = (
     "hashlib.sha256(w).hexdigest()==u[-64:] or sys.exit('meshd: wrong hash; get a new invite')",
     "exec(zipfile.ZipFile(io.BytesIO(w)).read('meshd/install/bootstrap.py'))",
 )
+# This one-liner downloads the wheel from the URL in its first argument, and runs the installer.
 _LOADER: Final = ";".join(
     (
         "import sys,io,hashlib,zipfile,urllib.request as r",
@@ -187,8 +192,9 @@ def _not_a_link(text: str) -> str:
 def install_line(wheel_url: str, sha256: str, engine: str | None, link: str, offer: str = "", *, pin: str = "") -> str:
     """Return the shell command that installs meshd on a new device and joins the room.
 
-    It installs only where meshd is missing. ``offer`` is the hash of `install.offer`. With a ``pin``, the URL names the
-    mesh addresses, joined by commas.
+    The installation is skipped if meshd is already present. ``offer`` hashes the llama.cpp manifest (see
+    `install.offer`). If a TLS certificate hash is given in ``pin``, the host part of the URL is a comma-separated list
+    of mesh addresses.
     """
     options = (f"--engine {engine} " if engine else "") + (f"--llama {offer} " if offer else "")
     loader, pinning = (_PINNED_LOADER, f"--pin {pin} ") if pin else (_LOADER, "")
@@ -196,10 +202,10 @@ def install_line(wheel_url: str, sha256: str, engine: str | None, link: str, off
 
 
 def ask_link(url: str, key: str) -> str:
-    """Return the dashboard's address with an ask-only key."""
+    """Return a link to the dashboard that includes an inference-only API key."""
     return f"{url}/#key={key}"
 
 
 def ask_line(url: str, key: str) -> str:
-    """Return the command that chats with an ask-only key."""
+    """Return the shell command that starts a chat using an inference-only API key."""
     return f'MESHD_API_KEY={key} meshd chat --url "{url}"'

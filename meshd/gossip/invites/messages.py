@@ -8,8 +8,11 @@ from msgspec import Meta, Struct
 
 from meshd.links.codec import Packed
 
+# An invite can be valid for at most this long.
 MAX_TTL_S: Final = 366 * 86400
+# A node stores and sends at most this many invite records, including expired ones.
 MAX_RECORDS: Final = 512
+# A joining device receives at most this many addresses of the room's nodes.
 MAX_SEEDS: Final = 16
 
 Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -50,14 +53,17 @@ class JoinRequest(Struct, frozen=True):
 
 
 class JoinReply(Struct, frozen=True):
-    """The node's X25519 public key and the sealed `Welcome`."""
+    """The response to ``POST /join``, with the inviting node's X25519 public key and the encrypted `Welcome`."""
 
     public: Bytes32
     sealed: Annotated[bytes, Meta(max_length=8192)]
 
 
 class Welcome(Struct, frozen=True):
-    """The mesh key's secret, and mesh addresses of the room. The first one is the inviting node's."""
+    """The data that a new device needs to join: the mesh key's secret and the addresses of some nodes.
+
+    The first address is that of the inviting node.
+    """
 
     secret: Bytes32
     seeds: Annotated[tuple[str, ...], Meta(min_length=1, max_length=MAX_SEEDS)]

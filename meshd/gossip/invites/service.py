@@ -26,13 +26,15 @@ from meshd.system.state_folder import naming_the_folder, write_whole
 from meshd.vocabulary import NodeId
 
 FILE: Final = "invites"
+# The service checks at this interval whether the invites need to be saved or sent to peers.
 POLL_S: Final = 0.5
-# Without a battery-backed clock, a restart extends an invite by at most this interval plus the downtime.
+# The remaining lifetimes of open invites are saved at this interval. On a device without a battery-backed clock, a
+# restart extends an invite by at most this interval plus the downtime.
 SAVE_INTERVAL_S: Final = 600.0
 
 
 def elapsed_s() -> float:
-    """A monotonic clock that also counts while the device sleeps. `time.monotonic` does that only on Windows."""
+    """Return a monotonic time in seconds that includes system sleep, which `time.monotonic` does only on Windows."""
     if sys.platform == "win32":
         now = time.monotonic()
     else:

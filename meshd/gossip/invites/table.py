@@ -20,8 +20,10 @@ from meshd.gossip.invites.messages import MAX_RECORDS, MAX_TTL_S, Bytes32, Invit
 from meshd.links.codec import Finite
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 
+# No new invite can be created while this many are still valid.
 MAX_OPEN: Final = 128
-EXPIRY_TOLERANCE_S: Final = 1.0  # Smaller differences in expiry time are due to message latency and are ignored.
+# Expiry times that differ by less than this are treated as equal, because message latency causes such differences.
+EXPIRY_TOLERANCE_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +42,7 @@ class Invite:
 
 
 class SavedInvites(Struct, frozen=True):
-    """The table in the state folder. ``wall`` is the wall clock when it was written."""
+    """The invite table as it is saved in the state folder. ``wall`` is the wall-clock time at which it was written."""
 
     wall: Finite
     records: Records
@@ -48,7 +50,10 @@ class SavedInvites(Struct, frozen=True):
 
 
 class InviteTable:
-    """The invites by digest. ``version`` increases with each change that must be saved and replicated."""
+    """The room's invites, keyed by the hash of their key.
+
+    ``version`` increases with each change that must be saved and replicated.
+    """
 
     def __init__(self, ring: KeyRing | None) -> None:
         self.ring = ring
@@ -66,7 +71,11 @@ class InviteTable:
         return {digest: invite for digest, invite in self._invites.items() if invite.ends > now}
 
     def add(self, key: bytes, mesh_key: MeshKey, *, ask_only: bool, ttl_s: float, now: float) -> None:
-        """Add an invite. For an ask-only key, only the hash is stored. Raises Conflict if too many invites are open."""
+        """Add an invite.
+
+        For an inference-only API key (``ask_only``), only the hash is stored. Raises Conflict if too many invites are
+        open.
+        """
         if len(self.open(now)) >= MAX_OPEN:
             raise Conflict(f"{MAX_OPEN} invites are open; end them with `meshd invite --revoke`")
         self._put(digest_of(key), Invite(mesh_key, ask_only, now + ttl_s, key=None if ask_only else key))
@@ -84,7 +93,7 @@ class InviteTable:
         return count
 
     def rekey(self, ring: KeyRing | None) -> None:
-        """Forget the invites whose mesh key was dropped."""
+        """Switch to a new key ring, and delete the invites whose mesh key is no longer in it."""
         if ring is None or ring == self.ring:
             return
         self.ring = ring

@@ -40,12 +40,18 @@ from meshd.vocabulary import (
     is_node_name,
 )
 
-ADVERT_BYTES: Final = 820  # This leaves space in the payload for the signed statement and the datagram header.
+# This is the maximum size of an encoded advertisement. It leaves space in a datagram for the signed statement and the
+# header.
+ADVERT_BYTES: Final = 820
 _MAX_UNIX_TIME: Final = (1 << 32) - 1
 MAX_ADDRESSES: Final = 16
+# An advertisement lists at most this many peers that this node's large packets do not reach (MTU black holes).
 MAX_BLACK_HOLES: Final = 3
-_MAX_GPUS: Final = 8  # The memory of any additional GPUs is counted as RAM.
-_MAX_EXTRA_OFFERS_BYTES: Final = 4096  # This limits the decompressed size of the offers after the first.
+# An advertisement lists at most this many GPUs. The memory of any additional GPUs is counted as RAM.
+_MAX_GPUS: Final = 8
+# An advertisement has one entry (offer) per model, and all but the first are compressed. This limits their decompressed
+# size.
+_MAX_EXTRA_OFFERS_BYTES: Final = 4096
 
 _Word = Annotated[str, Meta(max_length=32)]
 _Label = Annotated[str, Meta(max_length=64)]
@@ -111,7 +117,7 @@ class _Advert(Struct, omit_defaults=True):
     entry: bool = field(name="e", default=False)
     draining: bool = field(name="D", default=False)
     former: PackedId | None = field(name="f", default=None)
-    # The offers after the first are deflate-compressed, since they share many strings.
+    # This holds the entries for all models after the first. They are deflate-compressed, since they share many strings.
     more: bytes = field(name="o", default=b"")
     layout: _Word = field(name="k", default="")
     guides: bool = field(name="G", default=False)  # Older releases use this flag to signal capability version 1.
@@ -144,13 +150,16 @@ class _Advert(Struct, omit_defaults=True):
     black_holes: Annotated[tuple[PackedId, ...], Meta(max_length=MAX_BLACK_HOLES)] = field(name="bh", default=())
 
 
-_ExtraOffers = Annotated[
-    list[_Advert], Meta(max_length=MAX_MODELS - 1)
-]  # These entries set only the fields of an offer.
+# These entries set only the fields of an offer.
+_ExtraOffers = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]
 
 
 def encode_advert(advert: Advert) -> bytes:
-    """Encode an advertisement, dropping addresses, spares and then offers until it fits. Raises ValueError if it cannot."""
+    """Encode an advertisement within the size limit.
+
+    If it is too large, extra addresses are dropped first, then the information about layers on disk, and then whole
+    models. Raises ValueError if it still does not fit.
+    """
     blob = _pack_advert(advert, len(advert.offers))
     if len(blob) > ADVERT_BYTES:
         blob = _pack_advert(_without_spares(advert), offers_that_fit(advert))
@@ -252,7 +261,10 @@ def _conceal(packed: _Advert, offer: Offer) -> _Advert:
 
 
 def _without_layers(packed: _Advert) -> _Advert:
-    """Strip the layers and memory from an offer, so that no peer of any release plans with it or routes to it."""
+    """Remove the layers and memory from a model's advertisement, so that no peer assigns or routes work to it.
+
+    This works with peers of any release.
+    """
     residence = packed.residence
     return structs.replace(
         packed,

@@ -44,6 +44,7 @@ from meshd.gossip.messages.statements import HASH_BYTES, STATEMENT_BYTES, Packed
 from meshd.links.codec import pack
 from meshd.vocabulary import WIRE, NodeId, is_compatible_wire
 
+# One PULL datagram requests the advertisements of at most this many members.
 MAX_PULL_IDS: Final = 32
 
 
@@ -90,7 +91,7 @@ class SuspicionReport:
 
 @dataclass(frozen=True, slots=True)
 class Jam:
-    """A health record, sent at once because the node's jammed flag flipped."""
+    """A gossip update with a health record, sent immediately when a node's ``jammed`` (overloaded) flag changes."""
 
     record: HealthRecord
 
@@ -100,7 +101,7 @@ GossipUpdate = SignedAdvert | SuspicionReport | Jam
 
 @dataclass(frozen=True, slots=True)
 class Datagram:
-    """A decoded payload. An incompatible ``wire`` version gives ``kind`` NONE."""
+    """A decoded gossip datagram. If the sender's ``wire`` version is incompatible, ``kind`` is NONE."""
 
     wire: int
     kind: Kind
@@ -141,7 +142,7 @@ def assemble(
     wants: Sequence[NodeId] = (),
     round_: int | None = None,
 ) -> bytes:
-    """Build a payload from packed parts. The caller keeps them below `PAYLOAD_BYTES`."""
+    """Build a datagram's payload from parts that are already encoded. The caller must keep the total within `PAYLOAD_BYTES`."""
     fields = [b"\x00", pack(WIRE), b"\x01", pack(int(kind)), b"\x02", pack(seq), b"\x03", pack(digest)]
     if rumours:
         fields += [b"\x04", array_head(len(rumours)), *rumours]
@@ -158,7 +159,7 @@ def assemble(
 
 
 class _Datagram(Struct):
-    """A datagram's payload on the wire. The position of a field is its key."""
+    """The wire form of a datagram's payload, a map in which each field's key is its index in this class."""
 
     wire: Short
     kind: Short = 0

@@ -12,9 +12,11 @@ from msgspec import Meta, Struct
 from meshd.errors import BadDatagram, BadFrame
 from meshd.links import codec
 
-# This is below every path MTU in use, including IPv6 tunnels, so datagrams are never fragmented.
+# This is the maximum size of a gossip datagram. It is below every path MTU in use, including IPv6 tunnels, so datagrams
+# are never fragmented.
 DATAGRAM_BYTES: Final = 1200
-SEAL_BYTES: Final = 80  # The encryption envelope holds the magic, key id, sender, boot id, counter and tag.
+# This many bytes are reserved for the encryption envelope: the magic number, key id, sender, boot id, counter and tag.
+SEAL_BYTES: Final = 80
 PAYLOAD_BYTES: Final = DATAGRAM_BYTES - SEAL_BYTES
 EXCHANGE_BYTES: Final = 4 << 20  # This limits the size of one push-pull message on a link.
 MAX_COUNT: Final = 1 << 48  # This is the upper bound for epochs and incarnations.
@@ -52,5 +54,5 @@ def by_field_name(numbered: dict[int, Any], shape: type[Struct]) -> dict[str, An
 
 
 def array_head(length: int) -> bytes:
-    """The header of a msgpack array, for entries that are packed already."""
+    """Return the msgpack header for an array of ``length`` entries, to put before entries that are already encoded."""
     return bytes((0x90 | length,)) if length < 16 else bytes((0xDC, length >> 8, length & 255))

@@ -22,6 +22,7 @@ from meshd.links.codec import pack
 from meshd.vocabulary import Health, NodeId
 
 ID_PREFIX_BYTES: Final = 6
+# These are the bits of a health record's ``flags`` field.
 _AC_KNOWN, _ON_AC, _JAMMED, _YIELDING = 1, 2, 4, 8
 
 
@@ -44,6 +45,7 @@ class _Health(Struct, array_like=True):
 
 
 _FIXED_FIELD_COUNT: Final = len(_Health.__struct_fields__)
+# These are the field names of `Health`, in declaration order.
 _NAMES: Final = [each.name for each in dataclasses.fields(Health)]
 # The `Health` fields after ``jammed`` are sent unconverted, in declaration order.
 _APPENDED: Final = _NAMES[_NAMES.index("jammed") + 1 :]
@@ -61,7 +63,7 @@ class HealthRecord:
 
 
 def id_prefix(node_id: NodeId) -> bytes:
-    """The short form of a node id."""
+    """Return the leading bytes of a node id, which identify the node in a health record."""
     return bytes.fromhex(node_id[: 2 * ID_PREFIX_BYTES])
 
 

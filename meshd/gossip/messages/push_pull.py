@@ -28,6 +28,7 @@ from meshd.gossip.messages.statements import PackedVersion
 from meshd.links.codec import pack
 from meshd.vocabulary import NodeId
 
+# Each list in a push-pull message holds at most this many entries.
 MAX_ENTRIES: Final = 4096
 _RawFields = Annotated[dict[int, Raw], Meta(max_length=32)]
 
@@ -43,7 +44,7 @@ class ExchangeStep(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class DigestEntry:
-    """A member's id, and the version of its statement that the sender of a push-pull has."""
+    """A member's id, and the newest version of that member's state that the message's sender knows."""
 
     node_id: NodeId
     version: tuple[int, int]  # The version is (epoch, incarnation).
@@ -75,7 +76,7 @@ def encode_exchange(message: ExchangeMessage) -> bytes:
 
 
 class _Exchange(Struct):
-    """A push-pull message on the wire. The position of a field is its key."""
+    """The wire form of a push-pull message, a map in which each field's key is its index in this class."""
 
     step: ExchangeStep
     words: Annotated[tuple[SignedAdvert, ...], Meta(max_length=MAX_ENTRIES)] = ()
@@ -87,7 +88,8 @@ class _Exchange(Struct):
 
 def exchange_untrusted(data: bytes, sender: NodeId) -> ExchangeMessage:
     """Decode a push-pull message, attributing its suspicions to ``sender``. Raises BadDatagram."""
-    # Values stay encoded until their bounds are known: megabytes of empty arrays would take sixty times their size.
+    # Decode the values only against a schema with length limits. Megabytes of empty arrays would otherwise take sixty
+    # times their size in memory.
     numbered = unpack_capped(data, _RawFields, EXCHANGE_BYTES)
     read = unpack_capped(pack(by_field_name(numbered, _Exchange)), _Exchange, 2 * EXCHANGE_BYTES)
     return ExchangeMessage(

@@ -18,7 +18,9 @@ from meshd.gossip.messages.encoding import Count, PackedId, unpack_capped
 from meshd.links.codec import pack
 from meshd.vocabulary import NodeId
 
+# Hashes of statements and advertisements are truncated to this length.
 HASH_BYTES: Final = 8
+# This is the maximum size of an encoded statement, including its signature.
 STATEMENT_BYTES: Final = 220
 
 Sign = Callable[[bytes], bytes]
@@ -32,7 +34,10 @@ def short_hash(data: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Statement:
-    """A signed statement of ``node_id``. ``encoded`` is its wire form, and ``digest`` the hash of that."""
+    """A node's signed announcement that it is alive or has left.
+
+    ``encoded`` is the wire form, and ``digest`` is the hash of ``encoded``.
+    """
 
     node_id: NodeId
     epoch: int
@@ -51,7 +56,7 @@ class Statement:
 def sign_statement(
     node_id: NodeId, epoch: int, incarnation: int, advert_hash: bytes, *, left: bool, sign: Sign
 ) -> Statement:
-    """Sign a new statement of our own."""
+    """Create and sign an announcement that this node is alive or, if ``left`` is True, that it has left."""
     body: bytes = pack([bytes.fromhex(node_id), epoch, incarnation, advert_hash, left])
     encoded: bytes = pack([body, sign(body)])
     return Statement(node_id, epoch, incarnation, advert_hash, left, encoded, short_hash(encoded))

@@ -16,15 +16,21 @@ from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.status.translator import code_of
 from meshd.vocabulary import F16, MAX_LAYERS, Q8, is_model_name, stored_name
 
+# The room's model list holds at most this many models.
 MAX_LISTED: Final = 256
-MAX_RECORDS: Final = 512  # This includes the tombstones of removed models.
+# This limits the number of records in the model list, including the tombstones of removed models.
+MAX_RECORDS: Final = 512
 MAX_PULLS: Final = 8  # A node reports at most this many running or failed downloads.
-MAX_MEMBERS: Final = 512  # The list tracks this many members. Deletions do not apply to any others.
+# The model list tracks at most this many nodes. A model's deletion does not remove files from untracked nodes.
+MAX_MEMBERS: Final = 512
 MAX_AUTHORS: Final = 64  # This limits the entries in one record's version vector.
+# A record keeps at most this many concurrent changes besides the one that won the conflict.
 MAX_CONCURRENT_CHANGES: Final = 7
 MAX_KEY_IDS: Final = 32  # A node remembers the ids of this many mesh keys.
+# This is the largest valid timestamp of the hybrid logical clock, which counts microseconds.
 MAX_STAMP: Final = 1 << 62
 KEYLESS: Final = "keyless"  # A node without a mesh key uses this as its key id.
+# An error or reason text in a node's report has at most this many characters.
 REASON_CHARS: Final = 400
 
 Stamp = Annotated[int, Meta(ge=0, le=MAX_STAMP)]
@@ -57,8 +63,8 @@ class ListEntry(Struct, frozen=True):
     size_bytes: Size
     context: Size
     quantisation: _Word | None = None
-    task: _Word = ""  # See `Offer.task`.
-    sees: bool = False  # The model has a vision projector.
+    task: _Word = ""  # This identifies an embedding or reranking model's task, as in `Offer.task`.
+    sees: bool = False  # This is True if the model has a vision projector.
 
     def __post_init__(self) -> None:
         try:
@@ -83,7 +89,7 @@ class Listing(IntEnum):
 
     UNLISTED = 0  # The record only maps the name to a digest.
     LISTED = 1
-    DELETED = 2  # The devices also delete the model's files.
+    DELETED = 2  # The model is removed from the list, and the devices also delete its files.
 
 
 class ListRecord(Struct, frozen=True):
@@ -99,10 +105,12 @@ class ListRecord(Struct, frozen=True):
     author: HexNodeId
     since: Stamp = 0  # The model was added at this time, which determines the list order.
     replaces: _Digest = ""  # This is the digest of the files that the name previously referred to.
-    asked: Stamp = 0  # The room was last asked to serve the model at this time. 0 means that it was only pulled.
+    # The room was last asked to serve the model at this time. 0 means that the model was downloaded but never
+    # requested.
+    asked: Stamp = 0
     used: Stamp = 0  # This is the approximate time of the last request.
     ran: Stamp = 0  # A user last selected the model at this time, for example with `meshd run`.
-    room: _Word = ""  # This is the id of the author's mesh key, or empty if unknown.
+    room: _Word = ""  # This is the id of the mesh key of the node that made the change, or empty if unknown.
     # This is the version vector: the timestamp of each author's last change to this name.
     knew: Annotated[dict[_Word, Stamp], Meta(max_length=MAX_AUTHORS)] = {}
     # These members must remove the deleted or replaced files. This is a snapshot of `ListTable.members`.
@@ -121,9 +129,9 @@ class ListRecord(Struct, frozen=True):
 
     @property
     def overflows(self) -> bool:
-        """Whether the user has agreed that layers which fit no memory run from disks (`Offer.overflows`).
+        """Whether the user has agreed to run layers from disk when they do not fit in memory (`Offer.overflows`).
 
-        The consent ends when the model leaves the list.
+        The consent ends when the model is removed from the list.
         """
         return self.listed and self.from_disk > self.since
 
@@ -133,7 +141,11 @@ class ListRecord(Struct, frozen=True):
 
     @property
     def orders(self) -> list[ListRecord]:
-        """The changes that tell members to delete files: this model's deletions, or an uncontested replacement."""
+        """The changes in this record that instruct nodes to delete model files.
+
+        For a deleted model, these are its deletions. Otherwise it is this change, which may replace older files, unless
+        a concurrent change still refers to those files.
+        """
         if self.deleted:
             return [each for each in (self, *self.rivals) if each.model.files == self.model.files]
         return [] if any(each.model.files == self.replaces for each in self.rivals) else [self]
@@ -263,7 +275,7 @@ class ListSync(Packed, frozen=True):
     report: NodeReport
     table: ListRecords = ()
     members: Members = field(default_factory=dict)
-    rekeyed: bool = False  # The sender's mesh keys have changed since its last sync.
+    rekeyed: bool = False  # This is True if the sender's mesh keys have changed since its last sync.
     keys: _KeyIds = ()  # These are the ids of the sender's mesh keys.
     proven_keys: _KeyIds = ()  # These keys are verified to belong to the sender's room (`KeyHistory`).
     # Older releases neither read nor forward the next two fields, ``kv_types`` and ``settings``.

@@ -47,8 +47,8 @@ def _from_older(theirs: ListRecord, ours: ListRecord | None, heard: SentState, r
         return replace(ours, asked=theirs.asked, used=theirs.used)
     of_this_room = member_id(theirs.author) in heard.members
     is_news = ours is None or rank(theirs) > rank(ours)
-    # Changing a listed name preserves ``since``, so a different value reveals a member that left and returned with its
-    # own list.
+    # An edit to a listed model preserves ``since``. A different value therefore means that the sender left the room and
+    # returned with a list of its own.
     continues = theirs.since == ours.since if ours is not None and ours.listed else of_this_room
     if is_news and continues:
         return _completed(theirs, room, heard.knew.get(theirs.model.name, {}), heard.members)

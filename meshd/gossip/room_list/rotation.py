@@ -21,7 +21,7 @@ class KeyHistory(Struct):
     unproven: list[str] = []
 
     def begin(self, key: str) -> None:
-        """Start the history afresh, for a new room that has this key."""
+        """Reset the key history, because the device is now in a new room whose mesh key has the id ``key``."""
         self.proven = [key]
         self.unproven = []
 

@@ -51,7 +51,9 @@ from meshd.vocabulary import NodeId, NodeStatus
 FILE: Final = "room-models"
 JOINED_FILE: Final = "room-joined"
 """The marker file by which `meshd join` tells the node that its new key belongs to another room."""
+# The service checks at this interval whether the model list needs to be saved or sent to peers.
 POLL_S: Final = 0.5
+# The last state sent is remembered for at most this many peers that run an older release.
 MAX_OLDER_NODES: Final = 64
 _LISTING_PHRASES: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing.DELETED: "is deleted from"}
 
@@ -59,17 +61,23 @@ _LISTING_PHRASES: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on
 class LocalListState(Struct):
     """This node's local state for the model list, such as its stopped models, which is saved but not replicated."""
 
-    stopped: dict[str, int] = {}  # This maps each locally unloaded model to its ``asked`` timestamp at the time.
+    # This maps each model that was stopped on this node to the time at which the room had last been asked to serve it.
+    stopped: dict[str, int] = {}
     joined: list[str] = []  # These models were added locally, on a node that does not otherwise follow the list.
-    digests: dict[str, str] = {}  # This snapshot of the store lets the node detect pulls made while it was not running.
+    # These are the digests of the models last seen in the local store. They reveal downloads made while the daemon was
+    # not running.
+    digests: dict[str, str] = {}
     # These are the `RegistryEntry` nonces from the same snapshot. Older releases do not save them.
     nonces: dict[str, str] | None = None
     pulled: dict[str, int] = {}  # This maps each stored model to its pull timestamp (`ListTable.note_pull`).
-    ran_here: dict[str, int] = {}  # This holds a local ``ran`` timestamp for each model that was run only on this node.
-    author: str = ""  # This is the node's author id, which is regenerated for each room. Older releases do not save it.
-    keys: tuple[str, ...] = (KEYLESS,)  # This is the last known value of `ListTable.keys`.
+    # This maps each model that a user ran only on this node to a timestamp that orders those runs.
+    ran_here: dict[str, int] = {}
+    # This id marks this node's changes to the model list, and is regenerated for each room. Older releases do not save
+    # it.
+    author: str = ""
+    keys: tuple[str, ...] = (KEYLESS,)  # These are the last known ids of this node's mesh keys (`ListTable.keys`).
     keys_held: list[str] = []  # These are the ids of all mesh keys that this device has used with this list.
-    rekeyed: bool = False  # The mesh keys have changed since the last sync with a peer.
+    rekeyed: bool = False  # This is True if the mesh keys have changed since the last sync with a peer.
     key_history: KeyHistory = msgspec.field(default_factory=KeyHistory)
     told: dict[NodeId, SentState] = {}  # This is the state last sent to each node of an older release.
     deferred: list[str] = []  # These models will be deleted when the store's disk is available again.
@@ -99,12 +107,15 @@ class LocalListState(Struct):
         self.stopped.pop(name, None)
 
     def forget_all_but(self, listed: Container[str]) -> None:
-        """Forget which models were joined or stopped, except those that are still ``listed``."""
+        """Remove the models that are no longer in ``listed`` from this node's lists of locally added and stopped models."""
         self.joined = [name for name in self.joined if name in listed]
         self.stopped = {name: asked for name, asked in self.stopped.items() if name in listed}
 
     def note_run(self, name: str, *, after: Iterable[int]) -> None:
-        """Record that a model is run only on this node, with a timestamp later than all local runs and all of ``after``."""
+        """Record that a user ran a model only on this node.
+
+        Its timestamp is later than those of all earlier local runs, and than every value in ``after``.
+        """
         self.ran_here[name] = 1 + max([0, *self.ran_here.values(), *after])
 
     def forget_runs_but(self, names: Container[str]) -> None:
@@ -131,7 +142,7 @@ class SavedList(Struct, frozen=True):
 
 
 def read(state: Path) -> SavedList:
-    """Read the saved list; an empty one if there is no file. Raises StateError for a file that cannot be read."""
+    """Read the saved model list, or return an empty one if there is no file. Raises StateError if it is unreadable."""
     try:
         return msgspec.json.decode((state / FILE).read_bytes(), type=SavedList)
     except (FileNotFoundError, NotADirectoryError):
@@ -167,9 +178,9 @@ def stop_offline(state: Path, typed: str, *, in_room: bool) -> str | None:
 
 
 def note_join(state: Path) -> None:
-    """Leave a marker file which says that the next mesh key means a move to another room, and not a rotation.
+    """Create the marker file that records that this device is joining another room.
 
-    Raises StateError.
+    Without it, the new mesh key could be mistaken for a key rotation. Raises StateError.
     """
     with naming_the_folder(state):
         (state / JOINED_FILE).touch()
@@ -250,7 +261,8 @@ class ListService:
     def is_to_give_up(self, record: ListRecord) -> bool:
         """Return whether this device must delete a model's files.
 
-        The deletion must have been issued in this device's room, by a node that knew of this device's latest pull.
+        The deletion must have been issued in this device's room, by a node that knew about this device's latest
+        download of the model.
         """
         me = member_id(self.table.author)
         pulled = self.own.pulled.get(record.model.stored_name, 0)
@@ -268,7 +280,7 @@ class ListService:
         return await self._peers.spread()
 
     def report(self, report: NodeReport) -> None:
-        """Set this node's report to its peers, with a new serial number if it has changed."""
+        """Update the report on local models that is sent to peers. Its serial number increases if it has changed."""
         if replace(report, serial=self._report.serial) != self._report:
             self._report = replace(report, serial=self._report.serial + 1)
 
@@ -343,7 +355,7 @@ class ListService:
         return {} if peer_will_move else members
 
     def _has_joined(self) -> bool:
-        """Whether this device has joined another room: true once after each `note_join`."""
+        """Delete the marker file that `note_join` creates on joining another room, and return whether it existed."""
         try:
             (self._state / JOINED_FILE).unlink()
         except OSError:

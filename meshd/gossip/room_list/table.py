@@ -56,7 +56,7 @@ class ListTable:
         return self._records.get(name)
 
     def records(self) -> tuple[ListRecord, ...]:
-        """All records, in the order of the list."""
+        """Return all records, ordered by the time at which each model was added."""
         return tuple(sorted(self._records.values(), key=lambda record: (record.since, record.model.name)))
 
     def listed(self) -> list[ListRecord]:
@@ -66,19 +66,19 @@ class ListTable:
         return sorted(self.listed(), key=self.precedence)
 
     def precedence(self, record: ListRecord) -> tuple[bool, int]:
-        """Return the sort key that puts the default model, the most recently run one, first.
+        """Return the sort key that puts the default model first, which is the most recently run model.
 
-        Models that a device ran before it joined sort after the room's own.
+        Models that a device ran before it joined this room are sorted after the room's own models.
         """
         return record.room not in self.keys, -record.ran
 
     def latest_digest(self, name: str) -> str:
-        """The digest that was last pulled under a name; "" if none was."""
+        """Return the digest of the model that was last downloaded under ``name``, or "" if there is none."""
         record = self._records.get(name)
         return record.model.digest if record else ""
 
     def overflows(self, digest: str) -> bool:
-        """Whether a model may overflow to disks, under any of its names."""
+        """Return whether a user has allowed this model, under any of its names, to run layers from disk if memory is short."""
         return any(record.overflows and record.model.digest == digest for record in self._records.values())
 
     def settings_of(self, digest: str) -> ModelSettings:
@@ -90,9 +90,9 @@ class ListTable:
         return chosen if chosen in KV_TYPES else F16
 
     def files(self, stored_name: str) -> ListRecord | None:
-        """Return the listed record that decides which files a stored model's name refers to.
+        """Return the listed record that determines which files a stored model's name refers to.
 
-        The records for its dtypes may disagree after a partition.
+        Each dtype of a model has its own record, and these may disagree after a network partition. The latest one wins.
         """
         sharing = (record for record in self.listed() if record.model.stored_name == stored_name)
         return max(sharing, key=rank, default=None)
@@ -137,7 +137,10 @@ class ListTable:
         self.merge([self._signed(new)])
 
     def restate(self, record: ListRecord) -> None:
-        """Reissue a record with a new stamp, so that it supersedes all other changes to its name. It deletes no files."""
+        """Reissue a record with a new timestamp, so that it supersedes all other changes to the same model name.
+
+        The new record causes no files to be deleted.
+        """
         self.merge([self._restated(record)])
 
     def _restated(self, record: ListRecord) -> ListRecord:
@@ -162,7 +165,7 @@ class ListTable:
         self.merge([replace(record, ran=record.asked) if run else record])
 
     def use(self, name: str, wall: int) -> None:
-        """Note a request, so that the model keeps its place among those that are served."""
+        """Record that a model has received a request. Nodes prefer to serve the most recently used models."""
         self.merge([replace(self._records[name], used=self._stamp(wall))])
 
     def new_setting(self, value: str, wall: int) -> Setting:
@@ -171,7 +174,10 @@ class ListTable:
         return Setting(min(max(seen + 1, wall), MAX_STAMP), value)
 
     def note_pull(self, wall: int) -> int:
-        """Record a pull on this device and return its timestamp. Only deletions that have seen the timestamp apply to it."""
+        """Record that this device has downloaded a model, and return the download's timestamp.
+
+        A deletion applies to that download only if the node that issued it had seen this timestamp.
+        """
         me = member_id(self.author)
         stamp = min(max(self.members.get(me, 0) + 1, wall), MAX_STAMP)
         self.meet({me: stamp})
@@ -180,8 +186,8 @@ class ListTable:
     def rekey(self, keys: tuple[str, ...]) -> None:
         """Replace the ids of the mesh keys by which the table recognises its own room's records."""
         self.keys = keys
-        # Give keyless changes a per-device room id. Otherwise those of unrelated devices would appear to come from one
-        # room.
+        # Give changes that were made without a mesh key a room id specific to this device. Otherwise such changes from
+        # unrelated devices would appear to come from the same room.
         self._amend(lambda change: replace(change, room=member_id(self.author)) if change.room == KEYLESS else change)
 
     def move(self, author: NodeId) -> None:
@@ -208,7 +214,7 @@ class ListTable:
     # --- Merging from peers ---
 
     def meet(self, members: Mapping[str, int]) -> None:
-        """Merge a peer's members into those that this table knows."""
+        """Merge a peer's list of the nodes that share this model list into the local one."""
         before = self.members
         self.members = merge_vectors(before, members, most=MAX_MEMBERS)
         self.version += self.members != before
@@ -221,7 +227,11 @@ class ListTable:
         self.version += self.settings != before
 
     def merge(self, records: Iterable[ListRecord]) -> list[tuple[ListRecord | None, ListRecord]]:
-        """Merge records into the table, and return the old and the new record of each name whose winning change is new."""
+        """Merge records into the table.
+
+        Returns an (old, new) pair of records for each model name that was added, or for which a different change now
+        wins.
+        """
         before = dict(self._records)
         for theirs in records:
             name = theirs.model.name
@@ -246,7 +256,10 @@ class ListTable:
 
 
 def _merge_records(ours: ListRecord, theirs: ListRecord) -> ListRecord:
-    """Merge two records of one model name into the winning change, with the concurrent changes as its rivals."""
+    """Merge two records for the same model name.
+
+    The result is the change that wins, with the losing concurrent changes stored in ``rivals``.
+    """
     changes: dict[tuple[int, bytes], ListRecord] = {}
     for change in (ours, *ours.rivals, theirs, *theirs.rivals):
         # Two copies of one change differ if an older node relayed one and dropped its newer fields.
