@@ -14,10 +14,11 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Final
 
+# This is the short name of meshd's small built-in model.
 BUILT_IN: Final = "smollm2-135m"
 GGUF_SUFFIX: Final = "-GGUF"
-# With a draft model this many times smaller, a draft token costs a sixth of a normal token, which pays off at an
-# acceptance rate of two thirds.
+# A draft model that shares a processor with its target model must be at least this many times smaller. A draft token
+# then costs a sixth of a normal token, which pays off at an acceptance rate of two thirds.
 _MIN_DRAFT_SIZE_RATIO: Final = 6
 
 
@@ -28,21 +29,26 @@ class CatalogEntry:
     name: str
     repository: str  # This repository holds the GGUF, or the checkpoint if `checkpoint_mb` is set.
     gguf_mb: int
-    capabilities: Sequence[str]  # The values are those of Ollama's /api/show.
-    projector_mb: int = 0  # The vision projector is downloaded with the GGUF, but the model can run without loading it.
-    # This is empty for an embedding model's checkpoint, which is always converted to a 16-bit GGUF.
+    capabilities: Sequence[str]  # These are capability names as in Ollama's /api/show, such as "vision".
+    # This is the size of the vision projector. It is downloaded with the GGUF, but the model can run without loading
+    # it.
+    projector_mb: int = 0
+    # This is the default GGUF quantisation. It is empty for an embedding model's checkpoint, which is always converted
+    # to a 16-bit GGUF.
     quantisation: str = ""
-    # If this is set, the repository holds 16-bit files for torch, and the GGUF is in REPOSITORY-GGUF.
+    # This is the size of the 16-bit safetensors checkpoint for torch. If it is set, `repository` holds that checkpoint,
+    # and the GGUF is in a second repository whose name ends in ``-GGUF``.
     checkpoint_mb: int = 0
-    # If this is false, REPOSITORY-GGUF does not exist, so meshd converts the checkpoint to a GGUF.
+    # This is false if the model has no ``-GGUF`` repository, in which case meshd converts the checkpoint to a GGUF.
     published: bool = True
     aliases: Sequence[str] = ()
     context: int = 0
     licence: str = ""  # This is the licence identifier used on Hugging Face.
     # This is the short name of a draft model, which has the same vocabulary and at most a fifth of the size.
     draft: str = ""
-    head: str = ""  # This repository provides the draft head for model files that lack one.
-    note: str = ""  # Only the models in `MENU` have a note.
+    # This names a repository that provides the multi-token prediction (draft) head if the model's file lacks it.
+    head: str = ""
+    note: str = ""  # This is a short description, which only the recommended models (`MENU`) have.
     only_whole: bool = False  # If this is true, the GGUF cannot be sharded, so it must fit on one device.
     tried: bool = False  # This is true if the model was tested with its real weights.
 
@@ -71,6 +77,7 @@ class CatalogEntry:
         return (f"{self.repository}{GGUF_SUFFIX}:{quantisation}", own) if beside else (own,)
 
 
+# These hold the parsed ``catalog.toml`` and its entries, keyed by short name.
 _FILE: Final = tomllib.loads((pkgutil.get_data("meshd.models", "catalog.toml") or b"").decode())
 _ROWS: Final = {row["name"]: CatalogEntry(**row, note=_FILE["menu"].get(row["name"], "")) for row in _FILE["model"]}
 
@@ -124,9 +131,9 @@ def vision_gguf_name(given: str) -> str:
 
 
 def name_to_pull(name: str) -> str:
-    """Return the name to pull for a model, without its ``@dtype`` ending.
+    """Return a model name without its ``@dtype`` suffix, for use in a pull.
 
-    A short name keeps that ending, which selects its checkpoint.
+    A catalog short name keeps the suffix, because there the suffix selects the safetensors checkpoint.
     """
     stored = name.partition("@")[0]
     return name if listed(stored) else stored

@@ -46,7 +46,8 @@ GGUF: Final[Mapping[str, Dtype]] = dict.fromkeys(
         *("IQ4_XS", "IQ4_NL", "IQ3_S", "IQ3_XXS", "IQ2_S", "IQ2_XS", "IQ2_XXS", "IQ1_S", "IQ1_M"),
         *("NVFP4", "TQ2_0", "TQ1_0", "Q1_0", "Q2_0"),
     ),
-    # A KV cache element takes two bytes, plus a third as headroom for discarded entries. A chunk is one forward pass.
+    # A KV cache element takes two bytes, and 33 % is added as headroom for discarded entries. Each prefill chunk is
+    # computed in one forward pass.
     Dtype("llama", "fp32", 4 / 3 * 2, 0.08, chunk_rows=64),
 )
 """The GGUF tensor types. A model's dtype is the type that accounts for most of its bytes."""

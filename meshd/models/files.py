@@ -52,9 +52,9 @@ def usable_bytes(folder: Path) -> int:
 
 @contextlib.contextmanager
 def suppress_corruption_errors() -> Iterator[None]:
-    """Suppress the errors which mean that the disk can no longer read a file's bytes.
+    """Suppress the I/O errors that indicate a corrupt file.
 
-    Other errors say nothing about the file.
+    Other errors propagate, because they do not show that the file is damaged.
     """
     try:
         yield
@@ -71,9 +71,10 @@ def forget_cached(path: Path, start: int = 0, length: int = 0) -> None:
 
 
 # --- locks ------------------------------------------------------------------------------------------------------------
-# The kernel releases a lock when its holder dies, so locks never go stale. Errors: StateError on timeout, or if the lock file
-# cannot be created.
+# The kernel releases a lock when its process exits, so locks never go stale. StateError is raised on a timeout, or if
+# the lock file cannot be created.
 
+# A lock that is held elsewhere is polled at this interval.
 _RETRY_S: Final = 0.1
 
 
@@ -84,7 +85,10 @@ def file_sha256(path: Path) -> str:
 
 
 def temporary_path_for(path: Path) -> Path:
-    """Return a temporary path beside ``path`` for its replacement. It is random, since two containers may have the same PID."""
+    """Return a temporary path in the same folder, for writing a file that will replace ``path``.
+
+    The name is random rather than based on the PID, because processes in two containers may have the same PID.
+    """
     return path.with_name(f".{path.name}.{secrets.randbits(40)}")
 
 
@@ -101,7 +105,10 @@ class FileLock:
     def held(
         self, timeout_s: float, waiting: Callable[[], None] | None = None, *, shared: bool = False
     ) -> Iterator[None]:
-        """Hold the lock. Calls ``waiting`` each time that it is found taken. Raises StateError after ``timeout_s``."""
+        """Hold the lock while the block runs.
+
+        ``waiting`` is called after each failed attempt to acquire it. Raises StateError after ``timeout_s``.
+        """
         with disk_errors(self.path.parent):
             descriptor = self._open(os.O_CREAT)
         try:
@@ -118,7 +125,10 @@ class FileLock:
 
     @contextlib.contextmanager
     def if_free(self) -> Iterator[bool]:
-        """Try to take the lock, and yield whether that succeeded. It retries briefly, in case `is_held` is probing."""
+        """Try to take the lock, and yield whether that succeeded.
+
+        The attempt is retried briefly, because a concurrent `is_held` call takes the lock for an instant.
+        """
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self.held(_RETRY_S))
@@ -129,7 +139,7 @@ class FileLock:
             yield is_free
 
     def is_held(self) -> bool:
-        """Return whether any process or thread holds the lock now. Makes no file."""
+        """Return whether any process or thread holds the lock, without creating the lock file."""
         try:
             with os.fdopen(self._open(), "rb") as file:
                 return not system.try_lock(file.fileno())
@@ -156,6 +166,6 @@ class FileLock:
 
 
 # --- progress ---------------------------------------------------------------------------------------------------------
-# Progress callback: ``progress(stage, done_bytes, total_bytes)``. A total of 0 means unknown.
+# A progress callback is called as ``progress(stage, done_bytes, total_bytes)``. The total is 0 if it is unknown.
 
 Progress = Callable[[str, int, int], None]

@@ -9,6 +9,7 @@ from typing import Final
 
 from meshd.errors import UsageError
 
+# This parses the value of ``--draft`` into the acceptance percentage and the delay per token.
 _NAME: Final = re.compile(r"hash:right=(100|[0-9]{1,2})(?:,step_ms=([0-9]{1,9}(?:\.[0-9]{1,6})?))?")
 
 
@@ -26,7 +27,7 @@ class HashDraft:
 
 
 def parse_hash_draft(text: str) -> HashDraft:
-    """Read ``hash:right=P[,step_ms=T]``. Raises UsageError."""
+    """Parse a ``--draft`` value of the form ``hash:right=P[,step_ms=T]``. Raises UsageError."""
     if (match := _NAME.fullmatch(text)) is None:
         raise UsageError(f"--draft {text!r}: hash:right=P[,step_ms=T] with P from 0 to 100 is expected")
     return HashDraft(int(match[1]), float(match[2] or 0.0))

@@ -16,13 +16,15 @@ from meshd.errors import UsageError
 from meshd.models.formats.manifest import DIGEST_CHARS
 from meshd.vocabulary import MB, ModelSpec
 
+# This is the synthetic model's context length in tokens.
 CONTEXT: Final = 8192
-VOCAB: Final = 256  # Each token is one byte.
-ROW_BYTES: Final = 16  # The hidden state is a hash digest.
+VOCAB: Final = 256  # This is the vocabulary size, since each token is one byte.
+ROW_BYTES: Final = 16  # This is the size of one token's hidden state, which is a hash digest.
 DTYPE: Final = "hash"
 LAYERS_CAP: Final = 10_000
 KV_BYTES: Final = 16  # Each layer caches one digest per position.
 
+# This matches one ``name=value`` option in a synthetic model's name.
 _OPTION: Final = re.compile(
     r"(?!seed=.*\.|recurrent=(?![01]\Z))(layer_mb|step_ms|seed|recurrent)=([0-9]{1,9}(?:\.[0-9]{1,6})?)\Z"
 )

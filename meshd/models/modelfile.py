@@ -11,12 +11,14 @@ from msgspec import structs
 
 from meshd.models.presets import NO_PRESET, Example, Parameters, Preset
 
+# This text tells the user that a Modelfile's ``TEMPLATE`` is ignored.
 OWN_TEMPLATE: Final = "its TEMPLATE (the chat template in the GGUF is used)"
 
 _OLLAMA_NAMES: Final = {name: name for name in Parameters.__struct_fields__} | {
     "repetition_penalty": "repeat_penalty",
     "max_tokens": "num_predict",
 }
+# In Ollama, these values mean that the parameter is not set.
 _UNSET: Final = {"num_predict": (-1, -2, 0), "seed": (-1,)}
 
 
@@ -46,9 +48,10 @@ class Modelfile:
 
 
 def modelfile_text(name: str, digest: str, preset: Preset) -> str:
-    """Return a Modelfile from which ``ollama create`` makes the model ``name`` with this preset again.
+    """Return a Modelfile from which ``ollama create`` can recreate the model ``name`` with this preset.
 
-    As in Ollama, ``FROM`` names the bare weights, so that a setting which is deleted from the text is not inherited.
+    As in Ollama, ``FROM`` refers to the weights by digest rather than to the named model, so a setting that the user
+    deletes from the text is not inherited.
     """
     lines = [
         "# To inherit this model's settings, replace FROM with:",
@@ -62,7 +65,7 @@ def modelfile_text(name: str, digest: str, preset: Preset) -> str:
 
 
 def parameter_lines(preset: Preset) -> list[tuple[str, Any]]:
-    """Return the name and the value of each ``PARAMETER`` line. Every stop string has its own."""
+    """Return the name and value of each ``PARAMETER`` line of a Modelfile. Each stop string gets a separate line."""
     return [
         (name, each)
         for name, value in _in_ollamas_names(preset).items()

@@ -1,9 +1,10 @@
-"""Resolves typed model names to known ones. Pure.
+"""Resolves the model names that users type to known models. This module does no I/O.
 
-An exact match always wins. Names are case-insensitive, and hub names are aliases: ``HuggingFaceTB/SmolLM2-135M-Instruct`` is the
-built-in ``smollm2-135m``, and ``ORG/NAME`` and ``NAME`` match each other. ``@dtype`` is part of the name. The hub's host may be
-prefixed, and a page or file URL resolves to its model. ``:QUANTISATION`` selects a GGUF file instead of the default one.
-A short name of the catalog matches its GGUF and its checkpoint. A name in another script matches its `ascii_name`.
+An exact match always wins. Names are case-insensitive, and Hugging Face names are aliases:
+``HuggingFaceTB/SmolLM2-135M-Instruct`` is the built-in ``smollm2-135m``, and ``ORG/NAME`` and ``NAME`` match each
+other. ``@dtype`` is part of the name. A name may start with the Hub's host, and a page or file URL resolves to its
+model. ``:QUANTISATION`` selects a GGUF file other than the default one. A catalog short name matches both the model's
+GGUF and its checkpoint. A non-ASCII name matches its `ascii_name`.
 """
 
 from __future__ import annotations
@@ -23,15 +24,18 @@ HUB_NAMES: Final[Mapping[str, str]] = {BUILT_IN: hub_names(BUILT_IN)[-1]}
 
 DEFAULT_QUANTISATION: Final = "Q4_K_M"
 
+# This matches the host part of a Hugging Face URL.
 _HUB: Final = re.compile(r"(?:https?://+)?(?:www\.)?(?:hf\.co|huggingface\.co)/+", re.IGNORECASE)
+# This matches the URL of a model in Ollama's library, and captures the model name.
 _OLLAMA: Final = re.compile(r"(?:https?://+)?(?:www\.|registry\.)?ollama\.(?:com|ai)/library/([^/?#]+)", re.IGNORECASE)
 _DIGEST_PREFIX: Final = re.compile(r"[0-9a-f]{8,32}")
+# In a Hugging Face URL, these path segments are followed by a revision.
 _HUB_PAGE_TYPES: Final = ("tree", "blob", "resolve", "raw", "commit")
 _QUANTISATION: Final = re.compile(
     r"(?<![A-Za-z0-9])(?:UD[-_])?(?:I?Q[1-8]_[0-9A-Z]+(?:_[0-9A-Z]+)*|TQ[12]_0|MXFP4(?:_MOE)?|NVFP4|BF16|FP?16|FP?32)(?![A-Za-z0-9])",
     re.IGNORECASE,
 )
-# This matches names such as Phi-3-mini-q4.gguf.
+# This matches a quantisation given only as a bit width, as in ``Phi-3-mini-q4.gguf``.
 _BITS_ONLY: Final = re.compile(r"(?<![A-Za-z0-9])Q[2-8](?![A-Za-z0-9])", re.IGNORECASE)
 
 
@@ -55,13 +59,13 @@ def without_host(given: str) -> str:
 
 
 def with_host(given: str) -> str:
-    """Return a name or address on the hub as Ollama lists it, such as ``hf.co/ORG/NAME``; "" if it has no host."""
+    """Convert a Hugging Face URL to Ollama's form, such as ``hf.co/ORG/NAME``. Returns "" if ``given`` lacks the Hub's host."""
     host = _HUB.match(given)
     return f"{host[0].strip('/').rpartition('/')[2]}/{without_host(given)}" if host else ""
 
 
 def with_tag(name: str) -> str:
-    """Return a name as Ollama lists it: with the tag ``latest`` if it has no other. Ollama has no names with a ``@dtype``."""
+    """Append Ollama's default tag ``:latest`` to a name, unless it has a tag or a ``@dtype``, which Ollama does not use."""
     return name if ":" in name or "@" in name else f"{name}:latest"
 
 
@@ -86,8 +90,9 @@ def quantisation_in(text: str) -> str | None:
 
 
 def plain_quantisation(text: str) -> str | None:
-    """Return the quantisation in a name as llama.cpp calls it: ``UD-Q4_K_M`` and ``q4`` are ``Q4_K_M``, and ``fp16`` is
-    ``F16``.
+    """Return llama.cpp's standard name for the quantisation in ``text``, or None if there is none.
+
+    For example, ``UD-Q4_K_M`` and ``q4`` become ``Q4_K_M``, and ``fp16`` becomes ``F16``.
     """
     kind = (quantisation_in(text) or "").removeprefix("UD-")
     return {"FP16": "F16", "FP32": "F32", "Q4": DEFAULT_QUANTISATION, "Q8": "Q8_0"}.get(kind, kind) or None
@@ -113,9 +118,10 @@ def find_model(given: str, known: Iterable[str]) -> str | None:
 
 
 def spellings_of(given: str, known: Iterable[str]) -> list[str]:
-    """Return the known names that match ``given`` up to case, the hub's host, ``:latest`` or a catalog short name.
+    """Return the known names that are alternative spellings of ``given``.
 
-    Unlike `find_model`, it never adds or drops an organisation or a quantisation.
+    Case, the Hub's host and ``:latest`` are ignored, and catalog short names are expanded. Unlike `find_model`, this
+    never adds or drops an organisation or a quantisation.
     """
     wanted = set(_spellings(without_host(given).lower()))
     return sorted({name for name in known if wanted & {name.lower(), HUB_NAMES.get(name, name).lower()}})
@@ -134,7 +140,7 @@ def exact_model(given: str, known: Iterable[str]) -> str | None:
 
 
 def existing_spelling(given: str, known: Collection[str]) -> str:
-    """Return the name for a copy called ``given``: without ``:latest``, and capitalised like any matching known name."""
+    """Normalise the destination name of a model copy: drop ``:latest``, and reuse the capitalisation of a known name."""
     name = re.sub(r"(?i):latest\Z", "", given)
     return name if name in known else min((each for each in known if each.lower() == name.lower()), default=name)
 
@@ -185,7 +191,7 @@ def nearest_model(given: str, known: Iterable[str]) -> str:
 
 
 def _exactly(given: str, names: Collection[str]) -> str | None:
-    """Return ``given`` if it is among the names, with or without Ollama's ``latest``."""
+    """Return the entry of ``names`` that equals ``given``, with or without its ``:latest`` suffix, or None."""
     return next((name for name in (given, given.removesuffix(":latest")) if name in names), None)
 
 

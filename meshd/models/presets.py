@@ -20,7 +20,9 @@ from meshd.models.storage.store import ModelStore
 
 MAX_PRESETS: Final = 256
 MAX_CHARS: Final = 100_000  # This limits the combined length of a preset's system prompt and messages.
+# This is the upper limit for a record's timestamp, and also for a seed.
 _MAX_STAMP: Final = 1 << 62
+# The presets are saved in this file in the store's root folder.
 _FILE: Final = "presets.json"
 _LOCK_WAIT_S: Final = 30.0
 
@@ -30,7 +32,7 @@ _Stop = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
 class Parameters(Struct, frozen=True, omit_defaults=True):
-    """Defaults for requests, with the names and limits of a chat completion."""
+    """Default sampling parameters for a model's requests. The names and limits are those of the chat completions API."""
 
     temperature: Annotated[float, Meta(ge=0, le=10)] | None = None
     top_p: _Fraction | None = None
@@ -53,7 +55,7 @@ class Example(Struct, frozen=True):
 
 
 class Preset(Struct, frozen=True, omit_defaults=True):
-    """The system prompt, example messages and parameters that a request gets unless it says otherwise."""
+    """The default system prompt, example messages and parameters for a model. A request can override them."""
 
     system: str = ""
     messages: Annotated[tuple[Example, ...], Meta(max_length=1024)] = ()
@@ -122,7 +124,7 @@ def set_preset(store: ModelStore, name: str, files: str, preset: Preset) -> bool
 
 
 def keep_presets(store: ModelStore, records: Iterable[PresetRecord]) -> None:
-    """Add records to the store's file, and drop those of models that have gone. Raises StateError, StoreFull."""
+    """Save preset records in the store, and drop the records of deleted models. Raises StateError or StoreFull."""
     store.folder.make()
     draft = temporary_path_for(store.root / _FILE)
     with disk_errors(store.root), FileLock(store.root / "presets.lock").held(_LOCK_WAIT_S):

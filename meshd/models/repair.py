@@ -1,8 +1,9 @@
-"""Repairs damaged tensors from the model's source: the hub, or the file or folder that it was imported from.
+"""Repairs damaged tensors from the model's source: the Hub, or the file or folder that it was imported from.
 
-Only the damaged tensors are read. The daemon runs this as ``python -m meshd.models.repair FOLDER [--offline]``, with their
-names on stdin, one a line, because the hub's and GGUF's libraries are larger than the daemon. It exits with 1 and one line on
-stderr if any of them is still damaged. Errors: ModelRefused, ModelNotFound, LocalError, StoreFull, StateError.
+Only the damaged tensors are read. The daemon runs this in a subprocess, ``python -m meshd.models.repair FOLDER
+[--offline]``, because the Hub and GGUF libraries are larger than the daemon itself. The subprocess reads one tensor
+name per line from stdin. If any tensor is still damaged, it prints one line to stderr and exits with status 1. A repair
+may raise ModelRefused, ModelNotFound, LocalError, StoreFull or StateError.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def repair_from_source(
 
 
 def main(folder: str, *flags: str) -> int:
-    """Repair the tensors that stdin names, and return the exit status."""
+    """Repair the tensors whose names are listed on stdin, and return the exit status."""
     try:
         repair_from_source(Path(folder), sys.stdin.buffer.read().decode().splitlines(), offline="--offline" in flags)
     except MeshdError as error:

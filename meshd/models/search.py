@@ -22,6 +22,7 @@ from meshd.models.storage.store import ModelStore
 from meshd.models.typed_names import labels, read_typed
 from meshd.vocabulary import MB
 
+# A search query may have at most this many characters.
 MAX_CHARS: Final = 200
 
 

@@ -1,7 +1,8 @@
 """Detects local files that change during an import, so that a stored model never mixes two versions of its source.
 
-An import opens its files many times, in several threads and processes. Keeping them open would protect it from a rename, but not
-from a write in place. So it compares each file's metadata before the first read and after the last. Blocking.
+An import opens its files many times, in several threads and processes. Keeping them open would protect against a
+rename, but not against an in-place write. This module therefore compares each file's metadata before the first read and
+after the last. These functions block.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from typing import Final, NamedTuple
 from meshd.errors import ModelRefused
 
 _SECOND_NS: Final = 10**9
-# The resolution of timestamps is one kernel tick on most file systems, and up to two seconds on those without fractions (FAT).
+# File timestamps have a resolution of one kernel tick on most file systems, and of up to two seconds on those that
+# store only whole seconds, such as FAT.
 _FINE_RESOLUTION_NS: Final = 16 * 10**6
 _COARSE_RESOLUTION_NS: Final = 2 * _SECOND_NS
 
@@ -31,7 +33,10 @@ class SourceChanged(ModelRefused):
 
 
 class FileVersion(NamedTuple):
-    """The metadata that identifies a file's content. It omits the inode, which is not stable on FAT and on some shares."""
+    """The metadata that identifies a version of a file.
+
+    The inode is omitted, as it is unstable on FAT and some network shares.
+    """
 
     real_path: str
     size_bytes: int
@@ -87,7 +92,7 @@ class SourceWatch:
 
 
 def _racy_ns(version: FileVersion) -> int:
-    """Return for how much longer a write to a new file could leave its timestamps unchanged."""
+    """Return how many nanoseconds to wait until any further write to a recently modified file would change its timestamp."""
     resolution_ns = _FINE_RESOLUTION_NS if version.mtime_ns % _SECOND_NS else _COARSE_RESOLUTION_NS
     age_ns = time_ns() - version.mtime_ns
     return resolution_ns - age_ns if abs(age_ns) < resolution_ns else 0

@@ -1,7 +1,8 @@
 """Builds a model's folder from its source, and installs it in the store. `pull.py` decides whether that is needed.
 
-The steps: fill a temporary folder, write the manifest, check the weights, record the qspec, rename. The model cannot be found by
-name before the rename. Blocking, like `pull.py`, and with the same errors.
+This module fills a temporary folder, writes the manifest, checks the weights, records the reference outputs (qspec),
+and finally renames the folder into place. The model cannot be found by name before the rename. These functions block,
+and raise the same errors as `pull.py`.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from meshd.models.tokenizer.tokenizer_json import (
 
 Record = Callable[[Path], None]
 """A callback that writes the reference outputs (``qspec.safetensors``) into the given model folder."""
+# This matches a full git commit hash.
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}")
 
 

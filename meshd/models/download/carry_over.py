@@ -26,11 +26,11 @@ _GENERATION_FILE: Final = "generation_config.json"
 
 
 def carry_over(old: Path, new: Path, *, adds_a_name: bool) -> list[str]:
-    """Add the files that only ``old`` has to the folder ``new``, which is not installed yet.
+    """Add the files that only the model folder ``old`` has to the folder ``new``, which is not installed yet.
 
-    If both folders have a file, the new one normally wins. If the pull only adds a name (``adds_a_name``), the old one
-    wins, so that the model's other names are unaffected. Returns the parts of ``new`` that were discarded for that
-    reason.
+    If both folders have a file, the new version is normally kept. If the pull only gives an existing model another name
+    (``adds_a_name``), the old version is kept, so that users of its other names see no change. Returns the names of the
+    parts of ``new`` that were discarded for that reason.
     """
     _take_weights(old, new)
     if _is_intact(old, QSPEC_FILE) and not (new / QSPEC_FILE).exists():
@@ -81,9 +81,10 @@ def _is_intact(folder: Path, name: str) -> bool:
 
 
 def _link_or_copy(old: Path, new: Path, name: str) -> None:
-    """Link or copy one file from ``old`` into ``new``, if it exists.
+    """Link or copy one file from the folder ``old`` into the folder ``new``, if the file exists.
 
-    A sidecar listed in the manifest may be absent if this device does not hold the layer that uses it.
+    An optional file such as the vision projector may be listed in the manifest but absent, if this device does not hold
+    the layer that uses it.
     """
     (new / name).unlink(missing_ok=True)
     if (old / name).is_file():

@@ -35,13 +35,18 @@ from meshd.models.storage.later_sidecar import add_sidecar
 from meshd.models.storage.store import StoredModel
 
 ARCHITECTURES: Final = ("qwen35", "qwen35moe", "qwen3next", "glm4moe")
-"""The architectures whose draft head is one attention block after the final norm. Tests compare each with llama.cpp."""
+"""The model architectures whose multi-token prediction (draft) head meshd supports.
+
+Their head is one attention block after the final norm. Tests compare the output for each architecture with llama.cpp's.
+"""
 
 # These architectures are always trained with a draft head, so a file without one deserves a warning.
 _TRAINED_WITH_HEAD: Final = ("qwen35", "qwen35moe")
+# A draft head's tensors whose names have these suffixes must be stored as F32.
 _ALWAYS_F32: Final = ("norm.weight", ".bias", "output_scale.weight", "rope_freqs.weight")
 _HEAD_FILE_PATTERN: Final = re.compile(r"mtp[-_.](.*\.)?gguf", re.IGNORECASE)
-# Higher-precision types are slower and barely improve the acceptance rate.
+# These are the draft head quantisations to choose, best first. Higher-precision types are slower and barely improve the
+# acceptance rate.
 _PREFERRED_QUANTISATIONS: Final = ("Q8_0", "Q6_K", "Q5_K_M", "Q4_K_M", "Q4_0")
 
 
@@ -71,7 +76,7 @@ class DraftHeadSource(SidecarSource):
 
 
 def add_published_head(model: StoredModel, context: PullContext) -> None:
-    """Give a stored model the draft head that the catalog names for it, wherever the model came from."""
+    """Download the draft head that the catalog lists for a stored model, regardless of the model's own source."""
     with context.store.new_folder() as folder, disk_errors(context.store.root):
         search = _HeadSearch(model.path, folder, context)
         if search.is_possible and (record := search.on_hub(head_repository(model.name))):
@@ -138,7 +143,7 @@ class _HeadSearch:
         return None
 
     def warn(self, otherwise: str) -> None:
-        """Warn that the model has no head, with the first fault as the cause, or ``otherwise``."""
+        """Warn that no draft head was stored. The reason given is the first recorded error, or else ``otherwise``."""
         cause = next(iter(self.faults), otherwise)
         self._context.warn(f"this model's draft head is left out, so it will not speed up generation ({cause})")
 

@@ -25,7 +25,8 @@ from meshd.models.modelfile import OWN_TEMPLATE, Modelfile
 from meshd.models.presets import Preset
 from meshd.models.side_files import is_side_file
 
-# The runners are in order of preference. MLX is omitted because it has no GGUF.
+# These are the Ollama backends (runners) whose models meshd can import, best first. MLX is omitted because it does not
+# use GGUF.
 _RUNNERS: Final = ("llamacpp", "llama.cpp", "llama-cpp", "llama_cpp", "ggml", "")
 _IMPORTED_LAYER_TYPES: Final = ("model", "projector", "system", "params", "messages", "license")
 _IGNORED_LAYER_DESCRIPTIONS: Final = {
@@ -101,7 +102,7 @@ class OllamaModel:
         return preset, list(dict.fromkeys([*left_out, *modelfile.left_out()]))
 
     def _content(self, kind: str) -> bytes:
-        """Return the content of the last layer of a kind."""
+        """Return the content of the last blob of the given type in the Ollama manifest, or b"" if there is none."""
         files = self.blobs(kind)[-1:]
         verify_source_hashes(files, {})
         return read_capped(files[0], JSON_CAP_BYTES) if files else b""

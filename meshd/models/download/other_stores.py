@@ -24,6 +24,7 @@ from meshd.vocabulary import is_model_name
 
 OLLAMA: Final = "Ollama"
 LM_STUDIO: Final = "LM Studio"
+# Messages use this name for the local Hugging Face cache.
 HUB_CACHE: Final = "the hub's cache"
 
 _OLLAMA_SERVICE_FOLDERS: Final = ("/usr/share/ollama/.ollama/models", "/var/lib/ollama/models")
@@ -44,17 +45,20 @@ class FoundModel:
     commit: str = ""
     capabilities: tuple[str, ...] = ()  # These are inferred without reading the weights.
     ollama: OllamaModel | None = None
-    # Only LM Studio records hashes separately. The other programs name their files by hash.
+    # These are the expected file hashes from LM Studio's download history. The other programs name their files by hash.
     hashes: Mapping[Path, str] = field(default_factory=dict)
 
     @property
     def projector(self) -> Path | None:
-        """The projector's file, for a model of Ollama; other programs keep it beside the model. Raises ModelRefused."""
+        """The vision projector file of an Ollama model, or None.
+
+        Other programs store the projector next to the model file. Raises ModelRefused.
+        """
         return next(iter(self.ollama.blobs("projector")), None) if self.ollama else None
 
     @property
     def can(self) -> Sequence[str]:
-        """The model's capabilities: those in the catalog, else its own ``capabilities``."""
+        """The model's capabilities from the catalog, or the inferred ``capabilities`` if the catalog does not list it."""
         return row.capabilities if (row := row_of(self.name)) else self.capabilities
 
     @property

@@ -25,7 +25,8 @@ from meshd.models.quantize.projector import convert_projector, has_projector
 from meshd.models.sources.gguf_file import copy_checked
 from meshd.models.sources.source import FilesBeside
 
-# A vision encoder suffers more from quantisation than a language model does.
+# These are the projector quantisations to choose, best first. High precision comes first, because a vision encoder
+# suffers more from quantisation than a language model does.
 _PREFERRED_QUANTISATIONS: Final = ("F16", "BF16", "Q8_0", "F32")
 # These projector types report CLIP's embedding size, not the model's.
 _TYPES_WITHOUT_OUTPUT_SIZE: Final = (
@@ -47,7 +48,10 @@ class ProjectorSource(SidecarSource):
     CURE = "--mmproj FILE gives it"
 
     def bring(self, model: Path, folder: Path, given: Path | None = None) -> SidecarRecord | None:
-        """Put the projector for the ``model`` folder into ``folder``, if it has one. ``given`` is the user's choice."""
+        """Write the vision projector of the model stored at ``model`` into ``folder``, and return its record.
+
+        ``given`` is a projector file that the user chose. Returns None if the model has no projector.
+        """
         config, target = read_json(model / "config.json"), folder / PROJECTOR.file
         if SECTION not in config:
             if given is not None:

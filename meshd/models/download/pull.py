@@ -1,11 +1,12 @@
-"""Pulls a model into the store from the hub, a safetensors folder, a GGUF, or another program's store on this device.
+"""Pulls a model into the store from the Hub, a safetensors folder, a GGUF, or another program's store on this device.
 
-It chooses the source, takes its lock, and checks or completes what the store has already. `assemble.py` builds a new folder.
-Blocking. Runs in the CLI or the daemon's fetch subprocess, never in the daemon, because it may import numpy and huggingface_hub.
-Recording the qspec needs an engine, so the caller's ``record`` does it before the folder is installed.
+A pull chooses the source, locks it, and verifies or completes any files that the store already has. `assemble.py`
+builds a new model folder. These functions block. They run in the CLI or the daemon's fetch subprocess, never in the
+daemon itself, because they may import numpy and huggingface_hub. Recording the reference outputs (qspec) needs an
+inference engine, so the caller's ``record`` hook does that before the folder is installed.
 
-Stages passed to ``progress``: waiting, download, convert, quantize, copy, hash, check, qspec. Errors: ModelNotFound,
-ModelRefused, StoreFull, StateError, LocalError (network), UsageError.
+The phases reported to ``progress`` are waiting, download, convert, quantize, copy, hash, check and qspec. A pull may
+raise ModelNotFound, ModelRefused, StoreFull, StateError, UsageError, or LocalError for a network failure.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ TryOut = Callable[[Path, Callable[[], bool]], None]
 If the test fails, the callback calls its second argument, which runs `check_tokenizer` on that folder.
 """
 
+# This explains to the user why an imported model could not be checked for updates.
 _NO_SOURCE: Final = "this device does not have its source under that name; pull the file or folder itself"
 
 
@@ -85,7 +87,8 @@ class PullOptions:
     quantize: str | None = None  # If this is set, a checkpoint is converted to a GGUF with this quantisation.
     update: Update = Update.LOCAL
     reuse: bool = False  # If this is true, local files that are unchanged since their import are not read again.
-    offline: bool = False  # If this is true, the pull does not check whether the Hub still has a replaced model.
+    # If this is true, the pull does not ask the Hub whether a model that it replaces could be downloaded again.
+    offline: bool = False
     # If this is true, local weights are not scanned for the zero-filled holes of an incomplete download.
     allow_zeros: bool = False
 
@@ -127,10 +130,11 @@ def pull(
     quantised: bool = False,
     endpoint: str | None = None,
 ) -> StoredModel:
-    """Pull ``name`` into ``store`` and return it, verified.
+    """Pull the model ``name`` into ``store``, and return the verified model.
 
-    A stored model is checked and repaired, unless its source has a newer one (see `Update`). ``quantised`` keeps a GGUF as it is
-    for llama.cpp, instead of converting it for torch. ``endpoint`` is the hub's address, if not the usual one.
+    A model that is already stored is checked and repaired, unless its source has a newer version (see `Update`). If
+    ``quantised`` is true, a GGUF is kept as it is for llama.cpp, instead of being converted for torch. ``endpoint``
+    overrides the URL of the Hugging Face Hub.
     """
     options = options or PullOptions()
     hooks = hooks or PullHooks()
@@ -169,7 +173,7 @@ def _without_dtype(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Pull:
-    """One run of `pull`."""
+    """The state and steps of one call to `pull`."""
 
     options: PullOptions
     hooks: PullHooks
@@ -278,7 +282,8 @@ class _Pull:
                 refuse_worse(
                     found, has_template=self.options.variant is not None and self.options.variant.template is not None
                 )
-            # Only a saved fingerprint can show that an LM Studio file has changed.
+            # An LM Studio file is imported with a saved fingerprint, which is the only way to detect later that it has
+            # changed.
             needs_receipt = found.owner == LM_STUDIO
             job = self._with(replace(self.options, reuse=needs_receipt))
             model = job.take(found_source(found, quantised=self.quantised))
@@ -302,7 +307,10 @@ class _Pull:
     # --- pulling from the source --------------------------------------------------------------------------------------
 
     def take(self, source: Source, *, seeks_new: bool = False) -> StoredModel:
-        """Pull the model from one source. With ``seeks_new``, also look for a projector that the stored model never had."""
+        """Pull the model from one source.
+
+        If ``seeks_new`` is true, also look for a vision projector that the stored model did not have before.
+        """
         turn = self.progress.turn(self.store.pull_lock(source.place), source.name, self.warn)
         with turn, self.store.downloads.running(self.context.download_key(source), source.name):
             self.store.sweep()  # Files left by crashed pulls may be using space that this pull needs.
@@ -338,7 +346,7 @@ class _Pull:
         return self._install(source.opened(self.context), held if is_their_copy else None, seeks_new=False)
 
     def _take_current(self, source: Source, *, seeks_new: bool) -> StoredModel:
-        """Return the stored copy of a source, or pull it if there is none or the source has a newer one."""
+        """Return the stored model for a source, pulling it first if it is missing or the source has a newer version."""
         store = self.store
         context = self.context
         held, source = source.stored_copy(context)
@@ -362,7 +370,7 @@ class _Pull:
         return self._install(source, held, seeks_new=seeks_new)
 
     def _install(self, source: Source, held: StoredModel | None, *, seeks_new: bool) -> StoredModel:
-        """Check and complete the ``held`` model, or build a new one."""
+        """Verify the already stored model ``held`` and fetch its missing files, or build a new model from ``source``."""
         if held is not None and not self._is_usable(held, source):
             lacking = held
             try:
@@ -386,7 +394,8 @@ class _Pull:
         if held is None or self.options.variant is not None:
             return self._assemble(source, held)
         if self.hooks.record is not None and self.options.layers is None and not held.qspec.is_file():
-            # The qspec is missing if the model was pulled without an engine, or to serve a request.
+            # The reference outputs (qspec) are missing if the earlier pull had no inference engine, or was triggered by
+            # a request.
             with disk_errors(self.store.root):
                 self.hooks.record(held.path)
         return held
@@ -402,9 +411,9 @@ class _Pull:
         return _intact(held, self.options.layers, self.context)
 
     def _may_stay_partial(self, model: StoredModel) -> bool:
-        """Return whether a model too large for this disk may remain partial.
+        """Return whether it is acceptable to store only some layers of a model that is too large for this disk.
 
-        It may if the room shares the model and the local layers are intact.
+        This requires that other nodes in the room can store layers too, and that the local layers are intact.
         """
         keepers = self.context.keepers
         is_plain_pull = self.options.layers is None and self.options.variant is None

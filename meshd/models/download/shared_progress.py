@@ -17,9 +17,13 @@ import msgspec
 from meshd.models.files import FileLock, Progress
 from meshd.system.deletion import delete_own
 
-_LOCK_WAIT_S: Final = 7 * 24 * 3600.0  # A 100 GB pull may take days, and a stalled pull times out by itself.
+# A pull waits this long for another pull of the same source to release its lock. A 100 GB pull may take days, and a
+# stalled pull times out by itself.
+_LOCK_WAIT_S: Final = 7 * 24 * 3600.0
+# The progress file is updated at this interval.
 _WRITE_EVERY_S: Final = 1.0
-# The file has a fixed size and is overwritten in place, because truncating it makes ext4 wait for the busy disk.
+# The progress file always has this size and is overwritten in place, because truncating it makes ext4 wait for the busy
+# disk.
 _FILE_BYTES: Final = 1024
 
 
@@ -31,7 +35,10 @@ class _ProgressRecord(msgspec.Struct):
 
 
 class SharedProgress:
-    """A progress callback that calls ``show``, and inside `turn` also publishes progress to waiting pulls."""
+    """A progress callback that calls ``show``.
+
+    While `turn` holds the lock, it also writes the progress to a file for waiting pulls.
+    """
 
     def __init__(self, show: Progress) -> None:
         self._show = show
@@ -49,7 +56,7 @@ class SharedProgress:
 
     @contextlib.contextmanager
     def turn(self, lock: FileLock, name: str, warn: Callable[[str], None]) -> Iterator[None]:
-        """Hold ``lock`` to pull the model ``name``. Until it is free, show the progress of its holder."""
+        """Hold ``lock`` while pulling the model ``name``. If another pull has the lock, show its progress while waiting."""
         file = lock.path.with_suffix(".progress")
         with lock.held(_LOCK_WAIT_S, waiting=_Follower(file, name, self._show, warn).poll):
             self._note = _ProgressRecord(name)

@@ -1,6 +1,6 @@
-"""Shared code for fetching sidecar files (`sidecars.py`): finding one by name, and adding it to a stored model.
+"""Shared code for finding a model's optional files (sidecars, see `sidecars.py`) and adding them to a stored model.
 
-Blocking; only pulls import it. Errors: ModelRefused, LocalError, OSError.
+This module is imported only during a pull. Its functions block, and may raise ModelRefused, LocalError or OSError.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ _GENERIC_NAME_PARTS: Final = re.compile(r"mmproj|mtp|model|[^a-z0-9]")
 
 
 class SidecarSource(ABC):
-    """The base class for fetching one kind of sidecar file from ``source``.
+    """The base class for fetching one kind of optional model file (sidecar), such as a vision projector, from
+    ``source``.
 
-    ``CURE`` tells the user how to get a lost one back.
+    ``CURE`` is the advice shown to the user if that file is missing and the source does not have it either.
     """
 
     SIDECAR: ClassVar[Sidecar]
@@ -43,7 +44,10 @@ class SidecarSource(ABC):
         """Put the sidecar file for the ``model`` folder into ``folder``, if the source has one."""
 
     def complete(self, model: StoredModel, layers: LayerRange | None, *, seeks_new: bool) -> StoredModel:
-        """Add a missing sidecar to a stored model: the one in its manifest, or with ``seeks_new`` a new one."""
+        """Fetch this sidecar file for a stored model if its manifest lists the file but its folder lacks it.
+
+        If ``seeks_new`` is true, also look for a sidecar that the manifest does not list yet.
+        """
         sidecar = self.SIDECAR
         wanted, seeks_new = sidecar.record_in(model.manifest), seeks_new and layers is None
         unused = layers is not None and not layers.covers(sidecar.layer_of(model.spec))
@@ -68,7 +72,10 @@ class SidecarSource(ABC):
 
 
 def named_after(model: str, candidates: Iterable[str], files: FilesBeside) -> list[str]:
-    """Return the ``candidates`` that may belong to the file ``model``. In a repository of one model, all may."""
+    """Return the file names in ``candidates`` that may belong to the model file ``model``, judging by their names.
+
+    If the repository contains only one model, all candidates are returned.
+    """
     if files.are_published_together and is_alone(model, files.names()):
         return list(candidates)
     return [name for name in candidates if name_similarity(name, model) >= 0]

@@ -18,8 +18,10 @@ from typing import Final
 from meshd.errors import ModelRefused
 from meshd.models.files import Progress
 
+# This matches a SHA-256 or SHA-1 hash in hexadecimal.
 _HASH: Final = re.compile(r"[0-9a-f]{64}|[0-9a-f]{40}")
 _SHA1_HEX_LENGTH: Final = 40
+# Files are read and hashed in chunks of this size.
 _PIECE_BYTES: Final = 4 << 20
 _DOWNLOAD_METADATA_FOLDER: Final = ".cache/huggingface/download"
 
@@ -38,10 +40,10 @@ class Excerpt:
 
 
 class FileCheck:
-    """Hashes a file incrementally and compares the result with ``stated``, unless that is not a hash.
+    """Hashes a file incrementally and compares the result with the expected hash ``stated``.
 
-    The hash covers only the whole file, so ranges read earlier (``excerpts``), such as the header, are verified by
-    comparing them with the same bytes of the whole file.
+    The comparison is skipped if ``stated`` is not a hash. The hash covers only the whole file, so byte ranges read
+    earlier (``excerpts``), such as the header, are verified by comparing them with the same bytes of the whole file.
     """
 
     def __init__(self, stated: str, size_bytes: int, excerpts: Iterable[Excerpt] = ()) -> None:

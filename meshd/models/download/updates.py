@@ -1,4 +1,4 @@
-"""Shared code for updating stored models: where to look for a newer one, and which user-given parts to keep."""
+"""Shared code for updating stored models: where to look for a newer version, and which user overrides to keep."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from meshd.models.storage.store import StoredModel
 
 
 class Update(Enum):
-    """Where a pull of a stored model looks for a newer one."""
+    """Selects where a pull looks for a newer version of a model that is already stored."""
 
     LOCAL = auto()  # The pull checks only other programs' stores.
     ANYWHERE = auto()  # The pull also checks the Hugging Face Hub.
-    ONLY = auto()  # This is like `ANYWHERE`, but an up-to-date model is neither verified nor completed.
+    # This is like `ANYWHERE`, but if the model is up to date, the pull does not verify it or fetch missing files.
+    ONLY = auto()
 
 
 def unchecked_warning(model: StoredModel, why: str) -> str:

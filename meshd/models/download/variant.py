@@ -21,12 +21,12 @@ from meshd.models.storage.store import StoredModel
 from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
 from meshd.vocabulary import is_model_name
 
-_TEMPLATE_CAP_BYTES: Final = 1 << 20  # The longest known chat templates are 60 kB.
+_TEMPLATE_CAP_BYTES: Final = 1 << 20  # Larger chat template files are rejected. The longest known template is 60 kB.
 
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """The name, chat template and projector that a user gives a model. None leaves a part as the source has it."""
+    """A user's overrides for a model's name, chat template and projector. A field that is None overrides nothing."""
 
     name: str | None = None
     template: str | None = None
@@ -34,7 +34,7 @@ class Variant:
 
     @classmethod
     def of(cls, name: str | None, template_file: Path | None, mmproj: Path | None = None) -> Variant | None:
-        """Check the name and read the template. None if nothing is given."""
+        """Build the overrides, validating the name and reading the template file. Returns None if all arguments are None."""
         if name is not None and (not is_model_name(name) or "@" in name or name.startswith("hash:")):
             raise UsageError(f"--name {name[:200]!r} cannot name a model: use letters, digits, dots and dashes")
         template = None if template_file is None else _read_template(template_file)
@@ -44,12 +44,12 @@ class Variant:
 
     @property
     def parts(self) -> tuple[str, ...]:
-        """The names of the parts that the user gave, for `Provenance.own`."""
+        """The names of the files that the user supplied ("template", "projector"), as recorded in `Provenance.own`."""
         given = {"template": self.template, "projector": self.mmproj}
         return tuple(part for part, value in given.items() if value is not None)
 
     def apply(self, folder: Path) -> None:
-        """Put the template into a folder that is not installed yet."""
+        """Write the user's chat template, if any, into a model folder that is not installed yet."""
         if self.template is not None:
             (folder / TEMPLATE_FILE).unlink(missing_ok=True)  # The file may be a hard link to a download.
             (folder / TEMPLATE_FILE).write_bytes(self.template.encode())

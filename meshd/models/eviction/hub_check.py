@@ -15,7 +15,7 @@ from meshd.models.sources.table import source_of
 
 
 def is_at_hub(folder: Path, endpoint: str | None = None) -> bool:
-    """Return whether the Hub is reachable and still has the model in ``folder``. ``endpoint`` overrides its URL."""
+    """Return whether the model stored in ``folder`` can still be downloaded. ``endpoint`` overrides the Hub's URL."""
     try:
         manifest = read_manifest(folder)
         return source_of(folder, manifest).still_has(manifest, endpoint)

@@ -25,7 +25,7 @@ from meshd.system.deletion import delete_own, entries
 
 
 def post(folder: Path, names: Collection[str], token: str) -> None:
-    """Post an eviction notice on each of these files of a model, replacing any earlier notice."""
+    """Create an eviction notice (a marker of intent to delete) for each named file, replacing any earlier notice."""
     take_down(folder, names)
     with disk_errors(folder):
         for name in names:
@@ -39,7 +39,10 @@ def is_posted(folder: Path, names: Iterable[str], token: str) -> bool:
 
 
 def take_down(folder: Path, names: Collection[str]) -> None:
-    """Cancel all eviction notices on these files. A file that is there afterwards stays until a new notice is posted."""
+    """Remove all eviction notices for these files, which cancels their pending deletion.
+
+    A file that still exists after this call cannot be evicted until a new notice is created.
+    """
     with disk_errors(folder):
         found = [
             path for path in entries(folder.resolve()) if (said := NOTICE.fullmatch(path.name)) and said[1] in names
@@ -50,7 +53,7 @@ def take_down(folder: Path, names: Collection[str]) -> None:
 
 
 def carry_out(folder: Path, going: Iterable[LayerFile], token: str) -> Iterator[LayerFile]:
-    """Delete and yield the files chosen for eviction, skipping finished files whose notice was cancelled."""
+    """Delete and yield the files chosen for eviction. A complete file is skipped if its eviction notice was removed."""
     with disk_errors(folder), backup.changing(folder):
         for file in going:
             notice = _notice(file.path, token)

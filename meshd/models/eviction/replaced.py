@@ -20,9 +20,10 @@ from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
 
 
 def examine(store: ModelStore, kept: str, name: str) -> ReplacedModel:
-    """Return the eviction facts for the model ``kept``, previously called ``name``.
+    """Collect the facts that decide whether a replaced model may be deleted.
 
-    A damaged model is assumed to have weights that its successor lacks.
+    ``kept`` is the model's current name, and ``name`` is its old name, which now refers to its replacement. A damaged
+    model is assumed to have weights that the replacement lacks.
     """
     digests = store.digests()
     if list(digests.values()).count(digests.get(kept, "")) > 1:
@@ -46,9 +47,9 @@ def examine(store: ModelStore, kept: str, name: str) -> ReplacedModel:
 
 
 def differs_only_in_template(former: StoredModel, successor: StoredModel) -> bool:
-    """Whether two models have the same config, weights and tokenizer, as after ``--chat-template``.
+    """Return whether two models have the same config, weights and tokenizer, as after a pull with ``--chat-template``.
 
-    The successor must have the sidecars of the former one too.
+    ``successor`` must also have all optional files (sidecars) of ``former``, such as its vision projector.
     """
 
     def contents(model: StoredModel) -> tuple[object, ...]:

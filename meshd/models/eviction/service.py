@@ -29,8 +29,10 @@ from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
 HUB_CHECK_TIMEOUT_S: Final = 60.0
-# Nodes that try to delete the same layers at once cancel each other, so they try up to this many times.
+# An eviction is attempted up to this many times, because nodes that try to delete the same layers at once cancel each
+# other's attempts.
 _MAX_EVICTION_ROUNDS: Final = 8
+# The maximum random delay before an eviction attempt grows by this much with each attempt.
 _ROUND_PAUSE_S: Final = 1.0
 
 AskNeighbours = Callable[[str, str, Mapping[str, int], int, bool], Awaitable[Mapping[str, str]]]
@@ -60,12 +62,13 @@ class _Candidates:
     files: list[LayerFile]
     hub_has_failed: bool = False
     is_replaced: bool = False
-    # If this is set, peers are asked to keep the files of this model instead, which has the same weights.
+    # This is another model with the same weights. If it is set, peers are asked to keep its files instead of those of
+    # `model`.
     twin: StoredModel | None = None
 
     @property
     def unproven(self) -> dict[str, int]:
-        """Return the size by name of each file that could be evicted once another copy is confirmed."""
+        """The files that could be evicted once another copy is confirmed, as a mapping from file name to size in bytes."""
         return {file.path.name: file.size_bytes for file in self.files if not (file.ground or file.is_in_use)}
 
     def note_promises(self, promised: Mapping[str, str]) -> None:
@@ -100,9 +103,10 @@ class Evictor:
         self._one_at_a_time = trio.Lock()
 
     async def for_download(self, needed_bytes: int) -> list[Eviction]:
-        """Delete spare layers until ``needed_bytes`` fit, if they can free enough space.
+        """Free disk space for a download of ``needed_bytes`` by deleting layers stored only for failover (spares).
 
-        Raises StoreFull if they would be enough but the eviction rules protect them.
+        Nothing is deleted unless it frees enough space. Raises StoreFull if the spares are large enough but the
+        eviction rules protect them.
         """
         if not await in_store_thread(self._store.short_bytes, needed_bytes):
             return []
@@ -127,17 +131,22 @@ class Evictor:
             await self._evict(candidates, short_bytes, f"to free space for layers {layers}", asks_hub=may_pull)
 
     async def former_spares(self, folder: Path, *, but: Sequence[LayerRange]) -> None:
-        """Delete the spare files in ``folder`` that a peer promises to keep, except for the layer ranges in ``but``."""
+        """Delete the layer files in ``folder`` that were stored only for failover (spares), if a peer promises to keep
+        them.
+
+        The layer ranges in ``but`` are not deleted.
+        """
         async with self._one_at_a_time:
             if (model := (await self._models()).get(folder)) is not None:
                 spares = await self._spares([model], but)
                 await self._evict(spares, None, "that no spare needs any more", asks_hub=False)
 
     async def ground_for_replaced(self, kept: str, name: str) -> str:
-        """Return why the model ``kept``, previously ``name``, may be deleted, or "" if it may be the last copy.
+        """Return the reason why a replaced model may be deleted, or "" if it may be the last copy.
 
-        Layers fetched from peers are evicted here if peers promise to keep them. The device that pulled the model never
-        relies on peers, so that the last copy is a complete one.
+        ``kept`` is the model's current name, and ``name`` is its old name. This call also evicts layers fetched from
+        peers, if peers promise to keep them. The device that pulled the model never relies on such promises, so that
+        the last copy is a complete one.
         """
         facts = await in_store_thread(replaced.examine, self._store, kept, name)
         former = await in_store_thread(self._store.find, kept)
@@ -170,7 +179,7 @@ class Evictor:
         return {model.path: model for model in await in_store_thread(self._store.models)}
 
     async def _spares(self, models: Iterable[StoredModel], but: Sequence[LayerRange] = ()) -> list[_Candidates]:
-        """Return each model's spare files, beginning with the model whose spares take the most space."""
+        """Return each model's layer files that are stored only for failover (spares), largest total size first."""
         found = []
         for model in models:
             with suppress(ModelRefused):  # A damaged model is skipped, because other copies of it cannot be confirmed.
@@ -247,7 +256,10 @@ class Evictor:
 
 @asynccontextmanager
 async def _under_notice(candidates: Sequence[_Candidates]) -> AsyncIterator[str]:
-    """Keep eviction notices on the files without a confirmed copy inside this block, and yield the notices' token."""
+    """Mark the candidate files with eviction notices while the block runs, and yield the notices' random token.
+
+    Only files that have no confirmed copy elsewhere are marked.
+    """
     token = secrets.token_hex(8)
     noticed = {each.model.path: list(each.unproven) for each in candidates}
     try:

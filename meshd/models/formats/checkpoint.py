@@ -1,11 +1,13 @@
-"""safetensors checkpoints: reading headers and indexes, writing files, and checking that weights are finite.
+"""Reads safetensors headers and indexes, writes safetensors files, and checks that weights are finite.
 
-A file is an 8-byte length, JSON, then data. The daemon reads headers, so that needs only the standard library. Validation is as
-strict as the official reader's: sizes match shapes, with no overlap, hole or trailing bytes. A missing or damaged file in an
-index is an error only once its tensors are needed (`Checkpoint.need`). A node may hold only part of a model, and one lost file
-must not stop it from serving other layers or fetching that file again.
+A file consists of an 8-byte length, a JSON header and the data. Reading headers needs only the standard library,
+because the daemon does it. Validation is as strict as the official reader's: sizes must match shapes, with no overlap,
+hole or trailing bytes. A missing or damaged file in an index is an error only once its tensors are needed
+(`Checkpoint.need`). A node may hold only part of a model, and one lost file must not stop it from serving other layers
+or fetching that file again.
 
-Offsets and sizes are bytes, offsets from the start of the file. Errors: ModelRefused naming file and tensor.
+Sizes are in bytes, and offsets count from the start of the file. Errors are raised as ModelRefused, naming the file and
+the tensor.
 """
 
 from __future__ import annotations
@@ -26,8 +28,10 @@ from meshd.models.files import CORRUPTION_ERRNOS
 from meshd.models.side_files import is_side_file
 from meshd.models.unfinished.holes import HOLE_BYTES
 
+# A checkpoint that is not split into parts has this file name.
 SINGLE_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
+# This file holds the model's reference outputs (qspec).
 QSPEC_FILE: Final = "qspec.safetensors"
 
 DTYPE_BYTES: Final[Mapping[str, int]] = {
@@ -37,17 +41,25 @@ DTYPE_BYTES: Final[Mapping[str, int]] = {
     **dict.fromkeys(("U64", "I64", "F64"), 8),
 }
 
-# This fits 300,000 tensors, ten times as many as the largest mixture-of-experts files have.
+# Larger safetensors headers are rejected. The limit fits 300,000 tensors, ten times as many as the largest
+# mixture-of-experts files have.
 HEADER_CAP_BYTES: Final = 64 << 20
+# Larger JSON files are rejected.
 JSON_CAP_BYTES: Final = 64 << 20
+# A header or index may list at most this many tensors.
 TENSORS_CAP: Final = 500_000
+# A tensor name may have at most this many characters.
 NAME_CAP: Final = 512
+# A tensor may have at most this many dimensions.
 DIMENSIONS_CAP: Final = 8
+# An index may refer to at most this many files.
 FILES_CAP: Final = 4096
 
+# This matches one part of a split checkpoint, such as ``model-00001-of-00004.safetensors``.
 _SHARD: Final = re.compile(r"(.+?)[-_.]([0-9]+)[-_]of[-_]([0-9]+)\.safetensors\Z")
 _NON_CHECKPOINT_FILES: Final = (QSPEC_FILE, "adapter_model.safetensors")
 _LAYER_NUMBER_PATTERN: Final = re.compile(r"\.([0-9]{1,6})\.")
+# This matches file names that are safe from path traversal.
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}\Z")
 
 
@@ -86,7 +98,7 @@ class Checkpoint:
         return sorted({*self.tensors, *self.absent})
 
     def refuse_damaged(self) -> None:
-        """Raise if a file is damaged, for callers that would otherwise treat it as omitted."""
+        """Raise ModelRefused if any file is damaged, so that the caller does not mistake it for a missing file."""
         for reason in self.damaged.values():
             raise ModelRefused(reason)
 
@@ -231,7 +243,10 @@ def parse_header_untrusted(header: bytes, file: str, file_bytes: int) -> tuple[T
 
 
 def parse_index_untrusted(text: bytes, file: str) -> dict[str, str]:
-    """Parse a checkpoint's index into ``tensor -> file``. ``metadata`` and ``total_size`` are of no use and may be absent."""
+    """Parse a checkpoint's index into a mapping from tensor name to file name.
+
+    The ``metadata`` and ``total_size`` keys are ignored and may be absent.
+    """
     places = parse_json_untrusted(text, file).get("weight_map")
     if not isinstance(places, dict) or not places or len(places) > TENSORS_CAP:
         raise ModelRefused(f"{file} has no weight_map")
@@ -311,10 +326,10 @@ def _summary(names: list[str]) -> str:
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
-# The official writer needs every tensor in memory, needs torch for bfloat16, and chooses its own header order. A model's identity
-# depends on these bytes, so this writer streams tensors in the caller's order. Data starts on a 64-byte boundary, which aligns an
-# mmap for every vector unit. Invariant: the output depends only on the arguments. Errors: ModelRefused if a tensor's bytes do not
-# match its declaration.
+# The official safetensors writer needs every tensor in memory, needs torch for bfloat16, and chooses its own header
+# order. A model's identity depends on these bytes, so this writer streams tensors in the caller's order, and its output
+# depends only on the arguments. Data starts on a 64-byte boundary, so a memory-mapped file is aligned for all SIMD
+# instruction sets. ModelRefused is raised if a tensor's bytes do not match its declared size.
 
 ALIGNMENT_BYTES: Final = 64
 
@@ -357,7 +372,10 @@ def write_safetensors(
     written: Callable[[int], None] | None = None,
     new_sha256: Callable[[], Sha256] = hashlib.sha256,
 ) -> dict[str, str]:
-    """Write ``tensors`` in order and return each one's SHA-256 by name. ``written`` receives the data bytes done so far."""
+    """Write ``tensors`` to a safetensors file in order, and return their SHA-256 hashes by name.
+
+    The callback ``written`` receives the number of data bytes written so far.
+    """
     plans = list(tensors)
     header = encode_header((plan.name, plan.dtype, plan.shape, plan.size_bytes) for plan in plans)
     done, hashes = 0, {}
@@ -393,6 +411,7 @@ def _write(file: RawIOBase, data: bytes) -> None:
 # One NaN in a weight corrupts every response that uses its layer. Interrupted writes and diverged training runs produce
 # NaNs. The check needs numpy, so only pulls run it.
 
+# Tensors are read and checked in chunks of this size.
 _CHUNK_BYTES: Final = 4 << 20
 _EXPONENTS: Final[Mapping[str, tuple[str, int]]] = {
     "BF16": ("<u2", 0x7F80),

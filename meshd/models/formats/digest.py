@@ -33,8 +33,9 @@ from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.embedder import embedder_in
 from meshd.system import device
 
+# Tensors are read and hashed in chunks of this size.
 _CHUNK_BYTES: Final = 1 << 20
-_MAX_THREADS: Final = 4  # More threads would hash faster than most disks can read.
+_MAX_THREADS: Final = 4  # Hashing uses at most this many threads, because more would outpace most disks.
 _PROGRESS_INTERVAL_S: Final = (
     0.25  # Progress reports are rate-limited, because each may update the node's gossip advertisement.
 )
@@ -140,8 +141,8 @@ def make_manifest(
         count = len(folder.anatomy.layers)
         survey = Survey((kv_values(folder.config, folder.config["hidden_size"]),) * count, (0,) * count)
     spec = read_spec(folder, name, "", survey)
-    # Earlier releases reject models that need per-session caches. Every other model must keep the digest that those
-    # releases compute.
+    # The sharding description is left out of the digest if earlier releases can run the model, so that they compute the
+    # same digest. They cannot run models that need per-session caches.
     divided = survey is not None and survey.division is not None and not survey.own_caches
     return Manifest(
         spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype, None if divided else survey)),

@@ -1,8 +1,9 @@
 """Switches a stored model between its unsharded form and its shardable (*divided*) form.
 
-Earlier releases can only run these models unsharded (see `gguf/division.py`). Both forms have the same files, and so
-share a digest and a folder. They differ in the manifest's survey and sizes, in the activations that the engine returns,
-and in the qspec. All calls block, and may raise ModelRefused or OSError.
+Earlier releases can run some architectures only unsharded (see `gguf/division.py`). Both forms of such a model have the
+same files, and so share a digest and a folder. They differ in the manifest's sizes and per-layer cache description
+(survey), in the activations that the engine returns, and in the reference outputs (qspec). All calls block, and may
+raise ModelRefused or OSError.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from meshd.system.deletion import delete_own
 
 
 def take_form(folder: Path, other: Manifest) -> bool:
-    """Switch the model in ``folder`` to the form, shardable or not, of another manifest with the same digest.
+    """Make the model in ``folder`` shardable or unshardable, to match the manifest ``other`` with the same digest.
 
-    This deletes the model's qspec. Returns False if the model already had that form.
+    A change deletes the model's reference outputs (qspec). Returns False if the model already matched.
     """
     own = read_manifest(folder)
     if own.spec.digest != other.spec.digest:
@@ -33,9 +34,9 @@ def take_form(folder: Path, other: Manifest) -> bool:
 
 
 def keep_form(old: Path, new: Path) -> bool:
-    """Give a new copy the same form, shardable or not, as the copy it replaces, since other nodes may rely on it.
+    """Make the model in ``new`` shardable or unshardable, to match the folder ``old`` that it replaces.
 
-    Returns whether the new copy changed.
+    Other nodes may rely on that setting. Returns whether ``new`` was changed.
     """
     try:
         before = read_manifest(old)

@@ -1,9 +1,8 @@
 """The manifest (``meshd-manifest.json``) of a stored model, and the digest that nodes compare before working together.
 
-The digest hashes the canonical config, the tokenizer's files, and every tensor's name, dtype, shape and SHA-256. Moving tensors
-between files does not change it; changing one weight does. A dtype variant (``@int8``) has its own digest. Pure.
-
-Errors: ModelRefused for a manifest that cannot be read.
+The digest hashes the canonical config, the tokenizer's files, and every tensor's name, dtype, shape and SHA-256. Moving
+tensors between files does not change it, but changing one weight does. A dtype variant (``@int8``) has its own digest.
+Functions raise ModelRefused for a manifest that cannot be read.
 """
 
 from __future__ import annotations
@@ -25,11 +24,15 @@ from meshd.models.gguf.architectures import GgufFacts, Survey, facts_of
 from meshd.vocabulary import ModelSpec
 
 MANIFEST_FILE: Final = "meshd-manifest.json"
+# These are the manifest's format versions. Each kind of model has its own, so that releases which cannot run the model
+# reject its manifest. Format 1 is used for a safetensors checkpoint.
 FORMAT: Final = 1
-# Each later format number makes releases that cannot run such a model reject its manifest. Format 2 is a GGUF.
+# Format 2 is used for a GGUF model.
 GGUF_FORMAT: Final = 2
-SURVEY_FORMAT: Final = 3  # Format 3 is a GGUF with a `Survey`.
-OWN_CACHES_FORMAT: Final = 4  # Format 4 needs per-session caches, or its digest covers a `Division`.
+# Format 3 is used for a GGUF model whose manifest records each layer's cache sizes (a `Survey`).
+SURVEY_FORMAT: Final = 3
+# Format 4 is used if the model needs per-session caches, or if its digest covers how it is sharded (a `Division`).
+OWN_CACHES_FORMAT: Final = 4
 # Format 5 is the shardable form of a model that earlier releases run unsharded (see `forms.py`).
 DIVIDED_FORMAT: Final = 5
 DIGEST_CHARS: Final = 32  # Digests are truncated to 128 bits, because node advertisements carry them.
@@ -39,6 +42,7 @@ TOKENIZER_FILES: Final = (
     *("chat_template.jinja", "chat_template.json", "vocab.json", "merges.txt"),
 )
 
+# These keys of ``config.json`` are left out of the model's digest.
 _UNHASHED_CONFIG: Final = frozenset({"_name_or_path", "transformers_version", "_commit_hash", "torch_dtype", "dtype"})
 
 
@@ -68,7 +72,8 @@ class Provenance:
     # These are the ETags of the source files on the Hub, with "" for a file that did not exist.
     etags: dict[str, str] = field(default_factory=dict)
     own: tuple[str, ...] = ()  # These are the parts that the user supplied: "template" or "projector".
-    # This is true if the Hub's hash or the user confirmed that the local source files are complete.
+    # This is true if the Hub's hash or the user confirmed that the local source files are complete, so that runs of
+    # zeros are not treated as an unfinished download.
     trusts_zeros: bool = False
 
 
@@ -86,12 +91,13 @@ class Manifest:
     survey: Survey | None = None
     draft_head: SidecarRecord | None = None
     origin: Provenance | None = None
-    # If this is true, the survey has a `Division`, but the digest is that of the unsharded form (see `forms.py`).
+    # If this is true, the model is shardable (its survey has a `Division`), but it keeps the digest of its unsharded
+    # form (see `forms.py`).
     divided: bool = False
 
     @property
     def missing_files(self) -> tuple[str, ...]:
-        """Files that were not there when the model was stored: their layers cannot be served from here."""
+        """The weight files that were missing when the model was stored. This device cannot serve their layers."""
         return tuple(sorted({record.file for record in self.tensors.values() if not record.sha256}))
 
 
@@ -119,7 +125,8 @@ def digest_of(
 ) -> str:
     """Compute the digest that identifies a model from the hashes of its parts.
 
-    The digest covers the `Division` in ``survey``. Callers pass the survey unless `Manifest.divided` is set.
+    If ``survey`` describes how the model is sharded (a `Division`), the digest covers that too. Callers omit ``survey``
+    if `Manifest.divided` is set.
     """
     total = hashlib.sha256(f"meshd model 1\n{config}\n{tokenizer}\n{dtype}\n".encode())
     if survey is not None and survey.division is not None:
@@ -133,7 +140,8 @@ def digest_of(
 def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
     """Return the spec of the same model run in another dtype, with its own name (``@int8``), digest and sizes.
 
-    With int8, each weight row has a scale. The KV cache is unchanged, and so is the embedding, which is only looked up.
+    The int8 layer sizes include a scale for each weight row. int8 does not change the size of the KV cache, or of the
+    embedding table, which is only used for lookups.
     """
     if dtype == spec.dtype:
         return spec

@@ -48,18 +48,25 @@ from meshd.vocabulary import ModelSpec
 # tokens and untrained padding. Special ids (EOS, BOS, added tokens) are skipped, except that each prompt starts with
 # BOS. Without BOS, Gemma amplifies every rounding error.
 
+# This is the full number of reference (golden) prompts.
 PROMPTS: Final = 12
-QSPEC_CAP_BYTES: Final = 256 << 20  # Earlier releases reject a larger file from a peer.
-_SLOW_BYTES = 500 << 20  # For models of this size or more, the trial run takes over five seconds on a PC.
-_MIN_PROMPTS: Final = 5  # One verification probe uses this many prompts.
-_OVERHEAD_BYTES: Final = 1 << 20  # This allows for the header, token ids and noise values.
+# Fewer prompts are recorded if the qspec file would exceed this size, because earlier releases reject a larger file
+# from a peer.
+QSPEC_CAP_BYTES: Final = 256 << 20
+# A model with this many bytes of weights counts as slow to record: computing its reference outputs takes over five
+# seconds on a PC.
+_SLOW_BYTES = 500 << 20
+_MIN_PROMPTS: Final = 5  # At least this many prompts are recorded, because verifying a node once uses this many.
+# This is added to the file's estimated size, for the header, token ids and noise values.
+_OVERHEAD_BYTES: Final = 1 << 20
 MIN_PROMPT_TOKENS: Final = 9
 MAX_PROMPT_TOKENS: Final = 16
+# The prompts' token ids are derived from this seed.
 _SEED: Final = "meshd golden prompts 1"
 
 
 def golden_prompts(vocab_size: int, avoid: Container[int], begin: int | None = None) -> tuple[tuple[int, ...], ...]:
-    """Return the token ids of each golden prompt. Lengths differ, to try prefills of both odd and even length."""
+    """Return the token ids of each reference (golden) prompt. The prompts have both odd and even lengths, to test both."""
     low, high = vocab_size // 64, max(vocab_size // 2, 1)
     usable = [token for token in range(low, high) if token not in avoid] or list(range(vocab_size))
     drawn = tuple(
@@ -76,17 +83,17 @@ def prompt_count(spec: ModelSpec) -> int:
 
 
 def is_slow_to_record(spec: ModelSpec) -> bool:
-    """Return whether a model is so large that the first request should not wait for its trial run."""
+    """Return whether a model is so large that its first request should not wait for its reference outputs to be recorded."""
     return spec.dtype in GGUF and spec.weight_bytes(spec.whole) >= _SLOW_BYTES
 
 
 def qspec_bytes(spec: ModelSpec) -> int:
-    """Return an upper bound on the size of a model's qspec file."""
+    """Return an upper bound on the size of a model's file of reference outputs (qspec)."""
     return _size_bytes(spec, prompt_count(spec))
 
 
 def largest_qspec_bytes(spec: ModelSpec) -> int:
-    """Return the maximum accepted size in bytes of a qspec file from a peer.
+    """Return the maximum size in bytes accepted for a file of reference outputs (qspec) from a peer.
 
     The limit allows for earlier versions, which always recorded all prompts.
     """
@@ -109,9 +116,12 @@ def _draw(prompt: int, place: int, below: int) -> int:
 
 # --- the file ---------------------------------------------------------------------------------------------------------
 
+# The format name and revision are stored in the metadata of each qspec file.
 FORMAT: Final = "meshd qspec 1"
 _REVISION: Final = "2"
+# A file with more prompts than this is rejected.
 PROMPTS_CAP: Final = 64
+# This is the size of one float32 value.
 _VALUE_BYTES: Final = 4
 TEMPORARY_QSPEC_FILE: Final = f".{QSPEC_FILE}.new"
 REFUSED: Final = 1  # The recording process exits with this status if the model itself fails.
@@ -119,12 +129,15 @@ DISK_FULL: Final = 73  # The recording process exits with this status if the dis
 
 
 def notes_of(draft: Path) -> Path:
-    """Return the path of the progress file for a partially recorded qspec."""
+    """Return the path of the progress file that belongs to ``draft``, an unfinished file of reference outputs (qspec)."""
     return draft.with_name(f"{draft.name}.notes")
 
 
 def noise_of(draft: Path, boundary: int) -> Path:
-    """Return the path of the noise measured up to ``boundary``, which recording the later layers needs."""
+    """Return the path of the file that holds the quantisation noise measured for the layers before ``boundary``.
+
+    Recording the later layers of the unfinished qspec file ``draft`` needs these measurements.
+    """
     return draft.with_suffix(f".{boundary}")
 
 
@@ -141,7 +154,10 @@ class RecordedPrompt:
 
 
 class QspecFile:
-    """An existing qspec file that matches ``spec`` (in the file's own dtype)."""
+    """A reader for a model's file of reference outputs (qspec).
+
+    The file is validated against ``spec``, which must describe the model in the dtype that the file was recorded for.
+    """
 
     def __init__(self, path: Path, spec: ModelSpec) -> None:
         self.path = path
@@ -198,10 +214,10 @@ class QspecFile:
 
 
 class QspecWriter:
-    """Writes a qspec file one layer boundary at a time, in any order.
+    """Writes a file of reference outputs (qspec) one layer boundary at a time, in any order.
 
     The output depends only on the data, and an incomplete file for the same model is resumed. ``starts`` lists the
-    start layers for `later_drift`.
+    layers from which accumulated quantisation noise will be recorded with `later_drift`.
     """
 
     def __init__(
@@ -248,12 +264,12 @@ class QspecWriter:
             return _read(file, self._places[f"prompt.{prompt}.residual"].start + boundary * size, size)
 
     def ends(self, prompt: int, argmax: Sequence[int], margin: Sequence[float]) -> None:
-        """Write the head's greedy ids and margins."""
+        """Write the greedy token at each position of a prompt, and the gap between the top two logits there."""
         self._put(f"prompt.{prompt}.argmax", struct.pack(f"<{len(argmax)}i", *argmax))
         self._put(f"prompt.{prompt}.margin", struct.pack(f"<{len(margin)}f", *margin))
 
     def noise(self, own: Sequence[float], drift: Sequence[float]) -> None:
-        """Write each GGUF layer's quantisation noise: its own, and the drift accumulated from layer 0."""
+        """Write the quantisation noise that each GGUF layer adds (``own``), and its accumulation from layer 0 (``drift``)."""
         self._put("noise", struct.pack(f"<{len(own) + len(drift)}f", *own, *drift))
 
     def later_drift(self, start: int, drift: Sequence[float]) -> None:

@@ -40,7 +40,7 @@ class Sidecar:
         return {self.field: record}
 
     def layer_of(self, spec: ModelSpec) -> LayerRange:
-        """Return the layer, first or last, whose holders need this sidecar."""
+        """Return the layer (the first or the last) that uses this sidecar file. Only nodes with that layer need the file."""
         layer = spec.num_layers - 1 if self.last else 0
         return LayerRange(layer, layer + 1)
 

@@ -1,8 +1,9 @@
-"""Builds a `ModelSpec` and groups tensors by layer, from ``config.json`` and tensor headers. Never reads weights.
+"""Builds a `ModelSpec` and groups tensors by layer, from ``config.json`` and tensor headers, without reading weights.
 
-Handles the many spellings of config keys. EOS ids are the union of config, generation config and tokenizer config, because each
-alone has been wrong in published checkpoints. Standard library only: the daemon uses it. Sizes are bytes in the checkpoint's own
-dtype. Errors: ModelRefused.
+This module handles the many spellings of config keys. The EOS ids are the union of those in the config, generation
+config and tokenizer config, because each alone has been wrong in published checkpoints. It uses only the standard
+library, because the daemon imports it. Sizes are in bytes, for the checkpoint's own dtype. Errors are raised as
+ModelRefused.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ from meshd.vocabulary import LayerRange, ModelSpec
 # stored head overrides the config, which can be wrong. An unrecognised tensor outside the layers goes with both the
 # first and the last layer, because an extra tensor costs little and a missing one breaks the model.
 
+# A tensor whose dotted name has one of these components belongs to the output head.
 _HEAD_PARTS: Final = frozenset({"lm_head", "embed_out", "output"})
 _EMBEDDING_NAMES: Final = (
     "embed_tokens",
@@ -63,10 +65,13 @@ _EMBEDDING_NAMES: Final = (
     "embedding",
     "token_embd",  # This is the name in a GGUF.
 )
+# This matches name components of the tensors that are used after the last layer.
 _TAIL_PART: Final = re.compile(r"norm|ln_f|layernorm_f|project_out|^head$")
+# This matches name components of the tensors that are used before the first layer.
 _FIRST_PART: Final = re.compile(r"emb|wte|wpe|project_in")
 _NON_TEXT_PATTERN: Final = re.compile(r"vision|visual|image|audio|speech|multi_modal|mm_projector|patch|^mtp$")
 _VENDOR_FORMAT_PATTERN: Final = re.compile(r"\.attention\.wq\.weight\Z")
+# This matches the buffers, such as attention masks, that some checkpoints store. They are ignored.
 _BUFFERS: Final = re.compile(r"rotary_emb\.inv_freq\Z|\.attn\.(masked_)?bias\Z|attention\.(masked_)?bias\Z")
 
 
@@ -84,9 +89,10 @@ class TensorGroups:
     tied: bool
 
     def files(self) -> dict[str, tuple[str, ...]]:
-        """Return the tensor names by file: one file for the embedding, one for each layer, and one for the tail.
+        """Return the tensor names of each stored file.
 
-        A device keeps only the files that it needs.
+        There is one file for the embedding, one for each layer, and one for the final norm and output head, so that a
+        device can keep only the files that it needs.
         """
         layers = {f"layer-{layer:05}.safetensors": names for layer, names in enumerate(self.layers)}
         tail = tuple(name for name in self.last if name not in self.first)
@@ -207,9 +213,12 @@ def _table(outer: list[str]) -> str:
 # --- the spec ---------------------------------------------------------------------------------------------------------
 
 DTYPE_NAMES: Final[Mapping[str, str]] = {"BF16": "bf16", "F16": "fp16", "F32": "fp32"}
-DEFAULT_CONTEXT: Final = 2048  # Models whose config has no context length (BLOOM) were trained with this one.
+# This context length is assumed if the config has none. Such models, for example BLOOM, were trained with it.
+DEFAULT_CONTEXT: Final = 2048
 
+# This matches the suffix of a transformers class name, such as ``ForCausalLM``.
 _CLASS_ENDING: Final = re.compile(r"(Config|Model|LMHeadModel|PreTrainedModel|For[A-Z]\w+)\Z")
+# A multimodal model's config nests the language model's config under one of these keys.
 _TEXT_PARTS: Final = ("text_config", "llm_config", "language_config", "thinker_config")
 _LAYER_COUNT_KEYS: Final = ("num_hidden_layers", "n_layer", "num_layers", "n_layers")
 _HIDDEN_SIZE_KEYS: Final = ("hidden_size", "n_embd", "d_model", "dim")
@@ -236,7 +245,10 @@ class ModelFolder:
     anatomy: TensorGroups
 
     def tensors_of(self, layers: LayerRange) -> tuple[TensorInfo, ...]:
-        """Return the tensors that serving ``layers`` needs. ModelRefused names a missing file and the layers it holds."""
+        """Return the tensors needed to serve ``layers``.
+
+        Raises ModelRefused, naming the file and its layers, if one is missing.
+        """
         return self.checkpoint.need(self.anatomy.names(layers))
 
     def held(self) -> tuple[LayerRange, ...]:
@@ -312,9 +324,10 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
 
 
 def with_session_memory(spec: ModelSpec, facts: GgufFacts) -> ModelSpec:
-    """Add a GGUF's sliding window or recurrent state sizes, which stored specs lack, to its spec for planning.
+    """Return the spec extended with a GGUF's sliding window or recurrent state sizes, for memory planning.
 
-    States are added only for a model that the architecture table covers.
+    Stored specs lack this data. Recurrent states are added only if the model is listed in the table of known
+    architectures.
     """
     metadata = facts.values
     if (window := window_of(metadata)) is not None:
@@ -364,7 +377,7 @@ def _needs_remote_code(part: Mapping[str, Any]) -> bool:
     own = all(_CLASS_ENDING.sub("", name).lower() == re.sub("[_-]", "", kind).lower() for name in classes)
     library = importlib.util.find_spec("transformers")  # This locates the package without importing it.
     folders = [Path(folder) for folder in (library.submodule_search_locations or () if library is not None else ())]
-    # The check is skipped without transformers, since no layers run here then.
+    # If transformers is not installed, this device cannot run the checkpoint anyway, so the model type is not checked.
     known = not folders or any((folder / "models" / kind).is_dir() for folder in folders)
     return not (own and known)
 
@@ -395,7 +408,7 @@ def end_ids(path: Path, config: Mapping[str, Any]) -> EndIds:
 
 
 def _token_texts(value: Any) -> list[str]:
-    """Return the texts of special tokens, each spelled as text or as an object with ``content``."""
+    """Return a special token's text as a list of at most one item. ``value`` is a string or an object with ``content``."""
     text = value.get("content") if isinstance(value, dict) else value
     return [text] if isinstance(text, str) and text else []
 
@@ -426,7 +439,7 @@ def added_tokens(folder: Path) -> list[dict[str, Any]]:
         OSError,
         ValueError,
         RecursionError,
-    ):  # The full reader handles other encodings and gives better errors.
+    ):  # The slower `read_json` handles other text encodings and gives better errors.
         added = read_json(path).get("added_tokens")
     return [entry for entry in added if isinstance(entry, dict)] if isinstance(added, list) else []
 

@@ -27,7 +27,7 @@ from meshd.vocabulary import LayerRange, Stride
 Metadata = Mapping[str, Any]
 
 SECTION: Final = "gguf"
-"""The part of ``config.json`` that `facts_of` reads and `keep` writes."""
+"""The key under which a stored model's ``config.json`` holds its GGUF metadata."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,14 +35,19 @@ class Architecture:
     """How llama.cpp treats the layers of one architecture."""
 
     embedding: str = "embd"  # This is the name of the first layer's input in llama.cpp's graph.
-    window: int = 0  # By default every Nth layer has full attention, and the others use a sliding window.
-    recurrent: int = 0  # By default every Nth layer has full attention, and the others are recurrent.
+    # If this is N, then by default every Nth layer has full attention, and the others use a sliding window.
+    window: int = 0
+    # If this is N, then by default every Nth layer has full attention, and the others are recurrent.
+    recurrent: int = 0
     stride: int = 1  # This is the period of a layer pattern that is hard-coded in llama.cpp.
     fewest: int = 1  # This is the minimum number of layers that llama.cpp will load.
-    whole: int = 0  # llama.cpp detects a variant by this layer count, so each slice is padded to it.
-    large: int = 0  # The variant with this layer count uses a different attention scale.
+    # llama.cpp recognises one model variant by this layer count, so each shard of that variant is padded to the same
+    # count.
+    whole: int = 0
+    large: int = 0  # The model variant with this many layers uses a different attention scale.
     output: str = "l_out"  # This is the name of a layer's output in the graph, without the layer number.
-    # This names the embedding lookup in the graph, if llama.cpp itself turns the looked-up rows into the input.
+    # This is the name of the embedding lookup in llama.cpp's graph. It is set if llama.cpp, rather than meshd, computes
+    # the first layer's input from the token embeddings.
     lookup: str = ""
     uncut: bool = False  # If this is true, the model cannot be sharded, and its layers need the token ids.
 
@@ -52,6 +57,7 @@ class Architecture:
         return self.embedding == "inp_scaled" and not self.lookup
 
 
+# This table has the sharding rules of each known architecture, keyed by its GGUF name.
 ARCHITECTURES: Final[Mapping[str, Architecture]] = {
     **dict.fromkeys(
         ("llama", "qwen2", "qwen3", "qwen3moe", "mistral3", "phi3", "granite", "glm4", "glm4moe"), Architecture()
@@ -74,10 +80,15 @@ ARCHITECTURES: Final[Mapping[str, Architecture]] = {
 class Quirks:
     """Architecture-specific llama.cpp behaviour that automatic inspection (`Survey`) cannot detect."""
 
-    prunes_rows: bool = False  # The last layers compute only the requested outputs, with a separate mask.
-    mixes_states: bool = False  # In a batch of several sessions, recurrent states are written to the wrong place.
-    single_rows: bool = False  # Decoding several tokens at once uses a different graph than decoding one.
-    inexact: bool = False  # Low-order bits depend on the other sessions in the cache, even without batching.
+    # If this is true, the last layers compute only the tokens whose outputs were requested, using a separate mask.
+    prunes_rows: bool = False
+    # If this is true, batching several sessions makes llama.cpp write their recurrent states to the wrong place.
+    mixes_states: bool = False
+    # If this is true, decoding several tokens at once uses a different graph than decoding one token.
+    single_rows: bool = False
+    # If this is true, the low-order bits of the output depend on the other sessions in the KV cache, even without
+    # batching.
+    inexact: bool = False
     no_flash_attention: bool = False  # llama.cpp disables flash attention for this architecture.
 
 
@@ -113,15 +124,18 @@ class Survey:
 
 
 PLANNED_STATES: Final = 13
-"""The number of recurrent states counted with a surveyed model's weights, because the engine allocates them at startup."""
+"""The number of recurrent states whose memory is counted as part of a model's weights.
+
+The engine allocates them at startup. This applies only to models that were inspected in llama.cpp (`Survey`).
+"""
 WINDOW_KEY: Final = "attention.sliding_window"
 
-_SURVEY: Final = "meshd.survey"  # The survey is stored under this key in `GgufFacts.values`.
+_SURVEY: Final = "meshd.survey"  # `GgufFacts.values` stores the model's inspection results (`Survey`) under this key.
 _WINDOW_PATTERN_KEY: Final = "attention.sliding_window_pattern"
 _RECURRENT_LAYERS_KEY: Final = "attention.recurrent_layers"
 _DENSE_LAYERS_KEY: Final = "leading_dense_block_count"
 _INDEXED_RATIO: Final = 4  # DeepSeek V4 layers with this token compression ratio have an indexer.
-# These keys hold lists that are not indexed by layer.
+# This matches the GGUF keys whose lists do not have one entry per layer.
 _NOT_BY_LAYER: Final = re.compile(r"\.rope\.dimension_sections\Z|\.(ple|engram)\.")
 _SOFTMAX, _SIGMOID = 1, 2  # These are llama.cpp's ids for the expert gating functions.
 
@@ -132,7 +146,10 @@ def _architecture_value(metadata: Metadata, key: str) -> Any:
 
 
 def listed(metadata: Metadata) -> Architecture | None:
-    """Return the architecture table's rules for a model. None if they do not cover it, so that it needs a `Survey`."""
+    """Return a model's sharding rules from `ARCHITECTURES`.
+
+    Returns None if the table does not cover the model, which must then be inspected in llama.cpp (`Survey`).
+    """
     needs_ids = _architecture_value(metadata, "attention.shared_kv_layers") or _architecture_value(
         metadata, "embedding_length_per_layer_input"
     )
@@ -141,9 +158,10 @@ def listed(metadata: Metadata) -> Architecture | None:
 
 
 def architecture_of(metadata: Metadata) -> Architecture:
-    """Return a model's architecture rules, from the table or from its survey.
+    """Return a model's sharding rules, from `ARCHITECTURES` or from the results of inspecting it in llama.cpp
+    (`Survey`).
 
-    Raises ModelRefused if it lacks the survey that it needs.
+    Raises ModelRefused if neither is available.
     """
     if (survey := metadata.get(_SURVEY)) is not None:
         return Architecture(
@@ -178,9 +196,9 @@ def layer_count(metadata: Metadata) -> int:
 
 
 def stride_of(metadata: Metadata) -> Stride:
-    """Return the alignment of the layers at which a stage may begin.
+    """Return the layers at which a pipeline stage may begin, as a step size or as explicit layer numbers.
 
-    An unaligned stage would have to compute placeholder layers for every token.
+    A stage that began elsewhere would have to compute placeholder layers for every token.
     """
     rules, count = architecture_of(metadata), layer_count(metadata)
     if (division := division_of(metadata)) is not None:
@@ -189,12 +207,12 @@ def stride_of(metadata: Metadata) -> Stride:
 
 
 def survey_of(metadata: Metadata) -> Survey | None:
-    """Return a model's `Survey`, or None if the architecture table covers the model."""
+    """Return the results of inspecting a model in llama.cpp, or None if `ARCHITECTURES` covers the model."""
     return metadata.get(_SURVEY)
 
 
 def division_of(metadata: Metadata) -> Division | None:
-    """Return a model's `Division`, or None if it does not need one to be sharded."""
+    """Return a model's allowed shard boundaries and the tensors that cross them, or None if it needs no such description."""
     survey = survey_of(metadata)
     return survey.division if survey else None
 
@@ -271,9 +289,9 @@ def recurrent_layers(metadata: Metadata) -> list[int]:
 
 
 def _marked(pattern: int | list[Any], count: int) -> list[int]:
-    """Return the layers that a pattern of the metadata marks.
+    """Return the indices of the layers that a GGUF layer pattern selects.
 
-    ``pattern`` is a flag per layer, or N to mark all but every Nth.
+    ``pattern`` is either a list with one flag per layer, or an integer N, which selects all layers except every Nth.
     """
     if isinstance(pattern, list):
         return [layer for layer, flag in enumerate(pattern[:count]) if flag]
@@ -324,8 +342,8 @@ def why_no_q8(metadata: Metadata) -> str:
     uneven = [width for _, *widths in heads for width in widths if width % Q8_BLOCK_VALUES]
     if uneven:
         return f"its heads have {uneven[0]} values, which is no multiple of {Q8_BLOCK_VALUES}"
-    # llama.cpp rotates heads that span an even number of blocks, and decides this for all loaded layers from the first
-    # one.
+    # llama.cpp applies a rotation to attention heads whose size is an even number of Q8_0 blocks. The first loaded
+    # layer decides this for all loaded layers, so all layers must agree.
     rotations = {tuple(width // Q8_BLOCK_VALUES % 2 for width in widths) for _, *widths in heads}
     return "its heads differ in width so that nodes would store them differently" if len(rotations) > 1 else ""
 
@@ -342,14 +360,15 @@ def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:
     return 4 * (size * inner + (kernel - 1) * (inner + 2 * groups * size)) * sum(layer in recurrent for layer in layers)
 
 
-# --- parts ------------------------------------------------------------------------------------------------------------
+# --- model slices -----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class BlockLayout:
-    """The blocks of a model slice, each given as the index of the model layer whose type and shapes it has.
+    """The layers (blocks) of the small model that llama.cpp loads for one shard.
 
-    Blocks outside ``real`` are placeholders.
+    Each entry of ``blocks`` is the index of the original layer whose type and shapes the block has. Blocks outside the
+    range ``real`` are placeholders with zero weights.
     """
 
     blocks: tuple[int, ...]
@@ -357,7 +376,7 @@ class BlockLayout:
 
 
 def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
-    """Return a slice's blocks: ``layers``, plus the placeholders that llama.cpp needs to run it correctly."""
+    """Return the blocks to load for a shard: ``layers``, plus the placeholder layers that llama.cpp needs to run them."""
     rules, count = architecture_of(metadata), layer_count(metadata)
     own = range(layers.start, layers.end)
     if rules.uncut and len(own) < count:
@@ -373,7 +392,8 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
         more = list(range(layers.end, min(count, layers.start - len(before) + rules.stride)))
     while len(own) < count and _is_lite(metadata, len(before) + len(own) + len(more)):
         more.append(layers.start)
-    # In the last stage, placeholders go first. In other stages they follow the output layer and are never computed.
+    # In the last stage, placeholder layers come before the real ones. In other stages they come after the real layers
+    # and are never computed.
     if layers.end == count:
         before, more = before + more, []
     return BlockLayout((*before, *own, *more), range(len(before), len(before) + len(own)))
@@ -381,7 +401,7 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
 
 def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) -> BlockLayout:
     count = layer_count(metadata)
-    # Dense layers and hash layers must come first.
+    # llama.cpp expects the dense layers and the layers counted by ``hash_layer_count`` at the start of a model.
     leading = max(_architecture_value(metadata, key) or 0 for key in (_DENSE_LAYERS_KEY, "hash_layer_count"))
     if not {layers.start, layers.end} <= {0, *division.cuts, count}:
         legal = ", ".join(map(str, division.cuts))
@@ -392,7 +412,10 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     indexing = _layers_with(metadata, "attention.compress_ratios", _INDEXED_RATIO)
 
     def stand_in(kind: list[int]) -> int:
-        """Choose a placeholder from ``kind``, preferring a layer at a shard boundary, then a non-leading layer."""
+        """Choose which of the layers in ``kind`` to use as a placeholder.
+
+        Layers at a shard boundary are preferred, followed by layers that need not be at the start of the model.
+        """
         return min(kind, key=lambda layer: (layer not in (0, *division.cuts), layer < leading, layer))
 
     # Recurrent state costs memory in every session, so most leading placeholders are made non-recurrent.
@@ -400,8 +423,8 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     before = [stand_in(others) if layer in replaced else layer for layer in range(min(division.lead, layers.start))]
     own = range(layers.start, layers.end)
     after: list[int] = []
-    # Unless some layer reads the per-layer embedding table, llama.cpp saves a hybrid model's indexer cells without
-    # their positions.
+    # A hybrid model's shard needs a layer that reads the per-layer embedding table. Otherwise llama.cpp saves the
+    # attention indexer's cache cells without their positions.
     at_table = _architecture_value(metadata, TABLE_LAYERS) if recurrent and others else None
     for kind in (at_table, windowed_layers(metadata), recurrent, others, rotating, indexing):
         if kind and set(kind).isdisjoint([*before, *own, *after]):
@@ -439,12 +462,12 @@ def text_only(key: str) -> bool:
 
 
 def _is_lite(metadata: Metadata, blocks: int) -> bool:
-    """Return whether llama.cpp would take a model with this number of blocks for DeepSeek V2 Lite."""
+    """Return whether llama.cpp would identify a model with this many layers as DeepSeek V2 Lite."""
     return metadata["general.architecture"] == "deepseek2" and blocks in (26, 27)
 
 
 def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
-    """Return the GGUF keys in which a slice differs from the whole model; None marks a key to drop."""
+    """Return the GGUF metadata that differs between a shard and the whole model. A value of None removes the key."""
     name, count, blocks = metadata["general.architecture"], layer_count(metadata), layout.blocks
     if architecture_of(metadata).uncut and not _architecture_value(metadata, "nextn_predict_layers"):
         return {}
@@ -478,9 +501,9 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
 
 
 def attention_widths(metadata: Metadata, layout: BlockLayout) -> tuple[int, int] | None:
-    """Return the head width by which llama.cpp would scale a slice's attention, and the correct width.
+    """Return the head size that llama.cpp would use to scale a shard's attention, and the size that it should use.
 
-    Attention is divided by the width's square root. Returns None if no correction is needed.
+    Attention scores are divided by the square root of this size. Returns None if no correction is needed.
     """
     if layer_count(metadata) != architecture_of(metadata).large or len(layout.blocks) == layer_count(metadata):
         return None
@@ -528,7 +551,7 @@ class GgufFacts:
 
     @property
     def values(self) -> dict[str, Any]:
-        """The metadata values without their types, plus the `Survey`."""
+        """The GGUF metadata values without their types, plus the model's inspection results (`Survey`) under a private key."""
         return {key: value for key, (_, value) in self.metadata.items()} | {_SURVEY: self.survey}
 
 

@@ -11,17 +11,24 @@ from meshd.models.gguf.reader import Gguf, GgufTensor
 ASSISTANT: Final = "gemma4-assistant"
 """The GGUF architecture name of Gemma 4's draft head."""
 
+# This is the GGUF architecture name of the target model.
 _MODEL: Final = "gemma4"
+# These metadata keys must have the same values in the draft head and in the target model.
 _SAME_KEYS: Final = tuple(
     key + ending
     for key in ("attention.key_length", "attention.value_length", "rope.dimension_count")
     for ending in ("", "_swa")
 )
-_UNUSED: Final = "masked_embd"  # Tensors with this prefix serve an optimisation that llama.cpp does not use.
+# Tensors with this prefix are skipped, because they serve an optimisation that llama.cpp does not use.
+_UNUSED: Final = "masked_embd"
 
 
 def takes_assistant(model: Metadata) -> bool:
-    """Return whether a model is a Gemma 4 ending in a sliding-window and a full-attention layer with separate KV caches."""
+    """Return whether a model can use Gemma 4's draft head.
+
+    It must be a Gemma 4 without shared KV caches, whose last two layers use sliding-window and full attention, in that
+    order.
+    """
     if model.get("general.architecture") != _MODEL or listed(model) is None:
         return False
     last = layer_count(model) - 1
@@ -30,15 +37,15 @@ def takes_assistant(model: Metadata) -> bool:
 
 
 def assistant_keys(file: Gguf) -> dict[str, tuple[str, Any]]:
-    """Return the metadata that llama.cpp needs of an assistant's file, as ``key -> (type, value)``."""
+    """Return the metadata that llama.cpp needs from a Gemma 4 draft head's file, as ``key -> (type, value)``."""
     needed = (key for key in sorted(file.metadata) if key == "general.architecture" or key.startswith(f"{ASSISTANT}."))
     return {key: (file.types[key], file.metadata[key]) for key in needed}
 
 
 def assistant_tensors(file: Gguf, model: Metadata, vocab_size: int) -> dict[str, GgufTensor]:
-    """Return the tensors of an assistant by their names.
+    """Return the tensors of a Gemma 4 draft head, keyed by name.
 
-    Raises ModelRefused if it does not fit the model, which would make llama.cpp abort.
+    Raises ModelRefused if the head does not match the target model, because llama.cpp would abort.
     """
     if (other := file.metadata.get("general.architecture")) != ASSISTANT:
         raise ModelRefused(f"it is of architecture {other!r}, so it belongs to another model")

@@ -16,6 +16,7 @@ from typing import Final
 from meshd.errors import ModelRefused
 from meshd.models.side_files import is_side_file
 
+# This matches the file name of one raw chunk of a GGUF.
 _CHUNK: Final = re.compile(
     r"(?P<whole>.+\.gguf)[._-]"
     r"(?:part(?P<number>\d{1,3})of(?P<count>\d{1,3})|(?:part|split)[._-]?(?:\d+|[a-z]{1,2})|\d{2,3}|a?[a-z])",
@@ -24,13 +25,13 @@ _CHUNK: Final = re.compile(
 
 
 def joined_name(name: str) -> str:
-    """Return the name of the GGUF that a chunk belongs to, and any other name unchanged."""
+    """Return the name of the complete GGUF for a chunk such as ``NAME.gguf.part1of2``. Other names are unchanged."""
     match = _CHUNK.fullmatch(name)
     return match["whole"] if match else name
 
 
 def chunked_files(names: Iterable[str]) -> dict[str, list[str]]:
-    """Return the chunks among ``names`` in order, by the name of the GGUF that they make up."""
+    """Group the raw GGUF chunks among ``names``, and return each complete file's name with its chunks in order."""
     files: dict[str, list[str]] = {}
     for name in sorted(names, key=lambda name: (len(name), name)):
         if _CHUNK.fullmatch(name) and not is_side_file(name):

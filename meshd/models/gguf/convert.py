@@ -1,11 +1,12 @@
-"""Turns a GGUF into a checkpoint folder: bf16 safetensors, ``config.json``, tokenizer and chat template.
+"""Converts a GGUF to a checkpoint folder: bf16 safetensors, ``config.json``, tokenizer and chat template.
 
-Dequantises one tensor at a time with the ``gguf`` package, imported lazily. All checks run before the first tensor is written.
-transformers' GGUF loader is not used: it needs accelerate and refuses to save what it loaded.
+Tensors are dequantised one at a time with the ``gguf`` package, which is imported lazily. All checks run before the
+first tensor is written. transformers' GGUF loader is not used, because it needs accelerate and refuses to save what it
+loaded.
 
-Invariant: the output depends only on the input's bytes, because it determines the model's digest. Hence float32 dequantisation,
-rounding to nearest even, sorted JSON, and tensors in layer order. Errors: ModelRefused naming the architecture, tensor or key;
-OSError from the disk.
+The output must depend only on the input's bytes, because it determines the model's digest. The conversion therefore
+dequantises to float32, rounds to nearest even, sorts JSON keys, and writes tensors in layer order. It raises
+ModelRefused, naming the architecture, tensor or key, or OSError.
 """
 
 from __future__ import annotations
@@ -32,23 +33,27 @@ from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tokenizer import generation_config_extras, tokenizer_files
 
 # --- names and layouts ------------------------------------------------------------------------------------------------
-# llama.cpp rotates adjacent pairs where transformers rotates halves, so its converter permutes the rows of ``attn_q`` and
-# ``attn_k`` of architecture ``llama`` (and of no other here): see `GgufLayout.permuted_heads`.
+# llama.cpp's RoPE rotates adjacent pairs of values, while transformers' rotates the two halves of a head. llama.cpp's
+# converter therefore permutes the rows of ``attn_q`` and ``attn_k``. Of the architectures below, this affects only
+# ``llama`` (see `GgufLayout.permuted_heads`).
 
 Json = dict[str, Any]
 
+# This maps each convertible GGUF architecture to its transformers class.
 ARCHITECTURES: Final = {
     "llama": "LlamaForCausalLM",
     "qwen2": "Qwen2ForCausalLM",
     "qwen3": "Qwen3ForCausalLM",
 }
 
+# This maps the GGUF names of the tensors outside the layers to their transformers names.
 OUTER_NAMES: Final = {
     "token_embd.weight": "model.embed_tokens.weight",
     "output_norm.weight": "model.norm.weight",
     "output.weight": "lm_head.weight",
 }
 
+# This maps the GGUF names of a layer's tensors to their transformers names.
 LAYER_NAMES: Final = {
     "attn_norm.weight": "input_layernorm.weight",
     "attn_q.weight": "self_attn.q_proj.weight",
@@ -67,6 +72,7 @@ LAYER_NAMES: Final = {
     "ffn_down.weight": "mlp.down_proj.weight",
 }
 
+# This maps GGUF's ``general.sampling`` keys to their names in ``generation_config.json``.
 SAMPLING_NAMES: Final = {
     "temp": "temperature",
     "top_k": "top_k",
@@ -75,11 +81,13 @@ SAMPLING_NAMES: Final = {
     "penalty_repeat": "repetition_penalty",
 }
 ROPE_FACTORS: Final = "rope_freqs.weight"
-"""The tensor of RoPE scaling factors. A Hugging Face checkpoint has the scaling in its config."""
+"""The name of the GGUF tensor with the RoPE scaling factors. A Hugging Face checkpoint has the scaling in its config."""
 
-# Meta's original context length, 8192, is tried first.
+# These original context lengths are tried when recovering Llama 3's RoPE scaling from its factors. Meta's value, 8192,
+# comes first.
 _ORIGINAL_CONTEXTS: Final = (8192, *(1 << power for power in range(8, 21) if power != 13))
 
+# This splits a GGUF tensor name into the layer number and the name within the layer.
 _LAYER = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
 
 
@@ -200,10 +208,10 @@ def _refuse_variants(keys: _Keys) -> None:
 
 
 def _llama3_scaling(factors: Sequence[float], theta: float) -> Json:
-    """The ``rope_scaling`` of Llama 3.1 and later that gives these factors.
+    """Return the Llama 3.1-style ``rope_scaling`` config that reproduces these RoPE factors.
 
-    A GGUF stores only each rotary frequency's divisor. It is ``factor`` for wavelengths above the original context, 1 for those
-    below a quarter of it, and interpolated in between.
+    A GGUF stores only each rotary frequency's divisor. The divisor is ``factor`` for wavelengths above the original
+    context length, 1 for wavelengths below a quarter of that length, and interpolated in between.
     """
     waves = [2 * math.pi * theta ** (place / len(factors)) for place in range(len(factors))]
     for context in _ORIGINAL_CONTEXTS if min(factors) > 0 else ():
@@ -251,8 +259,11 @@ def convert_gguf(
     reserve: Callable[[int, int], bool] = lambda _total, _largest: False,
     begin: Callable[[], None] = lambda: None,
 ) -> dict[str, str]:
-    """Convert ``source`` (any part of a split GGUF) into the existing, empty folder ``target``. Returns each tensor's SHA-256.
-    ``reserve`` is called first with the size. ``begin`` is called after config and tokenizer, before the weights."""
+    """Convert the GGUF ``source`` into the existing, empty folder ``target``, and return each tensor's SHA-256.
+
+    ``source`` may be any part of a split GGUF. ``reserve`` is called first, with the output size in bytes. ``begin`` is
+    called after the config and tokenizer are written, and before the weights.
+    """
     model = source if isinstance(source, Gguf) else open_gguf(source)
     factors = [tensor.values().tolist() for tensor in model.tensors if tensor.name == ROPE_FACTORS]
     layout = read_layout(
@@ -262,7 +273,7 @@ def convert_gguf(
     plans = sorted(_plans(model, layout), key=lambda plan: _reading_order(plan.name))
     total = sum(plan.size_bytes for plan in plans)
     reserve(total, total)
-    # The indent affects the digest.
+    # The JSON indentation must not change, because the model's digest covers the tokenizer file's bytes.
     write_small_files(target, layout.config, tokenizer_files(model.metadata), model.metadata, indent=2)
     begin()
     return write_safetensors(
@@ -345,7 +356,7 @@ def _bf16_bytes(tensor: GgufTensor, heads: int | None) -> tuple[bytes]:
 
 
 def _reading_order(name: str) -> tuple[int, int, str]:
-    """Sort key that keeps a shard's pages contiguous: embedding, layers, then norm and head."""
+    """Return a sort key that orders tensors as embedding, layers, norm and head, so each shard is contiguous on disk."""
     parts = name.split(".")
     if parts[1:2] == ["layers"]:
         return (1, int(parts[2]), name)

@@ -30,14 +30,18 @@ NodeName = Annotated[str, msgspec.Meta(max_length=64)]
 OWN_CACHES: Final = ("deepseek4", "deepseek41", "glm5-next", "qwen4exp")
 """The architectures for which llama.cpp aborts if sessions share part of their cache."""
 DIVIDED: Final = (*OWN_CACHES, "kimi-k3", "mistral-large4", "mimo2", "minimax-01", "ernie4_5-moe")
-"""The architectures that may be sharded with a `Division`. Earlier releases cannot run one, so smaller models are omitted."""
+"""The architectures whose graphs may be analysed for shard boundaries (`Division`).
+
+Smaller models are deliberately omitted, because earlier releases cannot run a model that is sharded in this way.
+"""
 TABLE: Final = "per_layer_token_embd"
 """The name of the per-layer embedding table, without ``.weight``."""
+# This GGUF key lists the layers that read the per-layer embedding table.
 TABLE_LAYERS: Final = "ple.layers"
 ID_UNIT: Final = 2.0**-24
-"""The scale applied to token ids sent among activations.
+"""The factor by which a token id is multiplied when it is sent between stages along with the activations.
 
-It is lossless, and small enough not to mask errors in the other columns during verification.
+The scaling is lossless, and makes the id small enough not to mask errors in the activations during verification.
 """
 
 _MIN_BUCKETS: Final = 2  # This is the minimum vocabulary size of one head of the per-layer embedding table.
@@ -53,7 +57,7 @@ class HiddenStream:
 
 @dataclass(frozen=True, slots=True)
 class LookedUp:
-    """The embeddings that the first stage looks up in the model's large table on behalf of ``layer``."""
+    """The per-layer embeddings that ``layer`` needs. The first stage looks them up, because only it has the large table."""
 
     layer: Size
     stream: HiddenStream
@@ -70,11 +74,13 @@ class Factor:
 
 @dataclass(frozen=True, slots=True)
 class Division:
-    """The layer boundaries at which a model may be sharded, and the tensors that cross them.
+    """The layer boundaries at which a model may be sharded (``cuts``), and the hidden states that cross them
+    (``streams``).
 
-    ``last`` is the first stream's name after a slice's final block, if it differs there. ``kept`` lists the boundaries
-    whose first stream later layers read again. ``id_layers`` lists the layers that read the token id. A slice begins
-    with a placeholder for each of the model's first ``lead`` layers that it lacks.
+    ``last`` is the graph name of the first hidden state after a shard's final layer, if the name differs there.
+    ``kept`` lists the boundaries whose first hidden state is read again by later layers. ``id_layers`` lists the layers
+    that read the token id. A shard begins with a placeholder for each of the model's first ``lead`` layers that it
+    lacks.
     """
 
     cuts: tuple[Size, ...]
@@ -88,7 +94,11 @@ class Division:
 
     @property
     def column_widths(self) -> list[int]:
-        """Return the width of each part of a row between stages: streams, earlier streams, table look-ups and token id."""
+        """The sizes of the parts of the vector that is sent between stages for each token.
+
+        The parts are the current hidden states, hidden states from earlier layers, per-layer embeddings and the token
+        id.
+        """
         widths = [stream.width for stream in self.streams]
         widths += [self.streams[0].width] * len(self.kept)
         widths += [each.stream.width for each in self.looked_up]
@@ -107,7 +117,7 @@ class Division:
         return any(layer in layers for layer in self.id_layers)
 
     def fits(self, count: int) -> bool:
-        """Return whether this division is valid for a model of ``count`` layers."""
+        """Return whether the shard boundaries and layer numbers are valid for a model of ``count`` layers."""
         layers = [*self.kept, *self.id_layers, *(each.layer for each in self.looked_up)]
         layers += [each.layer for each in self.factors]
         ascending = all(start < end for start, end in pairwise([0, *self.cuts, count]))
@@ -115,10 +125,10 @@ class Division:
 
 
 def renumbered(own: Mapping[str, Any], blocks: Sequence[int], real: range) -> dict[str, Any]:
-    """Return the GGUF keys that hold layer numbers, renumbered for a slice. None marks a key to drop.
+    """Return the GGUF metadata entries that contain layer numbers, renumbered for one shard.
 
-    ``own`` has the model's keys without the architecture prefix. ``blocks`` gives the model layer for each block of the
-    slice, and blocks outside ``real`` are placeholders.
+    A value of None removes the key. ``own`` has the model's metadata without the architecture prefix. ``blocks`` gives
+    the original layer number of each layer in the shard, and those outside the range ``real`` are placeholders.
     """
     block_of = {blocks[block]: block for block in real}
     changed: dict[str, Any] = {}

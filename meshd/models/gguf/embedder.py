@@ -18,6 +18,7 @@ from meshd.models.formats.checkpoint import JSON_CAP_BYTES, parse_json_untrusted
 from meshd.models.gguf.architectures import SECTION
 from meshd.models.gguf.tokenizer import PRE_TOKENIZERS
 
+# A stored model's ``config.json`` holds its `EmbedderSpec` under this key.
 EMBEDDER_SECTION: Final = "embedder"
 
 EmbedderTask = Literal["embedding", "rerank"]
@@ -53,9 +54,11 @@ class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
     pooling: PoolingMode | Annotated[tuple[PoolingMode, ...], Meta(min_length=2, max_length=6)]
     dimensions: Annotated[int, Meta(ge=1, le=1 << 16)]  # This is the output size, or 1 for a reranker.
     context: Annotated[int, Meta(ge=8)]  # This is the maximum input length, including special tokens.
-    head: tuple[tuple[str, HeadStep], ...] = ()  # Each step is paired with its tensor name, without ``.weight``.
+    # These steps run after pooling. Each is paired with its tensor's name, without ``.weight``.
+    head: tuple[tuple[str, HeadStep], ...] = ()
     normalize: bool = False  # If this is true, vectors are scaled to unit length.
-    sigmoid: bool = False  # Entry nodes of earlier releases return scores from 0 to 1 only if this is set.
+    # Nodes that run earlier releases scale a reranker's scores to the range 0 to 1 only if this is true.
+    sigmoid: bool = False
     before: _Ids = ()
     between: _Ids = ()
     after: _Ids = ()
@@ -94,7 +97,7 @@ def embedder_untrusted(section: object) -> EmbedderSpec:
 
 
 def read_embedder(metadata: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]]) -> EmbedderSpec:
-    """Read an embedder's spec from its GGUF, as ``llama-server`` does. ``shapes`` are those of its tensors."""
+    """Read an embedding model's settings from its GGUF metadata and tensor ``shapes``, as ``llama-server`` does."""
     name = metadata["general.architecture"]
 
     def own(key: str, default: Any = None) -> Any:

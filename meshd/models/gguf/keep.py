@@ -33,19 +33,28 @@ from meshd.models.gguf.tokenizer import Json, end_tokens, library_config, tokeni
 from meshd.models.gguf.word_piece import word_piece_tokenizer
 from meshd.system.imports import paused_collector
 
+# This splits a GGUF tensor name into the layer number and the name within the layer.
 _LAYER: Final = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
 _INPUT_OUTPUT_TENSORS: Final = ("token_embd.weight", "output_norm.weight", "output.weight")
+# One-dimensional tensors outside the layers can be stored in the config, for all stages, if they are at most this
+# large.
 _SHARED_CAP_BYTES: Final = 64 << 10
+# These ``general.*`` metadata keys are copied into the stored config.
 _KEPT_GENERAL_KEYS: Final = ("general.architecture", "general.quantization_version")
+# Other keys with these prefixes are left out of the stored config.
 _DESCRIPTIVE_KEY_PREFIXES: Final = ("general.", "tokenizer.", "split.", "quantize.")
-_INTEGERS: Final = frozenset({"I8", "I16", "I32", "I64"})  # Some architectures have integer lookup tables.
+# These integer tensor types are accepted, because some architectures have integer lookup tables.
+_INTEGERS: Final = frozenset({"I8", "I16", "I32", "I64"})
 
 
 def lay_out(
     model: Gguf, target: Path, embedder: EmbedderSpec | None = None, tokenizer: Json | None = None
 ) -> dict[str, list[GgufTensor]]:
-    """Write everything but the weights into ``target``. Returns the tensors that each file is to hold, in the source's order.
-    ``embedder`` and ``tokenizer`` are those of a checkpoint, in place of what the metadata says."""
+    """Write a GGUF's config, tokenizer and index into ``target``, and return the tensors for each weight file.
+
+    The tensors are in the source's order. If ``embedder`` or ``tokenizer`` is given, it comes from a converted
+    checkpoint and overrides the GGUF metadata.
+    """
     layers = _stored_layers(model)
     placed = dict(stored_tensors(model))
     config = _config(model, layers, placed)
@@ -89,7 +98,8 @@ def needs_survey(model: Gguf) -> bool:
     """
     outer = (tensor for tensor in model.tensors if not _LAYER.match(tensor.name) and not is_shared(tensor))
     unlisted = listed(model.metadata) is None or any(tensor.name not in _INPUT_OUTPUT_TENSORS for tensor in outer)
-    # Adding a survey makes the meshd versions that lack this type reject the model.
+    # Q2_0 models are always inspected, because the resulting manifest format makes meshd versions without Q2_0 support
+    # reject them.
     new = any(tensor.kind == "Q2_0" for tensor in model.tensors)
     return (unlisted or new) and not is_embedder(model.metadata)
 
@@ -151,7 +161,7 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
 
 
 def _as_json(value: Any) -> Any:
-    """Return a value of the metadata as JSON can hold it. JSON has no infinity, so that becomes text."""
+    """Make a metadata value JSON-compatible. Infinity and NaN become strings, because JSON cannot represent them."""
     if isinstance(value, list):
         return list(map(_as_json, value))
     return str(value) if isinstance(value, float) and not isfinite(value) else value

@@ -26,7 +26,8 @@ from meshd.models.gguf.reader import GgufTensor
 from meshd.models.storage.checksums import Sha256WithChecksum
 from meshd.system.deletion import delete_own
 
-WRITERS: Final = 2  # A single core may hash more slowly than the disk copies.
+# This many threads copy files in parallel, because a single core may hash more slowly than the disk copies.
+WRITERS: Final = 2
 _PROGRESS_INTERVAL_S: Final = 0.25
 
 
@@ -54,9 +55,10 @@ class LayerCopy:
             return 0
 
     def run(self, progress: Progress, begin: Callable[[], None], *, early: int = 0) -> dict[str, str]:
-        """Complete and flush the files, and return each tensor's SHA-256.
+        """Copy the remaining files, flush them to disk, and return each tensor's SHA-256.
 
-        ``begin`` is called before any ``progress``, while the first ``early`` files are copied.
+        ``begin`` is called before any progress is reported. The first ``early`` files are copied in the background
+        during that call.
         """
         names = list(self._files)
         total = sum(self._sizes.values())
@@ -92,7 +94,7 @@ class LayerCopy:
         return hashes
 
     def _kept(self, file: str) -> dict[str, str] | None:
-        """Return the hashes of a file that an earlier copy has finished; None unless it is intact."""
+        """Return the tensor hashes of a file that an earlier run finished copying, or None if it is missing or corrupt."""
         with contextlib.suppress(OSError, ValueError, ModelRefused):
             noted = msgspec.json.decode(self._note(file).read_bytes(), type=dict[str, str])
             _, tensors = read_raw_header(self._folder / file)
@@ -121,6 +123,6 @@ class LayerCopy:
 
 
 def _read_once(tensor: GgufTensor) -> Iterator[bytes]:
-    """Yield a tensor's bytes, then drop them from the page cache in favour of the copy, which is loaded next."""
+    """Yield a tensor's bytes, then drop the source from the page cache to leave space for the stored copy."""
     yield from tensor.pieces()
     forget_cached(tensor.file, tensor.start, tensor.size_bytes)

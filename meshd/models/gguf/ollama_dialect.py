@@ -9,14 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+# Only Ollama's converter uses these architecture names.
 _ARCHITECTURES: Final = frozenset({"gptoss", "glm4moelite", "qwen25vl", "deepseekocr", "glmocr", "nemotron_h_omni"})
-_KEYS: Final = (  # In the file, each key is prefixed with the architecture name.
+# These metadata keys identify an Ollama-specific file. In the file, each is prefixed with the architecture name.
+_KEYS: Final = (
     *("rope.global.freq_base", "rope.local.freq_base", "rope.swa.freq_base", "rope.swa.dimension_count"),
     *("rope.scaling.beta_fast", "rope.scaling.mscale_all_dim", "rope.scaling_beta", "rope.mrope_interleaved"),
     *("mm.tokens_per_image", "vision.block_count", "ssm.v_head_reordered"),
 )
+# These keys also identify an Ollama-specific file, but only for Gemma 3.
 _GEMMA_KEYS: Final = ("tokenizer.ggml.add_padding_token", "tokenizer.ggml.add_unknown_token")
-# Standard GGUFs keep these tensors in separate files.
+# Tensor names with these prefixes identify an Ollama-specific file. Standard GGUFs keep such tensors in separate files.
 _TENSORS: Final = ("v.", "mm.", "a.", "mtp.", "model.vision_tower.", "dense.0.")
 
 

@@ -7,7 +7,10 @@ from typing import Final
 from meshd.models.gguf.architectures import Metadata, listed
 
 _SURVEYED: Final = ("qwen2vl", "lfm2", "lfm2moe", "llama4", "muse-glimmer", "gemma4")
-"""Additional architectures that accept image embeddings just like token embeddings, apart from `picture_scale`."""
+"""The architectures that support images although they are not in the main architecture table.
+
+They accept image embeddings just like token embeddings, apart from the factor that `picture_scale` returns.
+"""
 
 _MROPE_PROJECTOR_TYPES: Final = ("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger", "qwen2.5o")
 

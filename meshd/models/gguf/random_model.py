@@ -8,12 +8,14 @@ from typing import Final
 import gguf
 import numpy as np
 
+# These are the generated model's dimensions. `_WIDTH` is its hidden size.
 _LAYERS: Final = 4
 _WIDTH: Final = 768
 _FEED_FORWARD_WIDTH: Final = 2048
 _HEADS: Final = 12
 _KV_HEADS: Final = 4
 _KV_WIDTH: Final = _WIDTH // _HEADS * _KV_HEADS
+# These are the shapes of each layer's weight matrices.
 _MATRICES: Final = {
     "attn_q": (_WIDTH, _WIDTH),
     "attn_k": (_KV_WIDTH, _WIDTH),
@@ -23,8 +25,10 @@ _MATRICES: Final = {
     "ffn_up": (_FEED_FORWARD_WIDTH, _WIDTH),
     "ffn_down": (_WIDTH, _FEED_FORWARD_WIDTH),
 }
+# The vocabulary consists of these control tokens and one token for each byte.
 _CONTROL: Final = ("<unk>", "<s>", "</s>")
 _BYTES: Final = tuple(f"<0x{byte:02X}>" for byte in range(256))
+# The weight matrices are quantised to this type.
 _TYPE: Final = gguf.GGMLQuantizationType.Q8_0
 
 

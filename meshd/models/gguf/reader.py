@@ -1,9 +1,10 @@
-"""Opens a GGUF file, or one that is split into parts, as one model: its metadata and all its tensors.
+"""Parses the metadata and tensor list of a GGUF, which may be split into several files.
 
-``llama-gguf-split`` names the parts ``NAME-00001-of-00003.gguf``. The first part has the model's metadata, and each part has some
-of the tensors. `gguf_parts` finds all parts by the name of any one of them, before a byte is read. `open_gguf` reads their
-headers. (The ``gguf`` package's own reader takes 100 times as long for a large vocabulary, as it makes an array of each word.) It
-needs that package for the sizes of blocks, so the daemon never calls it. Errors: ModelRefused; OSError from the disk.
+``llama-gguf-split`` names the parts ``NAME-00001-of-00003.gguf``. The first part has the model's metadata, and each
+part has some of the tensors. `gguf_parts` finds all parts from the name of any one of them, without reading them.
+`open_gguf` reads their headers. It needs the ``gguf`` package for the quantisation block sizes, so the daemon never
+calls it. That package's own reader is not used: it creates an array for each token, and so takes 100 times as long for
+a large vocabulary. Functions raise ModelRefused or OSError.
 """
 
 from __future__ import annotations
@@ -20,23 +21,32 @@ from typing import Any, BinaryIO, Final
 from meshd.errors import ModelRefused
 from meshd.models.unfinished.holes import HOLE_BYTES, unfinished
 
+# A header may have at most this many bytes.
 _HEADER_CAP: Final = 256 << 20
 _READ_AHEAD_BYTES: Final = 256 << 10
-# Each parsed value takes up to 100 bytes of memory. The largest vocabularies have 1.3 million values.
+# A header with more values than this is rejected, because each parsed value takes up to 100 bytes of memory. The
+# largest vocabularies have 1.3 million values.
 _MAX_VALUES: Final = 4 << 20
+# These metadata keys hold the ids of special tokens.
 _NAMED_TOKENS: Final = tuple(f"tokenizer.ggml.{name}_token_id" for name in ("bos", "eos", "unknown", "padding"))
+# These GGUF format versions are supported.
 _VERSIONS: Final = (2, 3)
+# These metadata keys describe a file's place in a split GGUF.
 _SPLIT: Final = frozenset({"split.no", "split.count", "split.tensors.count"})
+# Tensor data is read in chunks of this size.
 _PIECE_BYTES: Final = 4 << 20
+# This matches the file name of one part of a split GGUF.
 _PART: Final = re.compile(
     r"(?P<name>.+)-(?P<number>[0-9]{5})-of-(?P<count>[0-9]{5})(?P<suffix>\.gguf)\Z", re.IGNORECASE
 )
+# These are GGUF's metadata value types, indexed by type id.
 _VALUE_TYPES: Final = (
     *("UINT8", "INT8", "UINT16", "INT16", "UINT32", "INT32", "FLOAT32", "BOOL"),
     *("STRING", "ARRAY", "UINT64", "INT64", "FLOAT64"),
 )
 _STRUCT_FORMATS: Final = dict(zip(_VALUE_TYPES, "BbHhIif?--Qqd", strict=True))
-"""`struct` formats by value type, except strings and arrays."""
+"""The `struct` format character for each GGUF value type. Strings and arrays have none."""
+# The header parser raises these errors for invalid input.
 _UNPARSABLE: Final = (ValueError, IndexError, KeyError, struct.error, RecursionError)
 
 
@@ -157,7 +167,7 @@ def _read(path: Path, full_size: int | None) -> Gguf:
 
 
 def _wrong_file_hint(path: Path) -> str:
-    """Explain that a supposed GGUF is a Git LFS pointer, a web page or empty, and what to do; "" if it is none of these."""
+    """Return advice if a supposed GGUF is really a Git LFS pointer, a web page or an empty file, or else ""."""
     with path.open("rb") as file:
         head = file.read(64).lstrip()
     if head.startswith(b"version https://git-lfs"):
@@ -168,7 +178,7 @@ def _wrong_file_hint(path: Path) -> str:
 
 
 def _drop_unknown_tokens(metadata: dict[str, Any]) -> None:
-    """Like llama.cpp, ignore a key that names a token outside the vocabulary. Some files say 4294967295 for "none"."""
+    """Remove special token ids that are outside the vocabulary, as llama.cpp does. Some files use 4294967295 for "none"."""
     tokens = metadata.get("tokenizer.ggml.tokens")
     if isinstance(tokens, list) and metadata.get("tokenizer.ggml.model") not in (None, "none", "no_vocab"):
         for key in _NAMED_TOKENS:
@@ -275,7 +285,7 @@ class _Header:
         return count
 
     def _text(self) -> str:
-        """Read a string. llama.cpp takes any bytes, and some files have their name in Latin-1."""
+        """Read a string, replacing invalid UTF-8. llama.cpp accepts any bytes, and some files have a Latin-1 model name."""
         return self._bytes(self._number("Q")).decode(errors="replace")
 
     def _bytes(self, size: int) -> bytearray:

@@ -23,7 +23,9 @@ from meshd.models.gguf.keep import needs_survey
 from meshd.models.gguf.reader import Gguf
 from meshd.system.python import module_command
 
-_LIMIT_S: Final = 3600.0  # Most models take seconds, but Kimi K3's 93 layers take 80 s on a fast core.
+# The inspection subprocess times out after this long. Most models take seconds, but Kimi K3's 93 layers take 80 s on a
+# fast core.
+_LIMIT_S: Final = 3600.0
 
 
 def survey_gguf(model: Gguf, folder: Path) -> Survey | None:

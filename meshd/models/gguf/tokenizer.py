@@ -1,10 +1,11 @@
 """Rebuilds ``tokenizer.json`` and ``tokenizer_config.json`` from a GGUF's metadata.
 
-Maps llama.cpp's tokenizer models and pre-tokenizer names to a ``tokenizers`` pipeline, as plain JSON and without importing that
-library. An unknown pre-tokenizer is refused: a similar one would give different ids for some prompts, and no checksum would catch
-that. Errors: ModelRefused naming the key.
+This module maps llama.cpp's tokenizer models and pre-tokenizer names to a ``tokenizers`` pipeline, as plain JSON and
+without importing that package. An unknown pre-tokenizer is rejected: a similar one would give different ids for some
+prompts, and no checksum would catch that. Errors are raised as ModelRefused, naming the key.
 
-Sources: llama.cpp ``src/llama-vocab.cpp`` (regular expressions by name), transformers ``convert_slow_tokenizer.py``.
+The references are llama.cpp's ``src/llama-vocab.cpp``, for each pre-tokenizer's regular expressions, and transformers'
+``convert_slow_tokenizer.py``.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ TEMPLATES_KEY: Final = "chat_templates"
 SUPPRESS_KEY: Final = "suppress_tokens"
 """The standard key in ``generation_config.json`` for the token ids that are never sampled."""
 
+# These are the standard keys that this module may write to ``tokenizer_config.json``.
 _CONFIG_KEYS: Final = frozenset(
     {"tokenizer_class", "add_bos_token", "clean_up_tokenization_spaces", "chat_template"}
     | {"bos_token", "eos_token", "unk_token", "pad_token"}
@@ -53,9 +55,10 @@ _STOP_TOKENS: Final = frozenset(
 
 # These regex fragments come from the models' original tokenizer.json files.
 _WORD: Final = r"[^\r\n\p{L}\p{N}]?\p{L}+"
+# This matches English contractions, such as the ending of "we'll".
 _SUFFIX: Final = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
-# llama.cpp distinguishes case only for ASCII.
+# These are llama.cpp's equivalents of `_UPPER` and `_LOWER`, which distinguish case only for ASCII letters.
 _NOT_LOWER, _NOT_UPPER = r"[\p{L}\p{M}&&[^a-z]]", r"[\p{L}\p{M}&&[^A-Z]]"
 
 
@@ -63,9 +66,11 @@ def _camel(upper: str, lower: str) -> tuple[str, str]:
     return rf"[^\r\n\p{{L}}\p{{N}}]?{upper}*{lower}+", rf"[^\r\n\p{{L}}\p{{N}}]?{upper}+{lower}*"
 
 
+# These patterns split camelCase words, as the original tokenizers do and as llama.cpp does.
 _CAMEL, _CAMEL_IN_LIBRARY = _camel(_UPPER, _LOWER), _camel(_NOT_LOWER, _NOT_UPPER)
 _PUNCTUATION: Final = r" ?[^\s\p{L}\p{N}]+[\r\n]*"
 _PUNCTUATION_WITH_SLASH: Final = r" ?[^\s\p{L}\p{N}]+[\r\n/]*"
+# DeepSeek Coder's pre-tokenizer splits off runs of these characters, which include Chinese and Korean.
 _ASIAN: Final = "[一-龥ࠀ-一가-퟿]"
 _SPACES: Final = r"\s*[\r\n]+|\s+(?!\S)|\s+"
 
@@ -84,15 +89,19 @@ def _sequence(*steps: Json) -> Json:
 
 @dataclass(frozen=True, slots=True)
 class PreTokenizer:
-    """A pre-tokenizer that llama.cpp names. ``in_library`` has llama.cpp's steps if they differ from the model's own."""
+    """The ``tokenizers`` pipeline steps for one of llama.cpp's named pre-tokenizers.
+
+    ``in_library`` reproduces llama.cpp's behaviour, if that differs from the model's original tokenizer.
+    """
 
     steps: Json
     ignore_merges: bool = False  # If this is true, a word found in the vocabulary skips the BPE merges.
     adds_bos: bool = False  # This is the default for files without ``add_bos_token``.
-    normalizer: Json | None = None  # llama.cpp does not apply a normaliser.
+    normalizer: Json | None = None  # This is the original tokenizer's normaliser. llama.cpp does not apply it.
     in_library: Json | None = None
 
 
+# These are pre-tokenizer definitions in the JSON format of ``tokenizers``.
 _DIGITS: Final[Json] = {"type": "Digits", "individual_digits": True}
 _GPT2: Final = _byte_level(True)
 _ONE_DIGIT: Final = _sequence(_DIGITS, _byte_level(True))
@@ -109,6 +118,7 @@ def _tekken(words: tuple[str, ...]) -> Json:
     return _sequence(_split(*words, r"\p{N}", _PUNCTUATION_WITH_SLASH, _SPACES), _byte_level(False))
 
 
+# llama.cpp uses this pre-tokenizer if a GGUF names none.
 _DEFAULT: Final = _sequence(
     _split(r"[\p{P}\$\+<=>\^~\|]+"),
     _split(r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"),
@@ -134,6 +144,7 @@ def _deepseek_coder(asian: str) -> Json:
     return _sequence(*map(_split, steps), _DIGITS, _byte_level(False))
 
 
+# Each entry pairs llama.cpp's space-separated names for a pre-tokenizer with its definition.
 _NAMES: Final[Sequence[tuple[str, PreTokenizer]]] = (
     ("default", PreTokenizer(_DEFAULT)),
     ("gpt-2 phi-2 mpt olmo jais gigachat a.x-4.0 mellum trillion exaone4 granite-docling", PreTokenizer(_GPT2)),
@@ -203,7 +214,7 @@ def tokenizer_files(metadata: Mapping[str, Any], *, as_library: bool = False) ->
         **(_in_library(metadata) if as_library and model == "gpt2" else {}),
         "post_processor": _bos_template(tokens, bos_id) if adds_bos and bos_id is not None else None,
     }
-    # llama.cpp also detects Phi-3 by name.
+    # Phi-3's added tokens strip the whitespace after them. Like llama.cpp, this detects Phi-3 by the model's name.
     if as_library and re.search("phi-?3", str(metadata.get("general.name")), re.IGNORECASE):
         for token in pipeline["added_tokens"]:
             token["rstrip"] = token["content"] not in ("<unk>", "<s>", "<|endoftext|>")
@@ -354,8 +365,9 @@ def _strings(metadata: Mapping[str, Any], key: str) -> list[str]:
 
 
 # --- SentencePiece ----------------------------------------------------------------------------------------------------
-# llama.cpp's tokenizer model ``llama``, as BPE. SentencePiece stores scores, but ``tokenizers`` needs ordered merges. As in
-# transformers, every split of a piece into two others is a merge, best score first.
+# This section converts llama.cpp's tokenizer model ``llama`` to BPE. SentencePiece stores scores, but ``tokenizers``
+# needs ordered merges. As in transformers, every way to split a token into two other tokens becomes a merge, and the
+# merges are sorted by descending score.
 
 _SPACE: Final = "\u2581"  # SentencePiece represents a space with this character.
 

@@ -1,7 +1,7 @@
-"""Rebuilds BERT's tokenizer (WordPiece) from the vocabulary of an embedder's GGUF. Pure.
+"""Rebuilds BERT's tokenizer (WordPiece) from the vocabulary in an embedding model's GGUF. This module does no I/O.
 
-llama.cpp can read that vocabulary too, but its normalisation keeps only the first letter of a Korean syllable, and drops the
-vowel signs of Hindi. The model was not trained on such ids, and different words would get the same vector.
+llama.cpp can read that vocabulary too, but its normalisation keeps only the first letter of a Korean syllable, and
+drops the vowel signs of Hindi. The model was not trained on such ids, and different words would get the same vector.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from meshd.models.gguf.tokenizer import Json, added_token
 
-_WORD_START: Final = "\u2581"  # GGUF marks the pieces that begin a word, while BERT marks the continuations.
+_WORD_START: Final = "\u2581"  # GGUF puts this prefix on tokens that begin a word.
+# BERT instead puts this prefix on tokens that continue a word.
 _CONTINUED: Final = "##"
 _SPECIAL_TYPES: Final = (2, 3)  # These are the token types UNKNOWN and CONTROL.
 _DEFAULT_UNKNOWN_ID: Final = 100
@@ -20,7 +21,7 @@ _DEFAULT_UNKNOWN_ID: Final = 100
 def word_piece_tokenizer(metadata: Mapping[str, Any]) -> Json | None:
     """Build the ``tokenizer.json`` of a WordPiece vocabulary.
 
-    None for another kind of vocabulary, and for an irregular one, which llama.cpp may still read.
+    Returns None if the vocabulary is of another kind or is malformed. llama.cpp may still be able to read it.
     """
     keys = {key.removeprefix("tokenizer.ggml."): value for key, value in metadata.items()}
     tokens, types, unknown = (

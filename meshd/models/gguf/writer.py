@@ -1,4 +1,7 @@
-"""Writes a GGUF file piece by piece, with holes where tensors are not needed. Needs the ``gguf`` package. Errors: OSError."""
+"""Writes a GGUF file incrementally, leaving sparse holes for tensors that are not needed.
+
+This module needs the ``gguf`` package, and may raise OSError.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,9 @@ import gguf
 from meshd import system
 from meshd.models.gguf.tensor_types import BLOCKS
 
+# Tensor data is aligned to this many bytes.
 _ALIGNMENT: Final = 32
+# This maps each scalar GGUF value type to its `struct` format.
 _SCALARS: Final = {
     "UINT8": "<B",
     "INT8": "<b",

@@ -20,10 +20,12 @@ import numpy as np
 
 Array = Any  # numpy's type hints are not used here (see pyproject.toml).
 
+# A K-quant block has this many weights.
 _BLOCK: Final = 256
 # A batch of this many weights fits the CPU cache, yet is large enough that threads rarely wait for the GIL.
 _BATCH_WEIGHTS: Final = 1 << 18
 _TINY: Final = 1e-15  # A group whose values are all smaller than this counts as zero.
+# This is a short name for float32, in which the scale search is computed.
 _F: Final = np.float32
 
 
@@ -37,7 +39,7 @@ def quantize(rows: Array, kind: str) -> bytes:
         return b"".join(np.hstack(fields).tobytes() for fields in parts)
 
 
-# --- the types: each returns the fields of its blocks, as bytes ---------------------------------------------------------
+# --- one quantiser per type, each returning the fields of its blocks as bytes -----------------------------------------
 
 
 def _q2_k(values: Array) -> list[Array]:
@@ -167,21 +169,24 @@ def _descend(x: Array, half: int) -> Array:
 
 
 def _unsigned(scale: Array, groups: int, top: int) -> tuple[Array, Array]:
-    """Quantise group scales: return each block's float16 unit, and the scales as its multiples from 0 to ``top``."""
+    """Quantise the scales of weight groups. Returns a float16 scale per block, and integers from 0 to ``top`` per group."""
     scale = scale.reshape(-1, groups)
     largest = np.abs(np.maximum(scale.max(1, keepdims=True), _F(0)))
     return (largest / _F(top)).astype("<f2"), _nearest(_ratio(_F(top), largest) * scale, 0, top).astype(np.uint8)
 
 
 def _signed(scale: Array, half: int) -> tuple[Array, Array]:
-    """Return each block's float16 unit, and its 16 groups' scales as multiples from ``-half`` to ``half - 1``."""
+    """Quantise the signed scales of weight groups.
+
+    Returns a float16 scale per block, and an integer from ``-half`` to ``half - 1`` for each of the block's 16 groups.
+    """
     scale = scale.reshape(-1, 16)
     inverse = _ratio(_F(-half), _extreme(scale.T)[:, None])
     return _ratio(_F(1), inverse).astype("<f2"), _nearest(inverse * scale, -half, half - 1).astype(np.int8)
 
 
 def _of(unit: Array, multiples: Array) -> Array:
-    """Dequantise the groups' scales: each is its block's unit times its stored multiple."""
+    """Dequantise the group scales, by multiplying each block's scale (``unit``) by its groups' stored integers."""
     return (unit.astype(_F) * multiples).reshape(-1)
 
 

@@ -44,9 +44,11 @@ _ASSUMED: Final[Mapping[str, Any]] = {
     "decoder_sparse_step": 1,
     "norm_topk_prob": True,
 }
-"""Settings that llama.cpp takes for granted in these architectures."""
+"""The config values that llama.cpp hard-codes for these architectures. A checkpoint with other values is rejected."""
 
+# This maps Mixtral's tensor name components to the standard ones.
 _MIXTRAL: Final = {"block_sparse_moe": "mlp", "w1": "gate_proj", "w2": "down_proj", "w3": "up_proj"}
+# This maps transformers' YaRN settings to their GGUF keys.
 _YARN: Final = {"attention_factor": "yarn_attn_factor", "beta_fast": "yarn_beta_fast", "beta_slow": "yarn_beta_slow"}
 _MAX_CONFIG_INTEGER: Final = 1 << 24  # This is the upper limit for any integer in a config.
 
@@ -70,10 +72,11 @@ class SourcePart:
 
 @dataclass(frozen=True, slots=True)
 class Conversion:
-    """The plan by which a checkpoint becomes a GGUF.
+    """A plan for converting a checkpoint to a GGUF.
 
-    ``model`` has headers only. ``parts`` are in the order of its tensors, and say how to make them. An ``embedder`` keeps
-    its checkpoint's ``tokenizer``.
+    ``model`` is the GGUF's header, without data. ``parts`` lists the checkpoint tensors that each GGUF tensor is built
+    from, in order. ``embedder`` and ``tokenizer`` are set only for an embedding model, which keeps its checkpoint's
+    tokenizer.
     """
 
     model: Gguf
@@ -99,7 +102,10 @@ def plan_conversion(
 def plan_weights(
     given: Mapping[str, Any], read_headers: Callable[[], Iterable[TensorInfo]], mixture: str, scratch: Path, more: Keys
 ) -> Conversion:
-    """Plan a GGUF's tensors and model keys from a checkpoint's config and tensor headers. ``more`` are the other keys."""
+    """Plan a GGUF's tensors and architecture metadata from a checkpoint's config and tensor headers.
+
+    ``more`` holds additional metadata to include, such as the tokenizer's.
+    """
     config = _Config(given)
     keys = general_keys(config.architecture, mixture) | more
     keys |= {f"{config.architecture}.{key}": value for key, value in _model_keys(config).items()}

@@ -1,8 +1,9 @@
-"""Describes the checkpoint of an embedding model or a cross-encoder as a GGUF.
+"""Plans the conversion of an embedding model's or a cross-encoder's checkpoint to a GGUF.
 
-Each family of checkpoints is one function in `FAMILIES`. It gives llama.cpp's keys and takes the tensors that the library needs.
-The checkpoint's own ``tokenizer.json`` is kept, so a text has the same ids as in sentence-transformers. Only small files and
-headers are read. Errors: ModelRefused naming the architecture, key or tensor.
+Each model family has one function in `FAMILIES`, which sets the metadata and selects the tensors that llama.cpp needs.
+The checkpoint's own ``tokenizer.json`` is kept, so a text gets the same token ids as in sentence-transformers. Only
+config files, tokenizer files and tensor headers are read. Errors are raised as ModelRefused, naming the architecture,
+key or tensor.
 """
 
 from __future__ import annotations
@@ -39,8 +40,11 @@ from meshd.models.quantize.conversion import (
 from meshd.models.quantize.mixtures import ModelShape, tensor_type
 from meshd.models.quantize.sentence_transformers import CheckpointFiles, is_classifier, read_pipeline, read_tokenizer
 
+# These prefixes are stripped from a checkpoint's tensor names.
 _WRAPPERS: Final = ("bert.", "roberta.", "distilbert.", "mpnet.", "model.", "0.auto_model.")
+# This maps the legacy names of layer norm parameters to the current ones.
 _OLD_NAMES: Final = {"gamma": "weight", "beta": "bias"}
+# These activation names in a config are all accepted as GELU.
 _GELU: Final = ("gelu", "gelu_new", "gelu_pytorch_tanh")
 
 
@@ -61,11 +65,11 @@ class _Plan:
         return count_in(self.config, key, default)
 
     def rename(self, **own: str) -> None:
-        """Copy a model family's ``own`` config keys to their standard names."""
+        """Copy family-specific config values to the standard keys. Each argument is ``standard_key="family_key"``."""
         self.config = self.config | {usual: self.config[key] for usual, key in own.items() if key in self.config}
 
     def assume(self, **allowed: tuple[object, ...]) -> None:
-        """Refuse settings that llama.cpp would ignore."""
+        """Raise ModelRefused if a config key is set to a value outside ``allowed``, since llama.cpp would ignore the setting."""
         for key, values in allowed.items():
             if self.config.get(key) not in (None, *values):
                 raise ModelRefused(f"config.json has {key} = {self.config[key]!r}, which llama.cpp would ignore")
@@ -108,7 +112,7 @@ class _Plan:
                 self.module(f"blk.{layer}.{name}", f"{prefix}.{layer}.{source}", *shape, biased=biased)
 
     def classify(self, dense: str, activation: HeadStep, output: str, norm: str = "") -> None:
-        """Add the head of a cross-encoder, if the checkpoint is one."""
+        """Add the classification head to the plan, if the checkpoint is a cross-encoder (reranker)."""
         if not is_classifier(self.config):
             return
         if (last := self.sources.get(f"{output}.weight")) is not None and last.shape[:1] != (1,):
@@ -137,6 +141,7 @@ def _usual_name(name: str) -> str:
 
 # --- the families -----------------------------------------------------------------------------------------------------
 
+# These strings list the module names of one encoder layer, in the order that `_like_bert` expects.
 _BERT_LAYER: Final = (
     "attention.self.query attention.self.key attention.self.value attention.output.dense attention.output.LayerNorm"
     " intermediate.dense output.dense output.LayerNorm"

@@ -24,7 +24,7 @@ MIXTURES: Final[Mapping[str, str]] = {
 
 _ALIASES: Final = {"Q3_K": "Q3_K_M", "Q4_K": "Q4_K_M", "Q5_K": "Q5_K_M", "FP16": "F16"}
 _FALLBACK_TYPES: Final = {"Q2_K": "Q4_0", "Q3_K": "Q4_0", "Q4_K": "Q5_0", "Q5_K": "Q5_1", "Q6_K": "Q8_0"}
-"""K-quants need rows of a multiple of 256 weights. Other rows get these types."""
+"""The replacement for each K-quant type if a tensor's row length is not a multiple of 256, as K-quants require."""
 
 
 @dataclass(frozen=True, slots=True)

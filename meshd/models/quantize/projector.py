@@ -82,7 +82,10 @@ def convert_projector(origin: Path | HubRepository, target: Path, tell: Progress
 def _describe(
     writer: Any, config: Mapping[str, Any], preprocessor: Mapping[str, Any], tensors: Iterable[TensorInfo]
 ) -> int:
-    """Add the metadata, and return the number of layers. Sizes come from the tensors, as configs leave their defaults out."""
+    """Add the vision encoder's metadata to ``writer``, and return its number of layers.
+
+    Sizes are taken from the tensor shapes, because configs omit default values.
+    """
     vision, shapes = config["vision_config"], {each.name.split(".", 2)[2]: each.shape for each in tensors}
     width, _, patch, _ = shapes["embeddings.patch_embedding.weight"]
     layers = sum(name.endswith("mlp.fc1.weight") for name in shapes)

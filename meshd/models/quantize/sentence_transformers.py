@@ -35,8 +35,10 @@ from meshd.models.quantize.conversion import count_in
 from meshd.models.tokenizer.tokenizer_json import TOKENIZER_FILE
 
 _MODULES_FILE: Final = "modules.json"
+# This matches the allowed names for a module's subfolder.
 _FOLDER: Final = re.compile(r"\w[\w.-]*", re.ASCII)
-# The keys include the flags of older versions, in the order in which those concatenate the results.
+# This maps sentence-transformers' pooling names, including the flags of older versions, to meshd's. The order is the
+# one in which older versions concatenate the results of several modes.
 _POOLING: Final[Mapping[str, PoolingMode]] = {
     **dict.fromkeys(("cls", "cls_token"), "cls"),
     **dict.fromkeys(("max", "max_tokens"), "max"),
@@ -99,7 +101,10 @@ class CheckpointFiles:
 
 @dataclass(frozen=True, slots=True)
 class HeadModule:
-    """A tensor of an embedder's head: its ``name`` in the GGUF, and its ``source`` name in the module's ``folder``."""
+    """A module with weights that runs after an embedding model's pooling.
+
+    ``name`` is its name in the GGUF, and ``source`` is its name in the checkpoint subfolder ``folder``.
+    """
 
     name: str
     folder: str

@@ -24,14 +24,16 @@ from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE, TOKENIZER_FILE,
 Keys = dict[str, tuple[str, Any]]
 """A GGUF's metadata: ``key -> (type, value)``. The type of a list is that of its elements."""
 
+# These texts are tokenised to check that two tokenizers behave the same.
 _SAMPLES: Final = (
     "The quick brown fox doesn't jump; WE'LL see, won't we?!\n\nIt's HTMLParser's camelCase.",
     "1 12 123 1234567 3.14159 x2 2x $5,000.00 +-= 2024-01-31",
     'def f(x):\r\n\tif x  >= 10:\n        return {"a/b": [x]}  # done...\n/usr/bin/\n/ \n \n',
     "Grüße aus Köln, ça va? Привет, мир! 你好世界。こんにちは 한국어 नमस्ते दुनिया ภาษาไทย مرحبا 🦙🚀",
 )
-# Some publishers do not mark these tokens as special.
+# Added tokens that match this are treated as special, because some publishers fail to mark them.
 _LOOKS_SPECIAL: Final = re.compile(r"<[|\uff5c].*[|\uff5c]>|<unused.*>|<pad>|<mask>")
+# This matches a byte-fallback token, such as ``<0x0A>``.
 _BYTE: Final = re.compile(r"<0x[0-9A-F]{2}>")
 _SPACE: Final = "\u2581"  # SentencePiece represents a space with this character.
 

@@ -42,6 +42,7 @@ from meshd.models.unfinished.local_files import local_tensors
 from meshd.system import device
 from meshd.vocabulary import LayerRange
 
+# Each worker thread quantises about this many weights at a time.
 _CHUNK_WEIGHTS: Final = 1 << 19
 _RANGE_CHECKSUMS_FILE: Final = "excerpts.json.notes"
 _MAX_THREADS: Final = 8
@@ -60,7 +61,10 @@ class _Rows:
 
 
 class Quantizer:
-    """Quantises the checkpoint at ``origin``, a folder or a repository. ``scratch`` is an empty folder that outlives this."""
+    """Quantises the checkpoint at ``origin``, which is a local folder or a Hub repository.
+
+    ``scratch`` is an empty temporary folder, which must exist for as long as this object is used.
+    """
 
     def __init__(
         self, origin: Path | HubRepository, mixture: str, scratch: Path, *, trusts_zeros: bool = False
@@ -97,7 +101,10 @@ class Quantizer:
                 yield replace(tensor, file=scratch / tensor.name, start=0, end=size)
 
     def lay_out(self, folder: Path) -> dict[str, list[GgufTensor]]:
-        """Write the result's small files, and return the tensors of each file of weights. ``scratch`` must still be there."""
+        """Write the quantised model's config, tokenizer and index, and return the tensors for each weight file.
+
+        The ``scratch`` folder given to the constructor must still exist.
+        """
         return lay_out(self.model, folder, self._conversion.embedder, self._conversion.tokenizer)
 
     @property
@@ -172,9 +179,9 @@ class Quantizer:
         return folder
 
     def _note_excerpts(self, note: Path, part: SourcePart) -> None:
-        """Save the checksums of the byte ranges read so far from the current hub file.
+        """Save the checksums of the byte ranges read so far from the current remote file.
 
-        A later pull reads all of that file, and so verifies them too.
+        A resumed pull reads and hashes that whole file, and can then verify these ranges too.
         """
         if isinstance(origin := self._origin, HubRepository):
             file = part.source.file
@@ -200,7 +207,10 @@ class Quantizer:
             yield from (future.result() for future in waiting)
 
     def _read(self, tensors: Sequence[TensorInfo], *, checked: bool) -> Iterator[bytes]:
-        """Yield the bytes of ``tensors`` in chunks that never span two tensors. ``checked`` selects `read_checked`."""
+        """Yield the bytes of ``tensors`` in chunks that never span two tensors.
+
+        If ``checked`` is true, each remote file is read in full so that its hash can be verified.
+        """
         origin = self._origin
         if isinstance(origin, Path):
             for each in local_tensors(origin, tensors, trusts_zeros=self._trusts_zeros):
@@ -239,7 +249,7 @@ def _noted(note: Path, parts: Sequence[SourcePart], places: Mapping[str, tuple[P
 
 
 def _chunks(parts: Sequence[SourcePart], pieces: Iterator[bytes]) -> Iterator[tuple[SourcePart, int, bytearray]]:
-    """Yield each part in chunks of whole rows and heads, with the number of weights before each chunk."""
+    """Split each source tensor into chunks of whole rows and attention heads, and yield each with its offset in weights."""
     held = bytearray()
     for part in parts:
         shape, width = part.source.shape, DTYPE_BYTES[part.source.dtype]

@@ -58,10 +58,14 @@ from meshd.status.coverage import missing
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus, stored_name
 
 MAX_SOURCE_PEERS: Final = 4  # A fetch downloads from this many peers at once.
+# A peer has this long to reply when asked which files of a model it has.
 OFFER_TIMEOUT_S: Final = 10.0
+# A peer that sent corrupt data is skipped for this long.
 PEER_BAN_S: Final = 60.0
 PART_BYTES: Final = 512 * MB  # A long layer range is installed in parts of at least this size.
-_MAX_PARTS: Final = 6  # Each installed part rewrites the backup of the model's small files.
+# A layer range is installed in at most this many parts, because each installation rewrites the backup of the model's
+# config and tokenizer files.
+_MAX_PARTS: Final = 6
 # The transfer counts for this fraction of the reported progress. The rest is for verifying and flushing the last part.
 _TRANSFER_PROGRESS_FRACTION: Final = 0.95
 
@@ -102,12 +106,17 @@ class Fetcher:
         self._evictor = evictor
         self._one_at_a_time = trio.Lock()
         self._one_qspec_at_a_time = trio.Lock()
-        self.barred: dict[NodeId, int] = {}  # This maps each peer that sent corrupt data to its epoch at the time.
+        # This maps each peer that sent corrupt data to its epoch at the time. A restart changes the epoch and lifts the
+        # ban.
+        self.barred: dict[NodeId, int] = {}
         self._barred_until: dict[NodeId, float] = {}
         self.received_bytes = 0
 
     async def fetch_metadata(self, digest: str) -> LocalModel:
-        """Fetch a model without its layers, which is enough to take requests, join elections and probe other nodes."""
+        """Fetch a model's metadata files without its weights.
+
+        These are enough to accept requests, take part in layer placement and verify other nodes.
+        """
         async with self._one_at_a_time:
             offers = await self._offers(digest)
             for _, offer in offers:
@@ -124,7 +133,7 @@ class Fetcher:
             return await trio.to_thread.run_sync(LocalModel.stored, stored)
 
     async def fetch(self, digest: str, layers: LayerRange, progress: Progress = lambda _share: None) -> StoredModel:
-        """Fetch everything that ``layers`` need into the store. ``progress`` receives 0..1."""
+        """Fetch everything that ``layers`` need into the store. ``progress`` is called with the completed fraction."""
         async with self._one_at_a_time:
             found = await self._proven(digest, await self._offers(digest, layers))
             async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
@@ -196,7 +205,10 @@ class Fetcher:
                 return await trio.to_thread.run_sync(shard.restore_companions, folder)
 
     async def adopt_sidecar(self, sidecar: Sidecar, digest: str, folder: Path) -> SidecarRecord | None:
-        """Add a peer's sidecar to the manifest in ``folder`` and return its record, or None if no peer has one."""
+        """Record an optional model file (sidecar) that a peer has in the local manifest in ``folder``.
+
+        Returns the file's hash and size, or None if no peer has it.
+        """
         if record := await self._find_sidecar(sidecar, digest):
             async with self._one_at_a_time, _in_thread(self._store.new_folder()) as scratch:
                 await trio.to_thread.run_sync(add_sidecar, folder, sidecar, record, scratch)
@@ -213,7 +225,7 @@ class Fetcher:
         return None
 
     async def sidecar(self, sidecar: Sidecar, digest: str, folder: Path, progress: Progress) -> None:
-        """Fetch a sidecar file that the manifest in ``folder`` names."""
+        """Fetch an optional model file (sidecar), such as the vision projector, that the manifest in ``folder`` lists."""
         async with self._one_at_a_time:
             incoming = await trio.to_thread.run_sync(IncomingSidecar, self._store, folder, sidecar)
             await self._require_space(incoming.lacking_bytes)
@@ -239,20 +251,22 @@ class Fetcher:
         raise error
 
     async def qspec(self, digest: str) -> None:
-        """Fetch a stored model's qspec from a peer, if the local one is missing or outdated."""
+        """Fetch a stored model's reference outputs (qspec) from a peer, if the local file is missing or outdated."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             raise ModelNotFound(f"no model {digest} in the store")
         async with self._one_qspec_at_a_time:
             own = await trio.to_thread.run_sync(_own_qspec, stored)
-            if own is None or own.dated:  # Another task may have fetched it in the meantime.
+            # Another task may have fetched a current file while this one waited for the lock.
+            if own is None or own.dated:
                 await self._renew_qspec(stored, own.size_bytes if own else 0)
 
     async def _renew_qspec(self, stored: StoredModel, dated_bytes: int) -> None:
         digest = stored.spec.digest
         last: MeshdError = ModelNotFound("no peer has a qspec of this model")
         for node, offer in await self._offers(digest):
-            # A file of the same size is outdated too, because the current format has a longer header.
+            # A peer's file with the same size as the outdated local one is outdated too, because the current format has
+            # a longer header.
             if offer.qspec_bytes in (0, dated_bytes):
                 continue
             try:
@@ -364,7 +378,10 @@ class Fetcher:
 
     @contextlib.asynccontextmanager
     async def _first_qspec(self, digest: str, found: list[_VerifiedOffer]) -> AsyncIterator[Path | None]:
-        """Yield the path of the first qspec that a peer delivers, or None if none is offered or the model is already stored."""
+        """Download the reference outputs (qspec) from the first peer that can deliver them, and yield the file's path.
+
+        Yields None if no peer offers them or the model is already stored.
+        """
         is_new = await trio.to_thread.run_sync(self._store.by_digest, digest) is None
         offering = [each for each in found if is_new and each.offer.qspec_bytes]
         path = None
@@ -380,7 +397,7 @@ class Fetcher:
 
     @contextlib.asynccontextmanager
     async def _qspec_from(self, found: _VerifiedOffer, digest: str) -> AsyncIterator[Path]:
-        """Download a peer's qspec, and yield the temporary file that holds it."""
+        """Download a model's reference outputs (qspec) from a peer, and yield the path of the temporary file."""
         size = found.offer.qspec_bytes
         if size > largest_qspec_bytes(found.manifest.spec):
             raise BadFrame(f"no qspec of this model has {size} bytes")
@@ -501,7 +518,7 @@ class Fetcher:
 
 
 def holders(directory: Directory, digest: str) -> list[Member]:
-    """Return the peers that may have the model's files, nearest first. Peers with layers precede entry-only ones."""
+    """Return the peers that may have the model's files, nearest first. Peers that hold no layers come after the others."""
     found = [
         member
         for member in directory.focused(digest).peers
@@ -513,7 +530,8 @@ def holders(directory: Directory, digest: str) -> list[Member]:
         found,
         key=lambda m: (
             m.last_resort,
-            # Peers with the shardable form come first, because a new node adopts the first peer's form.
+            # Peers that store the model as shardable come first, because a new node copies that setting from the first
+            # peer.
             not m.advert.offer.divided,
             m.advert.offer.layers is None,
             m.rtt_ms if m.rtt_ms is not None else 1e3,
@@ -578,7 +596,7 @@ async def _in_thread(blocking: contextlib.AbstractContextManager[Path]) -> Async
 
 
 def _own_qspec(stored: StoredModel) -> QspecFile | None:
-    """Open a stored model's qspec; None if it has none that can be read."""
+    """Open a stored model's reference outputs (qspec), or return None if the file is missing or unreadable."""
     try:
         return QspecFile(stored.qspec, stored.manifest.spec)
     except (MeshdError, OSError):

@@ -21,6 +21,7 @@ from meshd.models.sharing.transfer import MAX_PEER_FAILURES, closed_in_thread, s
 from meshd.system.open_files import OpenFiles
 from meshd.vocabulary import NodeId
 
+# The delay before a retry is this long, multiplied by the number of consecutive failures.
 _PAUSE_S: Final = 1.0
 
 

@@ -19,15 +19,21 @@ from meshd.models.storage.own_files import LAYER_FILE
 from meshd.models.storage.shard import COMPANION_CAP_BYTES, COMPANIONS
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
 
+# File data is sent in chunks of this size, or of the larger size below if the requester allows it.
 PIECE_BYTES: Final = 256 << 10
 LARGE_PIECE_BYTES: Final = 1 << 20
+# One request may ask for at most this many tensors.
 PART_TENSORS_CAP: Final = 128
+# One request may ask a peer to keep at most this many files.
 PROMISED_FILES_CAP: Final = 1024
+# The JSON list of tensors in a request may have at most this many bytes.
 _PART_BODY_CAP: Final = 256 << 10
+# An offer may list at most this many layer ranges.
 _RANGES_CAP: Final = 32
+# An offer may list at most this many optional model files (sidecars).
 _SIDECARS_CAP: Final = 16
 
-# Only these fixed names are allowed, never a path.
+# A peer may request a metadata file only by one of these fixed names, never by a path.
 _Companion = Annotated[str, Meta(pattern=rf"\A({'|'.join(map(re.escape, (*COMPANIONS, QSPEC_FILE)))})\Z")]
 _LayerFile = Annotated[str, Meta(pattern=rf"\A{LAYER_FILE.pattern}\Z")]
 _Part = tuple[Annotated[str, Meta(max_length=NAME_CAP)], Size]
@@ -64,14 +70,14 @@ class ShareOffer(Payload, frozen=True):
     # These are the hashes of the sidecar files that the peer has.
     sidecars: Annotated[tuple[str, ...], Meta(max_length=_SIDECARS_CAP)] = ()
     large_qspec: Size = 0
-    # Earlier releases send no hash, and cannot resume a file transfer.
+    # This is the hash of the reference outputs (qspec). Earlier releases omit it, and cannot resume a file transfer.
     qspec_sha256: Annotated[str, Meta(max_length=64)] = ""
     promises: bool = False  # This is true if the peer supports `PromiseRequest`.
     keeps_replaced: bool = False  # This is true if the peer keeps promised files even after the model is replaced.
 
     @property
     def qspec_bytes(self) -> int:
-        """The size of the peer's qspec, or 0 if it has none."""
+        """The size in bytes of the peer's file of reference outputs (qspec), or 0 if it has none."""
         return self.large_qspec or self.files.get(QSPEC_FILE, 0)
 
     def can_promise(self, *, is_replaced: bool) -> bool:

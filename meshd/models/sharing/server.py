@@ -47,7 +47,9 @@ from meshd.models.storage.store_thread import in_store_thread
 from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.vocabulary import LayerRange, NodeId
 
+# At most this many transfers are served concurrently.
 MAX_STREAMS: Final = 4
+# A request is rejected as busy if this many are already queued.
 MAX_WAITING: Final = 32
 STALLED_S: Final = 30.0  # A send times out after this long if the peer stops reading.
 _MAX_OPEN_MODELS: Final = 4
@@ -55,7 +57,7 @@ _MAX_OPEN_MODELS: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class _OpenModel:
-    """A stored model that is open for sharing: its layer ranges, its tensors' locations and its qspec's hash."""
+    """A stored model that is open for serving to peers, with its layer ranges, tensor locations and checksums."""
 
     model: StoredModel
     held: tuple[LayerRange, ...]
@@ -147,7 +149,8 @@ class ShareServer:
             raise ModelNotFound("the peer's model store is missing") from None
         if model is None:
             raise ModelNotFound(f"this node has no model {digest}")
-        backup.restore(model.path, qspec=False)  # The qspec is not checked, because the offer is due within seconds.
+        # The large file of reference outputs (qspec) is not checked, because the peer expects a reply within seconds.
+        backup.restore(model.path, qspec=False)
         folder = model.open()
         with disk_errors(model.path):
             qspec_sha256 = backup.qspec_sha256(model.path)
@@ -224,7 +227,7 @@ def _piece_of(path: Path, at: int) -> bytes:
 
 
 def _read(model: StoredModel, tensor: TensorInfo, at: int, piece_bytes: int, total: RunningHash | None) -> bytes:
-    """Read a piece to send, and add it to the hash ``total``."""
+    """Read a chunk of a tensor to send, and feed it to the running hash ``total``."""
     try:
         data = read_part(model.path, tensor, at, piece_bytes)
     except OSError as error:

@@ -32,11 +32,15 @@ from meshd.models.storage.shard import IncomingShard, TensorRepair, WantedTensor
 from meshd.reconnect import RECONNECT_TIMEOUT_S
 from meshd.vocabulary import MB, NodeId
 
+# A peer is assigned tensors in batches of about this size.
 BATCH_BYTES: Final = 16 * MB
+# A request fails if the peer sends nothing for this long.
 STALLED_S: Final = 10.0
 MAX_PEER_FAILURES: Final = 3  # A peer is dropped from the transfer after this many failures.
 IDLE_S: Final = 5.0  # A peer takes over a slower peer's batch after being idle for this long.
+# The delay before retrying a peer is this long, multiplied by its number of consecutive failures.
 _PAUSE_S: Final = 0.5
+# A peer that is slower than this is asked for small chunks.
 _SLOW_BYTES_PER_S: Final = MB
 _PROGRESS_INTERVAL_S: Final = (
     0.25  # Progress reports are rate-limited, because each may update the node's gossip advertisement.
@@ -241,7 +245,7 @@ class Transfer:
             stream.cancel()
 
     async def _write(self, source: PeerSource, item: _Item, at: int, data: bytes) -> None:
-        """Write a piece. Raises ModelRefused if it proves that ``source`` sent wrong bytes."""
+        """Write a received chunk of a tensor. Raises ModelRefused if the tensor is corrupt and came only from ``source``."""
         if at != item.have_bytes:
             raise BadFrame(f"bytes of {item.name!r} came from {at}, {item.have_bytes} was next")
         item.origins.add(source.node)
@@ -268,7 +272,7 @@ class Transfer:
 
 @asynccontextmanager
 async def closed_in_thread(close: Callable[[], None]) -> AsyncIterator[None]:
-    """Call the blocking ``close`` at the end of the block, also if that is cancelled."""
+    """Call the blocking function ``close`` in a thread when the block exits, even if the block is cancelled."""
     try:
         yield
     finally:

@@ -59,7 +59,7 @@ def has_experts(spec: ModelSpec) -> bool:
 
 
 def with_table(spec: ModelSpec, table_bytes: int) -> ModelSpec:
-    """Return the spec with a look-up table of ``table_bytes`` taken off the embedding's memory."""
+    """Return the spec with ``table_bytes`` subtracted from the embedding's memory, for a lookup table that stays on disk."""
     planned = spec if isinstance(spec, PlannedSpec) else PlannedSpec(**spec_fields(spec))
     head_bytes = spec.head_bytes - table_bytes if spec.tied else spec.head_bytes
     return replace(planned, embed_bytes=spec.embed_bytes - table_bytes, head_bytes=head_bytes, table_bytes=table_bytes)

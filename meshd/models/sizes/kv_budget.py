@@ -17,7 +17,7 @@ from meshd.models.sizes.experts import PlannedSpec, spec_fields
 from meshd.vocabulary import F16, Q8, LayerRange, ModelSpec
 
 RESERVED_CELLS: Final = 64
-"""The number of llama.cpp KV cache cells reserved for verification probes and for a step computed ahead."""
+"""The number of llama.cpp KV cache cells reserved for peers' verification requests and for a precomputed decode step."""
 REWIND_TOKENS: Final = 256
 """The extra tokens kept beyond a sliding window. This is how far a session can roll back, or KV replication can lag."""
 RESERVED_SEQUENCES: Final = 5
@@ -26,13 +26,16 @@ RESERVED_SEQUENCES: Final = 5
 They are used for dropped tokens, replication, stateless calls, and copying a sequence before its source is freed.
 """
 RECURRENT_SESSIONS: Final = (8, 16)
-"""The minimum and maximum session count for recurrent models. llama.cpp allocates their states at startup, and a
-verification probe uses five.
+"""The minimum and maximum number of concurrent sessions for a recurrent model.
+
+llama.cpp allocates all their states at startup. Verifying a node's output uses five sessions.
 """
 _PASS_TOKENS: Final = 64  # One forward pass adds this many tokens to a window before the oldest are evicted.
 _MIN_CELL_BYTES: Final = 64  # This is llama.cpp's bookkeeping cost per position.
 _POOL_ALIGNMENT: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
-_SMALL_POOL: Final = 2048  # Caches with fewer cells are not rounded down, which would lose too much context.
+# A KV cache with fewer cells than this is not rounded down to `_POOL_ALIGNMENT`, because it would lose too much
+# context.
+_SMALL_POOL: Final = 2048
 _BUFFER_ALIGNMENT: Final = 64  # The torch engine's attention reads whole blocks of this many tokens.
 _F16_BYTES: Final = 2
 Q8_BLOCK_VALUES: Final = 32
@@ -43,7 +46,7 @@ _Q8_BLOCK_BYTES: Final = 34
 class SlidingWindow:
     """A model's sliding window: ``layers`` attend to the last ``span`` tokens.
 
-    ``token_bytes`` are a token's keys and values in each layer of the model.
+    ``token_bytes`` has the size of one token's keys and values for each layer of the model.
     """
 
     span: int
@@ -57,7 +60,7 @@ class SlidingWindow:
 
 @dataclass(frozen=True, slots=True)
 class WindowedSpec(PlannedSpec):
-    """A spec for planning that includes the model's sliding window. Manifests never hold one."""
+    """A model spec extended with the model's sliding window. It is used for planning and never saved in a manifest."""
 
     window: SlidingWindow = field(kw_only=True)
 
@@ -92,7 +95,7 @@ def kv_type_of(spec: ModelSpec) -> str:
 
 
 def with_kv_type(spec: ModelSpec, kv_type: str) -> ModelSpec:
-    """Return the spec for planning with this KV type."""
+    """Return the spec with its KV cache type set to ``kv_type``, for memory planning."""
     if kv_type == kv_type_of(spec):
         return spec
     planned = spec if isinstance(spec, PlannedSpec) else PlannedSpec(**spec_fields(spec))
@@ -100,20 +103,24 @@ def with_kv_type(spec: ModelSpec, kv_type: str) -> ModelSpec:
 
 
 def in_kv_type(spec: ModelSpec, f16_bytes: int) -> int:
-    """Return the bytes that keys and values take in the spec's KV type, given those in `F16`."""
+    """Convert a KV cache size in bytes from F16 to the spec's KV cache type."""
     if kv_type_of(spec) != Q8 or spec.dtype not in GGUF:
         return f16_bytes
     return -(-f16_bytes * _Q8_BLOCK_BYTES // (Q8_BLOCK_VALUES * _F16_BYTES))
 
 
 def as_stored(spec: ModelSpec) -> ModelSpec:
-    """Return the spec without its planning-only fields, which is how released versions plan."""
+    """Return the spec without its planning-only fields. Earlier releases plan layer placement with this reduced spec."""
     return ModelSpec(**spec_fields(spec))
 
 
 @dataclass(frozen=True, slots=True)
 class TokenCost:
-    """A token's KV cache size in a GGUF model: ``lasting_bytes``, plus ``window_bytes`` while in the window of ``span``."""
+    """The KV cache memory that one token takes in a GGUF model.
+
+    A token always takes ``lasting_bytes``. It also takes ``window_bytes`` while it is in the sliding window of ``span``
+    tokens.
+    """
 
     lasting_bytes: int
     window_bytes: int = 0
@@ -149,7 +156,7 @@ def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
     size = max(1, spec.kv_bytes_per_token_layer) * len(layers)
     if isinstance(spec, WindowedSpec):
         size = max(1, sum(spec.window.token_bytes[layers.start : layers.end]))
-    elif spec.dtype in GGUF:  # Stored specs include a third extra as headroom, which is removed here.
+    elif spec.dtype in GGUF:  # The KV size in a stored spec includes 33 % of headroom, which is removed here.
         size = max(1, round(size * _F16_BYTES / DTYPES[spec.dtype].kv_bytes))
     size = in_kv_type(spec, size)
     if layers.end < spec.num_layers and spec.dtype in DTYPES:

@@ -28,7 +28,9 @@ WORKING_MB: Final = 512
 OOM_BACKOFF_FACTOR: Final = 0.75
 """After an out-of-memory error, a GPU is limited to this fraction of the memory that it was using."""
 _MAX_RESERVED_KV_TOKENS: Final = 32_768
+# At most this fraction of GPU memory is reserved for the KV cache.
 _RESERVED_KV_FRACTION: Final = 0.2
+# Placement reports show this text for a device without weights.
 _NOTHING: Final = "nothing"
 
 
@@ -47,9 +49,9 @@ class GpuLimit:
 
 @dataclass(frozen=True, slots=True)
 class LayerBytes:
-    """The memory that a layer takes, by part.
+    """The bytes that one layer needs for its non-expert (``shared``) weights, its experts and its KV cache.
 
-    ``experts`` has one size for each tensor of experts. The model's head counts as one more layer.
+    ``experts`` has the size of each expert tensor. The model's output head is treated as an additional layer.
     """
 
     shared: int
@@ -64,7 +66,10 @@ class LayerBytes:
 
 @dataclass(frozen=True, slots=True)
 class LayerPlace:
-    """The ``device`` of a layer's shared weights and KV, and that of each tensor of its ``experts``."""
+    """The placement of one layer.
+
+    ``device`` holds its non-expert weights and KV cache, and ``experts`` gives the device of each expert tensor.
+    """
 
     device: int
     experts: tuple[int, ...] = ()
@@ -112,9 +117,9 @@ def offload(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[Lay
 
 
 def _starts(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> list[int]:
-    """Return each GPU's first layer when layers without their experts fill the GPUs from the last one backwards.
+    """Return the index of each GPU's first layer, followed by the total number of layers.
 
-    The list ends with the number of layers.
+    The GPUs are filled backwards, starting with the last layer on the last GPU. Expert weights are not counted.
     """
     starts = [len(layers)]
     for size in reversed(gpu_bytes):

@@ -9,6 +9,7 @@ from meshd.models.formats.manifest import Manifest
 from meshd.vocabulary import MB, ModelSpec
 
 PROCESS_BYTES: Final = 192 * MB  # The vision encoder's process needs this much memory besides its weights.
+# The image cache holds the embeddings of at most this many image tokens.
 _CACHED_ROWS: Final = 16384
 
 

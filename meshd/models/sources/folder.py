@@ -35,6 +35,7 @@ from meshd.vocabulary import is_model_name
 
 _HUB_CACHE_PREFIX: Final = "models--"
 _SMALL_FILE_SUFFIXES: Final = (".json", ".jinja", ".txt", ".model")
+# These files, along with the weights, are watched for changes during an import.
 _MODEL_FILES: Final = (
     *(
         *SMALL_FILES,
@@ -53,7 +54,7 @@ _MODEL_FILES: Final = (
 class FolderSource(Source):
     """A model source that is a local folder, at the path ``place``.
 
-    It states no size, because its dtype may be chosen later.
+    This source does not report the size of its weights, because the dtype to run them in may be chosen later.
     """
 
     KIND = "folder"

@@ -29,7 +29,8 @@ from meshd.models.unfinished.local_files import copy_file, open_local_gguf
 from meshd.vocabulary import is_model_name
 
 STANDARD_GGUF_HINT: Final = "`meshd search WORDS` finds the model's usual GGUF"
-# The keys are values of ``general.type`` or ``general.architecture``.
+# This explains each kind of GGUF file that is not a model. The keys are values of ``general.type`` or
+# ``general.architecture``.
 _NOT_MODELS: Final = {
     "adapter": "a LoRA adapter: merge it with `llama-export-lora -m BASE.gguf --lora ADAPTER.gguf -o MERGED.gguf`, and pull that",
     "clip": "a multimodal projector: pull the model that it belongs to, with --mmproj FILE",
@@ -99,7 +100,8 @@ class GgufFileSource(Source):
             filled.survey = survey_gguf(model, folder)
             settle(folder)
 
-        # Starting more copies early would saturate a slow disk, and `begin` could time out.
+        # Only a few files are copied while `begin` runs, because more would saturate a slow disk and `begin` could time
+        # out.
         early = 0 if needs_survey(model) else WRITERS
         filled.hashes = copy.run(context.report, begin, early=early)
         link_all(place, files, folder)

@@ -51,18 +51,24 @@ from meshd.vocabulary import LayerRange, is_model_name
 # This source prefix marks the model bundled with earlier versions, which was dequantised from 4 bits.
 PACKAGED_SOURCE: Final = "builtin:"
 _HEADER_BYTES: Final = 1 << 20  # This much of a projector file is downloaded to read its header.
+# This matches an acceptable branch, tag or commit name.
 _REVISION: Final = re.compile(r"[\w.][\w./-]{0,200}", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class HubSource(Source):
-    """A model source in the hub repository ``place``: the GGUF that ``tag`` selects, or without a tag the checkpoint."""
+    """A model source that is the Hugging Face repository ``place``.
+
+    ``tag`` selects one of its GGUF files. If the tag is empty, the safetensors checkpoint is used.
+    """
 
     KIND = "hub"
     local = False
 
-    fallback: str = ""  # For a short name, this repository's checkpoint is quantised if the GGUF is unavailable.
-    connection: HubRepository | None = None  # `opened` sets this.
+    # If the GGUF of a catalog model is unavailable, the checkpoint in this repository is downloaded and quantised
+    # instead.
+    fallback: str = ""
+    connection: HubRepository | None = None  # This is the Hub client, which is None until `opened` is called.
 
     @classmethod
     def recognise(cls, text: str, known: Collection[str], /, *, quantised: bool) -> Source | None:

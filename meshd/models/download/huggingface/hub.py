@@ -1,11 +1,12 @@
-"""Resumable downloads from the Hugging Face hub or a mirror.
+"""Resumable downloads from the Hugging Face Hub or a mirror.
 
-Fetches safetensors, JSON and the tokenizer, never pickles or code. The protocol comes from ``huggingface_hub``, imported lazily.
-Its own downloader discards partial files on exit. Here they stay in the partial folder, keyed by etag, and the next call requests
-the rest. The first response pins the commit, so a concurrent push cannot mix two models. A mirror may have no commits or
-hashes, so each response is also compared with the version of the file that the download began with.
+This module fetches safetensors, JSON and tokenizer files, never pickles or code. It uses ``huggingface_hub``, imported
+lazily, for the protocol, but not that package's downloader, which discards partial files on exit. Here partial files
+are kept, keyed by ETag, and the next call requests the remaining bytes. The first response pins the commit, so a
+concurrent push cannot mix two models. A mirror may have no commits or hashes, so each response is also compared with
+the version of the file that the download began with.
 
-Errors: ModelNotFound, ModelRefused, LocalError when the hub cannot be reached, StoreFull.
+Functions raise ModelNotFound, ModelRefused, StoreFull, or LocalError if the Hub cannot be reached.
 """
 
 from __future__ import annotations
@@ -58,18 +59,23 @@ from meshd.models.names import nearest_model
 from meshd.models.storage.own_files import make_download_folder, note_fetched
 from meshd.models.tokenizer.tokenizer_json import SENTENCEPIECE_FILE, TOKENIZER_FILE
 
+# These are a model's config and tokenizer files, as opposed to its weights.
 SMALL_FILES: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 
-ATTEMPTS = 25  # This many consecutive attempts without progress outlast a ten-minute network outage.
-FEW_ATTEMPTS: Final = 5  # This lower limit applies to errors that are unlikely to go away.
-PAUSE_S = 1.0  # The delay doubles with each attempt.
+# A download fails after this many consecutive attempts without progress, which is enough to outlast a ten-minute
+# network outage.
+ATTEMPTS = 25
+FEW_ATTEMPTS: Final = 5  # This lower limit on attempts applies to errors that are unlikely to go away.
+PAUSE_S = 1.0  # This is the delay before the first retry. It doubles with each attempt, up to `LONGEST_PAUSE_S`.
 LONGEST_PAUSE_S: Final = 30.0
 TIMEOUT_S = 20.0  # A request times out after this long without receiving a byte.
 MAX_RATE_LIMIT_WAITS: Final = 20  # A download gives up after this many consecutive rate-limit responses.
-LONGEST_WAIT_S: Final = 900.0  # The Hub's rate limit counts requests in five-minute windows.
+# A download fails if a rate limit asks it to wait longer than this. The Hub counts requests in five-minute windows.
+LONGEST_WAIT_S: Final = 900.0
 # Requests are limited to this size, because the Hub's storage may refuse to send a very large file in one response.
 RANGE_BYTES = 2 << 30
 _BLOCKED_HOST_HINT: Final = "allow that host in your firewall, proxy or DNS filter, or name a mirror in HF_ENDPOINT"
+# Local files are read in chunks of this size.
 _READ_BYTES: Final = 4 << 20
 
 T = TypeVar("T")
@@ -130,12 +136,14 @@ class HubRepository:
         self._described: dict[str, RemoteFile | None] = {}
         self._names: list[str] | None = None
         self._reached = False
-        self._working_hosts: set[str] = set()  # These are values of `storage_host`, so "" means the Hub itself.
+        # These hosts have responded successfully. The empty string stands for the Hub itself (see `storage_host`).
+        self._working_hosts: set[str] = set()
         self._warned_of_one_connection = False
         self._cached: dict[RemoteFile, Path | None] = {}
         # These are the byte ranges read from each file since it was last verified.
         self.excerpts: dict[RemoteFile, list[Excerpt]] = {}
-        # Weights were read from these files by range, and `prove` has yet to verify them.
+        # These files were only read in part, with range requests, so their hashes are unchecked until `prove` is
+        # called.
         self.unproven: set[RemoteFile] = set()
 
     @property
@@ -150,11 +158,11 @@ class HubRepository:
         return self.commit
 
     def gguf_models(self) -> dict[str, tuple[str, ...]]:
-        """Return the files of each GGUF model in the repository, by tag."""
+        """Return the file names of each GGUF model in the repository, keyed by its tag, such as ``Q4_K_M``."""
         return gguf_models(self.names())
 
     def choose_gguf(self, wanted: str) -> str:
-        """Return the tag of the GGUF that best matches ``wanted``."""
+        """Return the tag, such as ``Q4_K_M``, of the GGUF that best matches the quantisation or file name ``wanted``."""
 
         def head_of(name: str) -> bytes:
             remote = self.require(name)
@@ -235,7 +243,7 @@ class HubRepository:
     def fetch_ranges(self, ranges: Mapping[Path, tuple[RemoteFile, int, int]], progress: Progress) -> None:
         """Download bytes ``[start, end)`` of remote files into the given paths, resuming an interrupted call.
 
-        The hub has no hash for a range, so they are verified only if the whole file is downloaded later.
+        The Hub publishes no hashes for byte ranges, so the data is verified only if the whole file is downloaded later.
         """
         total = sum(end - start for _, start, end in ranges.values())
         done = 0
@@ -371,7 +379,11 @@ class HubRepository:
             ) from error
 
     def _with_retries(self, request: Callable[[dict[str, str]], T]) -> T:
-        """Send a request, and retry after transient errors. If no connection was ever made, the device is offline."""
+        """Send a request, and retry it after transient errors.
+
+        If no connection to the Hub has ever succeeded, the device is assumed to be offline and the request is not
+        retried.
+        """
         failures = 0
         while True:
             try:
@@ -407,14 +419,17 @@ class HubRepository:
         return True
 
     def _attempts_for(self, error: Exception) -> int:
-        """Return the limit of consecutive failures. A host that has never responded is probably blocked."""
+        """Return how many consecutive attempts to allow after this error.
+
+        A host that has never responded gets fewer attempts, because it is probably blocked.
+        """
         has_worked = storage_host(error, self.endpoint) in self._working_hosts
         is_overloaded = status_of(error) in TRANSIENT_STATUSES
         is_worth_waiting = (has_worked and is_transient(error)) or (is_overloaded and not self._optional)
         return ATTEMPTS if is_worth_waiting else min(ATTEMPTS, FEW_ATTEMPTS)
 
     def _cause(self, error: Exception) -> str:
-        """Describe a failed request, with the storage host if it failed there and not at the hub."""
+        """Describe a failed request. The text names the storage host (CDN) if the request failed after a redirect to it."""
         host = storage_host(error, self.endpoint)
         if not host:
             return error_line(error)
@@ -464,7 +479,7 @@ class HubRepository:
                     report.at(file.tell())
 
     def check_of(self, remote: RemoteFile) -> FileCheck:
-        """Return a hash check for a whole remote file, which also verifies the excerpts read from it so far."""
+        """Return a hash checker for a whole remote file, which also verifies the byte ranges read from it earlier."""
         return FileCheck(remote.etag, remote.size_bytes, self.excerpts.get(remote, ()))
 
     def require_intact(self, remote: RemoteFile, check: FileCheck) -> None:
@@ -600,7 +615,7 @@ class HubRepository:
                 return
 
     def _receive(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Stream one response, of at most `RANGE_BYTES` if the server gives ranges, until it ends or fails."""
+        """Stream the body of one request for a byte range, limited to `RANGE_BYTES` if the server supports ranges."""
         headers = {}
         asked = min(end, start + RANGE_BYTES)
         if (start, asked) != (0, remote.size_bytes):
@@ -658,7 +673,7 @@ class HubRepository:
 
 @dataclass(frozen=True, slots=True)
 class _FileProgress:
-    """Reports one file's progress as part of the whole download's."""
+    """Converts the progress of one file into the progress of the whole download."""
 
     progress: Progress
     before_bytes: int

@@ -23,6 +23,7 @@ HEAD_BYTES: Final = 16 << 10
 _AUXILIARY_FILE_PATTERN: Final = re.compile(r"mmproj|^(mtp|eagle3|dflash|dspark)[-_.]", re.IGNORECASE)
 # These architectures only work alongside another model.
 _AUXILIARY_ARCHITECTURES: Final = re.compile(r"clip|eagle\d*|dflash|dspark|.*[-_](assistant|mtp)")
+# These quantisations are tried in order if a repository lacks the default one.
 _FALLBACK_QUANTISATIONS: Final = (
     *("Q4_K_XL", "Q4_K_L", "Q4_K_S", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "MXFP4", "MXFP4_MOE"),
     *("Q5_K_M", "Q5_K_S", "Q6_K", "Q8_0", "Q3_K_M"),

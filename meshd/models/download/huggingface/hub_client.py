@@ -24,7 +24,7 @@ class HubClient:
 
     @property
     def token_hint(self) -> str:
-        """The text to append to an error that a rejected token may have caused; "" if none was rejected."""
+        """A hint to append to error messages if the Hub rejected the user's access token, or else ""."""
         return f"; {self._rejection}" if self._is_token_rejected else ""
 
     @property
@@ -32,11 +32,11 @@ class HubClient:
         return f"{self._endpoint} rejects your access token (from HF_TOKEN or `hf auth login`), which may have expired"
 
     def send(self, request: Callable[[dict[str, str]], T]) -> T:
-        """Call ``request`` with the headers to send, and again without the token if the hub rejects that."""
+        """Call ``request`` with the HTTP headers to send. If the Hub rejects the access token, retry once without it."""
         headers = self._headers()
         try:
             return request(headers)
-        except Exception as error:  # The error types depend on the library's HTTP client.
+        except Exception as error:  # The error types depend on the HTTP client that `huggingface_hub` uses.
             if status_of(error) != HTTPStatus.UNAUTHORIZED or not _had_token(error):
                 raise
         self._is_token_rejected = True
@@ -46,15 +46,16 @@ class HubClient:
     def _headers(self) -> dict[str, str]:
         from huggingface_hub import constants, utils  # noqa: PLC0415 - too large for the daemon
 
-        # Otherwise the library downloads a list of coding agents to detect. The environment variable would come too late
-        # if the library is imported already, and the programs that `meshd launch` starts would inherit it.
+        # With telemetry on, `huggingface_hub` downloads a list of coding agents to detect. The environment variable is
+        # not used to turn it off, because it has no effect after the import, and the programs that `meshd launch`
+        # starts would inherit it.
         constants.HF_HUB_DISABLE_TELEMETRY = True
         headers = utils.build_hf_headers(token=False if self._is_token_rejected else None)
         return {**headers, "user-agent": USER_AGENT}
 
 
 def _had_token(error: Exception) -> bool:
-    """Return whether the failed request carried the token. It is dropped on a redirect to another host."""
+    """Return whether the failed request carried the access token, which a redirect to another host removes."""
     response = getattr(error, "response", None)
     return response is not None and response.request.headers.get("authorization", "").startswith("Bearer ")
 

@@ -14,7 +14,8 @@ from urllib.parse import urlsplit
 
 _CONNECT_ERRORS: Final = {"ConnectError", "ConnectTimeout", "ProxyError"}
 _NETWORK_ERRORS: Final = {"NetworkError", "TimeoutException", "RemoteProtocolError", "ProxyError", "SSLError"}
-# CDNs such as Cloudflare report failures of the server behind them with statuses from 520 up.
+# Requests that fail with these HTTP statuses are retried. CDNs such as Cloudflare report failures of the origin server
+# with statuses from 520 up.
 TRANSIENT_STATUSES: Final = frozenset({408, 425, 429, 500, 502, 503, 504, 509, *range(520, 600)})
 _FORBIDDEN_HINT: Final = (
     " without a reason. A private model needs a token in HF_TOKEN that may read it; else a proxy or firewall may refuse"
@@ -41,9 +42,10 @@ def _class_names(error: Exception) -> set[str]:
 
 
 def retry_after_s(error: BaseException, now: float) -> float | None:
-    """Return the wait that a rate-limit response (HTTP 429) requests; None if it names none, and for other errors.
+    """Return the delay in seconds that an HTTP 429 response asks for, or None if the error specifies no such delay.
 
-    Reads ``Retry-After`` (seconds or a date) and the hub's ``RateLimit`` (``"api";r=0;t=55``).
+    The delay is read from the ``Retry-After`` header (seconds or a date) or the Hub's ``RateLimit`` header
+    (``"api";r=0;t=55``).
     """
     response = getattr(error, "response", None)
     if response is None or response.status_code != HTTPStatus.TOO_MANY_REQUESTS:
@@ -58,7 +60,7 @@ def retry_after_s(error: BaseException, now: float) -> float | None:
 
 
 def storage_host(outcome: object, endpoint: str) -> str:
-    """Return the host that a response or an error came from; "" if that is the hub at ``endpoint``, or unknown."""
+    """Return the host that a response or error came from, or "" if the host is unknown or is the Hub at ``endpoint``."""
     try:
         request = getattr(getattr(outcome, "response", outcome), "request", None)
     except RuntimeError:  # The HTTP client raises this for an error that has no request.

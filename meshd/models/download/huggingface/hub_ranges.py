@@ -14,8 +14,10 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Final
 
+# A large file is downloaded over this many parallel connections.
 CONNECTIONS: Final = 4
 PART_BYTES = 16 << 20  # Each connection requests this much at a time, because the Hub limits the number of requests.
+# Small network reads are combined into chunks of about this size.
 PIECE_BYTES: Final = 2 << 20
 _GATHER_S: Final = 0.5  # Buffered data is passed on after this long, so that progress is visible on a slow link.
 

@@ -33,8 +33,9 @@ from meshd.models.storage.checksums import Sha256WithChecksum
 from meshd.models.storage.own_files import make_download_folder
 from meshd.system.open_files import OpenFiles
 
-# Progress is saved at this interval, which limits what a crash or power cut can lose.
+# Progress is saved each time this many bytes have been downloaded, which limits what a crash or power cut can lose.
 _SAVE_PROGRESS_BYTES: Final = 32 << 20
+# Data that is already on disk is read back in chunks of this size.
 _PIECE_BYTES: Final = 1 << 20
 _EMPTY_SHA256: Final = hashlib.sha256().hexdigest()
 
@@ -42,11 +43,11 @@ _EMPTY_SHA256: Final = hashlib.sha256().hexdigest()
 class LayerFiles(Protocol):
     """The storage for a download's layer files, on this disk or on other devices.
 
-    Each is written from its beginning to its end.
+    Each file is written sequentially.
     """
 
     def size(self, file: str) -> int:
-        """Return how many bytes of a file an earlier download has left."""
+        """Return how many bytes of a file were already written by an earlier download."""
 
     def write(self, file: str, at: int, data: bytes | memoryview) -> None: ...
 
@@ -137,7 +138,7 @@ class ScatteredDownload:
 
     @property
     def lacking_bytes(self) -> int:
-        """Return the number of bytes still to be written to this disk if it stores the layers."""
+        """The number of bytes still to be written to the local disk, assuming that the layers are stored locally."""
         return sum(extent.size_bytes for extent in self._lacking())
 
     @property
@@ -146,7 +147,10 @@ class ScatteredDownload:
         return sum(extent.size_bytes for extent in self._lacking() if not extent.tensor)
 
     def run(self, tell: Progress, elsewhere: LayerFiles | None = None) -> dict[str, str]:
-        """Complete and flush the layers' files, in `folder` or ``elsewhere``, and return each tensor's SHA-256."""
+        """Finish the download, flush the layer files, and return each tensor's SHA-256.
+
+        The files are written to the remote storage ``elsewhere`` if it is given, and otherwise to `folder`.
+        """
         make_download_folder(self.folder)
         with contextlib.closing(self._own):
             return self._complete(tell, elsewhere)

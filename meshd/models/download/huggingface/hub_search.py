@@ -1,8 +1,6 @@
-"""Quick queries to the hub's API: searching for models, and describing a repository.
+"""Quick queries to the Hugging Face Hub's API, to search for models and to describe a repository.
 
-Each ends within `LIMIT_S`, without retries.
-
-Errors: ModelNotFound, LocalError.
+Each query times out after `LIMIT_S` and is not retried. Functions raise ModelNotFound or LocalError.
 """
 
 from __future__ import annotations
@@ -24,15 +22,17 @@ from meshd.models.download.huggingface.hub_errors import error_line, status_of
 from meshd.models.download.huggingface.proxies import configure_proxies, connection_hint
 from meshd.vocabulary import is_model_name
 
+# A query to the Hub times out after this long.
 LIMIT_S = 5.0
 MAX_RESULTS: Final = 15
 _MAX_RESPONSE_BYTES: Final = 16 << 20
-_BYTES_PER_WEIGHT: Final = 0.61  # This is the average for Q4_K_M.
+_BYTES_PER_WEIGHT: Final = 0.61  # This average for Q4_K_M is used to estimate a model's size from its parameter count.
 _CAPABILITY_BY_TASK: Final = {
     "feature-extraction": "embedding",
     "sentence-similarity": "embedding",
     "text-ranking": "rerank",
 }
+# A repository with one of these Hub task tags (``pipeline_tag``) is treated as a chat model.
 _CHAT_TASKS: Final = (None, "text-generation", "image-text-to-text", "any-to-any")
 
 T = TypeVar("T")
@@ -72,7 +72,7 @@ class HubModel(Struct, frozen=True):
 
     @property
     def capabilities(self) -> list[str]:
-        """What the model can do, as guessed from the repository's task, its files and its chat template."""
+        """The model's capabilities, inferred from the repository's task tag, its files and its chat template."""
         if self.pipeline_tag not in _CHAT_TASKS:
             return [_CAPABILITY_BY_TASK[self.pipeline_tag]] if self.pipeline_tag in _CAPABILITY_BY_TASK else []
         template = (self.gguf and self.gguf.chat_template) or ""
@@ -81,9 +81,10 @@ class HubModel(Struct, frozen=True):
         return ["completion", *(name for name, able in more.items() if able)]
 
     def weights(self, wanted: str = "") -> tuple[str, int | None]:
-        """Return the tag ("" for a checkpoint) and size in bytes of the weights that a pull would download.
+        """Return the quantisation tag and the size in bytes of the weights that a pull would download.
 
-        Search results omit file sizes, so their size is estimated. Raises ModelNotFound.
+        The tag is "" for a safetensors checkpoint. Search results omit file sizes, so for them the size is estimated.
+        Raises ModelNotFound.
         """
         models, sizes = gguf_models(self.files), {file.rfilename: file.size or 0 for file in self.siblings}
         tag = choose_gguf(models, wanted, self.id) if models else ""

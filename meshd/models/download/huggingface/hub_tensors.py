@@ -1,8 +1,8 @@
-"""Fetches single tensors from the hub with HTTP range requests, so a device downloads only its layers.
+"""Fetches single tensors from the Hub with HTTP range requests, so a device downloads only its layers.
 
-Tensors are located from file headers alone, and adjacent ones share a request. For a GGUF, `open_hub_gguf` keeps the
-headers in local files. Needs huggingface_hub, and ``gguf`` for GGUF files, so only pulls
-import it. Errors: ModelNotFound, ModelRefused, LocalError.
+Tensors are located from file headers alone, and adjacent tensors share a request. For a GGUF, `open_hub_gguf` keeps the
+headers in local files. This module needs ``huggingface_hub``, and ``gguf`` for GGUF files, so it is imported only
+during a pull. Functions raise ModelNotFound, ModelRefused or LocalError.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.storage.shard import IncomingShard
 from meshd.vocabulary import LayerRange
 
-# These sizes are tried in turn, because a large vocabulary makes the GGUF header longer.
+# To read a remote GGUF's header, prefixes of these sizes are downloaded in turn until one can be parsed. A large
+# vocabulary makes the header longer.
 _HEADER_BYTES: Final = (8 << 20, 16 << 20, 64 << 20)
-# The later parts of a split GGUF have short headers that only list tensors, and there may be fifty parts.
+# This much is downloaded at first from each later part of a split GGUF. Those parts have short headers that only list
+# tensors, and there may be fifty of them.
 _LATER_HEADER_BYTES: Final = 1 << 20
-_GAP_BYTES: Final = 1 << 20  # Reading through a gap of this size is faster than sending another request.
+# Tensors at most this far apart share one request, because downloading the gap is faster than sending another request.
+_GAP_BYTES: Final = 1 << 20
 
 
 # --- locating tensors -------------------------------------------------------------------------------------------------
@@ -147,7 +150,7 @@ def fetch_layers(
 
 
 def fetch_tensors(repository: HubRepository, found: HubGguf, tensors: Sequence[GgufTensor], tell: Progress) -> Gguf:
-    """Download some tensors of a GGUF into files beside its headers, and return the GGUF in which they can be read."""
+    """Download the given tensors of a remote GGUF into local files, and return a `Gguf` that points to those files."""
     ranges = {}
     local = {}
     for number, tensor in enumerate(tensors):

@@ -34,7 +34,7 @@ class VerifiedFile(msgspec.Struct, frozen=True):
         path.write_bytes(_checksum(rest) + b"\n" + rest)
 
     def covers(self, tensors: set[str], excerpts: Iterable[Excerpt]) -> bool:
-        """Return whether the record lists exactly these tensors, and includes all of these excerpts unchanged."""
+        """Return whether the record lists exactly these tensors, and has the same checksums for the byte ranges ``excerpts``."""
         return tensors == set(self.hashes) and all(each in self.excerpts for each in excerpts)
 
 

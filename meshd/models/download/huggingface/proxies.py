@@ -20,6 +20,7 @@ from meshd.errors import LocalError
 _SUPPORTED_SCHEMES: Final = ("http", "https", "socks5", "socks5h")
 _PIP_CERT_VARIABLES: Final = ("PIP_CERT", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
 _CERT_VARIABLES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR", *_PIP_CERT_VARIABLES)
+# These errors suggest that a configured certificate file cannot be loaded.
 _UNREADABLE: Final = (FileNotFoundError, IsADirectoryError, PermissionError, ssl.SSLError)
 
 
@@ -55,7 +56,7 @@ def _use_named_certificates() -> None:
 
 
 def _named_certificates() -> ssl.SSLContext:
-    """Return a TLS context that trusts the usual certificates, and those that any of the variables names."""
+    """Return a TLS context that trusts the default CAs and those in environment variables such as ``PIP_CERT``."""
     import certifi  # noqa: PLC0415  it comes with the hub's client
 
     context = ssl.create_default_context()

@@ -8,24 +8,31 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+# A connection's throughput is measured over a window of this length.
 WINDOW_S = 5.0
+# The window doubles after each consecutive slow measurement, at most this many times.
 MAX_DOUBLINGS: Final = 6
+# A connection with less throughput than this counts as slow.
 MIN_BYTES_PER_S: Final = 16 << 10
+# A connection also counts as slow if a recent measurement was more than this many times faster.
 MAX_SLOWDOWN: Final = 8
+# This many recent throughput measurements are kept for that comparison.
 _SAMPLES: Final = 4
-# A shorter response may come entirely from the socket's buffer, which says nothing about the network.
+# The last window of a response is measured only if it has this many bytes. Less data may come entirely from the
+# socket's buffer, which says nothing about the network.
 _MIN_SAMPLE_BYTES: Final = 1 << 20
 
 
 class SlowConnection(Exception):
-    """The caller should close this response, and request the rest on another connection."""
+    """Raised when a connection is too slow. The caller should close it and request the remaining bytes on a new one."""
 
 
 class ThroughputMonitor:
-    """Compares the throughput of a download's connections. Thread-safe.
+    """Compares the throughput of a download's connections. This class is thread-safe.
 
-    A connection is slow if, over one window, it stays below `MIN_BYTES_PER_S` or is `MAX_SLOWDOWN` times slower than a
-    recent one. Each slow window in a row doubles the next, so a network that is slow as a whole sees few reconnects.
+    A connection is slow if, over one measurement window, it stays below `MIN_BYTES_PER_S` or is `MAX_SLOWDOWN` times
+    slower than a recent connection. The window doubles after each consecutive slow measurement, so a network that is
+    slow as a whole causes few reconnects.
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:

@@ -19,11 +19,15 @@ class FileValidator:
 
     @classmethod
     def of_etag(cls, etag: str) -> FileValidator:
-        """Return the validator for an ETag. A hash is not compared with the plain ETag, since the hub's CDN has its own."""
+        """Return the validator for a file's ETag.
+
+        An ETag that is a content hash is compared only with ``X-Linked-ETag``, because the Hub's CDN sends a different
+        value in the ``ETag`` header.
+        """
         return cls(etag, ("X-Linked-ETag",) if is_hash(etag) else ("X-Linked-ETag", "ETag"))
 
     def contradicts(self, response: Any) -> bool:
-        """Return whether a response and its redirects name only other versions of the file."""
+        """Return whether the headers of a response and its redirects state file versions, but not the expected one."""
         values = [hop.headers.get(name) for hop in (*response.history, response) for name in self.headers]
         versions = {value.removeprefix("W/").strip('"') for value in values if value}
         return bool(versions) and self.value not in versions
