@@ -379,8 +379,10 @@ class Config:
         return self.tls_cert is not None or (self.tls == "auto" and keyed)
 
 
-# The suffix is stripped because the setting ``yield`` is a Python keyword, so its field is ``yield_``.
+# This maps each setting's name to its `Config` field. A trailing underscore is stripped, because ``yield`` is a Python
+# keyword and so has the field ``yield_``.
 _FIELDS: Final = {f.name.removesuffix("_"): f for f in fields(Config)}
+# These are the names of the boolean settings.
 _SWITCHES: Final = frozenset(name for name, f in _FIELDS.items() if f.metadata["parse"] is parsers.boolean)
 
 
@@ -548,14 +550,20 @@ def _from_file(path: Path, *, required: bool) -> dict[str, Any]:
 
 
 def _relative_to_settings(file: Path, settings: Path) -> Path:
-    """Resolve a path from a settings file against that file's folder, unless only the working directory has it."""
+    """Resolve a path from a settings file relative to that file's folder.
+
+    The path is returned unchanged if it exists only relative to the working directory.
+    """
     beside = settings.absolute().parent / file
     is_only_in_cwd = os.access(file, os.F_OK) and not os.access(beside, os.F_OK)
     return file if is_only_in_cwd else beside
 
 
 def _resolve_file_key(given: str, raw: Any) -> tuple[str | None, Any]:
-    """Return the field (None if unknown) and value for a key of the file. ``no-mdns`` negates ``mdns``."""
+    """Return the setting name and value for an entry in the settings file. The name is None if the key is unknown.
+
+    A ``no-`` prefix negates a boolean setting, as in ``no-mdns``.
+    """
     key = user_text.find_key(given, _FIELDS)
     if key is None and isinstance(raw, bool):
         denied = user_text.find_key(given, {f"no_{name}" for name in _SWITCHES})
@@ -572,7 +580,10 @@ def load(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config
 
 
 def as_given(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
-    """Load the settings without the derived defaults of `settled`, for commands that start no node. Raises as `load` does."""
+    """Load the settings without filling in derived defaults, for commands that do not start a node.
+
+    This raises the same errors as `load`.
+    """
     flags, rest = _parser().parse_known_args(_flags(argv))
     if rest:
         raise UsageError(f"{rest[0]!r} follows no flag: a model is given as --model NAME, text with spaces in quotes")

@@ -117,7 +117,10 @@ def host_names(text: str) -> tuple[str, ...]:
 
 
 def origins(text: str) -> tuple[str, ...]:
-    """Parse origins into the form that browsers send. ``*`` stands for any port, any host of an app's scheme, or any origin."""
+    """Parse CORS origins into the form that browsers send.
+
+    The wildcard ``*`` may replace the port, the whole origin, or the host after a non-HTTP scheme, as in ``app://*``.
+    """
     origins = []
     for origin in text.lower().replace(",", " ").split():
         exact = r"[a-z][a-z\d+.-]*://([\w.-]+|\[[\da-f:]+\])(:\d+|:\*)?/?"
@@ -129,10 +132,10 @@ def origins(text: str) -> tuple[str, ...]:
 
 
 def layer_range(text: str) -> LayerRange | None:
-    """Parse a layer range; None for ``auto``. Raises ValueError."""
+    """Parse a layer range such as ``0..15``, or return None for ``auto``. Raises ValueError."""
     if text.strip().lower() == "auto":
         return None
-    # Route signatures write a range as 0:15 and JSON as 0,15, so both forms are accepted.
+    # meshd prints a range as 0:15 in route descriptions and as 0,15 in JSON, so both forms are accepted too.
     return LayerRange.parse(re.sub(r"(?<=\d)\s*[:,]\s*(?=\d)", "..", text))
 
 
@@ -191,7 +194,7 @@ def node_name(text: str) -> str:
 
 
 def boolean(text: str) -> bool:
-    """Parse one of `BOOLEAN_WORDS`."""
+    """Parse a boolean, such as ``true``, ``no``, ``on`` or ``0``."""
     if text.strip().lower() not in BOOLEAN_WORDS:
         raise ValueError(f"{text!r} is not true or false")
     return BOOLEAN_WORDS[text.strip().lower()]
@@ -233,7 +236,7 @@ def megabytes(text: str) -> int:
 
 
 def megabytes_or_auto(text: str) -> int | None:
-    """Parse a size as `megabytes` does; None for ``auto``."""
+    """Parse a size such as ``4GB`` into MB, or return None for ``auto``."""
     return None if text.strip().lower() == "auto" else megabytes(text)
 
 
@@ -281,7 +284,10 @@ def path(text: str) -> Path:
 
 
 def beacon(text: str) -> str | None:
-    """Parse a beacon channel: ``ble``, ``-`` or a path, which is made absolute. None for ``off``."""
+    """Parse the channel for discovery beacons: ``ble``, ``-`` for stdio, or a path, which is made absolute.
+
+    Returns None for ``off``.
+    """
     word = text.strip().lower()
     if BOOLEAN_WORDS.get(word):
         raise ValueError(f"{text!r} names no channel; give ble, the path of a file or serial port, or -")

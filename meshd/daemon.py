@@ -1,6 +1,7 @@
-"""The daemon's composition root: builds the services, runs them in one trio program and stops them in order.
+"""The daemon's composition root, which builds the services, runs them in one trio program and stops them in order.
 
-It holds no policy. Services take the roster, the event log and the links. They observe each other through signals.
+This module makes no policy decisions. Each service receives the member list (roster), the event log and the peer
+connections (links). Services observe each other through signals.
 """
 
 from __future__ import annotations
@@ -96,6 +97,7 @@ if TYPE_CHECKING:
     from meshd.node.https.service import HttpsService
 
 STORE_SWEEP_TIMEOUT_S: Final = 5.0
+# Freed heap memory is returned to the OS at this interval.
 TRIM_S: Final = 2.0
 # A shutdown waits this long for accepted connections to send a request. Downloads get no more time than this.
 CONNECTION_GRACE_S: Final = 5.0
@@ -146,9 +148,9 @@ def start(argv: Sequence[str], config: Config) -> int:
 
 
 def _run_with_restarts(argv: Sequence[str], first: NextRun, copy: LogCopy) -> NextRun | None:
-    """Run the daemon, restarting it in this process, and return the first run that needs a new process.
+    """Run the daemon, and handle the restarts that can happen within this process.
 
-    Return None after a stop signal.
+    Returns the next run's settings if a restart needs a new process, or None after a stop signal.
     """
     following: NextRun | None = first
     with StateFolder(first.config.state) as folder:
@@ -173,7 +175,8 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
     with Notifier() as notifier, Watchdog(stopping=lambda: notifier.stopping):
         identity = node_key.begin_run(folder)
         ring = mesh_key.load(config.mesh_key_path) if config.mesh_key_path.exists() else None
-        # This raises if the file is corrupt. Otherwise the node would start with no peer blocked.
+        # Reading the block list now makes a corrupt file fail the start. Otherwise the node would run with no peer
+        # blocked.
         BlockList(config.state / BLOCKED).read()
         async with bound(config) as sockets, trio.open_nursery() as nursery:
             note_former_store(config.state)
@@ -195,7 +198,7 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
         if daemon.node.stopped.is_set():  # A stop command may have arrived while the node was draining for a restart.
             trial.stop_watcher(config.state)
             return None
-        # During an upgrade trial, this process exits and the supervising daemon takes over.
+        # If this process was started only to test an upgrade, it exits here and the supervising daemon takes over.
         if daemon.stopping or (upgrades.on_trial and daemon.anew):
             return None
         if daemon.network.cloned.is_set():
@@ -253,9 +256,9 @@ class Daemon:
         self.disk_cache = DiskCache(
             config.state / CACHE_FOLDER,
             None if config.cache_disk_mb is None else config.cache_disk_mb * MB,
-            tenants=lambda: self.app.guards.access.tenants(),  # noqa: PLW0108 - the guards are replaced with the keys
+            tenants=lambda: self.app.guards.access.tenants(),  # noqa: PLW0108 - a key change replaces `guards`
             mesh=lambda: self.network.ring.keys[0].mesh_id() if self.network.ring else "",
-            is_deleted=lambda *model: self.hosting.is_deleted(*model),  # noqa: PLW0108 - that service is made below
+            is_deleted=lambda *model: self.hosting.is_deleted(*model),  # noqa: PLW0108 - `hosting` is created below
         )
 
         # These services manage the models. Each available model gets a `ModelHost` with its own services.
@@ -398,7 +401,8 @@ class Daemon:
             "keep": keeper.serve,
             "list": self.room_list.serve,
             "log": logs.serve,
-            # File transfers are served at node level, because they may outlive a model host.
+            # The node serves file transfers itself, because a transfer may outlive the model's own services
+            # (`ModelHost`).
             "models": ShareServer(self.store, self.hosts.rehearsals).serve,
             "upgrade": self.upgrades.serve,
         }
@@ -464,14 +468,14 @@ class Daemon:
         """Read the settings for the next run. Raises LocalError."""
         config = load(self._argv)
         if config.speaks_https():
-            from meshd.node.https.service import check  # noqa: PLC0415 - as in `_make_https`
+            from meshd.node.https.service import check  # noqa: PLC0415 - most nodes use plain HTTP
 
             check(config)
         self.next_config = config
         return config
 
     async def run(self, notifier: Notifier) -> None:
-        """Run until a signal; then drain and leave."""
+        """Start all services and run until a stop or restart is requested. Then drain requests and leave the room."""
         nursery = self.nursery
         await self._sweep()
         await self.network.start(nursery)
@@ -505,7 +509,8 @@ class Daemon:
         gc.collect()
         gc.freeze()
         gc.set_threshold(700, 10, 2)
-        # One receiver handles both signals. In a gap between two receivers, the second would kill the process mid-shutdown.
+        # The same receiver handles the first and the second stop signal. With two receivers, a signal that arrived
+        # between them would kill the process during shutdown.
         with _stop_signals() as signalled:
 
             async def wait_for_stop(wait: Signalled = signalled) -> None:
@@ -587,7 +592,7 @@ class Daemon:
             await serve(peer, message, stream)
         except MeshdError as error:
             stream.fail(error)
-        except Exception as error:  # noqa: BLE001 - one peer's stream must not end the node; logged whole
+        except Exception as error:  # noqa: BLE001 - a failed stream is logged and must not crash the node
             _log.exception("a %s stream of %s failed", message.kind, peer)
             stream.fail(error)
 

@@ -1,8 +1,9 @@
-"""The directory, an immutable snapshot of members and admission verdicts, and the roster that builds it.
+"""The `Directory`, an immutable snapshot of the cluster's members, and the `Roster` that builds it.
 
-It combines liveness from gossip, verdicts from admission and reachability from links. Only `Roster` builds it. Each snapshot is
-published whole, so readers never see a partial update. ``version`` changes when a route could change (join, leave, state, range,
-admission), but not with health.
+A directory combines each member's liveness from gossip, the result of verifying its output (admission), and its
+reachability. Each snapshot is published whole, so readers never see a partial update. ``version`` changes whenever
+routing could change: when a node joins or leaves, or its state, layers or admission change. Health updates do not
+change the version.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ from meshd.vocabulary import (
 )
 
 REMOTE_RTT_MS: Final = 15.0  # A peer whose minimum round-trip time reaches this value is not on the LAN.
-_EXTRA_ROUND_TRIPS: Final = 4  # A new connection takes three round trips, and its first response takes one more.
+# Timeouts for a remote peer are extended by this many round trips: three for a new connection, and one for its first
+# response.
+_EXTRA_ROUND_TRIPS: Final = 4
 _MAX_EXTRA_TIMEOUT_S: Final = 4.0
 
 
@@ -42,10 +45,10 @@ def allowance_s(far_ms: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """This node's view of one member of the room.
+    """This node's view of one member of the room (cluster).
 
-    ``admitted`` is True if the member passed admission and False if it was rejected. It is None until the member has
-    been probed, and no requests are routed to it until then.
+    ``admitted`` is True if the member's output passed verification, and False if the member was rejected. It is None
+    before verification, and no requests are routed to the member until then.
     """
 
     advert: Advert
@@ -63,9 +66,11 @@ class Member:
     source: Endpoint | None = None  # The node's packets arrive from this address.
     gateway: NodeId | None = None  # Traffic to the node is relayed through this member.
     behind_nat: bool = False  # The node is reached directly, but at an address that it does not advertise.
-    beacon_only: bool = False  # The node's beacons still arrive, although ``state`` is dead.
+    # This is true if the node's discovery beacons still arrive, although gossip has declared it dead.
+    beacon_only: bool = False
     far_ms: float = 0.0  # This is the minimum recent round-trip time for a node at another site, and 0 otherwise.
-    # The latest admission check since the node started has passed, even if it covered other layers.
+    # This is true if the node passed its latest output verification since it started, even if that covered other
+    # layers.
     trusted: bool = False
     blocked: bool = False  # The node is on the block list, so it is not admitted even if it is healthy.
     # The node is suspect or dead, but the cause may be a brief network outage (`gossip/recall.py`).
@@ -89,7 +94,10 @@ class Member:
 
     @property
     def reported_state(self) -> NodeStatus:
-        """The state that users see. Decisions use ``state``: a node that only a beacon reaches can do no work."""
+        """The membership state shown to users, in which a node whose discovery beacons still arrive is only suspect.
+
+        Decisions use ``state`` instead, because such a node cannot do any work.
+        """
         return NodeStatus.SUSPECT if self.beacon_only else self.state
 
     @property
@@ -113,14 +121,15 @@ class Member:
     def proven(self, *, judged: bool) -> bool:
         """Return whether the member's layers count as verified.
 
-        ``judged`` says whether this node can probe the model. If it cannot, any member that was not rejected counts.
+        ``judged`` says whether the local node is able to verify this model's output. If it is not, every member that
+        was not rejected counts as verified.
         """
         return self.admitted is True or (self.admitted is None and not judged)
 
     def focused(self, digest: str) -> Member:
-        """Return a view of the member whose current offer is that of the model ``digest``.
+        """Return a view of the member in which ``advert.offer`` describes the model ``digest``.
 
-        An admission verdict for one of its other models does not carry over.
+        A verification result for one of the member's other models does not carry over.
         """
         advert = self.advert.focused(digest)
         if advert is self.advert:
@@ -130,9 +139,10 @@ class Member:
         return replace(self, advert=advert, admitted=None, admission="", claim_ratio=None, trusted=False)
 
     def in_form(self, digest: str, *, divided: bool, kv_type: str = F16) -> Member:
-        """Return the member, without its layers if they are incompatible with the given form of the model.
+        """Return the member, with its layers hidden if it runs the model ``digest`` with incompatible settings.
 
-        Nodes can use each other's layers only if they agree on `Offer.divided` and on the KV cache type.
+        Nodes can use each other's layers only if they agree on the KV cache type and on whether the model is shardable
+        (`Offer.divided`).
         """
         offer = self.advert.offer
         if (offer.divided, offer.kv_type) == (divided, kv_type) or offer.digest != digest:
@@ -141,9 +151,10 @@ class Member:
 
     @property
     def spares(self) -> list[Member]:
-        """One view of the member for each of its verified spares (layers on disk), offering that spare's layers.
+        """One `Member` for each verified layer range that this node can run from disk (a spare).
 
-        A probe would load the spare, so its own node verifies it, and the spare inherits that node's admission verdict.
+        A node verifies its own spares, because a peer's test request would force it to load them. Each spare inherits
+        the node's admission status.
         """
         return [self._holding(spare) for spare in self.advert.offer.spares if spare.proven]
 
@@ -163,7 +174,11 @@ class Member:
         return replace(self, advert=advert, admitted=self.trusted or self.admitted, claim_ratio=None)
 
     def running(self, layers: LayerRange) -> Member:
-        """Return the member's copy in `spares` if only a spare covers ``layers``, else the member itself."""
+        """Return the view of this member that can run ``layers``.
+
+        This is the matching entry of `spares` if the node has those layers only on disk, and otherwise the member
+        itself.
+        """
         stages = (each for each in (self, *self.spares) if (held := each.advert.offer.layers) and held.covers(layers))
         return next(stages, self)
 
@@ -174,7 +189,7 @@ class Member:
 
     @property
     def last_resort(self) -> bool:
-        """Whether the member is suspect or jammed, and so used only when no better node holds the layers."""
+        """Whether the member is suspect or overloaded (jammed), and so is used only if no better node holds its layers."""
         return self.state is NodeStatus.SUSPECT or self.health.jammed
 
 
@@ -187,7 +202,7 @@ class Directory:
     version: int = 0
 
     def replace(self, members: Iterable[Member]) -> Directory:
-        """Return the next directory. The version changes only if a routing input did."""
+        """Return a new directory with these members. The version increases only if something that affects routing changed."""
         table = MappingProxyType({member.node_id: member for member in members})
         changed = {key: _routing_facts(m) for key, m in table.items()} != {
             key: _routing_facts(m) for key, m in self.members.items()
@@ -195,7 +210,7 @@ class Directory:
         return Directory(self.self_id, table, self.version + changed)
 
     def focused(self, digest: str) -> Directory:
-        """Return the directory with each member's advert focused on its offer of the model ``digest``."""
+        """Return a view of the directory in which each member's ``advert.offer`` describes the model ``digest``."""
         return Directory(self.self_id, {key: m.focused(digest) for key, m in self.members.items()}, self.version)
 
     def get(self, node_id: NodeId) -> Member | None:
@@ -212,7 +227,7 @@ class Directory:
         return [m for key, m in sorted(self.members.items()) if key != self.self_id]
 
     def replicas(self, layers: LayerRange, digest: str) -> list[Member]:
-        """Routable members that hold all of ``layers`` of that model, in a stable order."""
+        """Return the routable members that hold all of ``layers`` of the model ``digest``, in a stable order."""
         return [
             m
             for _, m in sorted(self.members.items())
@@ -223,15 +238,18 @@ class Directory:
         ]
 
     def offers_of(self, digest: str) -> list[Offer]:
-        """Return every node's offer of a model. Nodes without layers are included, since a request may fail over to them."""
+        """Return what each node advertises for the model ``digest``.
+
+        Nodes without layers are included, since a request may fail over to them.
+        """
         return [member.advert.offer for member in self.members.values() if member.advert.offer.digest == digest]
 
     def holders(self, digest: str) -> list[Member]:
-        """Routable members of that model, in a stable order."""
+        """Return the routable members that hold layers of the model ``digest``, in a stable order."""
         return [m for _, m in sorted(self.members.items()) if m.routable and m.advert.offer.digest == digest]
 
     def spares(self, digest: str) -> list[Member]:
-        """The routable `Member.spares` of that model, in a stable order."""
+        """Return a `Member` for each routable on-disk layer range (spare) of the model ``digest``, in a stable order."""
         members = (member for _, member in sorted(self.members.items()) if member.advert.offer.digest == digest)
         return [spare for member in members for spare in member.spares if spare.routable]
 
@@ -309,8 +327,8 @@ def trial_progress(members: Iterable[Member], digest: str) -> float | None:
     return max((each.trial for each in offers if each.digest == digest and each.trial is not None), default=None)
 
 
-# The code below builds the directory and does no I/O. Only gossip decides liveness. `--next` replicas (as candidates)
-# and link events (as evidence) also go through gossip, so each node has a single state.
+# The code below builds the directory and does no I/O. Only gossip decides whether a node is alive. Peers given with
+# `--next` and connection events are passed to gossip as inputs, so each node has a single state.
 
 Verdict = tuple[bool | None, str]
 
@@ -335,9 +353,10 @@ class Roster:
     changed: Signal[[Directory]] = field(default_factory=Signal)
     _me: Member | None = None
     _peers: list[Member] = field(default_factory=list)
-    # Each speed ratio is stored with the (epoch, generation) for which it was measured.
+    # This holds each node's ratio of measured to advertised speed, with the restart counters of the node and its engine
+    # (epoch, generation) at the time of measurement.
     _claim_ratio: dict[NodeId, tuple[tuple[int, int], float]] = field(default_factory=dict)
-    # This maps each trusted node to the epoch in which it was admitted.
+    # This maps each node that passed verification to its restart counter (epoch) at that time.
     _trusted: dict[NodeId, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -352,7 +371,11 @@ class Roster:
         self.changed.emit(self.build())
 
     def follow(self, room: Roster, digest: str, *, divided: bool = False, kv_type: str = F16) -> None:
-        """Publish a per-model view of the ``room`` roster, for the given digest, `Offer.divided` value and KV cache type."""
+        """Copy the members of the node-wide roster ``room``, restricted to the model ``digest``, and publish the
+        result.
+
+        A peer's layers are hidden unless they match ``divided`` (see `Offer.divided`) and the KV cache type.
+        """
         self.health, self.barred = room.health, room.barred
         if room._me is not None:
             self.set_self(room._me.advert.focused(digest))
@@ -375,7 +398,7 @@ class Roster:
         )
 
     def set_peers(self, members: Iterable[Member]) -> None:
-        """Set the peers from gossip's members. This node is skipped: `set_self` is authoritative."""
+        """Replace the list of peers with gossip's members. The local node is skipped, because `set_self` sets its entry."""
         self._peers = [member for member in members if member.node_id != self.self_id]
         present = {member.node_id for member in self._peers}
         self._claim_ratio = {node: known for node, known in self._claim_ratio.items() if node in present}
@@ -430,10 +453,10 @@ class Roster:
         return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio, trusted=trusted, blocked=False)
 
     def _trusts(self, advert: Advert, *, admitted: bool | None) -> bool:
-        """Record a node's admission verdict, and return whether the node is trusted in its current epoch.
+        """Record a node's verification result, and return whether its latest result since it started was a pass.
 
-        Trust persists after the verified layers are unloaded, so that the node's spares can serve while it loads other
-        layers.
+        A pass still counts after the verified layers are unloaded, so that the node can serve layers from disk (spares)
+        while it loads others.
         """
         if admitted:
             self._trusted[advert.node_id] = advert.epoch

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, ClassVar
 
-if TYPE_CHECKING:  # mass-equip imports this module on devices that do not have msgspec.
+# The import is for type checking only, because the mass-equip installer runs this module on devices without msgspec.
+if TYPE_CHECKING:
     from meshd.vocabulary import LayerRange
 
 
@@ -95,7 +96,7 @@ class Forbidden(CallerError):
 
 
 class NotFound(CallerError):
-    """No such path or model."""
+    """The requested path or model does not exist."""
 
     code = "not_found"
     status = 404
@@ -131,7 +132,7 @@ class Conflict(CallerError):
 
 
 class BadRoute(Conflict):
-    """A pinned route that cannot be used."""
+    """The route (sequence of nodes) that the client pinned for its request cannot be used."""
 
     code = "bad_route"
 
@@ -166,7 +167,7 @@ class PayloadTooLarge(CallerError):
 
 
 class Busy(MeshdError):
-    """Backpressure: all slots are taken. Retry in ``retry_after_s``."""
+    """The node has no capacity for more work. The client should retry after ``retry_after_s``."""
 
     code = "busy"
     status = 429
@@ -181,7 +182,10 @@ NO_REPLICA = "no live replica"
 
 
 class StageUnavailable(MeshdError):
-    """No live, admitted replica holds some layers. ``progress`` (0..1) is set if all of them are being loaded."""
+    """Some of the model's layers are not available on any live, verified node.
+
+    ``progress``, from 0 to 1, is set if all the missing layers are being loaded.
+    """
 
     code = "stage_unavailable"
     status = 503
@@ -229,7 +233,7 @@ class Reloading(NotReady):
 
 
 class NoOtherEntry(NotReady):
-    """No other node can take requests for the model now either."""
+    """Neither this node nor any other can accept requests for the model now."""
 
 
 class DeadlineExceeded(MeshdError):
@@ -342,13 +346,13 @@ class StoreFull(LocalError):
 
 
 class DoesNotFit(LocalError):
-    """A range exceeds this node's memory; the message gives the excess in MB."""
+    """A layer range does not fit in this node's memory. The message gives the excess in MB."""
 
     code = "does_not_fit"
 
 
 def leaf_error(error: BaseException) -> MeshdError | None:
-    """Return the MeshdError in an exception, unwrapping nurseries' exception groups. None if it holds other errors too."""
+    """Return the first MeshdError in an exception or exception group, or None if it contains any other kind of error."""
     if isinstance(error, MeshdError):
         return error
     if isinstance(error, BaseExceptionGroup):

@@ -1,10 +1,10 @@
 """The structured event log: one line per decision, sent to stdout, subscribers (SSE, tests) and a ring buffer.
 
-An event has ``ev`` (its kind), ``node`` and ``name`` (its subject, by default this node), ``t`` (wall clock, for display) and
-plain fields. It never contains prompts, answers or residuals.
+An event has ``ev`` (its kind), ``node`` and ``name`` (its subject, by default this node), ``t`` (wall-clock time, for
+display) and plain fields. It never contains prompts, responses or hidden states.
 
-Logging never blocks serving. A line is dropped if the output cannot take it (full disk, stopped terminal, unread pipe). The
-number of dropped lines is logged when the output recovers.
+Logging never blocks serving. A line is dropped if the output cannot accept it, because of a full disk, a stopped
+terminal or an unread pipe. The number of dropped lines is logged when the output recovers.
 """
 
 from __future__ import annotations
@@ -175,7 +175,10 @@ def _priority(level: str) -> str:
 
 
 def _is_journal(stream: TextIO) -> bool:
-    """Return whether the stream is connected to the systemd journal. JOURNAL_STREAM alone could be inherited."""
+    """Return whether the stream is connected to the systemd journal.
+
+    The stream is compared with ``JOURNAL_STREAM``, because the variable may merely be inherited from a parent process.
+    """
     try:
         status = os.fstat(stream.fileno())
     except (OSError, ValueError, AttributeError):
@@ -194,7 +197,10 @@ def is_writable(stream: TextIO) -> bool:
 
 
 def _escape_unencodable(stream: TextIO, text: str) -> str:
-    """Escape what the stream cannot encode: an encoding error would look like a closed file. JSON is ASCII anyway."""
+    """Escape the characters that the stream cannot encode, since an encoding error would be mistaken for a closed file.
+
+    JSON lines are ASCII, and so are unaffected.
+    """
     encoding = stream.encoding or "utf-8"
     return text.encode(encoding, "backslashreplace").decode(encoding)
 

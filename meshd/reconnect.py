@@ -9,10 +9,12 @@ from typing import Final
 from meshd.directory import Member
 from meshd.vocabulary import NodeId
 
-RECONNECT_TIMEOUT_S: Final = 15.0  # Users prefer a pause of this length to an error.
+# A request waits this long for a node on the LAN to reconnect. Users prefer a pause of this length to an error.
+RECONNECT_TIMEOUT_S: Final = 15.0
 # A request served from another site waits longer, because the device may be switching networks or waiting for a DNS
 # update.
 REMOTE_RECONNECT_TIMEOUT_S: Final = 90.0
+# While gossip expects a node to return, the deadline is kept at least this far in the future.
 GRACE_S: Final = 5.0
 # A retry waits this long after a disconnect, because packets that arrive sooner may predate the disconnect.
 RECONNECT_DELAY_S: Final = 0.25

@@ -10,6 +10,7 @@ import trio
 from meshd.errors import StateError
 from meshd.eventlog import EventLog
 
+# A failed write is retried after this delay.
 RETRY_S: Final = 1.0
 
 
@@ -28,7 +29,10 @@ class Saver:
         self.warnings: tuple[str, ...] = ()
 
     async def save(self, write: Callable[[], None]) -> StateError | None:
-        """Run ``write`` in a thread, in place of any earlier one that failed. Return the StateError that it raised, if any."""
+        """Run ``write`` in a thread, and return the StateError that it raised, if any.
+
+        This cancels the retries of any earlier write that failed.
+        """
         self._unwritten = write
         return await self._write()
 

@@ -27,8 +27,8 @@ _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-# Web pages, messengers and word processors insert these characters. The ideographic space and the zero-width joiners
-# are listed separately, because names in some scripts contain them.
+# These are the Unicode spaces and invisible characters that web pages, messengers and word processors insert. The
+# ideographic space and the zero-width joiners are listed separately, because names in some scripts contain them.
 _SPACES: Final = (0xA0, 0x1680, *range(0x2000, 0x200B), 0x202F, 0x205F)
 _INVISIBLE: Final = (0xAD, 0x61C, 0x200B, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2060, 0x206A), 0xFEFF)
 _INVISIBLE_REPLACEMENTS: Final = dict.fromkeys(_SPACES, " ") | dict.fromkeys(_INVISIBLE, "")
@@ -36,14 +36,19 @@ _WIDE_SPACE: Final = "\u3000"
 _JOINERS: Final = "\u200c\u200d"
 _DASHES: Final = "\u2010\u2011\u2012\u2013\u2014\u2015\u2212\uff0d"
 _ASCII_REPLACEMENTS: Final = str.maketrans(_DASHES, "-" * len(_DASHES), _JOINERS)
+# These are the typographic quotation marks.
 _CURLY: Final = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"
+# This matches a string in straight or typographic quotes.
 _QUOTED: Final = re.compile(
     rf"""(?<![^\s=,;|\[])(?:"[^"\n]*"|'[^'\n]*'|[{_CURLY}](?P<curly>[^"\n]{{0,4096}}?)[{_CURLY}](?![^\s,;|\]}}]))"""
 )
+# This table translates typographic quotes to straight ones.
 _QUOTES: Final = str.maketrans(_CURLY, '"""""\'\'\'')
+# This matches a ``key = value`` or ``key: value`` line, even if it is not valid TOML.
 _ASSIGNMENT: Final = re.compile(
     rf"\s*(?P<key>[{_DASHES}-]*[A-Za-z][\w .{_DASHES}-]*?)\s*[=:\uff1d\uff1a]\s*(?P<value>\S.*?)\s*"
 )
+# This matches a TOML key that needs no quotes.
 _BARE_KEY: Final = re.compile(r"[A-Za-z0-9_-]+")
 _ERROR_LOCATION: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)")
 
@@ -132,7 +137,8 @@ def split_words(text: str, *, comments: bool = False) -> list[str]:
 
 def parse_toml(text: str) -> dict[str, Any]:
     """Parse a TOML document, tolerating missing or curly quotes. Raises Unreadable."""
-    text = visible(text) + "\n"  # The newline gives an error on the last line a line number.
+    # A final newline makes `tomllib` report a line number even for an error on the last line.
+    text = visible(text) + "\n"
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

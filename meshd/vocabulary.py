@@ -25,14 +25,16 @@ from msgspec import Meta, Struct
 MB: Final = 1 << 20
 _SLOWEST_BYTES_PER_S: Final = 2 * MB  # Timeouts assume the throughput of poor Wi-Fi or a memory card.
 MAX_LAYERS: Final = 1 << 20
-MAX_MODELS: Final = 6  # A node serves at most this many models, because their offers must fit in one datagram.
+# A node serves at most this many models, because its advertisement of them must fit in one datagram.
+MAX_MODELS: Final = 6
 MAX_LAMPORT_TIME: Final = 1 << 48
-MAX_SPARES: Final = 4  # This limit applies per model and node.
-MAX_STORED: Final = 6  # This limits the number of layer ranges in `Offer.stored`.
+MAX_SPARES: Final = 4  # A node keeps at most this many layer ranges of a model on disk for failover (spares).
+MAX_STORED: Final = 6  # A node advertises at most this many on-disk layer ranges per model (`Offer.stored`).
 FIRST_SPARE: Final = 1 << 24
-"""The first generation number that is used for spares (layers that run from disk).
+"""The lowest engine generation number (`Offer.generation`) that denotes layers running from disk (a spare).
 
-A hop's generation therefore shows whether it runs from disk, even after a node of an older release has forwarded it.
+The generation of a pipeline stage therefore shows whether it runs from disk, even after a node of an older release has
+forwarded the route.
 """
 
 F16: Final = "f16"
@@ -61,7 +63,9 @@ SessionId = NewType("SessionId", str)
 _NODE_ID = re.compile(r"[0-9a-f]{32}\Z")
 _NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}\Z")
 _MODEL_NAME = re.compile(r"(?!hash:)[A-Za-z0-9._-]+(/[A-Za-z0-9._-]+)?(:[A-Za-z0-9._-]+)?(@[A-Za-z0-9]+)?\Z")
+# This matches the characters that are not allowed in a host name.
 _NOT_IN_HOST = re.compile(r"[\s/@?#\[\]]")
+# This matches the name of a synthetic test model, such as ``hash:30``.
 _HASH_MODEL = re.compile(r"hash:[1-9][0-9]{0,4}\Z")
 
 
@@ -76,7 +80,7 @@ def is_node_id(text: str) -> bool:
 
 
 def is_node_name(text: str) -> bool:
-    """True when ``text`` may be a node's label."""
+    """Return whether ``text`` is a valid node name."""
     return _NODE_NAME.match(text) is not None
 
 
@@ -185,7 +189,10 @@ class Endpoint:
         return not any(address in network for network in _NOT_PUBLIC)
 
     def reached_at(self, addresses: Iterable[Endpoint]) -> Endpoint | None:
-        """Return this endpoint. For a wildcard, return the first host of ``addresses`` with this port, or None."""
+        """Return an address at which this listening endpoint can be reached.
+
+        A wildcard host is replaced by the first host in ``addresses``. The result is None if there is no such host.
+        """
         return next((Endpoint(other.host, self.port) for other in addresses), None) if self.is_any else self
 
     def url(self, *, https: bool) -> str:
@@ -225,7 +232,7 @@ class LayerRange(Struct, frozen=True, order=True, array_like=True, forbid_unknow
         return self.start <= other.start and other.end <= self.end
 
     def overlaps(self, other: LayerRange) -> bool:
-        """True when the two have a layer in common."""
+        """Return whether the two ranges have a layer in common."""
         return self.start < other.end and other.start < self.end
 
     def within(self, other: LayerRange) -> LayerRange | None:
@@ -240,7 +247,7 @@ class LayerRange(Struct, frozen=True, order=True, array_like=True, forbid_unknow
         return [self.start, self.end]
 
     def signature(self) -> str:
-        """Format the range for a route signature: ``[0:15]``."""
+        """Format the range as it appears in the text form of a route, such as ``[0:15]``."""
         return f"[{self.start}:{self.end}]"
 
 
@@ -308,7 +315,9 @@ class Residence(Struct, frozen=True, array_like=True):
     layers: LayerRange | None = None  # These layers are assigned to this node.
     # The assigned layers use this much of the node's memory budget.
     size_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] = 0
-    young: bool = False  # The layers may not be evicted yet. This is the wire name of `ModelPart.pinned_by_turn`.
+    # This is true while the layers are temporarily protected from eviction. The planner calls it
+    # `ModelPart.pinned_by_turn`.
+    young: bool = False
     idle: bool = False  # The model is not fully loaded in the room, but a request would load it.
     stored: LayerRange | None = None  # The node last held these layers and still has them on disk.
     resuming: bool = False  # The node has just started, and was serving the ``stored`` layers when it stopped.
@@ -362,12 +371,13 @@ class NoTrial(StrEnum):
 CAPABILITY_VERSION: Final = 5
 """The protocol feature level of this node. Increment it when peers must treat older nodes differently.
 
-* 0: plain steps.
-* 1: `Offer.guides`.
-* 2: `Offer.follows_turns`.
-* 3: `Offer.takes_pictures`, `Offer.pipelines`.
-* 4: `Offer.slides_penalties`, `Offer.reads_markup`.
-* 5: `Offer.shares_prefills`, `Offer.merges_hops`, `Offer.has_kv_types`.
+* Level 0 supports only basic inference steps.
+* Level 1 adds constrained sampling and prompt scoring (`Offer.guides`).
+* Level 2 adds exact prefill and caching of earlier responses (`Offer.follows_turns`).
+* Level 3 adds images (`Offer.takes_pictures`) and steps of only draft tokens (`Offer.pipelines`).
+* Level 4 adds sliding penalty windows (`Offer.slides_penalties`) and control tokens in grammars (`Offer.reads_markup`).
+* Level 5 adds prefill announcements (`Offer.shares_prefills`), merging of stages (`Offer.merges_hops`) and KV cache
+  types (`Offer.has_kv_types`).
 """
 
 
@@ -375,7 +385,8 @@ CAPABILITY_VERSION: Final = 5
 class Offer:
     """The part of a node's advertisement that describes one model. ``layers`` is set only when they are ready.
 
-    ``generation`` counts engine starts since the node started. Admission verdicts and steps refer to it.
+    ``generation`` counts the engine's starts since the node started. Verification results and inference requests use it
+    to identify the engine instance.
     """
 
     model: str = ""
@@ -388,15 +399,18 @@ class Offer:
     loading: Loading | None = None
     # This is the format for KV replication. It is empty if the node neither sends nor stores KV caches.
     layout: str = ""
-    capability_version: int = 0  # See `CAPABILITY_VERSION`.
-    residence: Residence | None = None  # This is set only if some node in the room shares its memory among models.
-    # This is set only while two digests share a model name. It is how long this one had been served when the conflict
-    # began.
+    capability_version: int = 0  # This is the node's protocol feature level (see `CAPABILITY_VERSION`).
+    # This describes the model's demand and memory use on the node. It is set only if some node in the room shares its
+    # memory among models.
+    residence: Residence | None = None
+    # This is set only while two different models have the same name. It is how long this model had been served when the
+    # conflict began.
     age_s: float | None = None
-    # If a node has several offers, these two fields override `Advert.capability` and `Advert.entry`.
+    # If a node serves several models, these two fields override `Advert.capability` and `Advert.entry` for this model.
     own_capability: Capability | None = None
     own_entry: bool = False
-    # Nodes without a model must not adopt this one, because the model list manages it or it is for this node only.
+    # If this is true, nodes that have no model must not automatically start serving this one, because the room's model
+    # list manages it or it is meant for this node only.
     private: bool = False
     # This is the longest session that fits in the KV cache. It is 0 for older releases, which do not report it.
     kv_tokens: int = 0
@@ -406,25 +420,34 @@ class Offer:
     task: str = ""  # The task is "embedding" or "rerank", or empty for text generation.
     projector: str = ""  # This is the hash prefix of the vision projector, while the node uses one to encode images.
     spares: tuple[Spare, ...] = ()
-    # This is set only while some layer lacks a replica and the node would accept spares.
+    # This is the disk space available for failover layers (spares). It is set only while some layer lacks a replica and
+    # the node would accept spares.
     spare_disk: SpareDisk | None = None
-    no_spare: str = ""  # This is a `NoSpare` value, or an unknown value from a newer release.
-    # These ranges are on disk, and become spares if no node loads them (`hosting/spares/pooled_models.py`).
+    # This is the reason why the node stores no spare: a `NoSpare` value, or an unknown value from a newer release.
+    no_spare: str = ""
+    # These layer ranges are on the node's disk, and can run from there if no node loads them into memory (see
+    # `hosting/spares/pooled_models.py`).
     stored: tuple[LayerRange, ...] = ()
-    # Layers that fit in no node's memory run from disk, because the user agreed or because devices have left.
+    # If this is true, layers that fit in no node's memory run from disk, because the user agreed or because devices
+    # have left.
     overflows: bool = False
-    # The model has a sharded and an unsharded form, and this is the sharded one. Older releases use the other.
+    # This is true if the node uses the shardable form of a model that older releases can only run unsharded.
     divided: bool = False
-    concealed: bool = False  # Older releases see this offer as that of an entry node with no memory.
-    local_only: bool = False  # The layers serve only this node's requests. Peers are sent an offer without them.
+    # If this is true, nodes of older releases are told that this node only accepts requests and has no memory for the
+    # model.
+    concealed: bool = False
+    # If this is true, the layers serve only this node's own requests, and are not advertised to peers.
+    local_only: bool = False
     kv_type: str = F16  # Nodes with different KV cache types cannot serve the same request.
-    # This is the progress (0..1) of the trial run, while the node records the model's qspec.
+    # This is the progress, from 0 to 1, while the node records the model's reference outputs (qspec) in a trial run.
     trial: float | None = None
-    no_trial: str = ""  # This is a `NoTrial` value, or an unknown value from a newer release.
+    # This is the reason why the node cannot record or fetch the reference outputs: a `NoTrial` value, or an unknown
+    # value from a newer release.
+    no_trial: str = ""
 
     @property
     def guides(self) -> bool:
-        """Whether the node supports constrained sampling and prompt scoring as the exit stage."""
+        """Whether the node supports constrained sampling and prompt scoring when it runs the last pipeline stage."""
         return self.capability_version >= 1
 
     @property
@@ -439,7 +462,10 @@ class Offer:
 
     @property
     def slides_penalties(self) -> bool:
-        """Whether the node forwards `Sampling.penalty_window` and slides the window across the tokens of a step."""
+        """Whether the node supports sampling penalties over a sliding window of tokens (`Sampling.penalty_window`).
+
+        Such a node forwards the setting, and advances the window for each token within a step.
+        """
         return self.capability_version >= 4
 
     @property
@@ -454,12 +480,12 @@ class Offer:
 
     @property
     def shares_prefills(self) -> bool:
-        """Whether the node, as an entry node, announces its long prefills to peers."""
+        """Whether the node announces to its peers the long prefills of the requests that it coordinates."""
         return self.capability_version >= 5
 
     @property
     def merges_hops(self) -> bool:
-        """Whether the node can merge several hops of a session into one, even during prefill."""
+        """Whether the node can merge several pipeline stages of a session into one, even during prefill."""
         return self.capability_version >= 5
 
     @property
@@ -469,7 +495,7 @@ class Offer:
 
     @property
     def assigned(self) -> LayerRange | None:
-        """The layers that the node keeps or is about to hold."""
+        """The layers assigned to the node, whether or not it has loaded them yet."""
         if self.residence is not None and self.residence.movable:
             return self.residence.layers
         return self.layers or (self.loading.layers if self.loading else None)
@@ -496,11 +522,13 @@ class Advert:
     wire: int = WIRE
     offers: tuple[Offer, ...] = ()
     capability: Capability = field(default_factory=Capability)
-    entry: bool = False  # The node has a tokenizer, so it can be the entry node of a request.
+    # This is true if the node has the model's tokenizer, and so can accept and coordinate requests.
+    entry: bool = False
     draining: bool = False
     former: NodeId | None = None  # The device abandoned this node id because a clone of its disk also uses it.
     free_bytes: int | None = None  # This is the unassigned memory, if the node shares its memory among models.
-    focus: int = 0  # This index selects `offer`. It is local and never sent (see `focused`).
+    # This is the index in `offers` of the currently selected model (see `focused`). It is never sent to peers.
+    focus: int = 0
     site: str = ""  # Nearby nodes share a site name (`gossip.sites`). It is empty while no member is remote.
     # This is the mesh port's public address (`meshd remote`). Its host may be a DNS name.
     outside: Endpoint | None = None
@@ -518,7 +546,10 @@ class Advert:
 
     @property
     def offer(self) -> Offer:
-        """The currently selected offer. The default is the first, which is the only one that older releases read."""
+        """The node's advertisement for the selected model.
+
+        The default is its first model, the only one that older releases see.
+        """
         return self.offers[self.focus] if self.focus < len(self.offers) else NO_OFFER
 
     def focused(self, digest: str) -> Advert:
@@ -536,7 +567,7 @@ class Advert:
         return replace(self, focus=at, capability=offer.own_capability or self.capability, entry=offer.own_entry)
 
     def as_entry_only(self) -> Advert:
-        """Return the advertisement without layers or memory for the selected model, so the node is only an entry node."""
+        """Return a copy that advertises no layers or memory for the selected model, so the node only accepts requests for it."""
         offer = replace(
             self.offer, layers=None, loading=None, spares=(), spare_disk=None, stored=(), own_capability=None
         )
@@ -545,15 +576,16 @@ class Advert:
         return replace(self, offers=tuple(offers), capability=Capability())
 
     def may_hold(self, digest: str) -> bool:
-        """Return whether the selected offer is for this model, or the node has no model yet and may adopt it."""
+        """Return whether the node's selected model is ``digest``, or the node has no model yet and so could serve this one."""
         return not self.offers or self.offer.digest == digest
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """A node's current load and sensors. Health steers routing; it is never an input of an election.
+    """A node's current load and sensor readings. They affect request routing, but never layer placement.
 
-    Append a new field at the end, as a number or a bool with a default. Gossip and the HTTP API carry it without further changes.
+    Add any new field at the end, as a number or a bool with a default. Gossip and the HTTP API then carry it without
+    further changes.
     """
 
     ram_free_mb: int = 0
@@ -567,12 +599,14 @@ class Health:
     battery_pct: int | None = None
     on_ac: bool | None = None
     temp_c: float | None = None
-    # The node is yielding to its owner's programs. It then also sets ``jammed``, which every release understands.
+    # This is true while the node leaves its resources to the device owner's programs. The node then also sets
+    # ``jammed`` (unavailable for new work), which every release understands.
     yielding: bool = False
     jammed: bool = False
     # This is the KV replication lag: the number of token positions that the standbys still lack.
     copies_behind: int = 0
-    # This is the space left for the model store, which forecasts use. None means unknown.
+    # This is the free disk space for the model store, or None if it is unknown. Forecasts of what the room can run use
+    # it.
     disk_free_mb: int | None = None
 
     def json(self) -> dict[str, Any]:
@@ -624,7 +658,10 @@ class ModelSpec:
         return boundaries_of(self.num_layers, stride)
 
     def weight_bytes(self, layers: LayerRange) -> int:
-        """Return the bytes of weights for ``layers``, with the embedding for the first layer, norm and head for the last."""
+        """Return the size in bytes of the weights that ``layers`` need.
+
+        The model's first layer includes the embedding, and its last layer includes the final norm and output head.
+        """
         first, last = layers.start == 0, layers.end == self.num_layers
         total = sum(self.layer_bytes[layers.start : layers.end])
         if first:
@@ -664,12 +701,12 @@ class Hop:
 
     @property
     def from_disk(self) -> bool:
-        """Whether this stage runs from a spare on the node's disk."""
+        """Whether this stage runs its layers from the node's disk (a spare) rather than from memory."""
         return self.generation >= FIRST_SPARE
 
 
 Route = tuple[Hop, ...]
-"""Hops in order; each starts where the previous one ends, the first at 0, the last at the model's end."""
+"""The pipeline stages of a request, in order. Their layer ranges are contiguous and cover the whole model."""
 
 
 def slowest_s(size_bytes: float) -> float:

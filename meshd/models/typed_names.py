@@ -26,11 +26,15 @@ from meshd.vocabulary import is_model_name, stored_name
 log = logging.getLogger(__name__)
 
 _FILE: Final = "typed-names.json"
-_NAME_CHARS: Final = 200  # This is the maximum name length in a node's report.
+# Longer typed names are ignored, because they would not fit in the report that a node sends about its models.
+_NAME_CHARS: Final = 200
 
 
 def read_typed(store: Path) -> dict[str, str]:
-    """Return the typed name for each stored name. The two are equal where the long name was typed after a short one."""
+    """Return a mapping from each stored model name to the name that the user typed for it.
+
+    A name maps to itself if the user typed the full name after previously using a short name.
+    """
     try:
         found = msgspec.json.decode((store / _FILE).read_bytes(), type=dict[str, str])
     except (OSError, msgspec.DecodeError, UnicodeError):

@@ -238,4 +238,4 @@ def _json(path: Path) -> dict[str, Any]:
 
 
 def _path(text: str) -> Path:
-    return Path(os.path.expanduser(text))  # noqa: PTH111  never raises, even for a user without a home
+    return Path(os.path.expanduser(text))  # noqa: PTH111 - Path.expanduser raises if the user has no home

@@ -170,7 +170,7 @@ class Evictor:
         for round_ in range(_MAX_EVICTION_ROUNDS):
             if not (files := await in_store_thread(layer_files.other_layers, model.path, [])):
                 return
-            await trio.sleep(random.uniform(0, round_ * _ROUND_PAUSE_S))  # noqa: S311 - no secret
+            await trio.sleep(random.uniform(0, round_ * _ROUND_PAUSE_S))  # noqa: S311 - jitter need not be secure
             async with self._one_at_a_time:
                 candidates = _Candidates(model, files, is_replaced=True, twin=successor if is_twin else None)
                 await self._evict([candidates], total_bytes(files), "since it was replaced", asks_hub=False)

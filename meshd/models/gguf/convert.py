@@ -310,7 +310,7 @@ def write_small_files(
 
 def _refuse_unknown_types(model: Gguf) -> None:
     """Reject tensor types that the ``gguf`` package names but cannot dequantise, by trying one block of each."""
-    import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
+    import gguf  # noqa: PLC0415 - keeps numpy out of the daemon
     import numpy as np  # noqa: PLC0415 - too large for the daemon
 
     for kind, tensor in {tensor.kind: tensor for tensor in model.tensors}.items():

@@ -169,7 +169,7 @@ def _as_json(value: Any) -> Any:
 
 def declared_quantisation(metadata: Mapping[str, Any]) -> str | None:
     """Return the file's declared quantisation, such as Q4_K_M, or None if it is absent or unknown."""
-    import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
+    import gguf  # noqa: PLC0415 - keeps numpy out of the daemon
 
     said = metadata.get("general.file_type")
     if said not in set(gguf.LlamaFileType) - {gguf.LlamaFileType.GUESSED}:

@@ -80,7 +80,7 @@ class GgufTensor:
 
     def values(self) -> Any:
         """Dequantise the tensor to a float32 array. Raises NotImplementedError if the ``gguf`` package cannot."""
-        import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
+        import gguf  # noqa: PLC0415 - keeps numpy out of the daemon
         import numpy as np  # noqa: PLC0415 - too large for the daemon
 
         data = np.frombuffer(b"".join(self.pieces()), np.uint8)
@@ -244,7 +244,7 @@ class _Header:
 
     def _tensor(self) -> tuple[str, str, tuple[int, ...], int, int]:
         """Read a tensor's name, type, shape, offset and size."""
-        from meshd.models.gguf.tensor_types import BLOCKS, TYPES  # noqa: PLC0415  brings numpy
+        from meshd.models.gguf.tensor_types import BLOCKS, TYPES  # noqa: PLC0415 - keeps numpy out of the daemon
 
         name = self._text()
         shape = tuple(self._number("Q") for _ in range(self._count("I")))[::-1]

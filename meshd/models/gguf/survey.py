@@ -48,7 +48,7 @@ def _ask_library(model: Gguf, folder: Path, *flags: str) -> Survey:
         raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` installs it")
     quiet = os.environ | {"GGML_NO_BACKTRACE": "1"}  # Otherwise llama.cpp starts a debugger when it aborts.
     try:
-        child = subprocess.run(  # noqa: S603  no shell, our own module
+        child = subprocess.run(  # noqa: S603 - runs a meshd module, without a shell
             command, input=header_of(model), env=quiet, capture_output=True, timeout=_LIMIT_S, check=False
         )
     except subprocess.TimeoutExpired:

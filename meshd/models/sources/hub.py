@@ -253,7 +253,7 @@ class HubSource(Source):
                 if shard.wanted(wanted):
                     self._fetch_layers(shard, wanted, context)
                     return shard.install(held.name, wanted, context.report)
-        except ModelRefused:  # A small file is damaged, or the model on the Hub has changed.
+        except ModelRefused:  # A stored config or tokenizer file is damaged, or the model on the Hub has changed.
             if layers is not None:
                 raise
             return None
@@ -270,7 +270,7 @@ class HubSource(Source):
     # --- making a new model -------------------------------------------------------------------------------------------
 
     def is_embedder_checkpoint(self) -> bool:
-        # GGUF files may have a config beside them.
+        # A config alone does not prove that there is a checkpoint, because GGUF repositories may have one too.
         return not self.tag and is_embedder_checkpoint(self._repository) and self._repository.has_checkpoint()
 
     def weight_bytes(self, context: PullContext) -> int:
@@ -436,7 +436,7 @@ def files_of_repository(place: str, partial: Path, context: PullContext) -> File
 
 @dataclass(frozen=True, slots=True)
 class _RepositoryFiles:
-    """The files in the repository of the GGUF ``tag``."""
+    """Gives access to the files of the Hub repository that contains a GGUF model. ``tag`` selects that model."""
 
     are_published_together: ClassVar[bool] = True
 

@@ -32,11 +32,12 @@ from meshd.models.sources.source import Source
 from meshd.models.sources.table import remembered_source
 from meshd.models.storage.store import ModelStore, StoredModel
 
+# The names of Ollama's blob files start with this prefix.
 _BLOB: Final = "sha256-"
 
 
 def found_source(found: FoundModel, *, quantised: bool) -> Source:
-    """Return another program's model as a source."""
+    """Return a source that imports a model found in another program's store."""
     kind = GgufFileSource if found.gguf else FolderSource
     return kind(
         found.name, str(found.path), found.commit, quantised=quantised, projector=found.projector, hashes=found.hashes
@@ -79,7 +80,7 @@ def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
 
 
 def take_preset(found: FoundModel, model: StoredModel, store: ModelStore, warn: Callable[[str], None]) -> None:
-    """Save an Ollama model's Modelfile settings as the preset of its copy, and warn of those that are ignored."""
+    """Save an Ollama model's Modelfile settings as the imported model's preset, and warn about unsupported settings."""
     if found.ollama is None:
         return
     with disk_errors(found.path):

@@ -20,7 +20,7 @@ from meshd.vocabulary import is_model_name
 
 def is_on_disk(given: str) -> bool:
     """Return whether ``given`` is an existing GGUF file or model folder, even if it is also a valid model name."""
-    return os.path.isfile(given if given.lower().endswith(".gguf") else f"{given}/config.json")  # noqa: PTH113  never raises
+    return os.path.isfile(given if given.lower().endswith(".gguf") else f"{given}/config.json")  # noqa: PTH113 - Path.is_file can raise
 
 
 def is_url(text: str) -> bool:
@@ -57,7 +57,7 @@ def path_hint(path: Path) -> str:
 
 
 def passes(check: Callable[[], bool]) -> bool:
-    """Return the result of a check such as `Path.is_file`, or False if the system refuses it."""
+    """Return the result of a check such as `Path.is_file`, or False if it raises OSError."""
     try:
         return check()
     except OSError:  # The name may be too long, for example.

@@ -54,17 +54,18 @@ class PullContext:
         return f"{source.place} {self.endpoint or ''}"
 
     def partial_folder(self, source: Source) -> Path:
-        """Return the folder that keeps a source's downloads until its pull has succeeded."""
+        """Return the folder in which a source's downloaded files are stored until the pull succeeds."""
         return self.store.partial(self.download_key(source))
 
 
 @dataclass(slots=True)
 class Filled:
-    """The result of writing a model into its folder, such as its tensors' hashes and its survey."""
+    """The information collected while writing a model into its folder, such as its tensor hashes."""
 
     # These are the tensor hashes, if they were computed while writing.
     hashes: Mapping[str, str] = field(default_factory=dict)
-    survey: Survey | None = None  # Only an unconverted GGUF can have a survey.
+    # These are the results of inspecting the model in llama.cpp. Only an unconverted GGUF can have them.
+    survey: Survey | None = None
     # This is set if the weights are spread across the room instead of stored in the folder.
     spread: SpreadDownload | None = None
     flushed: Collection[str] = ()  # These files are already flushed to disk.
@@ -84,7 +85,8 @@ class Source(ABC):
     tag: str = ""  # This selects one of the GGUFs at ``place``.
     quantised: bool = False  # If this is true, a GGUF is stored without conversion.
     mixture: str = ""  # If this is set, the checkpoint is quantised to this scheme, such as Q4_K_M.
-    origin: Provenance = field(default_factory=Provenance)  # This is recorded in the manifest.
+    # The manifest records this information about the model's origin, for later updates.
+    origin: Provenance = field(default_factory=Provenance)
     projector: Path | None = None  # This is the vision projector's path, if it is not next to the GGUF.
     # These are the hashes that another program recorded for local files.
     hashes: Mapping[Path, str] = field(default_factory=dict)
@@ -124,29 +126,32 @@ class Source(ABC):
         return None, self
 
     def opened(self, _context: PullContext, /) -> Source:
-        """Return the source with the connection that the rest of the pull shares."""
+        """Return a copy of this source with an open connection, if it needs one, for use in the rest of the pull."""
         return self
 
     def resolved(self, _context: PullContext, /) -> Source | None:
-        """Return the source under its full name, if that must be looked up at the source; else None."""
+        """Return this source with its full model name looked up remotely, or None if no lookup is needed."""
         return None
 
     def newer_than(self, _held: StoredModel, _context: PullContext, /) -> Source | None:
-        """Return the opened source of a newer version of a stored model, if there is one."""
+        """Check for a newer version of a stored model, and return an opened source for it, or None if there is none."""
         return None
 
     def complete(self, _held: StoredModel, _layers: LayerRange | None, _context: PullContext, /) -> StoredModel | None:
-        """Add the missing tensors of some layers (None: all) to a stored model. Returns None if it must be pulled whole."""
+        """Fetch a stored model's missing tensors for the given layers, or for all layers if none are given.
+
+        Returns the updated model, or None if the whole model must be pulled again.
+        """
         return None
 
     # --- making a new model -------------------------------------------------------------------------------------------
 
     def is_embedder_checkpoint(self) -> bool:
-        """Return whether the weights are an embedder's checkpoint."""
+        """Return whether the weights are the safetensors checkpoint of an embedding model or reranker."""
         return False
 
     def has_hubs_hashes(self) -> bool:
-        """Return whether the weights are local files that `fill` compares with the hub's hashes."""
+        """Return whether the weights are local files with known Hugging Face hashes, which `fill` will verify."""
         return False
 
     def local_files(self) -> Iterable[Path]:
@@ -161,8 +166,8 @@ class Source(ABC):
     def fill(self, folder: Path, scratch: Path, settle: Settle, context: PullContext, /) -> Filled:
         """Write the model into the empty ``folder``.
 
-        Implementations write the small files, call ``settle``, and then write the weights. The folder ``scratch``
-        exists until the model is installed.
+        Implementations write the config and tokenizer files, call ``settle``, and then write the weights. The temporary
+        folder ``scratch`` exists until the model is installed.
         """
 
     def files_beside(self, _context: PullContext, /) -> FilesBeside | None:
@@ -203,12 +208,13 @@ class FilesBeside(Protocol):
         """Return a GGUF's metadata and list of tensors, without transferring the rest."""
 
     def copy(self, name: str, target: Path) -> None:
-        """Copy a file to ``target``, checked against its stated hash."""
+        """Copy a file to ``target``, verifying its hash if one is known."""
 
     def open(self, name: str, scratch: Path, select: SelectTensors, /) -> Gguf:
-        """Open a GGUF so that the selected tensors can be read as long as ``scratch`` exists.
+        """Open a GGUF so that the tensors chosen by ``select`` can be read as long as ``scratch`` exists.
 
-        The model's own file is checked by `Source.fill`. Any other is checked here, unless only a part of it is transferred.
+        `Source.fill` verifies the main model file. This method verifies any other file, unless only part of that file
+        is transferred.
         """
 
 

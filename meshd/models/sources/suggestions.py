@@ -9,6 +9,7 @@ from typing import Final
 from meshd import user_text
 from meshd.models.catalog import CATALOG, CatalogEntry, family_of, sizes_of
 
+# Error messages use this text to list the accepted ways to name a model.
 NAME_FORMS: Final = (
     "give a name that `meshd run` offers, org/name or org/name:Q4_K_M of the hub, a folder, or a .gguf file"
 )

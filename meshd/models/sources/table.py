@@ -28,7 +28,7 @@ from meshd.models.sources.suggestions import NAME_FORMS, suggestion
 from meshd.models.storage.own_files import SOURCE_FILE
 
 SOURCES: Final[tuple[type[Source], ...]] = (GgufFileSource, FolderSource, HubSource)
-"""The kinds of source, in the order in which they are asked to recognise a name."""
+"""The source types, in the order in which they are tried when a model name is parsed."""
 
 # These sections of the Hugging Face site do not contain models.
 _NON_MODEL_SECTIONS: Final = ("datasets", "spaces", "collections", "papers", "blog", "docs")

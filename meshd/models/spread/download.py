@@ -48,11 +48,14 @@ from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, LayerRange, NodeId
 
 KEEPER_TIMEOUT_S = 90.0  # The pull waits this long for a node to respond again, for example after a reboot.
+# A request to an unresponsive node is retried after this delay.
 PAUSE_S = 1.0
+# A node that is recording reference outputs is polled for progress at this interval.
 _POLL_S: Final = 0.1
 _MAX_ASSIGNMENT_ROUNDS: Final = 5  # One pull assigns layers to nodes at most this many times.
 _MAX_CONCURRENT_REQUESTS: Final = 16
-_COPIES: Final = 3  # Installing needs space for this many copies of the small files and the qspec.
+# Installing needs disk space for this many copies of the model's metadata files and reference outputs (qspec).
+_COPIES: Final = 3
 
 _Result = TypeVar("_Result")
 
@@ -97,7 +100,10 @@ class KeeperRoom(Protocol):
 
 
 class SpreadDownload:
-    """The download of ``model``, whose small files are in its folder and whose digest is not known yet."""
+    """A download that distributes the layers of ``model`` across the room's devices.
+
+    The model's config and tokenizer are already in its folder, but its digest is not known yet.
+    """
 
     def __init__(
         self,
@@ -108,7 +114,7 @@ class SpreadDownload:
         tell: Progress,
         warn: Callable[[str], None],
     ) -> None:
-        assert model.folder is not None  # noqa: S101 - it is no rehearsal model
+        assert model.folder is not None  # noqa: S101 - only synthetic test models have no folder
         self._room = room
         self._model = model
         self._folder = model.folder
@@ -127,7 +133,10 @@ class SpreadDownload:
         return self._in_rounds(self._download)
 
     def record(self) -> None:
-        """Have the nodes record the qspec, and save it in the model's folder. The manifest must already exist."""
+        """Have the nodes record the model's reference outputs (qspec), and save them in the model's folder.
+
+        The manifest must already exist.
+        """
 
         def record() -> None:
             if not self._shares:
@@ -178,7 +187,7 @@ class SpreadDownload:
                 raise KeeperFailed(f"{self._names[node]}: {error.message}") from error
             time.sleep(PAUSE_S)
 
-    # --- shares -------------------------------------------------------------------------------------------------------
+    # --- assigning layers to nodes ------------------------------------------------------------------------------------
 
     def _choose_shares(self) -> None:
         self._names = self._room.nodes()
@@ -231,7 +240,10 @@ class SpreadDownload:
     # --- the qspec ----------------------------------------------------------------------------------------------------
 
     def _record(self) -> None:
-        """Have each node in turn record the qspec for its layers, passing the partial file on through the local folder."""
+        """Have each node in turn record the reference outputs (qspec) for its layers.
+
+        The unfinished file is relayed from each node to the next through the local folder.
+        """
         folder = self._folder
         spec = self._model.spec
         draft = folder / TEMPORARY_QSPEC_FILE

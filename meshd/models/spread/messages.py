@@ -18,12 +18,16 @@ from meshd.models.storage.own_files import LAYER_FILE
 from meshd.models.storage.shard import COMPANIONS
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
 
+# A pull sends these messages to this HTTP path on its local node.
 ROUTE: Final = "/admin/keep"
+# One message carries at most this much file data.
 PIECE_BYTES: Final = 4 << 20
 MESSAGE_CAP_BYTES: Final = PIECE_BYTES + (64 << 10)
+# These are the model's metadata files, which each node receives besides its layers.
 SMALL_FILES: Final = (*COMPANIONS, QSPEC_FILE, INDEX_FILE, MANIFEST_FILE)
 
 _QSPEC_TEMPORARY_PATTERN: Final = rf"\.{re.escape(QSPEC_FILE)}\.(new|new\.notes|[0-9]{{1,6}})"
+# This matches every file name that a request may use.
 _FILES: Final = "|".join([*map(re.escape, SMALL_FILES), LAYER_FILE.pattern, _QSPEC_TEMPORARY_PATTERN])
 _File = Annotated[str, Meta(pattern=rf"\A({_FILES})\Z")]  # Only known file names are allowed, never a path.
 _Size = Annotated[int, Meta(ge=0, lt=1 << 60)]
@@ -51,7 +55,10 @@ class ShareRequest(_Request, frozen=True):
 
 
 class AskShare(ShareRequest, frozen=True):
-    """Requests a node's `ShareState`, and stops any qspec recording that an earlier pull left running."""
+    """Requests a node's free space and download progress (`ShareState`).
+
+    The node also stops any recording of reference outputs that an earlier pull left running.
+    """
 
 
 class WritePiece(ShareRequest, frozen=True):
@@ -71,7 +78,10 @@ class ReadPiece(ShareRequest, frozen=True):
 
 
 class RecordShare(ShareRequest, frozen=True):
-    """Asks a node to verify ``layers`` and record their part of the qspec. The pull polls until `TurnState` is done."""
+    """Asks a node to verify ``layers`` and record their reference outputs (qspec).
+
+    The pull repeats this request until the response (`TurnState`) reports completion.
+    """
 
     layers: LayerRange
 
@@ -88,7 +98,10 @@ class DiscardShare(ShareRequest, frozen=True):
 
 
 class ListModel(_Request, frozen=True):
-    """Asks a node to add the model to the model list as pulled. No device has all of it, so none would report it."""
+    """Asks a node to add the pulled model to the room's model list.
+
+    No device stores the whole model, so no device would report it otherwise.
+    """
 
     digest: _Digest
 
@@ -98,7 +111,10 @@ class DeleteDownload(_Request, frozen=True):
 
 
 class Evict(Struct, frozen=True, tag=True):
-    """Asks a node to delete spares until the given number of bytes fits on its disk. Answered by `Evicted`."""
+    """Asks a node to delete layers stored only for failover (spares) until ``needed_bytes`` fit on its disk.
+
+    The response is `Evicted`.
+    """
 
     needed_bytes: _Size
 
@@ -135,7 +151,7 @@ class SharePiece(Struct, frozen=True):
 
 
 class TurnState(Struct, frozen=True):
-    """A node's progress in recording the qspec for its layers."""
+    """A node's progress in recording the reference outputs (qspec) for its layers."""
 
     progress: Annotated[float, Meta(ge=0, le=1)]
     done: bool

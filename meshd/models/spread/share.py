@@ -38,7 +38,7 @@ class KeptShare:
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[Path]:
-        """Yield the share's folder, which is protected from deletion inside this block."""
+        """Yield the folder with this device's part of the download, and protect it from deletion while the block runs."""
         with self._store.downloads.running(self._key, self._name) as folder, disk_errors(self._store.root):
             yield folder
 

@@ -33,6 +33,7 @@ from meshd.models.storage.own_files import BACKUP_FILE, MODEL_FOLDER, own_names
 
 _SMALL_FILE_SUFFIXES: Final = (".json", ".jinja", ".txt")
 _LOCK_WAIT_S: Final = 60.0
+# At most this many bytes are read for a backup's table of contents in a quick check.
 _TABLE_CAP_BYTES: Final = 4 << 20
 
 
@@ -55,9 +56,10 @@ class _Backup:
 
 
 def back_up(folder: Path, known_qspec: str = "") -> None:
-    """Write the backup of a folder that is known to be intact.
+    """Back up the metadata files and weight headers of a model folder that is known to be intact.
 
-    ``known_qspec`` is the qspec's hash, if that file is unchanged. Raises OSError.
+    ``known_qspec`` is the hash of the reference outputs (qspec) if they are unchanged, which saves rehashing them.
+    Raises OSError.
     """
     table, packed = _Table({}, {}), io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
@@ -92,7 +94,7 @@ def differs(folder: Path, names: Iterable[str]) -> bool:
 
 
 def qspec_sha256(folder: Path) -> str:
-    """Return the qspec's hash as recorded in the backup, or "". Raises OSError."""
+    """Return the hash that the backup records for the model's reference outputs (qspec), or "". Raises OSError."""
     backup = _open(folder)
     return backup.table.files.get(QSPEC_FILE, "") if backup else ""
 
@@ -120,9 +122,9 @@ def restore(folder: Path, *, lost_weights: bool = False, qspec: bool = True) -> 
 
 @contextlib.contextmanager
 def changing(folder: Path) -> Iterator[None]:
-    """Lock a model's files for a change, and renew their backup afterwards.
+    """Lock a model's files for a change, and update their backup afterwards.
 
-    Add or replace files of a model inside this block, or the next check undoes the change.
+    Files must be added or replaced inside this block. Otherwise the next integrity check reverts the change.
     """
     # A folder that is still being built is private, and needs no lock.
     is_installed = MODEL_FOLDER.fullmatch(folder.name) is not None
@@ -169,7 +171,7 @@ def _restore(folder: Path, lost_weights: bool, qspec: bool) -> list[repair_log.R
 
 
 def _renew(folder: Path) -> list[repair_log.RepairEvent]:
-    """Replace a missing or damaged backup, unless the model's own small files are damaged too."""
+    """Recreate a missing or damaged backup, unless the model's config or tokenizer is damaged too."""
     try:
         verify_small_files(folder)
     except ModelRefused:
@@ -180,7 +182,7 @@ def _renew(folder: Path) -> list[repair_log.RepairEvent]:
 
 
 def _open(folder: Path) -> _Backup | None:
-    """Read a folder's backup; None if there is none, or a damaged one."""
+    """Read a model folder's backup, or return None if it is missing or damaged."""
     stated = table = packed = b""
     with (
         contextlib.suppress(FileNotFoundError),
@@ -204,7 +206,7 @@ def _open(folder: Path) -> _Backup | None:
 
 
 def _wrong(folder: Path, backup: _Backup, lost_weights: bool, qspec: bool) -> list[str]:
-    """Return the names of the files that differ from the backup. A missing qspec does not count."""
+    """Return the names of the files that differ from the backup. Missing reference outputs (qspec) are not reported."""
     wrong = []
     for name in (*backup.table.files, *backup.table.sizes):
         if name == QSPEC_FILE and not qspec:
@@ -225,7 +227,7 @@ def _wrong(folder: Path, backup: _Backup, lost_weights: bool, qspec: bool) -> li
 
 
 def _is_complete(folder: Path, backup: _Backup) -> bool:
-    """Return whether the backup is up to date: no file was added, and the qspec was not deleted."""
+    """Return whether the backup is up to date: no file was added, and the reference outputs (qspec) were not deleted."""
     covered = set(_covered(folder))
     return set(backup.table.files) <= covered <= {*backup.table.files, *backup.table.sizes}
 

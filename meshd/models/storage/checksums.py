@@ -44,7 +44,7 @@ class Sha256WithChecksum:
 
 
 def read_checksums(folder: Path) -> dict[str, str]:
-    """Return the checksum for each SHA-256 that has one. A later line corrects an earlier one."""
+    """Return the saved fast checksums, keyed by tensor SHA-256. Later lines in the file override earlier ones."""
     try:
         lines = (folder / CHECKSUMS_FILE).read_text("ascii", errors="replace").splitlines()
     except OSError:
@@ -53,7 +53,7 @@ def read_checksums(folder: Path) -> dict[str, str]:
 
 
 def copy_checksums(source: Path, target: Path, sha256s: Iterable[str]) -> None:
-    """Add the checksums that the folder ``source`` has for ``sha256s`` to those of ``target``."""
+    """Copy the fast checksums of the tensors with the hashes ``sha256s`` from the folder ``source`` to ``target``."""
     known = read_checksums(source)
     _append(target, {sha256: known[sha256] for sha256 in sha256s if sha256 in known})
 

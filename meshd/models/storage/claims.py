@@ -26,12 +26,13 @@ from meshd.system.machine import this_machine
 FOREIGN_CLAIM_TTL_S: Final = 24 * 3600.0
 STALE_LOCK_S: Final = 20.0  # Another machine that holds a lock for this long is assumed to have crashed.
 _LOCK_WAIT_S: Final = 30.0
+# This matches a claim file's name, and captures the host id and boot id of the machine that created it.
 _CLAIM: Final = re.compile(r"\..+\.(?P<host>[0-9a-f]{8})-(?P<boot>[0-9a-f]{8})-[0-9a-f]{8}\.claim")
 
 
 @contextlib.contextmanager
 def claimed(path: Path) -> Iterator[None]:
-    """Claim ``path``, which need not exist yet, inside this block."""
+    """Mark ``path``, which need not exist yet, as in use by this process while the block runs."""
     machine = this_machine()
     claim = path.with_name(f".{path.name}.{machine.host}-{machine.boot}-{secrets.token_hex(4)}.claim")
     try:
@@ -48,7 +49,11 @@ def claims_on(path: Path) -> list[Path]:
 
 
 def is_in_use(path: Path, maker: int) -> bool:
-    """Return whether a live process claims ``path``. Earlier versions write no claims, so the fallback is the PID ``maker``."""
+    """Return whether a running process has marked ``path`` as in use.
+
+    Earlier versions write no claim files. If there are none, this checks whether the process with the PID ``maker`` is
+    running.
+    """
     claims = claims_on(path)
     return any(map(is_live, claims)) if claims else system.is_running(maker)
 

@@ -24,6 +24,7 @@ from meshd.models.storage.store_folder import StoreFolder
 from meshd.system.deletion import delete_own, entries, is_real_file, is_real_folder, size_of
 from meshd.vocabulary import MB
 
+# The download id shown to users has this many characters.
 _ID_CHARS: Final = 12
 _LOCK_WAIT_S: Final = 600.0  # A download waits this long for a deletion to finish.
 
@@ -105,7 +106,10 @@ class PartialDownloads:
                 self._delete_if_empty(folder)
 
     def finish(self, key: str) -> None:
-        """Delete a download's leftover files when `running` exits. If another node is still using them, it deletes them."""
+        """Schedule a download's leftover files for deletion when the `running` block exits.
+
+        If another node is still using the files, that node deletes them instead.
+        """
         folder = self.path(key)
         if self._lock(folder).is_held():
             self._finished.add(folder)

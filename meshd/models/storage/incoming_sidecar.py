@@ -20,7 +20,10 @@ from meshd.system.open_files import OpenFiles
 
 
 class IncomingSidecar:
-    """A sidecar file being received for the model in ``folder``. Received data stays on disk, so a transfer can resume."""
+    """An optional model file (sidecar) that is being received for the model in ``folder``.
+
+    Received data stays on disk, so an interrupted transfer can resume.
+    """
 
     def __init__(self, store: ModelStore, folder: Path, sidecar: Sidecar) -> None:
         with disk_errors(folder):
@@ -43,7 +46,7 @@ class IncomingSidecar:
         return [WantedTensor(self._part.name, self._record.size_bytes, self._record.size_bytes - self.lacking_bytes)]
 
     def write(self, name: str, offset: int, data: bytes) -> bool:
-        """Append bytes to the file; True once it is complete and verified. The last bytes install the file."""
+        """Append bytes to the file. After the last bytes, verify and install the file, and return True."""
         with disk_errors(self._folder):
             self._files.write(self._part, offset, data)
             if offset + len(data) < self._record.size_bytes:

@@ -1,4 +1,7 @@
-"""Adds a sidecar to an installed model without changing its digest. Blocks, and may raise StoreFull or StateError."""
+"""Adds an optional file (sidecar), such as a vision projector, to an installed model without changing its digest.
+
+The function blocks, and may raise StoreFull or StateError.
+"""
 
 from __future__ import annotations
 

@@ -21,7 +21,9 @@ from meshd.status.coverage import missing
 from meshd.system.deletion import entries, is_real_file, size_of
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
+# This is the unit of ``st_blocks``.
 _BLOCK_BYTES: Final = 512
+# This much disk space is set aside for the headers of a model's layer files.
 _HEADERS_BYTES: Final = MB
 
 
@@ -38,7 +40,10 @@ def held_layers(folder: Path) -> tuple[LayerRange, ...]:
 
 
 def disk_budget(folder: Path, spec: ModelSpec) -> int | None:
-    """Return the most bytes of a model's weights that fit on its disk, as ``spec`` counts them; None if all fit."""
+    """Return how many bytes of a model's weights fit on the disk, or None if the whole model fits.
+
+    Sizes are those in ``spec``, and layers that are already stored are included.
+    """
     whole_bytes = spec.stored_bytes(spec.whole)
     with disk_errors(folder):
         free_bytes = _free_bytes(folder)
@@ -77,7 +82,7 @@ def files_of_all(folder: Path, ranges: Iterable[LayerRange]) -> set[str]:
 
 
 def _free_bytes(folder: Path) -> int:
-    """Return the disk space that is free for a model's weights. A fetch has its own copy of the small files."""
+    """Return the disk space available for a model's weights, less the copy of its config and tokenizer that a fetch makes."""
     return max(usable_bytes(folder) - size_of(folder / name for name in COMPANIONS) - _HEADERS_BYTES, 0)
 
 

@@ -33,17 +33,20 @@ from meshd.models.storage.repair_log import LOG_FILE
 from meshd.system.deletion import entries, is_real_file, is_real_folder
 
 BACKUP_FILE: Final = "meshd-backup.zip"
-# The source is kept out of the manifest, because a local path is meaningless to the peers that receive it.
+# This file records where a model was pulled from. That is kept out of the manifest, because a local path is meaningless
+# to the peers that receive the manifest.
 SOURCE_FILE: Final = "meshd-source.json"
+# This file records why a model failed its first test run (trial run).
 VERDICT_FILE: Final = "meshd-failed-trial"
+# This file records the model names and process id of a partial download.
 DOWNLOAD_FILE: Final = "meshd-download.json"
 MODEL_FOLDER: Final = re.compile(r"m-[0-9a-f]{32}")
 DOWNLOAD_FOLDER: Final = re.compile(r"[0-9a-f]{24}")
 SLICE_FILE: Final = re.compile(r"slice-[0-9a-f-]+\.gguf")
 """Matches a GGUF copy of some layers made for llama.cpp. Earlier versions kept these, but now only a fallback creates them."""
-# This matches the marker files of `spare_files.py`.
+# This matches the marker of a layer file that is stored only for failover (see `spare_files.py`).
 SPARE_MARK: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors\.spare")
-# This matches the marker files of `eviction/notices.py`.
+# This matches the marker of a layer file that is about to be evicted (see `eviction/notices.py`).
 NOTICE: Final = re.compile(r"((?:embedding|layer-\d{5}|tail)\.safetensors)\.[0-9a-f]{16}\.notice")
 
 _STANDARD_MODEL_FILES: Final = frozenset(
@@ -53,16 +56,20 @@ _STANDARD_MODEL_FILES: Final = frozenset(
 LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
 # This matches a temporary file, and captures the name of the file that it will replace.
 _TEMPORARY_FILE: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes|\.lock)?")
+# This matches the names of the partial and progress files that a download creates.
 _UNFINISHED: Final = re.compile(
     r".+\.(gguf|safetensors|json|jinja|txt|model)\.(part|rest|done|notes|lock)|done|\.?progress\.json(\.\d+)?"
     r"|(embedding|layer-\d{5}|tail)\.new|model-\d+-of-\d+\.safetensors|tokenizer\.model"
 )
-# These scratch files get their names from the model's source.
+# This matches the scratch files in a temporary folder, which are named after files or tensors of the model's source.
 _SCRATCH: Final = re.compile(r".+\.(gguf|safetensors|weight)|shared-\d+")
 _VERSION_FOLDER: Final = re.compile(r"[0-9a-f]{16}")  # A download has one such folder per version of a remote file.
+# This matches an import record, a file that holds the digest of a model imported from local files.
 _RECEIPT: Final = re.compile(r"imported-[0-9a-f]{24}")
 _RECEIPT_CAP_BYTES: Final = 64
+# This file lists the remote files that were downloaded into a folder.
 _FETCHED_FILE: Final = "meshd-fetched.txt"
+# This matches a temporary folder's name, which includes its creator's PID and, except in earlier versions, a checksum.
 _TEMPORARY: Final = re.compile(r"((?:new|old)-(\d+)-[0-9a-z_]{8})([0-9a-f]{8})?")
 
 
@@ -84,7 +91,7 @@ def folder_of_receipt(path: Path) -> str:
 
 
 def spare_mark(path: Path) -> Path:
-    """Return the path of the marker file that flags a layer file as a spare."""
+    """Return the path of the marker that flags a layer file as stored only for failover (a spare)."""
     return path.with_name(f"{path.name}.spare")
 
 
@@ -158,7 +165,7 @@ def version_folders(folder: Path) -> list[Path]:
 
 
 def of_download(folder: Path) -> list[Path]:
-    """Return the paths that meshd made in a download's folder, and last the folder itself."""
+    """Return the paths that meshd created in a download's folder, followed by the folder itself."""
     if not is_real_folder(folder):
         return []
     found: list[Path] = []
@@ -194,7 +201,7 @@ def temporary_path(root: Path, kind: str) -> Path:
 
 
 def make_temporary(root: Path, kind: str) -> Path:
-    """Make a folder at a `temporary_path`."""
+    """Create a uniquely named temporary folder in the store at ``root``, and return its path."""
     folder = temporary_path(root, kind)
     folder.mkdir()
     return folder

@@ -51,7 +51,7 @@ class Registry:
         self.draft = root / ".registry.json.meshd-new"
 
     def read(self) -> dict[str, str]:
-        """Return the folder of each name. Only folders that this store could have made are accepted."""
+        """Return the folder name for each model name, ignoring entries that are not valid model folder names."""
         return {name: entry.folder for name, entry in self.entries().items()}
 
     def entries(self) -> dict[str, RegistryEntry]:
@@ -69,7 +69,7 @@ class Registry:
         return {name: entry.folder for name, entry in _entries_of(document).items()}
 
     def removed_names(self) -> list[str]:
-        """Return the deleted names that are another spelling of a remaining name, as ``poet`` is of ``Poet``."""
+        """Return the deleted model names that could be confused with an existing one, such as ``poet`` and ``Poet``."""
         names = (self._document() or {}).get("removed")
         return list(map(str, names)) if isinstance(names, list) else []
 
@@ -79,12 +79,15 @@ class Registry:
         return set(filter(MODEL_FOLDER.fullmatch, map(str, folders))) if isinstance(folders, list) else set()
 
     def forget_deleted(self) -> None:
-        """Remove deleted folders from `dropped`, so that a sweep does not delete one that the user copies back."""
+        """Remove the folders that no longer exist from the list of folders awaiting deletion (`dropped`).
+
+        Otherwise the next cleanup would delete such a folder if the user copied it back.
+        """
         if not all(is_model_folder(self._root / folder) for folder in self.dropped()):
             self.write(self.read())
 
     def adopt(self, folders: Iterable[str]) -> None:
-        """Register unnamed model folders under the names in their manifests. A name that is taken stays as it is."""
+        """Register unnamed model folders under the names in their manifests, or under a fallback if that name is taken."""
         before = self.read()
         names = dict(before)
         for folder in sorted(folders):
@@ -200,9 +203,10 @@ def _entries_of(document: dict[str, Any]) -> dict[str, RegistryEntry]:
 
 
 def _checksum(folders: dict[str, str]) -> str:
-    """Return a hash of the registry's entries.
+    """Return a checksum of the registry's entries.
 
-    Without it, one wrong bit in a folder's name would make a sweep delete that model. Earlier versions write none.
+    Without it, one flipped bit in a folder's name would make the store's cleanup delete that model. Earlier versions
+    write no checksum.
     """
     return hashlib.sha256(json.dumps(folders, sort_keys=True).encode()).hexdigest()
 

@@ -16,7 +16,9 @@ from pathlib import Path
 from typing import Final, Literal
 
 LOG_FILE: Final = "meshd-repairs.jsonl"
+# The log is cleared once it exceeds this size.
 _CAP_BYTES: Final = 1 << 20
+# A message names at most this many damaged tensors or files.
 _NAMES_SHOWN: Final = 3
 
 Outcome = Literal["damaged", "repairing", "repaired", "unrepaired", "discarded"]

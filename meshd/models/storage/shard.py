@@ -1,12 +1,14 @@
 """Receives a shard (the part of a model that a node needs) tensor by tensor, and installs it.
 
-The caller supplies the bytes. A tensor is trusted only if its SHA-256 matches the manifest, and the manifest only if it has the
-requested digest. It is hashed as it arrives, and read back only for its fast checksum. Blocking; one receiver per store.
+The caller supplies the bytes. A tensor is trusted only if its SHA-256 matches the manifest, and the manifest only if it
+has the requested digest. Each tensor is hashed as it arrives, and is read back only to verify its fast checksum. These
+functions block, and each store has one receiver.
 
-Layout: one file per layer, one for the embedding, and one for norm and head. Each is complete or absent, and the index lists them
-all. More layers only add files, so mapped bytes never change. A file damaged by a failing disk or power cut counts as absent and
-is fetched again. Tensors are written in offset order. Progress is saved every few megabytes, so a transfer can resume. Errors:
-ModelRefused naming the tensor, StoreFull, StateError.
+There is one file per layer, one for the embedding, and one for the final norm and output head. Each file is either
+complete or absent, and the index lists them all. Fetching more layers only adds files, so memory-mapped bytes never
+change. A file damaged by a failing disk or power cut counts as absent and is fetched again. Tensors are written in
+offset order. Progress is saved every few megabytes, so a transfer can resume. Functions raise ModelRefused, naming the
+tensor, StoreFull or StateError.
 """
 
 from __future__ import annotations
@@ -57,19 +59,24 @@ from meshd.system.open_files import OpenFiles
 from meshd.vocabulary import LayerRange
 
 COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
-"""Files transferred whole, along with the manifest. The qspec is too large for that."""
+"""The config and tokenizer files, which are transferred whole along with the manifest.
+
+The file of reference outputs (qspec) is too large to be handled in the same way.
+"""
 
 COMPANION_CAP_BYTES: Final = QSPEC_CAP_BYTES
+# Progress is saved each time this many bytes have been received.
 _SAVE_PROGRESS_BYTES: Final = 32 << 20
 _FEW_TENSORS: Final = 256  # With more tensors than this, the progress file is no longer rewritten after each one.
-# Another node that shares this store may hold the install lock while it hashes its download.
+# This is the timeout for the install lock. It is long, because another node that shares this store may hold the lock
+# while it hashes its download.
 _INSTALL_WAIT_S: Final = 3600.0
 _PROGRESS_FILE: Final = "progress.json"
 
 
 @dataclass(frozen=True, slots=True)
 class WantedTensor:
-    """A tensor of the shard: bytes ``[have_bytes, size_bytes)`` are still to come, in order."""
+    """A tensor that is not fully received. Its bytes ``[have_bytes, size_bytes)`` must still be fetched, in order."""
 
     name: str
     size_bytes: int
@@ -77,7 +84,10 @@ class WantedTensor:
 
 
 def shard_key(digest: str) -> str:
-    """Return the key of a shard's download. Hold `PartialDownloads.running` on it while an `IncomingShard` receives."""
+    """Return the key that identifies a model's shard download in the store.
+
+    Callers must hold `PartialDownloads.running` for this key while they write to an `IncomingShard`.
+    """
     return f"digest {digest}"
 
 
@@ -148,7 +158,7 @@ class IncomingShard:
         return self._anatomy.names(layers) if layers is not None else []
 
     def wanted(self, layers: LayerRange | None) -> list[WantedTensor]:
-        """Return the tensors still to fetch for ``layers``, which neither the store nor an earlier transfer has whole."""
+        """Return the tensors of ``layers`` that are neither in the store nor fully received yet."""
         stored = self._stored_names()
         files = {self._tensors[name].file for name in self.names(layers) if name not in stored}
         return [
@@ -162,11 +172,14 @@ class IncomingShard:
         return sum(item.size_bytes - item.have_bytes for item in self.wanted(layers))
 
     def require_space(self, layers: LayerRange) -> None:
-        """Raise StoreFull when what is still wanted does not fit on the disk."""
+        """Raise StoreFull if the missing tensors of ``layers`` do not fit on the disk."""
         self._store.require_space(self.lacking_bytes(layers))
 
     def write(self, name: str, offset: int, data: bytes) -> bool:
-        """Append bytes to a tensor; True once it is complete and verified. A hash mismatch restarts the tensor."""
+        """Append bytes to a tensor, and return whether it is now complete and verified.
+
+        On a hash mismatch, the tensor's progress is reset and ModelRefused is raised.
+        """
         tensor = self._tensors.get(name)
         if tensor is None:
             raise ModelRefused(f"{self.manifest.spec.name} has no tensor {name[:200]!r}")
@@ -208,8 +221,8 @@ class IncomingShard:
     ) -> StoredModel:
         """Install the files of ``layers`` in the store, alongside any existing layers of this model.
 
-        If ``layers`` is None, only the files that an entry node needs are installed. If the model is new to the store,
-        the file ``qspec`` is moved into it, and must be on the same disk.
+        If ``layers`` is None, only the metadata files needed to accept requests are installed. ``qspec`` is a file of
+        reference outputs on the same disk, which is moved into the model's folder if the model is new to the store.
         """
         model = self.install_part(name, layers, progress, qspec)
         self._finish()
@@ -393,7 +406,7 @@ class IncomingShard:
             self._unnoted_bytes = 0
 
     def _forget(self, files: Iterable[str]) -> None:
-        """Drop the progress of ``files``, and of all others that the store has by now."""
+        """Discard the saved progress of ``files``, and of any other files that are now in the store."""
         stored = self._stored_names()
         with self._changing, disk_errors(self._store.root):
             gone = {*files, *(self._tensors[name].file for name in stored if name in self._have)}
@@ -426,7 +439,7 @@ class TensorRepair:
         return [WantedTensor(tensor.name, tensor.size_bytes, 0) for tensor in self._tensors.values()]
 
     def write(self, name: str, offset: int, data: bytes) -> bool:
-        """Write the next bytes of a damaged tensor; True once it is complete and verified."""
+        """Write the next bytes of a damaged tensor, and return whether it is now complete and verified."""
         tensor = self._tensors[name]
         if offset + len(data) > tensor.size_bytes:
             raise ModelRefused(f"tensor {name!r} came with more than its {tensor.size_bytes} bytes")

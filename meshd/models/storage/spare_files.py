@@ -1,4 +1,4 @@
-"""Tracks the layer files that were fetched only as spares, and so may be evicted to free disk space.
+"""Tracks the layer files that were fetched only for failover (spares), and so may be evicted to free disk space.
 
 Each has an empty marker file next to it, created before the download. Existing files are never marked, and a file loses
 its marker when it is pulled or loaded into memory. All calls block, and may raise ModelRefused, StoreFull or
@@ -21,7 +21,7 @@ from meshd.vocabulary import LayerRange
 
 
 def mark_spare(folder: Path, layers: LayerRange) -> None:
-    """Mark as spares the files of ``layers`` that are not in the folder yet."""
+    """Mark the files of ``layers`` that are not downloaded yet as needed only for failover (spares)."""
     with disk_errors(folder):
         model = open_folder(folder)
         absent = set(model.anatomy.names(layers)) - model.checkpoint.tensors.keys()
@@ -41,13 +41,13 @@ def unmark_spare(folder: Path, layers: LayerRange) -> None:
 
 
 def spare_bytes(folder: Path) -> int:
-    """Return the size of the files that are marked as spares."""
+    """Return the total size in bytes of the layer files that are stored only for failover (spares)."""
     with disk_errors(folder):
         return size_of(_marked(folder))
 
 
 def stored(folder: Path, in_use: Iterable[LayerRange] = ()) -> list[LayerFile]:
-    """Return the spare files that are on the disk, flagging those that the layers ``in_use`` need."""
+    """Return the layer files stored only for failover (spares). Those needed by the ranges ``in_use`` are flagged."""
     with disk_errors(folder):
         paths = [path for path in _marked(folder) if is_real_file(path)]
         needed = files_of_all(folder, in_use) if paths else ()
@@ -55,7 +55,7 @@ def stored(folder: Path, in_use: Iterable[LayerRange] = ()) -> list[LayerFile]:
 
 
 def spare_layers(folder: Path) -> int:
-    """Return the number of layers that are stored only as spares."""
+    """Return the number of layers that are stored only for failover (spares)."""
     return sum(file.path.name.startswith("layer-") for file in stored(folder))
 
 

@@ -69,7 +69,9 @@ from meshd.system.deletion import delete_own, entries, is_real_file, size_of
 from meshd.system.full_disk import is_full
 from meshd.vocabulary import MB, Q8, ModelSpec, Stride, is_model_name, stored_name
 
-SLICE_FILES: Final = "slice-*.gguf"  # This is the glob form of `own_files.SLICE_FILE`.
+# This glob matches the GGUF copies of layer ranges that were made for llama.cpp (see `own_files.SLICE_FILE`).
+SLICE_FILES: Final = "slice-*.gguf"
+# This matches the marker file of a model that is being served, and captures the PID and the model's folder.
 _MARKER: Final = re.compile(r"served-(\d+)-(m-[0-9a-f]{32})")
 
 
@@ -84,7 +86,7 @@ class StoredModel:
 
     @property
     def qspec(self) -> Path:
-        """Return the path of the model's qspec, which need not exist."""
+        """The path of the model's file of reference outputs (qspec), which need not exist."""
         return self.path / QSPEC_FILE
 
     @property
@@ -98,7 +100,7 @@ class StoredModel:
 
     @property
     def stride(self) -> Stride:
-        """Return the alignment of the layers at which a stage of this model may begin. Raises ModelRefused."""
+        """The allowed shard boundaries, as a step size or as explicit layer numbers. Raises ModelRefused."""
         return stride_of(facts.values) if (facts := self._gguf_facts()) else 1
 
     @property
@@ -113,7 +115,8 @@ class StoredModel:
         shapes = {name: record.shape for name, record in self.manifest.tensors.items()}
         spec = with_experts(with_session_memory(self.spec, facts), experts_in(self.spec, facts.values, shapes))
         table = shapes.get(f"{TABLE}.weight")
-        # For other models the table counts as memory, to match how earlier releases plan.
+        # The per-layer embedding table is planned as staying on disk only if the model has a `Division`. Otherwise it
+        # counts as memory, as it does in earlier releases.
         if table is None or division_of(facts.values) is None:
             return spec
         return with_table(spec, math.prod(table))
@@ -366,7 +369,7 @@ class ModelStore:
         return {name for download in self.downloads.all() for name in (*download.names, download.id)}
 
     def removed_names(self) -> list[str]:
-        """Return the deleted names that are another spelling of a remaining name, as ``poet`` is of ``Poet``."""
+        """Return the deleted model names that could be confused with an existing one, such as ``poet`` and ``Poet``."""
         return self._registry.removed_names()
 
     def _unregister(self, names: list[str], registry: dict[str, str], but: Collection[str] = ()) -> int:
@@ -385,7 +388,8 @@ class ModelStore:
         except OSError as error:
             if not is_full(error):
                 raise
-            # The files go first to free space. A crash here leaves a damaged model, which can be removed again.
+            # The files are deleted first, to free space for the registry. A crash here leaves a damaged model, which
+            # can be removed again.
             self._discard(files)
             self._registry.write(staying, ambiguous, even_if_full=True)
         self._discard(files)
@@ -491,7 +495,7 @@ class ModelStore:
                 system.flush(entry)
 
     def change_form(self, digest: str, other: Manifest) -> None:
-        """Switch a stored model to the form, shardable or not, of another manifest with its digest (see `take_form`)."""
+        """Make a stored model shardable or unshardable, to match the manifest ``other`` (see `take_form`)."""
         folder = self.root / f"m-{digest}"
         with self._changing():
             with backup.changing(folder):
@@ -500,7 +504,7 @@ class ModelStore:
             os.utime(self.root)  # Daemons watch this timestamp to detect changes to the store.
 
     def retain(self, folder: Path) -> None:
-        """Keep a model's folder for this process, even if a pull gives its name to another model."""
+        """Protect a model's folder from deletion while this process uses it, even if its name is given to another model."""
         self.folder.make()
         with disk_errors(self.root):
             self._retained.setdefault(folder, contextlib.ExitStack()).enter_context(claimed(self._marker(folder)))
@@ -535,7 +539,7 @@ class ModelStore:
         return found
 
     def add_qspec(self, model: StoredModel, qspec: Path) -> None:
-        """Move a qspec from a `new_folder` into an installed model, by atomic rename."""
+        """Atomically move a file of reference outputs (qspec) from a temporary folder into an installed model."""
         with disk_errors(self.root):
             system.flush(qspec)  # Flushing before taking the lock avoids blocking other processes.
         with disk_errors(self.root), backup.changing(model.path):
@@ -544,12 +548,15 @@ class ModelStore:
 
     @contextlib.contextmanager
     def qspec_draft(self, spec: ModelSpec) -> Iterator[Path]:
-        """Yield the temporary path for recording a model's qspec. It is stable, so that recording can resume."""
+        """Yield the temporary path for recording a model's reference outputs (qspec).
+
+        The path is always the same for a model, so an interrupted recording can resume.
+        """
         with self.downloads.running(_recording_key(spec), spec.name):
             yield self.partial(_recording_key(spec)) / TEMPORARY_QSPEC_FILE
 
     def finish_qspec_draft(self, spec: ModelSpec) -> None:
-        """Schedule a qspec recording's leftover files for deletion when `qspec_draft` exits."""
+        """Schedule the files left from recording reference outputs for deletion when the `qspec_draft` block exits."""
         self.downloads.finish(_recording_key(spec))
 
     def partial(self, key: str) -> Path:
@@ -592,8 +599,11 @@ class ModelStore:
             return shutil.disk_usage(self.root).free
 
     def sweep(self) -> None:
-        """Crash recovery: restore models caught between two renames, and remove dead processes' folders and deleted models.
-        Runs at daemon start and before each pull."""
+        """Clean up the store after a crash. This runs at daemon start and before each pull.
+
+        It restores models whose replacement was interrupted, and removes deleted models and the temporary folders of
+        processes that have exited.
+        """
         with disk_errors(self.root):
             is_new = not self.folder.exists() and not any(map(own_files.maker_of, self.root.glob("new-*")))
             # The folder may be the mount point of a disk that is not mounted yet.
@@ -611,7 +621,7 @@ class ModelStore:
             self.downloads.sweep()
 
     def name_strays(self) -> None:
-        """Register the model folders that have lost their names, without waiting for a sweep.
+        """Register the model folders that are missing from the registry, without a full cleanup (`sweep`).
 
         If there are none, nothing is written.
         """
@@ -644,7 +654,8 @@ class ModelStore:
         ``used`` is the set of registered folders. If it is None, all models are kept, since any may be in use.
         """
         if entry.name.startswith("old-") and own_files.maker_of(entry) is not None:
-            # Its creator held the lock that this process now holds, so it has exited even if its PID was reused.
+            # An old-* folder is only used under the registry lock. This process now holds that lock, so the folder's
+            # creator has exited, even if its PID was reused.
             self._put_back(entry, used)
         elif own_files.is_abandoned(entry):
             self._discard(own_files.of_temporary(entry))
@@ -657,7 +668,7 @@ class ModelStore:
             self._discard([entry])
 
     def _put_back(self, away: Path, used: set[str] | None) -> None:
-        """Finish or roll back an interrupted `_replace`."""
+        """Finish or roll back an interrupted replacement of a model folder. ``away`` holds the old folder."""
         for former in entries(away):
             folder = self.root / former.name
             # The manifest gives the folder's name, because earlier versions named it "model".
@@ -726,7 +737,7 @@ class ModelStore:
 
 
 def _versions_in(folder: Path) -> dict[str, tuple[int, int]]:
-    """Return the inode and the time of change of each file in a folder, which need not exist."""
+    """Return the inode and modification time of each file in a folder, which need not exist."""
     versions = {}
     for path in entries(folder.resolve()):
         with contextlib.suppress(OSError):
@@ -736,7 +747,7 @@ def _versions_in(folder: Path) -> dict[str, tuple[int, int]]:
 
 
 def remove_slices(folder: Path) -> None:
-    """Remove a model's slices (`own_files.SLICE_FILE`), except those that a process has locked."""
+    """Delete the GGUF copies of layer ranges (slices) in a model's folder, except those that a process has locked."""
     for path in folder.glob(SLICE_FILES):
         if own_files.SLICE_FILE.fullmatch(path.name) and is_real_file(path):
             with contextlib.suppress(OSError), open(path, "rb", opener=system.open_movable) as file:

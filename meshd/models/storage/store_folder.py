@@ -19,15 +19,18 @@ from meshd.errors import StateError, StoreMissing
 from meshd.models.storage.own_files import is_model_folder
 from meshd.system.mounts import vacant_mount_point
 
+# This empty file distinguishes a model store from an empty mount point.
 MARK_FILE: Final = ".meshd-store"
 REGISTRY_FILE: Final = "registry.json"
+# This subfolder of the state folder has a marker file for each store that the device has used.
 KNOWN_STORES_FOLDER: Final = "stores"
 
 
 class StoreFolder:
     """The store's folder ``root``, with checks that its disk is present.
 
-    The state folder ``state`` remembers that the store exists. Without it, only a broken link is noticed.
+    A marker in the state folder ``state`` records that the store exists. If ``state`` is None, a missing disk is
+    detected only through a dangling symlink.
     """
 
     def __init__(self, root: Path, state: Path | None = None) -> None:
@@ -130,7 +133,7 @@ class StoreFolder:
 def _broken_link(path: Path) -> Path | None:
     """Return the dangling symlink at or above ``path``, if there is one."""
     nearest = _nearest(path)
-    return None if os.path.exists(nearest) else nearest  # noqa: PTH110 - never raises
+    return None if os.path.exists(nearest) else nearest  # noqa: PTH110 - Path.exists can raise
 
 
 def _device_of(path: Path) -> int:
@@ -138,5 +141,8 @@ def _device_of(path: Path) -> int:
 
 
 def _nearest(path: Path) -> Path:
-    """Return the nearest existing path at or above ``path``, else the working folder: a Windows drive may be missing."""
+    """Return the nearest existing path at or above ``path``.
+
+    If there is none, as for a missing Windows drive, the working directory is returned.
+    """
     return next(filter(os.path.lexists, (path, *path.parents)), Path())

@@ -7,6 +7,7 @@ from typing import Final, TypeVar, TypeVarTuple
 
 import trio
 
+# At most this many store reads run concurrently.
 _THREADS: Final = 16
 _limiter: Final[trio.lowlevel.RunVar[trio.CapacityLimiter]] = trio.lowlevel.RunVar("store threads")
 _Arguments = TypeVarTuple("_Arguments")
@@ -14,9 +15,9 @@ _Result = TypeVar("_Result")
 
 
 async def in_store_thread(read: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
-    """Run the blocking ``read`` in a thread, and return its result.
+    """Run the blocking function ``read`` in a thread, and return its result.
 
-    A cancelled caller does not wait for it, and it takes none of trio's shared threads.
+    A cancelled caller does not wait for the thread, and the thread does not count against trio's default thread limit.
     """
     try:
         limiter = _limiter.get()

@@ -53,7 +53,7 @@ class TensorChecks:
         return damaged
 
     def read(self, tensor: TensorInfo, read: ReadPieces) -> Iterator[bytes]:
-        """Yield a tensor's bytes in pieces of whole rows, and check them as `passing` does."""
+        """Yield a tensor's bytes in chunks of whole rows, and raise WeightsDamaged at the end if they are corrupt."""
         row_bytes = max(1, tensor.shape[-1]) if tensor.shape else 1
         piece_bytes = max(1, _PIECE_BYTES // row_bytes) * row_bytes
         return self.passing(tensor, read(self._folder / tensor.file, tensor.start, tensor.size_bytes, piece_bytes))
@@ -87,7 +87,8 @@ class TensorChecks:
 class _QuickSha256:
     """A hasher that returns the manifest's SHA-256 if a tensor is intact, or else "".
 
-    It uses the fast checksum in ``checksums`` if there is one, and otherwise adds it.
+    If ``checksums`` has a fast checksum for the tensor, only that is computed. Otherwise the SHA-256 is computed too,
+    and the fast checksum is saved.
     """
 
     def __init__(self, folder: Path, manifest: Manifest, checksums: dict[str, str], tensor: TensorInfo) -> None:

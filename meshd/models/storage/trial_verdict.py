@@ -1,7 +1,7 @@
-"""Saves the verdict that a stored model has failed its trial run, so that a restarted node does not serve it again.
+"""Records that a stored model failed its first test run (trial run), so that a restarted node does not serve it.
 
-A verdict applies only to the files and the version of meshd that it was reached with. A new import, a repair or an upgrade
-therefore gets a new trial run. Blocking. Errors: OSError.
+The record applies only to the same files and the same meshd version. A new import, a repair or an upgrade therefore
+leads to a new trial run. These functions block, and may raise OSError.
 """
 
 from __future__ import annotations
@@ -23,19 +23,22 @@ class _Verdict(msgspec.Struct):
 
 
 def stamp_of(model: StoredModel) -> str:
-    """Return a text that changes when the config or the weights of a complete model are written again."""
+    """Return a fingerprint that changes when meshd's version changes or the model's config or weights are rewritten."""
     names = sorted({"config.json", *(tensor.file for tensor in model.open().checkpoint.tensors.values())})
     times = [(model.path / name).stat().st_mtime_ns for name in names]
     return hashlib.sha256(ascii([__version__, names, times]).encode()).hexdigest()
 
 
 def exists(folder: Path) -> bool:
-    """Return whether the model in ``folder`` has failed a trial run, even if that verdict no longer applies."""
+    """Return whether a failed test run (trial run) is recorded in ``folder``, even if the record is outdated."""
     return (folder / VERDICT_FILE).is_file()
 
 
 def read(folder: Path, stamp: str) -> str:
-    """Return why the files with this stamp failed their trial run, or "". A damaged verdict counts as none."""
+    """Return the recorded reason why the model failed its test run (trial run).
+
+    Returns "" if the record is missing, corrupt, or for files with a fingerprint other than ``stamp``.
+    """
     try:
         verdict = msgspec.json.decode((folder / VERDICT_FILE).read_bytes(), type=_Verdict)
     except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
@@ -44,12 +47,12 @@ def read(folder: Path, stamp: str) -> str:
 
 
 def save(folder: Path, stamp: str, reason: str) -> None:
-    """Save why the files with this stamp failed their trial run."""
+    """Record why the model failed its test run (trial run). ``stamp`` is the fingerprint of its files."""
     (folder / VERDICT_FILE).write_bytes(msgspec.json.encode(_Verdict(stamp, reason)))
     system.flush(folder / VERDICT_FILE)
 
 
 def clear(folder: Path) -> None:
-    """Delete the verdict on a model that has since passed a trial run."""
+    """Delete the failure record of a model that has since passed its test run (trial run)."""
     if exists(folder):
         delete_own(folder, [folder / VERDICT_FILE])

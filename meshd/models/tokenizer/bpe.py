@@ -1,7 +1,8 @@
 """Loads a ``tokenizer.json`` with a third of the memory that `Tokenizer.from_str` takes.
 
-That function holds several copies of a BPE model's merges while it parses them: 450 MB for Gemma's, of which 75 MB stay in use.
-Here it gets the file without them, and the merges are handed over a few at a time. The result is the same tokenizer.
+That function holds several copies of a BPE model's merges while it parses them: 450 MB for Gemma, of which 75 MB stay
+in use. This module loads the file without its merges, and then passes them to ``tokenizers`` in small batches. The
+resulting tokenizer is the same.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from tokenizers import Tokenizer, models
 
 from meshd import system
 
+# These settings in ``tokenizer.json`` are passed to the BPE model's constructor.
 _OPTIONS: Final = (
     "dropout",
     "unk_token",
@@ -26,11 +28,15 @@ _OPTIONS: Final = (
     "byte_fallback",
     "ignore_merges",
 )
+# This decodes a JSON object's keys, and leaves its values unparsed.
 _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _MERGES: Final = msgspec.json.Decoder(list[tuple[str, str] | str])
+# These match the comma after a merge, which is stored either as a pair or as one string.
 _AFTER_PAIR: Final = re.compile(rb"(?<=\]),")
 _AFTER_LINE: Final = re.compile(rb'(?<="),')
-_BATCH_BYTES: Final = 4096  # Decoding more merges at once would trigger garbage collection.
+# Merges are decoded in batches of about this size, because larger batches would trigger garbage collection.
+_BATCH_BYTES: Final = 4096
+# At most this many commas are tried as the end of a batch.
 _MAX_SPLIT_ATTEMPTS: Final = 64
 
 

@@ -18,11 +18,12 @@ class InfillLayout(NamedTuple):
     suffix_first: bool = False
 
 
+# These are the fill-in-the-middle markers of the models whose prompts put the prefix before the suffix.
 _PREFIX_FIRST: Final = (
     ("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),  # Qwen, CodeGemma and Granite 4 use these.
     ("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),  # StarCoder and Granite use these.
     ("<fim-prefix>", "<fim-suffix>", "<fim-middle>"),  # SantaCoder uses these.
-    ("<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>"),  # noqa: RUF001  # DeepSeek spells them so
+    ("<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>"),  # noqa: RUF001  # DeepSeek uses full-width bars.
     ("▁<PRE>", "▁<SUF>", "▁<MID>"),  # Code Llama uses these.
     ("<PRE>", "<SUF>", "<MID>"),
     ("<|code_prefix|>", "<|code_suffix|>", "<|code_middle|>"),  # GLM 4.5 uses these.
@@ -35,6 +36,7 @@ INFILL_LAYOUTS: Final = (
     InfillLayout(("<[fim-suffix]>", "<[fim-prefix]>", "<[fim-middle]>"), suffix_first=True),  # Seed-Coder uses these.
 )
 
+# Code models use these tokens for padding, or to start another file or repository.
 _NEXT_FILE: Final = (
     *("<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]"),
     *("<|fim_repo|>", "<|repo_name|>", "<fim-repo>", "<REPO>", "<reponame>"),
@@ -47,9 +49,10 @@ _STOP_TOKENS: Final = (
     *("<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|ifm|im_end|>", "<|end|>", "<end_of_turn>", "<turn|>"),
     *("<|return|>", "<|call|>", "<|flush|>", "<|calls|>", "<|tool_response>", "<end_of_utterance>"),
     *("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<EOT>", "_<EOT>", "[EOT]", "[EOS]", "[e~["),
-    "<｜end▁of▁sentence｜>",  # noqa: RUF001  # as above
+    "<｜end▁of▁sentence｜>",  # noqa: RUF001  # DeepSeek uses full-width bars.
     *_NEXT_FILE,
 )
+# These are control tokens of Harmony, the chat format of GPT-OSS.
 _HARMONY: Final = ("<|channel|>", "<|message|>", "<|start|>", "<|constrain|>", "<|end|>")
 
 

@@ -1,8 +1,9 @@
 """Reads a model folder's ``tokenizer.json``, or builds it from legacy tokenizer files.
 
-Older checkpoints have ``vocab.json`` and ``merges.txt`` (byte-level BPE), or ``tokenizer.model`` (SentencePiece). Both are
-translated with the tables for GGUF files, whose metadata has the same facts. A vocabulary whose pre-tokenizer is not known is
-refused, as a similar one would give other ids for some prompts. Standard library only; errors: ModelRefused.
+Older checkpoints have ``vocab.json`` and ``merges.txt`` (byte-level BPE), or ``tokenizer.model`` (SentencePiece). Both
+formats are converted by the code for GGUF vocabularies, which hold the same information. A vocabulary with an unknown
+pre-tokenizer is rejected, because a similar pre-tokenizer would give different ids for some prompts. Importing this
+module needs only the standard library. Errors are raised as ModelRefused.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ _PRE_TOKENIZERS: Final[Mapping[str, str]] = {
 }
 """Maps a transformers tokenizer class to llama.cpp's name for its pre-tokenizer."""
 
+# This matches a token that combines a digit with another character.
 _JOINED_DIGIT: Final = re.compile(r".[0-9]|[0-9].")
 # For these generic classes, the architecture determines the pre-tokenizer.
 _ANY_CLASS: Final = ("", "PreTrainedTokenizer", "TokenizersBackend")
@@ -74,7 +76,7 @@ def tokenizer_fault(folder: Path) -> str | None:
         load_tokenizer(tokenizer_json(folder).encode())
     except ModelRefused as error:
         return error.message
-    except Exception as error:  # noqa: BLE001  the library raises bare Exception for anything it cannot read
+    except Exception as error:  # noqa: BLE001 - `tokenizers` raises a plain Exception for anything it cannot read
         return f"{TOKENIZER_FILE}: {error}"
     return None
 

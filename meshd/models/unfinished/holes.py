@@ -20,23 +20,34 @@ from typing import Final, Protocol
 HOLE_BYTES: Final = 4096  # The smallest hole is one disk page. Torrent blocks are 16 kB.
 # This many zeros at a tensor's edge may be part of a hole that continues in the adjacent tensor.
 _STUB_BYTES: Final = 64
-_PROBE_STEP: Final = 509  # The step is odd, because every other byte of an upcast value may be zero.
+# A quick check for zeros samples one byte in this many. The step is odd, because every other byte of an upcast value
+# may be zero.
+_PROBE_STEP: Final = 509
+# This is added to the row size to decide how much data around a run of zeros is examined.
 _MIN_CONTEXT_BYTES: Final = 256
 _BLOCK_WEIGHTS: Final = 32  # Quantisation blocks and hidden sizes are multiples of this.
+# Up to this many zero weights, in whole blocks, are accepted at the edge of a quantised row.
 _MAX_BLOCK_WEIGHTS: Final = 256
+# A norm's trailing zeros count as padding only if its width is a multiple of this.
 _PADDED_TO: Final = 128
+# Such padding must have fewer values than this.
 _MAX_PADDING: Final = 512
-_MARGIN: Final = 4  # A misaligned run of zeros must be this many times longer than any run in the surrounding rows.
+# A misaligned run of zeros counts as missing data only if it is this many times longer than any run in the surrounding
+# rows.
+_MARGIN: Final = 4
 
 ALLOW_ZEROS_HINT: Final = "If those zeros are real, pull it with --allow-zeros"
 
 _NOT_ZERO: Final = re.compile(rb"[^\0]")
+# This matches the tensors that are never all zeros in a valid model.
 _ESSENTIAL_TENSOR: Final = re.compile(r"(token_embd|output|output_norm|lm_head|(.+\.)?embed_tokens|(.+\.)?wte)\.weight")
+# These match the names of norm weights, MoE expert tensors and a layer's output projections.
 _NORM: Final = re.compile(r".*(norm|ln_[12f])\.weight")
 _EXPERT: Final = re.compile(r"experts?\.|_exps|_shexp")
 _OUTPUT: Final = re.compile(r"\.(o_proj|out_proj|down_proj|c_proj|wo|w2|attn_output|ffn_down|ssm_out)\.")
-# Position embeddings are exempt, because half a row can legitimately be sin(0).
+# This matches position embeddings. They may have misaligned zeros, because half a row can legitimately be sin(0).
 _POSITIONS: Final = re.compile(r"pos(itions?)?[_.]")
+# This matches a tensor name's prefix up to and including the layer number.
 _LAYER: Final = re.compile(r".*?\.[0-9]+\.")
 
 
@@ -143,7 +154,10 @@ def _is_few_blocks(zero_bytes: int, row_bytes: int, columns: int) -> bool:
 
 
 def _zero_runs(data: bytes, *, is_first: bool, is_last: bool) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each run of zeros that may be a hole, or the part of one that lies in this tensor."""
+    """Yield the start and end of each run of zeros that may be missing data from an unfinished download.
+
+    Shorter runs count at a tensor's edges, because they may continue in the adjacent tensor.
+    """
     if is_first and data.startswith(bytes(_STUB_BYTES)):
         yield 0, _end_of_zeros(data, 0)
     if is_last and data.endswith(bytes(_STUB_BYTES)):

@@ -17,15 +17,17 @@ from meshd.models.gguf.reader import Gguf, GgufTensor, gguf_parts, open_gguf
 from meshd.models.source_watch import SourceWatch
 from meshd.models.unfinished.holes import HOLE_BYTES, HoleSearch, unfinished, unfinished_tensor
 
-_TEXT_HOLE_BYTES: Final = 16  # No text has this many consecutive zero bytes, although UTF-16 has single ones.
+# A text file with this many consecutive zero bytes is treated as incomplete. Valid UTF-16 has isolated zero bytes.
+_TEXT_HOLE_BYTES: Final = 16
 _TOKEN_TYPE_BYTES: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
 class _SearchedTensor(GgufTensor):
-    """A tensor that is searched for holes as it is read.
+    """A tensor that is scanned for the zero-filled gaps of an unfinished download while it is read.
 
-    Its file is checked for changes after the read, so that a resumable import never saves bytes of another version as finished.
+    After the read, its file is checked for changes, so that a resumable import never records data from another version
+    of the file as finished.
     """
 
     search: HoleSearch | None

@@ -96,7 +96,7 @@ class _Part:
                     if unwanted.is_set():
                         return
                     self._arrived.put(piece)
-        except Exception as error:  # noqa: BLE001  # the reader raises it
+        except Exception as error:  # noqa: BLE001  # The consuming thread re-raises the error.
             self._arrived.put(error)
         finally:
             self._arrived.put(None)

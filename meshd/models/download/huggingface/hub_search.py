@@ -130,7 +130,7 @@ def _ask(path: str, query: dict[str, Any], kind: type[T], endpoint: str | None =
     def get() -> None:
         try:
             answer.set_result(client.send(request))
-        except Exception as error:  # noqa: BLE001  the library lets its HTTP client's own errors through
+        except Exception as error:  # noqa: BLE001 - the error types depend on the HTTP client
             answer.set_exception(error)
 
     # The request runs in a thread, because the client's timeout covers neither DNS nor a response that trickles in.

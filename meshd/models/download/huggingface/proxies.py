@@ -57,7 +57,7 @@ def _use_named_certificates() -> None:
 
 def _named_certificates() -> ssl.SSLContext:
     """Return a TLS context that trusts the default CAs and those in environment variables such as ``PIP_CERT``."""
-    import certifi  # noqa: PLC0415  it comes with the hub's client
+    import certifi  # noqa: PLC0415 - certifi is installed with huggingface_hub
 
     context = ssl.create_default_context()
     places = {os.environ[name]: name for name in reversed(_CERT_VARIABLES) if os.environ.get(name)}
