@@ -1,11 +1,12 @@
-"""The `Engine` contract between a hop and the layers it runs.
+"""Defines `Engine`, the interface through which a pipeline stage runs its layers.
 
-The worker client (`inference/worker/client.py`), the hash engine and test fakes implement it interchangeably. All state of a
-session, its KV cache and the boundary log (the rows this stage sent downstream), is one object behind this interface: truncated
-and evicted together, under one budget.
+The worker client (`inference/worker/client.py`), the hash engine and test fakes all implement it. A session is one
+request's state on a stage: its KV cache and its boundary log (the hidden states that the stage sent downstream). The
+engine truncates and evicts both together, and counts them against one memory budget.
 
-Rows are bytes: for ``layers.start == 0`` int32 little-endian token ids, and behind them the rows of any pictures; else the
-residual in the model's dtype, row-major ``[n, hidden_size]``.
+A *row* is one token's input or output, and rows are passed as bytes. If the range starts at layer 0, the input is
+little-endian int32 token ids, followed by the embeddings of any images. Otherwise it is hidden states in the model's
+dtype, in row-major order with the shape ``[n, hidden_size]``.
 """
 
 from __future__ import annotations
@@ -29,10 +30,14 @@ from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 MAX_TOP: Final = 20  # This is the most alternatives (top logprobs) that are returned for one token.
 MAX_GRAMMAR_BYTES: Final = 512 << 10
+# A request may set a logit bias for at most this many tokens.
 MAX_BIASES: Final = 1024
 MAX_DRAFTS: Final = 8  # A draft head proposes at most this many tokens per step.
 UNREPEATABLE: Final = "gpu-"
-"""The prefix of an ``arith`` whose rounding depends on the batch and on weight placement, so failover is not bit-exact."""
+"""This prefix marks the arithmetic fingerprint (``arith``) of an engine whose results are not reproducible.
+
+Such an engine's rounding depends on the batch and on where the weights are placed, so a failover is not bit-exact.
+"""
 
 SessionName = Annotated[SessionId, Meta(min_length=1, max_length=64)]
 DraftCount = Annotated[int, Meta(ge=0, le=MAX_DRAFTS)]
@@ -72,7 +77,7 @@ class Sampling(Struct, frozen=True, array_like=True):
         return max(0, position - self.penalty_window) if self.penalty_window else prompt_len
 
     def counted(self, history: Sequence[int]) -> Sequence[int]:
-        """Return the end of ``history`` that the penalties count."""
+        """Return the most recent token ids in ``history``, to which the sampling penalties apply."""
         return history[-self.penalty_window :] if self.penalty_window else history
 
 
@@ -133,13 +138,14 @@ class Run(Packed, frozen=True):
     answers: Answers = ()
     spans: Spans = ()
     guessed: Position = 0  # This many trailing positions hold draft tokens, including those from earlier runs.
-    # This many tokens of the text are omitted from the session, as happens with a draft model. Sampling still counts
-    # their positions.
+    # This many tokens of the text were skipped and are not in the KV cache, as happens with a draft model. The sampler
+    # adds them to each position.
     left_out: Position = 0
-    # In the exit stage, these are the draft tokens in the emitted rows after the first.
+    # These are the ids of the draft tokens that the last stage verifies, one for each emitted row after the first.
     window: tuple[TokenId, ...] = ()
     drafts: DraftCount = 0  # The model's draft head, if it is loaded, should propose at least this many tokens.
-    # With a constraint, these are the ids before ``history`` that the penalties count.
+    # If there is a constraint, ``history`` holds only the response. These are the last ids of the prompt, to which the
+    # sampling penalties also apply.
     prompt_tail: tuple[TokenId, ...] = ()
     marks: Marks = ()
 
@@ -181,7 +187,10 @@ class Opening(Packed, frozen=True):
             raise ValueError("ids: not a whole number of int32")
 
     def prefix(self, facts: tuple[str, ...], block: int) -> Prefix:
-        """Return the prefix to look up in the cache. ``facts`` name the model and the arithmetic."""
+        """Return the prompt prefix to look up in the prefix cache.
+
+        ``facts`` are strings that identify the model and the engine's arithmetic. They become part of the cache key.
+        """
         return prompt_prefix((*facts, str(self.layers), self.tenant), self.ids, block, self.answers)
 
 
@@ -199,7 +208,10 @@ class Computed(Struct, frozen=True):
     final: tuple[tuple[LayerRange, Position], ...] = ()
 
     def prefixes(self, facts: tuple[str, ...], block: int) -> dict[LayerRange, Prefix]:
-        """Return the prefix to cache for each range. ``facts`` name the model and the arithmetic."""
+        """Return the token prefix under which each layer range's KV is stored in the prefix cache.
+
+        ``facts`` are strings that identify the model and the engine's arithmetic. They become part of the cache key.
+        """
         schedule = Schedule(self.prompt_len, self.answers)
         return {
             layers: Prefix((*facts, str(layers), self.tenant), self.ids, schedule, block).computed(final)
@@ -226,9 +238,10 @@ class Ran(Packed, frozen=True):
 
 
 class Export(Packed, frozen=True):
-    """Asks an engine to export a piece of a session's KV for a standby.
+    """Asks an engine to export a chunk of a session's KV cache, for replication to a standby node.
 
-    The piece covers ``part`` of its ``layers``, from position ``start`` towards ``end``, in about ``most_bytes``.
+    ``layers`` is the session's layer range, and ``part`` is the subrange to export. The chunk begins at position
+    ``start``, and stops at position ``end`` or when it has about ``most_bytes`` bytes.
     """
 
     KIND = "export"
@@ -275,11 +288,12 @@ class Exported(Packed, frozen=True):
 
 
 class BeginCopy(Packed, frozen=True):
-    """Asks a standby to start replicating a session's KV cache.
+    """Asks a standby node to create a replicated KV cache for a session.
 
-    The copy starts at position ``first``, or with the first ``shared`` positions of the existing copy ``base``. A copy
-    that is its own base is truncated there. A ``passing`` copy is only a buffer for a migrating session, and frees the
-    data that a `Restore` has consumed.
+    The new cache either starts empty at position ``first``, or reuses the first ``shared`` positions of the replicated
+    cache of the session ``base``. If ``base`` is this same session, its cache is truncated to ``shared`` positions. If
+    ``passing`` is set, the cache is only a buffer for a migrating session, and frees its data as a `Restore` consumes
+    it.
     """
 
     KIND = "begin_copy"
@@ -400,7 +414,8 @@ class EngineInfo:
     layer_ms_1: float = 0.0
     layer_ms_64: float = 0.0
     warnings: tuple[str, ...] = ()
-    row_exact: bool = False  # `worker.calls.messages.Loaded` explains this field.
+    # If set, a token's result is bit-identical in any batch (see `worker.calls.messages.Loaded`).
+    row_exact: bool = False
     layout: str = ""  # This identifies the KV replication format. It is empty if the engine cannot replicate.
     # This is the size of the recurrent state, which must be replicated in addition to the per-token KV.
     snapshot_bytes: int = 0
@@ -408,8 +423,8 @@ class EngineInfo:
     pools: bool = False  # If set, the engine holds an embedding model and implements `pooling.Pooling`.
     version: str = ""  # This is the version of the inference library.
     build: str = ""  # This lists the features of this device that the inference library uses.
-    kernels: str = ""  # `worker.calls.messages.Loaded` explains this field.
-    kv_type: str = "f16"  # `worker.calls.messages.WorkerConfig` explains this field.
+    kernels: str = ""  # This names the CPU kernels in use: one of meshd's sets, or llama.cpp's own.
+    kv_type: str = "f16"  # This is the data type in which the KV cache is stored.
     threads: int = 1  # The engine uses at most this many compute threads.
     kv_tokens: int = 0  # The KV budget holds this many tokens across all sessions. 0 means unknown.
     from_disk: bool = False  # If set, the weights stay on disk, and the timings include reading them.
@@ -447,14 +462,16 @@ class EngineHealth:
     sessions: Size = 0
     kv_used_bytes: Size = 0
     kv_total_bytes: Size = 0
-    kv_held_bytes: Size = 0  # Sessions, cached prompts and replicated KV caches occupy this much.
-    kv_kept_bytes: Size = 0  # Sessions and the cached chats that are likely to continue occupy this much.
-    kv_claimed_bytes: Size = 0  # The spares of this node must leave this much to the engine.
+    kv_held_bytes: Size = 0  # Sessions, cached prompts and replicated KV caches occupy this many bytes in total.
+    # Running sessions, and cached conversations that are likely to continue, occupy this many bytes.
+    kv_kept_bytes: Size = 0
+    # This many bytes are reserved for this engine. The node's spares (layers that run from disk) must not use them.
+    kv_claimed_bytes: Size = 0
     tokens_per_s: Amount = 0.0
     alive: bool = True
     reason: str = ""
     counters: dict[str, Size] = field(default_factory=dict)
-    draft_warning: str = ""  # This is the value of `Drafter.warning`.
+    draft_warning: str = ""  # This explains why the draft head is unavailable or ineffective, or is empty.
     # The device placement and the GPU warning come from the stage's `Offloading` interface.
     placement: tuple[DeviceShare, ...] = ()
     gpu_warning: str = ""
@@ -479,16 +496,26 @@ class Engine(Protocol):
         ...
 
     def submit(self, run: Run, settle: Settle) -> Withdraw:
-        """Start one step without spawning a task (saves 90 of 200 us a step, measured). `supervisor.compute` awaits it.
+        """Start one step, and report its outcome through the callback ``settle``.
 
-        ``settle`` is called once, later or before this returns, unless the run is withdrawn first. It gets the result or an
-        error: NeedRows(have) if the session ends before ``start``, Busy when there is no space, RangeNotHeld for layers that are
-        not loaded, BadTensor for rows of the wrong size or not finite, EngineFailed.
+        Not spawning a task saves a measured 90 of 200 us per step. `supervisor.compute` is the awaitable wrapper.
+
+        ``settle`` is called once, possibly before this method returns, unless the caller first cancels the run with the
+        returned function. It receives the result or one of these errors:
+
+        - NeedRows, if the session's KV cache ends before ``start``.
+        - Busy, if there is not enough memory.
+        - RangeNotHeld, if the layers are not loaded.
+        - BadTensor, if the input has the wrong size or is not finite.
+        - EngineFailed, if the engine has failed.
         """
         ...
 
     async def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:
-        """Return the rows ``[start, end)`` that this session's ``layers`` sent downstream. Raises NeedRows(have)."""
+        """Return the hidden states that the session's ``layers`` produced for the positions ``[start, end)``.
+
+        Raises NeedRows if the engine does not have all of them.
+        """
         ...
 
     async def open(self, opening: Opening) -> Reuse:
@@ -515,7 +542,7 @@ class Engine(Protocol):
         ...
 
     async def resized(self) -> None:
-        """Wait until the last `resize_kv` has taken effect, which is after the current pass, or until the engine has ended."""
+        """Wait until the last `resize_kv` takes effect after the current forward pass, or until the engine stops."""
         ...
 
     def limit_caches(self, space_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
@@ -543,7 +570,10 @@ class Engine(Protocol):
         ...
 
     async def begin_copy(self, ask: BeginCopy) -> int:
-        """Open a copy of a session's KV, and return the first position that it lacks. Raises Busy, RangeNotHeld."""
+        """Create a replicated KV cache for a session, and return the first position that it lacks.
+
+        Raises Busy or RangeNotHeld.
+        """
         ...
 
     async def mark_copy(self, ask: MarkCopy) -> Marks:
@@ -563,11 +593,14 @@ class Engine(Protocol):
         ...
 
     async def forward(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
-        """Compute the rows of positions 0..n without a session, and return the residual, also past the last layer."""
+        """Run ``n`` tokens through ``layers`` from position 0, without a session, and return their hidden states.
+
+        The output head is not applied, even if the range includes the last layer.
+        """
         ...
 
     async def lm_head(self, rows: bytes, n: int) -> bytes:
-        """Apply the final norm and the head to residual rows, and return float32 logits ``[n, vocab_size]``."""
+        """Apply the final norm and the output head to ``n`` hidden states, and return float32 logits ``[n, vocab_size]``."""
         ...
 
     async def aclose(self) -> None:
@@ -577,10 +610,10 @@ class Engine(Protocol):
 
 @runtime_checkable
 class Embedding(Protocol):
-    """Stateless entry into the model for the tensor API, offered by an engine that holds layer 0."""
+    """Stateless access to the token embeddings, for the tensor API. An engine that holds layer 0 provides it."""
 
     async def embed(self, rows: bytes, n: int) -> bytes:
-        """Return the residual that enters layer 0 for these ids (int32 little-endian)."""
+        """Return the embeddings, which are the input of layer 0, for ``n`` little-endian int32 token ids."""
         ...
 
     async def forward_embedded(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
@@ -593,7 +626,7 @@ class Pairing(Protocol):
     """Tensor parallelism: a leader engine offloads part of each matrix multiplication to a partner replica."""
 
     async def be_partner(self, ask: BePartner) -> PartnerPort:
-        """Become a partner. Raises Busy."""
+        """Start listening for a tensor-parallel leader, and return the port. Raises Busy."""
         ...
 
     async def borrow(self, ask: Borrow) -> Borrowed:
@@ -601,7 +634,7 @@ class Pairing(Protocol):
         ...
 
     async def borrowed(self) -> Borrowed:
-        """Keep the pairing alive; call it every second or so."""
+        """Keep the tensor-parallel pairing alive and return its status. Call this about once a second."""
         ...
 
     def end_borrow(self) -> None:
@@ -618,10 +651,10 @@ _FLOAT_BYTES: Final = 4
 
 
 def is_repeatable(arith: str) -> bool:
-    """Whether an engine of this arithmetic gives the same bits when it computes rows again."""
+    """Whether an engine with the arithmetic fingerprint ``arith`` gives bit-identical results when it recomputes tokens."""
     return not arith.startswith(UNREPEATABLE)
 
 
 def max_logit_rows(vocab_size: int) -> int:
-    """Return the most rows of logits per response; at least 1."""
+    """Return the maximum number of tokens whose logits fit in one response, which is at least 1."""
     return max(1, MAX_LOGITS_BYTES // (_FLOAT_BYTES * vocab_size))

@@ -22,7 +22,8 @@ from meshd.models.dtypes import DTYPES
 from meshd.vocabulary import MB, ModelSpec
 
 _BASELINE_VOCAB_SIZE: Final = 49_152  # ``runtime_mb`` was measured with a vocabulary of this size.
-# This measured cost covers two copies of the tokenizer, the grammar mask table and a few rows of logits.
+# Each vocabulary entry adds this many bytes of memory use. The measured value covers two copies of the tokenizer, the
+# grammar mask table and a few rows of logits.
 _BYTES_PER_ID: Final = 1100
 
 # This maps each backend in torch's version.py to its drivers' device files on Linux. WSL uses ``dxg``, and a Jetson
@@ -35,7 +36,7 @@ def _is_installed(package: str) -> bool:
     found = importlib.util.find_spec(package)
     if found is None or found.origin is None:  # A package without an origin is a folder that pip left behind.
         return False
-    if os.path.exists(unfinished_mark(package)):  # noqa: PTH110 - never raises
+    if os.path.exists(unfinished_mark(package)):  # noqa: PTH110  # Unlike Path.exists, this never raises.
         return False
     # The Python bindings may be installed without the shared library.
     return package != "llama_cpp" or library_folder() is not None

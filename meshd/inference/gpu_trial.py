@@ -1,4 +1,7 @@
-"""Parses the output of the processes that list and test GPUs, for the installer and the node. Standard library only."""
+"""Parses the output of the processes that list and test GPUs.
+
+Both the installer and the node use this module, so it imports no third-party packages.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +12,10 @@ from typing import Final
 
 from meshd.system.device import Gpu
 
-TRIAL_S: Final = 120.0  # The timeout is long because a driver compiles the kernels on first use.
+# A GPU test times out after this many seconds. The limit is long because a driver compiles the kernels on first use.
+TRIAL_S: Final = 120.0
 BUSY: Final = "busy"  # A GPU test prints this line if other programs were using the CPU.
+# The error message of a failed GPU process is truncated to this many characters.
 _MAX_CAUSE_CHARS: Final = 200
 _OUT_OF_MEMORY: Final = re.compile(
     r"out.?of.?(device|host)?.?memory(?!\?)"

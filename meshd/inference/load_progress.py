@@ -1,4 +1,4 @@
-"""Combines the progress of each phase of loading layers into one fraction from 0 to 1. Pure."""
+"""Combines the progress of each phase of loading layers into one fraction from 0 to 1. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from typing import Final
 
 from meshd.vocabulary import Loading
 
+# The overall progress has this value when the layers are loaded but not yet verified by peers.
 LOADED: Final = 0.95
-# Only the torch engine and a repair need "checking". Any other load checks the bytes as it reads them.
+# This maps each phase to the range of the overall progress that it covers. Only the torch engine and repairs have a
+# separate "checking" phase. Other loads verify the weights while reading them.
 _PHASE_RANGES: Final = {
     "fetching": (0.0, 0.4),
     "checking": (0.4, 0.45),

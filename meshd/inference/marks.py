@@ -1,8 +1,8 @@
-"""Cache breakpoints (marks): the prompt positions at which other conversations are likely to diverge. Pure.
+"""Chooses cache breakpoints (marks), which are prompt positions where other conversations are likely to diverge.
 
 Sliding-window and recurrent layers cannot roll back to an arbitrary token, so they keep a long-lived checkpoint at each
 breakpoint, as do replicated KV caches and the disk cache. A breakpoint is always at the start of a prefill block, so it
-does not affect the results, and a node may ignore it.
+does not affect the results, and a node may ignore it. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,11 +13,16 @@ from msgspec import Meta
 
 from meshd.links.codec import Position
 
-MARK_GRID: Final = 64  # This alignment is a multiple of every engine's prefill block size.
+# Breakpoints are rounded down to a multiple of this many tokens, which every engine's prefill block size divides.
+MARK_GRID: Final = 64
+# A session has at most this many cache breakpoints.
 MAX_MARKS: Final = 8
-FIRST_MARK: Final = 256  # A shorter prefix is cheap to prefill again, so it gets no breakpoint.
+# This is the earliest position of a breakpoint, because a shorter prefix is cheap to prefill again.
+FIRST_MARK: Final = 256
+# A long system prompt gets this many extra breakpoints shortly before its end.
 _EXTRA_BREAKPOINTS: Final = 3
-# A prompt that diverges between two extra breakpoints recomputes at most this fraction of the system prompt.
+# The extra breakpoints are at most this fraction of the system prompt's length apart, which bounds the recomputation
+# for a prompt that diverges between them.
 _BREAKPOINT_SPACING: Final = 0.028
 
 Marks = Annotated[tuple[Position, ...], Meta(max_length=MAX_MARKS)]

@@ -1,4 +1,4 @@
-"""The result of a prefix cache lookup, and the reasons for a cache miss. Pure."""
+"""Defines the result of a prefix cache lookup, and the reasons for a cache miss."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class EvictionCause(StrEnum):
 
 
 NO_CHECKPOINT: Final = "no_checkpoint"
-"""The miss reason for a state that is still cached but cannot roll back to where the prompt diverges."""
+"""This miss reason means that the KV state is still cached, but cannot roll back to where the new prompt diverges."""
 
 
 class Reuse(NamedTuple):

@@ -18,11 +18,13 @@ from meshd.vocabulary import LayerRange, ModelSpec
 REBALANCE_INTERVAL_S: Final = 0.5
 _LOADING_RESERVE_DIVISOR: Final = 4  # A quarter of the KV budget stays free for an engine that is still loading.
 _GROWTH_MARGIN_TOKENS: Final = 256  # A conversation can grow by this many tokens before its memory is adjusted.
-_TYPICAL_TOKENS: Final = 4096  # The KV pools also grow to this size for a conversation of 2,000 tokens.
+# Memory is planned for a typical KV pool of this many tokens. A conversation of 2,000 tokens already grows a pool to
+# this size.
+_TYPICAL_TOKENS: Final = 4096
 
 
 class ModelKv:
-    """The KV budget that the engine in ``served`` shares with the model's engines that run from the disk."""
+    """Divides a model's KV budget between its in-memory engine and its engines that run from disk."""
 
     def __init__(self, spec: ModelSpec, served: ServedModel) -> None:
         self._spec = spec
@@ -47,10 +49,10 @@ class ModelKv:
         return grant.kv_bytes
 
     def takeover_bytes(self, tokens: int) -> int:
-        """Return the bytes that this node needs to replicate ``tokens`` of KV cache and resume them on failover.
+        """Return the bytes that this node needs to hold a replicated KV cache of ``tokens`` tokens and resume it.
 
-        With spares, the KV is needed for both the spare layers and the node's own. A replica needs it twice, once for
-        the replicated cache and once for the session.
+        A node with spares (layers that run from disk) needs KV memory for both those layers and its own. Any other node
+        needs the memory twice, once for the replicated cache and once for the resumed session.
         """
         tokens = min(self._spec.context, tokens + -tokens % _GROWTH_MARGIN_TOKENS + _GROWTH_MARGIN_TOKENS)
         once_bytes = sum(kv_bytes_for(self._spec, engine.info.layers, tokens) for engine in self._served.engines)
@@ -58,13 +60,16 @@ class ModelKv:
         return int(MIN_POOL_GROWTH * once_bytes) + more_bytes
 
     def missed_share(self, layers: LayerRange) -> float:
-        """Return the fraction of the weights read per token in ``layers`` that will not fit beside a typical conversation."""
+        """Return the fraction of the weights in ``layers`` that each token must read from disk instead of memory.
+
+        The estimate assumes that a typical conversation's KV cache is in memory too.
+        """
         pass_bytes = RESERVED_ROWS * WORKING_ROWS * 4 * self._spec.hidden_size
         kept_bytes = self.kv_bytes_from_disk(layers) - self._cost(layers) - pass_bytes
         return missed_share(self._spec, layers, max(0, kept_bytes))
 
     async def share_with(self, engine: Engine) -> None:
-        """Share the KV budget with an engine that runs from the disk, until that engine ends."""
+        """Keep rebalancing the KV budget with ``engine``, which runs from disk, until that engine stops."""
         self._from_disk.append(engine)
         try:
             while engine.health().alive:

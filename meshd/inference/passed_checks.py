@@ -21,6 +21,7 @@ from typing import Final
 from meshd.system.deletion import delete_own, size_of
 from meshd.system.machine import this_machine
 
+# A passed check is remembered for this many seconds.
 VALID_S: Final = 7 * 24 * 3600.0
 _MARKER_FILE_NAME: Final = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
 
@@ -44,7 +45,10 @@ class PassedChecks:
         return None
 
     def add(self, *check: object, result: int | None = None, valid_s: float = VALID_S) -> None:
-        """Remember ``check`` with its ``result`` for ``valid_s``, and forget those that have expired."""
+        """Record that ``check`` has passed, with an optional ``result``, and delete expired records.
+
+        The new record is valid for ``valid_s`` seconds.
+        """
         with contextlib.suppress(OSError):
             self._folder.mkdir(exist_ok=True)
             mark = self._path(check)

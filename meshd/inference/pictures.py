@@ -1,9 +1,9 @@
-"""Images in a prompt: their token ids, their embeddings, and the spans that need special attention handling. Pure.
+"""Represents the images in a prompt: their token ids, embeddings, and spans that need special attention handling.
 
 An image consists of one or more *tiles* of embedding rows, which enter the first layer instead of token embeddings.
 Each row gets an id outside any vocabulary, derived from the image's hash. Code that compares ids, such as the prefix
 cache, therefore distinguishes images with no special handling. The entry node stores the rows with the ids, and appends
-them to the ids of each step that includes part of an image.
+them to the ids of each step that includes part of an image. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,11 +20,15 @@ from msgspec import Meta, Struct, structs
 from meshd.errors import CallerError
 from meshd.links.codec import Position, TokenId
 
+# Token ids from this value upwards stand for image embeddings.
 FIRST_PICTURE_ID: Final = 1 << 30
+# An image file from a client may have at most this size.
 MAX_FILE_BYTES: Final = 32 << 20
-MAX_PICTURE_BYTES: Final = 60 << 20  # An image's embeddings must fit in one message.
-MAX_TILE_ROWS: Final = 2048  # A tile and the text before it must fit in one step.
-MAX_SPANS: Final = 256  # The number of spans is limited because they are sent with every step.
+# An image's embeddings may take at most this many bytes, so that they fit in one message.
+MAX_PICTURE_BYTES: Final = 60 << 20
+# An image tile may have at most this many tokens, so that it fits in one step with the text before it.
+MAX_TILE_ROWS: Final = 2048
+MAX_SPANS: Final = 256  # A prompt may have at most this many image spans, because the list is sent with every step.
 
 
 class PictureSpan(Struct, frozen=True, array_like=True):
@@ -45,7 +49,7 @@ class PictureSpan(Struct, frozen=True, array_like=True):
 
 
 Spans = Annotated[tuple[PictureSpan, ...], Meta(max_length=MAX_SPANS)]
-"""A prompt's spans, in order."""
+"""The positions of the image tiles in a prompt that need special attention handling, in order."""
 
 
 class PictureLayout(Struct, frozen=True):
@@ -93,7 +97,7 @@ class Vision(Protocol):
 
     @property
     def sees(self) -> bool:
-        """Whether the model has a projector."""
+        """Whether the model has a vision projector, and so accepts images."""
         ...
 
     async def describe(self, tenant: str, data: bytes) -> Picture:
@@ -137,7 +141,7 @@ class PromptPictures:
 async def place_pictures(
     prompt: Sequence[int], pictures: Sequence[Picture], encode: Callable[[Picture], Awaitable[bytes]]
 ) -> PromptPictures:
-    """Find where each of ``pictures`` is in the prompt, and ``encode`` those that are there."""
+    """Locate the images ``pictures`` in the prompt, and compute the embeddings of those found by calling ``encode``."""
     ids, tiles, spans = tuple(prompt), list[Tile](), list[PictureSpan]()
     for picture in {each.ids: each for each in pictures}.values():
         first = picture.layout.tiles[0].start

@@ -1,6 +1,7 @@
-"""The contract of an engine that holds an embedder (`models/gguf/embedder.py`). Pure.
+"""The interface of an engine that runs an embedding or reranking model (`models/gguf/embedder.py`).
 
-Such an engine keeps no state, and never computes two calls together. So a call may be repeated on any replica.
+Such an engine keeps no state and never batches two calls together, so a call can be retried on any replica. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from msgspec import Meta, Struct
 from meshd.links.codec import MAX_POSITION, Packed, Position
 
 MAX_BATCH_INPUTS: Final = 64
+# Each value of an embedding is a float32 of this many bytes.
 VALUE_BYTES: Final = 4
 
 
@@ -50,16 +52,19 @@ class PoolInputs(Packed, frozen=True):
 
 @runtime_checkable
 class Pooling(Protocol):
-    """The interface of an `Engine` that holds an embedder (`EngineInfo.pools`). It offers nothing else."""
+    """The interface of an `Engine` that runs an embedding model (`EngineInfo.pools`). Such an engine cannot generate."""
 
     async def pool(self, ask: PoolInputs) -> bytes:
-        """Return the concatenated results as float32 little-endian. Raises BadTensor, ContextLengthExceeded, Busy."""
+        """Compute each input's embedding or score, and return them concatenated as little-endian float32.
+
+        Raises BadTensor, ContextLengthExceeded or Busy.
+        """
         ...
 
 
 @runtime_checkable
 class InputText(Protocol):
-    """The extra method of an embedder's `Text`, which tokenizes texts and pairs."""
+    """The additional interface of an embedding model's tokenizer, which tokenizes single texts and text pairs."""
 
     async def inputs(
         self, texts: Sequence[str], *, query: str | None, limit: int, truncate: bool, param: str, first: int

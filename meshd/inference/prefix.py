@@ -1,14 +1,14 @@
-"""The key of a prefix cache entry: the tokens that its KV was computed from, and how it was computed. Pure.
+"""Defines the key of a prefix cache entry: the tokens that its KV was computed from, and how it was computed.
 
 One `Prefix` can be reused for another up to the point where they diverge. Its ``facts`` hold the model digest, the
-layer range, the arithmetic and the tenant, so KV is never shared if any of these differs.
+layer range, the arithmetic and the tenant, so KV is never shared if any of these differs. This module does no I/O.
 
 A cached state is bit-identical to a recomputed one:
 
 * A position is reused only by a conversation that would compute it with the same kernels (`schedule.py`).
 * A prefill block is reused only as a whole, while a response can be reused up to any token.
 * Neither rule applies to a ``row_exact`` prefix, as with meshd's own kernels, which reuses every matching token.
-* This assumes that upstream stages share one arithmetic. In a mixed room their outputs may differ in the last bits.
+* This assumes that all upstream stages round identically. Otherwise their outputs may differ in the last bits.
 """
 
 from __future__ import annotations
@@ -19,16 +19,19 @@ from typing import Final
 from meshd.inference.schedule import ID_BYTES, Answers, Schedule, same_ids
 
 BLOCK_TOKENS: Final = 32  # Prefill blocks are aligned to multiples of this size.
-# The last few tokens of a prompt may open a reasoning block, which the chat template omits from the history.
+# This many tokens at the end of a prompt may differ in the chat's next turn. They may open a reasoning block, which the
+# chat template omits from the history.
 _REWRITTEN_TOKENS: Final = 4
-_MIN_SHARED_TOKENS: Final = 16  # A shorter match within a block is not worth copying the KV state.
+# A match that ends inside a prefill block is reused only if it has at least this many tokens. A shorter one is not
+# worth copying the KV state.
+_MIN_SHARED_TOKENS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """The first token ``ids`` (int32) of a conversation.
+    """A prefix cache key, which holds the leading token ``ids`` (int32) of a conversation.
 
-    ``facts`` holds the tenant and everything else that their KV depends on.
+    ``facts`` holds the tenant and everything else that the tokens' KV depends on.
     """
 
     facts: tuple[str, ...] = ()
@@ -73,5 +76,8 @@ def prompt_prefix(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS,
 
 
 def usable_tokens(ids: bytes) -> int:
-    """Return how many positions may come from the cache: all but the last, which samples the first token."""
+    """Return how many tokens of the prompt ``ids`` may come from the prefix cache.
+
+    The last token is excluded, because it must be computed to sample the first token of the response.
+    """
     return max(0, len(ids) // ID_BYTES - 1)

@@ -1,9 +1,10 @@
-"""The schedule of a conversation, which determines the kernels that compute each position. Pure.
+"""Determines whether each position of a conversation is computed with the prefill or the decode kernels.
 
-Engines prefill in blocks and decode row by row, and the two paths round differently. To let the next turn reuse a
-response's KV, earlier responses within a prompt are also computed row by row, whether or not they are cached. Blocks
-are aligned from position 0, and are split where a response begins or ends. A row's bits then depend only on the ids and
-the schedule, and the schedule depends only on the request (`text/turns.py`).
+Engines prefill in blocks and decode token by token, and the two paths round differently. To let the next turn reuse a
+response's KV, earlier responses within a prompt are also computed token by token, whether or not they are cached.
+Blocks are aligned from position 0, and are split where a response begins or ends. A token's exact result then depends
+only on the ids and this schedule, and the schedule depends only on the request (`text/turns.py`). This module does no
+I/O.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from msgspec import Meta
 
 from meshd.links.codec import MAX_POSITION, Position
 
+# A token id is an int32 of this many bytes.
 ID_BYTES: Final = 4
-# Response spans are sent with every step. Responses beyond this limit are prefilled in blocks.
+# A schedule lists at most this many earlier responses, because the list is sent with every step. Further responses are
+# prefilled like ordinary prompt text.
 MAX_ANSWERS: Final = 512
 
 Answers = Annotated[tuple[tuple[Position, Position], ...], Meta(max_length=MAX_ANSWERS)]
@@ -64,7 +67,7 @@ class Schedule:
 
 
 def same_ids(one: bytes, other: bytes) -> int:
-    """The length of the common prefix of two sequences of int32."""
+    """Return the number of leading token ids that two int32 buffers have in common."""
     low, high = 0, min(len(one), len(other)) // ID_BYTES
     while low < high:
         middle = (low + high + 1) // 2

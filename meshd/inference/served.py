@@ -36,21 +36,26 @@ class ServedModel:
     text: Text | None = None  # This is the model's tokenizer.
     engine: Engine | None = None  # The engine is set only while it is able to run.
     stage: StageState = OBSERVER
-    claim: Loading | None = None  # This node has claimed these layers in the election.
+    claim: Loading | None = None  # This node has announced to its peers that it will load these layers.
     changed: Signal[[]] = field(default_factory=Signal)
     copies: bool = False  # This enables KV replication (``--copies``).
     splits: bool = False  # If set, the node may run just some of a request's layers although it holds all of them.
     projector: str = ""  # This is the hash of the vision projector in the model's folder, once it has been verified.
     no_projector: str = ""  # This explains why the model's vision projector is missing on this node.
-    spares: dict[int, Engine] = field(default_factory=dict)  # The verified spares are keyed by generation.
+    # These are the verified spares (engines that run layers from disk), keyed by their generation number.
+    spares: dict[int, Engine] = field(default_factory=dict)
     spares_coming: tuple[LayerRange, ...] = ()
     spare_disk: SpareDisk | None = None
-    no_spare: str = ""  # `Offer` explains ``no_spare`` and ``stored``.
+    # This explains why the node has no spare. ``stored`` lists the layer ranges on its disk (see `Offer`).
+    no_spare: str = ""
     stored: tuple[LayerRange, ...] = ()
     # If set, a user has allowed layers that do not fit in memory to run from disk as spares.
     may_overflow: bool = False
-    has_lost_memory: bool = False  # If set, the room once held the model in memory, but now depends on its disks.
-    trial: float | None = None  # `Offer` explains ``trial`` and ``no_trial``.
+    # If set, the cluster once held the whole model in memory, but now has to run some layers from disk.
+    has_lost_memory: bool = False
+    # This is the progress of the trial run that records a new model's reference outputs. ``no_trial`` gives the reason
+    # if this node cannot do that run (see `Offer`).
+    trial: float | None = None
     no_trial: str = ""
 
     @property
@@ -76,23 +81,27 @@ class ServedModel:
 
     @property
     def engines(self) -> list[Engine]:
-        """The model's engines: the one in memory, then the spares."""
+        """The model's engines on this node: first the in-memory engine, then the spares that run from disk."""
         return [*([self.engine] if self.engine else []), *self.spares.values()]
 
     def engine_for(self, generation: int) -> Engine | None:
-        """Return the engine for a hop with this ``generation``, which is a spare or the in-memory engine.
+        """Return the engine that a route refers to by its ``generation`` number.
 
-        The in-memory engine may be newer than the generation that the hop names.
+        This is either a spare, which runs from disk, or the in-memory engine. The latter may have restarted since the
+        route was chosen, and so have a newer generation.
         """
         return self.spares.get(generation) if generation >= FIRST_SPARE else self.engine
 
     def engine_with(self, layers: LayerRange) -> Engine | None:
-        """The first of `engines` that has these layers."""
+        """Return the first engine that holds all of ``layers``, preferring the in-memory one, or None."""
         return next((engine for engine in self.engines if engine.info.layers.covers(layers)), None)
 
     @property
     def offered_projector(self) -> str:
-        """The vision projector that this node advertises (`Offer.projector`). Its memory is budgeted with layer 0."""
+        """The shortened hash of the vision projector that this node advertises, or "".
+
+        Only a node that holds layer 0 advertises it, because the projector's memory is budgeted with that layer.
+        """
         return self.projector[:16] if self.engine and self.engine.info.layers.start == 0 else ""
 
     def take_model(self, local: LocalModel) -> None:

@@ -1,11 +1,12 @@
-"""The engine supervisor: executes LOAD and DROP, and detects crashed or hung engines.
+"""The engine supervisor, which loads and drops layers and detects crashed or hung engines.
 
-Owns the serving engine and at most one standby. ``generation`` counts starts, so a verdict or step for an earlier engine never
-applies to the current one. The elector decides what to load and when, and gets the results through `StageObserver`.
+The supervisor owns the serving engine and at most one replacement. ``generation`` counts engine starts, so that a
+verification result or a step meant for an earlier engine never applies to the current one. The elector, which assigns
+layers to this node, decides what to load and when. It gets the results through `StageObserver`.
 
-The node survives a crash, and its layers are reloaded. A stuck worker still answers pings, so two minutes in one computation
-without progress also count as a crash (`link.Vitals.advance`). Reloads back off exponentially from 0.5 s to 30 s. A
-minute of uptime resets the backoff.
+The node survives an engine crash, and its layers are reloaded. A stuck worker still sends heartbeats, so two minutes in
+one computation without progress also count as a crash (`link.Vitals.advance`). Reloads back off exponentially from 0.5
+s to 30 s. A minute of uptime resets the backoff.
 """
 
 from __future__ import annotations
@@ -23,16 +24,17 @@ from meshd.vocabulary import LayerRange, Loading
 
 INITIAL_BACKOFF_S: Final = 0.5
 MAX_BACKOFF_S: Final = 30.0
+# The reload backoff resets once an engine has run for this long.
 BACKOFF_RESET_S: Final = 60.0
 WATCHDOG_INTERVAL_S: Final = 0.1
 HANG_TIMEOUT_S: Final = 120.0
 
 HandOver = Callable[[Engine, Engine | None], Awaitable[None]]
-"""Saves the sessions of an engine that is about to be dropped. The second engine, if any, takes its place."""
+"""A function that saves the sessions of an engine that is about to stop. Its second argument is the replacement, if any."""
 
 
 async def compute(engine: Engine, run: Run) -> Ran:
-    """Submit a run and wait for it. Raises the engine's error; cancelling withdraws the run."""
+    """Submit a run to ``engine``, and return its result or raise its error. Cancelling this call cancels the run."""
     results, answer = trio.open_memory_channel[Ran | MeshdError](1)
     withdraw = engine.submit(run, results.send_nowait)
     try:
@@ -54,7 +56,10 @@ class Loader(Protocol):
 
 
 class StageObserver(Protocol):
-    """Callbacks for the elector. They name the layers, because its decision may have changed in the meantime."""
+    """Callbacks that report load results to the elector, which decides which layers this node holds.
+
+    The callbacks name the layers concerned, because the elector's decision may have changed in the meantime.
+    """
 
     def progressed(self, progress: float) -> None: ...
 
@@ -98,6 +103,7 @@ class StageState:
     loading: Loading | None = None
 
 
+# This is the status of a node that holds no layers.
 OBSERVER: Final = StageState()
 
 
@@ -209,9 +215,10 @@ class EngineSupervisor:
             self._reports.loaded(layers)
 
     def _has(self, layers: LayerRange) -> bool:
-        """True if ``layers`` are loaded and only grow or shrink the served range, so they can serve at once.
+        """Whether ``layers`` can be served at once, without starting a new engine.
 
-        A shifted range would give up layers before they are dropped.
+        They must already be loaded, and must either contain the served range or lie within it. Switching to a shifted
+        range would stop serving some layers before they have been dropped.
         """
         if self.engine is None or self._layers is None:
             return False
@@ -281,7 +288,8 @@ class EngineSupervisor:
         if self._wanted is not None:
             self._loading = Loading(self._wanted, stage, round(min(max(share, 0.0), 1.0), 2))
             self._show()
-            # Other nodes disregard a claim on layers if its load progress stalls.
+            # Report some progress, because other nodes stop counting on this node for the layers if its load appears
+            # stalled.
             self._reports.progressed(max(overall(self._loading), 0.001))
 
     def _show(self) -> None:

@@ -1,7 +1,8 @@
-"""Tolerances for comparing a node's results with a qspec (the reference outputs). Pure.
+"""Computes the tolerances for comparing a node's results with a model's reference outputs (its qspec).
 
-The recorder measures the noise, and verification probes apply the resulting threshold, called the gate. Each row has
-one relative error. `election/admission/qspec.py` explains why medians are compared.
+The rounding noise is measured when the reference outputs are recorded. A *probe*, which is a test run that verifies a
+node, then applies the resulting error threshold, called the *gate*. Each token's output has one relative error.
+`election/admission/qspec.py` explains why medians are compared. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,25 +16,33 @@ from typing import Final
 
 from meshd.vocabulary import Q8, LayerRange
 
-PROMPTS: Final = 4  # Each probe runs this many prompts.
-COMPARED: Final = 4  # A probe compares the last prefill position and the three decode steps.
+PROMPTS: Final = 4  # Each verification of a node runs this many reference prompts.
+COMPARED: Final = 4  # This many outputs per prompt are compared: the last prefill position and the three decode steps.
+# This many tokens at the end of each reference prompt run as decode steps.
 STEPS: Final = 3
 OUTLIER_FACTOR: Final = 4.0  # A single prompt or position may exceed the error threshold by this factor.
-# On SmolLM2, correct layers stay within 1.4 times their noise, while Q4_K_M weights checked as Q8_0 exceed 3.1 times.
+# The error threshold is at most this multiple of the estimated noise. On SmolLM2, correct layers stay within 1.4 times
+# their noise, while Q4_K_M weights checked as Q8_0 exceed 3.1 times.
 _NOISE_FACTOR: Final = 2.5
-# On Gemma 3, correct layers stay within 1.2 times their drift, while a doubled row reaches 2.5 times.
+# The threshold is also limited to this multiple of the measured accumulated error (drift). On Gemma 3, correct layers
+# stay within 1.2 times their drift, while an output that is wrongly doubled reaches 2.5 times.
 _MEASURED_FACTOR: Final = 2.0
-_HEADROOM: Final = 1.5  # This margin over the recorder's own worst probe allows for devices that round differently.
-# Each layer is allowed some noise, because a GPU may accumulate in 16 bits where a CPU is exact.
+# The threshold is at least this multiple of the worst error seen while recording, to allow for devices that round
+# differently.
+_HEADROOM: Final = 1.5
+# Every layer is allowed at least this relative error, because a GPU may accumulate in 16 bits where a CPU is exact.
 _MIN_LAYER_NOISE: Final = 0.002
-# A q8 KV cache adds up to 1 % error on SmolLM2 in F16, and 1.9 % on random models. Real faults start at 6 %.
+# This extra relative error is allowed with a q8 KV cache. Such a cache adds up to 1 % on SmolLM2 in F16, and 1.9 % on
+# random models. Real faults start at 6 %.
 _Q8_ERROR: Final = 0.025
+# This caps the error threshold for older reference outputs, whose noise was measured on fewer prompts.
 _MAX_LEGACY_TOLERANCE: Final = 0.25
-# Drift is measured from the start of each of this many model segments. Each one costs a pass over the remaining layers.
+# The accumulated error is measured from this many evenly spaced starting layers. Each costs a pass over the remaining
+# layers.
 _DRIFT_SEGMENTS: Final = 4
 
 ErrorTable = Sequence[Sequence[float]]
-"""The errors of the `COMPARED` rows of each prompt."""
+"""A table of relative errors, with one row per prompt and one column per compared position."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +63,7 @@ class Noise:
     later: Mapping[int, tuple[float, ...]] = field(default_factory=dict)
 
     def gate(self, layers: LayerRange) -> float:
-        """Return the largest relative error that a probe of ``layers`` may show.
+        """Return the largest relative error that is accepted when a node's ``layers`` are verified.
 
         The layers' errors are independent, so their squares add up. Some models also amplify errors, and a range is
         allowed a proportional part of that growth. Other models dampen errors, so a range is assumed to be no noisier
@@ -87,13 +96,17 @@ def later_starts(boundaries: Sequence[int]) -> list[int]:
 
 
 def probe_errors(table: ErrorTable) -> tuple[float, float]:
-    """Summarise a probe's errors: the median of its decode steps, and the lower median of the worst prompt or position."""
+    """Summarise the errors of a verification run as a typical value and a worst value.
+
+    The typical value is the median over all decode steps. The worst value is the largest lower median of any single
+    prompt or position.
+    """
     middle = median(error for rows in table for error in rows[-STEPS:])
     worst = max(median_low(group) for group in (*table, *zip(*table, strict=True)))
     return middle, worst
 
 
 def least_noise(table: ErrorTable) -> float:
-    """Return the lowest noise level at which these errors pass a probe with a margin, whichever prompts it picks."""
+    """Return the lowest noise level at which these errors pass verification with a margin, for any choice of prompts."""
     probes = map(probe_errors, combinations(table, PROMPTS))
     return max(max(middle, worst / OUTLIER_FACTOR) for middle, worst in probes) * _HEADROOM / _MEASURED_FACTOR

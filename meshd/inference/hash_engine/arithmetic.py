@@ -1,13 +1,13 @@
-"""The arithmetic of the synthetic test model. Layers have no weights, and the hidden state is a hash. Pure.
+"""The arithmetic of the synthetic test model, whose layers have no weights and whose hidden state is a hash.
 
-Layer i at position p computes
+Layer i at position p turns the hidden state r into r' as follows:
 
     kv[p], r' = split(H(seed, i, p, kv[p-1], r))
 
-so ``kv[p]`` hashes all of the layer's input up to p. The head maps the last hidden state to an id in 32..126. A
-skipped, repeated or stale layer, a wrong position or another session's KV changes every later token. A response that
-equals the reference has therefore passed through the right layers in the right order. Released nodes compute the same
-function, so it must never change.
+``kv[p]`` therefore hashes all of the layer's input up to p. The output head maps the last hidden state to an id in
+32..126. A skipped, repeated or stale layer, a wrong position or another session's KV changes every later token. A
+response that equals the reference has therefore passed through the right layers in the right order. Released nodes
+compute the same function, so it must never change. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from meshd.inference.hash_engine.ranks import FIRST_ID, RANKS, logprob, ranked, 
 from meshd.inference.schedule import ID_BYTES
 from meshd.vocabulary import LayerRange
 
+# One token's hidden state is a digest of this many bytes.
 ROW_BYTES: Final = 16
+# The test model has this many token ids, one for each byte value.
 VOCABULARY: Final = 256
 
 
@@ -34,7 +36,8 @@ class Digests:
     Only the last digest of a layer is read.
     """
 
-    kv: list[bytearray]  # A separate object per digest would take five times the memory.
+    # Each layer's digests share one buffer, because a separate object per digest would take five times the memory.
+    kv: list[bytearray]
     log: list[bytes] = field(default_factory=list)
 
     def __len__(self) -> int:
@@ -42,7 +45,7 @@ class Digests:
 
 
 class HashArithmetic:
-    """The arithmetic of one model. Holds constants only."""
+    """Computes the layers and the output head of one synthetic test model. It holds no session state."""
 
     def __init__(self, num_layers: int, seed: int = 0) -> None:
         self.num_layers = num_layers
@@ -54,7 +57,7 @@ class HashArithmetic:
         self._draw = base + b"draw:"
 
     def fresh(self, layers: LayerRange) -> Digests:
-        """An empty state for a session that will run ``layers``."""
+        """Return an empty state for a session that will run ``layers``."""
         return Digests([bytearray() for _ in range(len(layers))])
 
     def rows_in(self, layers: LayerRange, rows: bytes, n: int) -> list[bytes]:
@@ -70,7 +73,7 @@ class HashArithmetic:
         return [self._embed[i] for i in ids]
 
     def extend(self, state: Digests, layers: LayerRange, rows: list[bytes]) -> None:
-        """Run ``rows`` as the positions after the state's end; the outputs are appended to its log."""
+        """Run the hidden states ``rows`` through ``layers`` as the session's next tokens, and append the outputs to its log."""
         for row in rows:
             position = struct.pack("<i", len(state.log))
             residual = row

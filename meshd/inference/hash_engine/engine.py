@@ -25,6 +25,7 @@ from meshd.models.sizes.kv_budget import kv_type_of, tokens_held
 from meshd.vocabulary import LayerRange, ModelSpec
 
 DEFAULT_KV_BYTES: Final = 1 << 30
+# By default, one forward pass batches the steps of at most this many sessions.
 MAX_BATCH: Final = 32
 
 

@@ -1,8 +1,9 @@
-"""The test model's token distribution. It mirrors `worker.decoding.sampling`, with ranks instead of logits. Pure.
+"""The test model's token distribution. It mirrors `worker.decoding.sampling`, with ranks instead of logits.
 
 The greedy id has rank 0, and each further rank is less likely by a constant factor. The decay is slow, so a wrong seed
 or position rarely gives the right token by chance. Temperature, top_k, top_p and min_p apply in that order, and
-logprobs are reported before any of them. Penalties are mixed into the digest (`arithmetic.py`).
+logprobs are reported before any of them. Penalties are mixed into the digest (`arithmetic.py`). This module does no
+I/O.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Final
 
 from meshd.inference.engine import Sampling
 
+# This is the lowest token id that the test model samples, the ASCII space.
 FIRST_ID: Final = 32
 RANKS: Final = 95  # There is one rank for each printable ASCII character.
 _LOGIT_STEP: Final = 0.125  # The logits of adjacent ranks differ by this much.
@@ -22,7 +24,7 @@ _LOG_NORMALISER: Final = math.log(math.fsum(math.exp(-_LOGIT_STEP * rank) for ra
 
 
 def logprob(rank: int) -> float:
-    """The model's own log-probability of a rank."""
+    """Return the log-probability of the token at ``rank``, before temperature and sampling filters apply."""
     return -_LOGIT_STEP * rank - _LOG_NORMALISER
 
 
@@ -35,10 +37,10 @@ def sample_rank(sampling: Sampling, noise: bytes) -> int:
 
 @lru_cache(maxsize=64)
 def _cumulated(temperature: float, top_k: int, top_p: float, min_p: float) -> tuple[float, ...]:
-    """Return the cumulative weights of the leading ranks that can be sampled; at least one."""
+    """Return the cumulative weights of the ranks that pass the sampling filters. Rank 0 always passes."""
     weights = [math.exp(-_LOGIT_STEP * rank / temperature) for rank in range(min(top_k or RANKS, RANKS))]
     reached = [0.0, *accumulate(weights)]
-    # Keep a rank if the mass before it is below top_p.
+    # Keep a rank if the total probability of the more likely ranks is below top_p.
     kept = sum(before < top_p * reached[-1] for before in reached[:-1]) if top_p < 1.0 else len(weights)
     sums = [total for total, weight in zip(reached[1:], weights[: max(1, kept)], strict=False) if weight >= min_p]
     return tuple(sums)

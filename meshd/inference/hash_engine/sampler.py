@@ -15,7 +15,7 @@ from meshd.vocabulary import SessionId
 
 
 class HashSampler:
-    """Samples tokens by hashing, and then applies a run's targets and constraint."""
+    """Samples tokens by hashing. A run can override the result with fixed tokens to score, or with a constraint."""
 
     def __init__(self, model: HashArithmetic) -> None:
         self._model = model

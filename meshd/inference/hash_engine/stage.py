@@ -1,4 +1,6 @@
-"""The synthetic test model as a `Stage`. Pure: rows are lists of digests, and compute time is only counted.
+"""The synthetic test model as a `Stage`.
+
+Hidden states are lists of digests. This module does no I/O, and adds up simulated compute time instead of sleeping.
 
 In the recurrent variant, three out of four layers keep only their latest digest, like the recurrent layers of a hybrid
 model. Such a session can roll back only to a checkpoint or a draft token, and replicating it needs snapshots. Both
@@ -21,9 +23,12 @@ from meshd.inference.worker.stage import Item
 from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import LayerRange, ModelSpec
 
-MAX_CHECKPOINTS: Final = 8  # This limit applies per session.
-_ATTENTION_INTERVAL: Final = 4  # Every fourth layer is not recurrent.
-_AFTER_IDS: Final = LayerRange(1, 2)  # Any range after layer 0 works here, because it takes hidden states as input.
+# A session keeps at most this many checkpoints of its recurrent state, plus those at cache breakpoints.
+MAX_CHECKPOINTS: Final = 8
+_ATTENTION_INTERVAL: Final = 4  # In the recurrent variant, every fourth layer is an attention layer.
+# Passing this range to `rows_in` decodes the input as hidden states instead of token ids. Any range after layer 0 would
+# do.
+_AFTER_IDS: Final = LayerRange(1, 2)
 
 
 class HashState:
@@ -192,7 +197,8 @@ class HashStage:
         if end > state.have:
             raise NeedRows(state.have)
         rows: list[bytes] = state.digests.log[start:end]
-        if not all(rows):  # These positions were restored from a replicated KV cache without a boundary log.
+        # These positions were restored from a replicated KV cache that did not include their output hidden states.
+        if not all(rows):
             raise NeedRows(start)
         return rows
 
@@ -207,9 +213,9 @@ class HashStage:
         return digests.log
 
     def lm_head(self, rows: list[bytes]) -> list[bytes]:
-        """Return the logits of residual rows.
+        """Return the logits for the hidden states ``rows``.
 
-        The greedy id has its logit, every other id zero: enough for an argmax and its margin.
+        Only the greedy token gets a non-zero logit. That is enough for a caller to find the best token and its margin.
         """
         choices = (self.model.choice(row, 0, Sampling()) for row in rows)
         return [

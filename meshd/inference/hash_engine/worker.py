@@ -54,7 +54,7 @@ class HashWorker:
         return self._clock() + self.stage.owed_s
 
     def call(self, message: Message, answer: Answer) -> int:
-        """Queue a call for `receive`; return its number."""
+        """Queue a call until the next `receive`, and return its call id. The callback ``answer`` gets the reply."""
         number = next(self._numbers)
         self._calls[number] = answer
         self._arrivals.append(WorkerCall(number, message, self._clock()))
@@ -99,7 +99,7 @@ class HashWorker:
         self._outcomes = deque((number, error) for number in self._calls)
         self.deliver()
 
-    # --- loop.Answers -------------------------------------------------------------------------------------------------
+    # --- The `loop.Answers` interface, through which the loop receives calls and replies ---
 
     @property
     def waiting(self) -> int:

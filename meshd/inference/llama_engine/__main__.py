@@ -37,14 +37,14 @@ _READ_PROGRESS_FRACTION: Final = 0.95
 # A stage that streams from disk may keep this many bytes of weights in memory, however small its budget is.
 _MIN_RESIDENT_BUDGET_BYTES: Final = 16 << 20
 
-# Weights that `load_ahead` has packed wait here for `load`, keyed by the name of the kernel set.
+# This holds the weights that `load_ahead` has repacked until `load` uses them. The key is the kernel set's name.
 _packed_ahead: dict[str, dict[str, Array]] = {}
 
 
 def load_ahead(config: messages.WorkerConfig) -> Iterator[float]:
-    """Pack layers while they download. Half of the threads are left free for the transfer."""
-    from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # brings numpy
-    from meshd.inference.llama_engine.weights.ahead import pack_arriving  # noqa: PLC0415  # as above
+    """Repack the weights for meshd's kernels while they download. Half of the threads are left free for the transfer."""
+    from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # numpy is slow to import.
+    from meshd.inference.llama_engine.weights.ahead import pack_arriving  # noqa: PLC0415  # numpy is slow to import.
 
     if kernels := choose_kernels(config.kernels, config.gpu).kernels:
         threads = max(1, config.threads // 2)
@@ -58,7 +58,7 @@ def load(
     """Load the configured model, as an embedder if it is an embedding model and otherwise as a pipeline stage."""
     if (spec := embedder_in(Path(config.folder))) is None:
         return _load_stage(config, progress)
-    from meshd.inference.llama_engine.embedder import LlamaEmbedder  # noqa: PLC0415  # brings numpy
+    from meshd.inference.llama_engine.embedder import LlamaEmbedder  # noqa: PLC0415  # numpy is slow to import.
 
     embedder = LlamaEmbedder(Path(config.folder), spec, threads=config.threads, gpu=config.gpu, progress=progress)
     return embedder, embedder.loaded()
@@ -66,12 +66,12 @@ def load(
 
 def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
     with lasting_imports():  # These modules import numpy, which is slow to load.
-        from meshd.inference.llama_engine.calibration import Calibration, calibrate  # noqa: PLC0415  # as above
-        from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # as above
-        from meshd.inference.llama_engine.kernels.on_demand import KernelCompiler  # noqa: PLC0415  # as above
-        from meshd.inference.llama_engine.kv.value_types import KV_BY_NAME  # noqa: PLC0415  # as above
-        from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # as above
-        from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # as above
+        from meshd.inference.llama_engine.calibration import Calibration, calibrate  # noqa: PLC0415  # numpy is slow to import.
+        from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # numpy is slow to import.
+        from meshd.inference.llama_engine.kernels.on_demand import KernelCompiler  # noqa: PLC0415  # numpy is slow to import.
+        from meshd.inference.llama_engine.kv.value_types import KV_BY_NAME  # noqa: PLC0415  # numpy is slow to import.
+        from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # numpy is slow to import.
+        from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # numpy is slow to import.
 
     def reading(part: float) -> None:
         progress(_READ_PROGRESS_FRACTION * part)
@@ -139,8 +139,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
 def _disk_weights(
     config: messages.WorkerConfig, kernels: Kernels | None, progress: Callable[[float], None]
 ) -> WeightStreamer:
-    from meshd.inference.llama_engine.ggml import tensors_are_known  # noqa: PLC0415  # the same
-    from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, WeightStreamer  # noqa: PLC0415  # brings numpy
+    from meshd.inference.llama_engine.ggml import tensors_are_known  # noqa: PLC0415  # numpy is slow to import.
+    from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, WeightStreamer  # noqa: PLC0415  # numpy is slow to import.
 
     if not tensors_are_known():
         raise ModelRefused("this build of llama.cpp cannot run layers from the disk; `meshd install` installs one")

@@ -23,9 +23,12 @@ from meshd.inference.llama_engine.library import describe
 from meshd.models.gguf.tensor_types import TYPES
 
 _ADDRESS, _INT, _INT64, _FLOAT = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64, ctypes.c_float
+# The ggml context that holds the sample tensors has this size.
 _ARENA_BYTES: Final = 4 << 20
+# Each row of a sample tensor has this many values.
 _WIDTH: Final = 256
-# Each sample row has its own position and 128 frequencies, so the sample covers thousands of RoPE angles.
+# The sample input has this many rows. Each has its own position and 128 frequencies, so the sample covers thousands of
+# RoPE angles.
 _ROWS: Final = 64
 _SAMPLE_UNARY_OPS: Final = ("silu", "gelu", "sigmoid", "tanh", "exp", "softplus", "soft_max")
 _SAMPLE_WEIGHT_TYPES: Final = ("F16", "Q8_0", "Q4_K", "Q6_K")

@@ -41,12 +41,14 @@ from meshd.models.gguf.architectures import Architecture, GgufFacts, cached_valu
 from meshd.models.sizes.offload import PROCESSOR
 from meshd.vocabulary import LayerRange, ModelSpec
 
-# Only this many of the latest prompt tokens are copied, because more would delay the first draft token.
+# The KV entries of at most this many recent prompt tokens are copied for the draft head, because more would delay the
+# first draft token.
 PROMPT_TOKENS: Final = 256
-# The KV cache is read in small chunks, because a read returns all layers, which is a megabyte per token.
+# The KV cache is read this many tokens at a time. A read returns all layers, which is a megabyte per token.
 _READ_CHUNK_TOKENS: Final = 32
 # New KV entries are loaded into this extra sequence, and then moved to the request's sequence.
 _SCRATCH_SEQUENCE: Final = SESSIONS
+# These are the indices of the sliding-window layer and the full-attention layer in the copied KV cache.
 _WINDOWED_BLOCK: Final = 0
 _FULL_BLOCK: Final = 1
 
@@ -55,7 +57,10 @@ ReadRows = Callable[[Any, LayerRange, int, int], StateRows]
 
 
 class AssistantHead(DraftHead):
-    """The assistant of the model in ``folder``. It calls ``read`` to get the stage's KV cache, of type ``kv_type``."""
+    """Gemma 4's draft head (its assistant) for the model in ``folder``.
+
+    It calls ``read`` to get entries of the stage's KV cache, whose data type is ``kv_type``.
+    """
 
     def __init__(self, folder: Path, layers: LayerRange, *, threads: int, kv_type: KvType, read: ReadRows) -> None:
         self._kv_type = kv_type
@@ -134,7 +139,7 @@ class _BorrowedKv:
             self._held = held.pop_all()
 
     def configure(self, options: Any, model: Model) -> None:
-        """Set the options that this context and the assistant's must share, for a context of ``model``."""
+        """Set the context ``options`` that must be the same for this KV cache and for the draft head that reads it."""
         if self.kv_type == Q8_0:
             model.prepare_for_q8()
         options.n_ctx = SESSIONS * CELLS
@@ -159,11 +164,11 @@ class _BorrowedKv:
         self.forget(_SCRATCH_SEQUENCE, 0)
 
     def forget(self, sequence: int, start: int, end: int = -1) -> None:
-        """Free a sequence's cells from position ``start`` on, up to ``end`` if given."""
+        """Remove a sequence's KV entries from position ``start`` to ``end``, or to the end of the sequence by default."""
         lib.llama_memory_seq_rm(self._memory, sequence, start, end)
 
     def close(self) -> None:
-        """Free the memory."""
+        """Free the llama.cpp context and its model."""
         self._held.close()
 
     def _sample(self, *, on_gpu: bool) -> bytes:

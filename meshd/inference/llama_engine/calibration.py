@@ -22,14 +22,19 @@ from meshd.inference.worker.stage import Item
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
 
-_TIMED_LAYERS: Final = 2  # Timing all layers would take half of the start-up time.
+# Only this many layers are timed, because timing all of them would take half of the start-up time.
+_TIMED_LAYERS: Final = 2
 _TIMED_BLOCKS: Final = 3  # Prefill is timed on this many blocks, or on fewer if `_TIMING_BUDGET_MS` runs out first.
 _TIMING_BUDGET_MS: Final = 300.0
+# Decode speed is measured on this many single-token steps.
 _TIMED_ROWS: Final = 5
-_DISK_TIMINGS: Final = 2  # The disk is timed more than once, because another process's I/O may distort a measurement.
+# Decode from disk is timed this many times, because another process's I/O may distort one measurement.
+_DISK_TIMINGS: Final = 2
+# A measurement of decode from disk starts no further step after this many seconds.
 _DISK_TIMING_S: Final = 1.0
+# A GPU's prefill speed for long prompts is measured on a batch of this many tokens.
 _BULK_ROWS: Final = 512
-# If one prefill block takes longer than this, timing `_BULK_ROWS` is skipped: it could take half a minute.
+# If one prefill block takes longer than this, the large batch is not timed, because that could take half a minute.
 _SLOW_BLOCK_MS: Final = 3000.0
 _UNKNOWN_BUILD_MESSAGE: Final = "this build of llama.cpp has internals that meshd does not support"
 _REMEDY: Final = "`meshd install` installs the right one"
@@ -37,7 +42,7 @@ _REMEDY: Final = "`meshd install` installs the right one"
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """A stage's measured milliseconds per layer for 1 row and for 64, and the warnings for the operator."""
+    """A stage's measured milliseconds per layer for batches of 1 and 64 tokens, and the warnings for the operator."""
 
     layer_ms_1: float
     layer_ms_64: float
@@ -49,7 +54,8 @@ def calibrate(
 ) -> Calibration:
     """Measure the stage's speed and set its decode batch size, `LlamaStage.answer_rows`.
 
-    ``passed`` caches the batch size under the model's ``digest``. `WorkerConfig` explains ``missed_share``.
+    ``passed`` caches the batch size under the model's ``digest``. For a stage that runs from disk, ``missed_share`` is
+    the fraction of the weights that will not be cached in memory.
     """
     rows = _trial_rows(stage)
     speed = _measure_speed(stage, rows)
@@ -87,12 +93,12 @@ def cpu_clock(quota_cores: float) -> Callable[[], float]:
 
 
 def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
-    """Measure the milliseconds per layer for one decode row and for one prefill block."""
+    """Measure the milliseconds per layer for decoding one token and for prefilling one block of tokens."""
     layers = stage.memory.segments.first.layers
     if stage.gpus:  # The layers may be on different devices, so all are timed.
         layers = stage.layers
     elif stage.packs or stage.plan.skips_layers:
-        # In other cases, part of a segment takes as long as the whole segment.
+        # Time only the first layers. This saves time only for stages whose forward pass can skip the other layers.
         layers = LayerRange(layers.start, min(stage.plan.pieces[:_TIMED_LAYERS][-1].end, layers.end))
     clock = time.perf_counter if stage.gpu_model or stage.disk else cpu_clock(device.quota_cores())
 

@@ -1,7 +1,8 @@
-"""Device detection: the CPU features and GPUs that this build of llama.cpp can use.
+"""Detects the CPU features and GPUs that this build of llama.cpp can use.
 
 ``python -m meshd.inference.llama_engine.devices`` prints the GPUs as JSON. The daemon runs it as a subprocess
-(`hosting/replica/placement.py`), because a GPU driver takes memory and may crash. Standard library only, so it starts quickly.
+(`hosting/replica/placement.py`), because a GPU driver takes memory and may crash. The module imports no third-party
+packages, so that it starts quickly.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _FEATURES: Final = (
 
 
 class ArenaOptions(ctypes.Structure):
-    """The options of an arena for tensors: ``struct ggml_init_params``."""
+    """A mirror of ``struct ggml_init_params``, which configures a ggml context (a memory arena for tensors)."""
 
     _fields_ = [("size", ctypes.c_size_t), ("memory", ctypes.c_void_p), ("no_alloc", ctypes.c_bool)]
 

@@ -45,13 +45,14 @@ from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.gguf.architectures import GgufFacts, attention_layers, cached_values
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
-SINKS: Final = 4  # The first tokens stay in the KV cache as attention sinks (Xiao et al., 2023).
+# This many initial tokens always stay in the draft head's KV cache, as attention sinks (Xiao et al., 2023).
+SINKS: Final = 4
+# The draft head's KV cache also keeps this many of the most recent tokens.
 WINDOW: Final = CELLS - SINKS - MAX_PENDING_ROWS - MAX_ACCEPTED_PER_CHAIN - MAX_DRAFTS
 # The estimated time per draft token grows by at most this factor per step, so that one CPU stall does not distort it.
 _MAX_DRAFT_TIME_GROWTH: Final = 1.1
-_MIN_ACCEPTANCE_RATE: Final = (
-    0.1  # An acceptance rate below this causes a warning, once `_MIN_VERIFIED_DRAFTS` draft tokens have been verified.
-)
+# An acceptance rate below this causes a warning, once `_MIN_VERIFIED_DRAFTS` draft tokens have been verified.
+_MIN_ACCEPTANCE_RATE: Final = 0.1
 _MIN_VERIFIED_DRAFTS: Final = 50
 _DENSE_SPEEDUP_TEXT: Final = "up to twice as fast"  # llama.cpp's users report this speedup for trained heads.
 # MoE models gain less, because each extra token reads different experts.
@@ -62,9 +63,9 @@ _MOE_SPEEDUP_TEXT: Final = "up to a quarter faster"
 class HeadSession:
     """The draft head's state for one request.
 
-    The head's KV cache holds the positions ``[first, cached)``, and ``waiting`` has the unprocessed rows after them.
-    While the draft tokens in ``guesses`` remain valid, the cache holds their rows instead of the waiting ones, and
-    ``last_guess`` is the input for the next draft step.
+    The head's KV cache holds the positions ``[first, cached)``, and ``waiting`` has the unprocessed inputs for the
+    positions after them. ``guesses`` holds the current draft tokens. While those remain valid, the cache uses their KV
+    entries and the waiting inputs stay unprocessed. ``last_guess`` is the input for the next draft step.
     """
 
     sequence: int
@@ -74,14 +75,14 @@ class HeadSession:
     guesses: DraftChain = field(default_factory=DraftChain)
     last_guess: list[HeadRow] = field(default_factory=list)
     history: tuple[int, ...] = ()  # Sampling penalties use these token ids, which precede the draft tokens.
-    borrowed: int = 0  # An assistant head has copied the model's KV cache up to this position.
+    borrowed: int = 0  # Gemma 4's draft head has copied the main model's KV cache up to this position.
 
     @property
     def end(self) -> int:
         return self.cached + len(self.waiting)
 
     def add(self, position: int, row: HeadRow) -> None:
-        """Put a row at ``position``, and discard the rows that were there or later.
+        """Queue the draft head's input for ``position``, and discard any inputs at or after that position.
 
         llama.cpp requires consecutive positions, so a gap restarts the sequence.
         """
@@ -178,7 +179,7 @@ class DraftHead:
         self._answers.pop(session, None)
 
     def close(self) -> None:
-        """Free the memory."""
+        """Unload the draft head and discard the state of all requests."""
         if self._context is not None:
             self._context.close()
         self._context, self.draft_token_ms = None, 0.0

@@ -1,8 +1,8 @@
 """Runs embedding and reranking models on llama.cpp, implementing `worker.pooling_loop.Embedder`.
 
 llama.cpp computes the layers, and numpy does the pooling and the head's few small matrix multiplications. That is
-because llama.cpp has only three pooling modes, lacks dense layers for BERT, and cannot return the pooled vector before
-its head, which probes compare.
+because llama.cpp has only three pooling modes and lacks dense layers for BERT. It also cannot return the pooled vector
+before the head, which peers need in order to verify this node.
 
 An encoder batches the short inputs of one call. Different calls are never batched together, so repeating a call gives
 bit-identical results. The module is single-threaded, and raises ModelRefused, BadTensor, ContextLengthExceeded or
@@ -41,14 +41,17 @@ from meshd.models.gguf.writer import Part
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.system import device
 
-_DEFAULT_CONTEXT_TOKENS: Final = 512  # A longer input temporarily gets a larger context.
+# The llama.cpp context normally holds this many tokens. A longer input temporarily gets a larger context.
+_DEFAULT_CONTEXT_TOKENS: Final = 512
 # Inputs are batched up to this many tokens, because llama.cpp pads a pass's keys to a multiple of it.
 _MAX_BATCH_TOKENS: Final = 256
 _MAX_BATCH_INPUTS: Final = 32
+# The model's speed is measured at start-up on an input of this many tokens.
 _TIMED_TOKENS: Final = 64
-# Results of two correct devices may differ by this much. A probe tolerates twice the value.
+# These are the relative errors expected between two correct devices, with float and with quantised weights.
+# Verification by peers tolerates twice as much.
 _FLOAT_NOISE, _QUANTISED_NOISE = 0.015, 0.075
-# A layer norm after pooling uses this epsilon, except in a classifier, which uses the model's.
+# A layer norm after pooling uses this epsilon. A reranker uses the epsilon from its metadata instead.
 _MODULE_EPSILON: Final = 1e-5
 _RELATIVE_BIAS: Final = "attn_rel_b.weight"
 # Tensors with these name prefixes are handled in numpy and not passed to llama.cpp.
@@ -97,7 +100,7 @@ class LlamaEmbedder:
         self._epsilon = own.get("attention.layer_norm_epsilon", 1e-5) if spec.task == "rerank" else _MODULE_EPSILON
         types = parts.get("token_types.weight")
         metadata = {**whole.metadata, "tokenizer.ggml.token_type_count": ("UINT32", _rows_of(types))}
-        # The metadata gives the width after this dense layer, which llama.cpp does not run.
+        # Drop the output width from the metadata, because it refers to this dense layer, which llama.cpp does not run.
         if "dense_2.weight" in parts:
             metadata.pop(f"{name}.embedding_length_out", None)
         inside = [part for part in whole.parts if part.name not in self._outside]
@@ -233,7 +236,11 @@ def record_pooled(writer: QspecWriter, prompts: Sequence[Sequence[int]], folder:
 
 
 class _Context:
-    """A llama.cpp context for embedding ``sequences`` texts of up to ``tokens`` in total, in passes of ``at_once`` tokens."""
+    """A llama.cpp context for computing embeddings.
+
+    It holds up to ``sequences`` texts with ``tokens`` tokens in total, and processes ``at_once`` tokens per forward
+    pass.
+    """
 
     def __init__(self, model: Model, tokens: int, at_once: int, sequences: int, *, bias: RelativeBias | None) -> None:
         self.tokens, self._at_once, self._bias = tokens, at_once, bias
@@ -305,7 +312,7 @@ class _TypedTable:
     """
 
     def __init__(self, table: Part, types: Array) -> None:
-        assert table.place is not None  # noqa: S101 - it is a stored tensor
+        assert table.place is not None  # noqa: S101  # A stored tensor always has a file location.
         shape = table.shape[0], table.size_bytes // table.shape[0]
         self._table: Array = np.asarray(np.memmap(table.place[0], np.uint8, "r", table.place[1], shape))
         self._kind, self._difference = table.kind, types[1] - types[0]

@@ -22,7 +22,7 @@ Array = Any  # numpy arrays are not type-checked in this project (see pyproject.
 
 F32, F16, Q8_0 = 0, 1, 8
 """These are values of ``ggml_type``."""
-COMPUTE: Final = 16  # ggml computes only the nodes that have this tensor flag.
+COMPUTE: Final = 16  # ggml computes only the graph nodes that have this tensor flag.
 VIEW_OPERATORS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")  # These operators do no computation.
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
@@ -64,7 +64,7 @@ class GgmlTensor(ctypes.Structure):
         return np.ndarray(self.ne[::-1], np.float32, memory, strides=self.nb[::-1])
 
     def source(self, index: int) -> GgmlTensor:
-        """Return the operand of this node at ``index``."""
+        """Return this graph node's operand at ``index``."""
         return GgmlTensor.from_address(self.src[index])
 
     def whole(self) -> GgmlTensor:
@@ -78,7 +78,7 @@ class GgmlTensor(ctypes.Structure):
         return copy
 
     def with_sources(self, sources: dict[int, GgmlTensor]) -> GgmlTensor:
-        """Return a copy of this node with some operands replaced. The copy keeps references to them."""
+        """Return a copy of this graph node with the operands in ``sources`` replaced. The copy keeps the new operands alive."""
         copy = GgmlTensor.from_buffer_copy(self)
         copy.sources = sources
         for index, tensor in sources.items():
@@ -95,7 +95,7 @@ def function(name: str, result: Any, *arguments: Any) -> Any:
 
 
 def factor_of(scaling: GgmlTensor) -> ctypes.c_float:
-    """Return a writable view of the factor of a ``SCALE`` node."""
+    """Return a writable view of the multiplier of a ``SCALE`` graph node."""
     return ctypes.c_float.from_buffer(scaling.op_params)
 
 

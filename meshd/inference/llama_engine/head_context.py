@@ -22,7 +22,9 @@ from meshd.inference.llama_engine.library import Model, flash_attention, process
 from meshd.inference.llama_engine.library_log import last_error
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 
-SESSIONS: Final = 8  # With more concurrent requests than this, no stage has idle time for speculative decoding.
+# A draft head keeps state for at most this many requests. With more concurrent requests, no stage has idle time for
+# speculative decoding.
+SESSIONS: Final = 8
 CELLS: Final = 1024  # Each session gets this many cells in the draft head's KV cache.
 MAX_PENDING_ROWS: Final = 32  # At most this many input rows are queued while no draft tokens are requested.
 _NEXT_HIDDEN: Final = b"h_nextn"  # This is llama.cpp's name for the hidden state that feeds the next draft step.
@@ -55,7 +57,7 @@ class HeadContext:
             self._held = held.pop_all()
 
     def run(self, sequence: int, start: int, rows: Sequence[HeadRow], threads: int) -> tuple[Array, Array]:
-        """Append ``rows`` at position ``start``. Returns the last one's logits ``[1, vocab_size]`` and its hidden state."""
+        """Run ``rows`` from position ``start``, and return the last row's logits ``[1, vocab_size]`` and hidden state."""
         lib.llama_set_n_threads(self._handle, threads, threads)
         # The last row runs separately, because some heads return the first row's results instead of the last row's.
         if len(rows) > 1:
@@ -84,11 +86,11 @@ class HeadContext:
             raise EngineFailed(f"llama.cpp did not compute {len(rows)} rows ({code}): {last_error()}")
 
     def forget(self, sequence: int, start: int, end: int = -1) -> None:
-        """Free a sequence's cells from position ``start`` on, up to ``end`` if given."""
+        """Remove a sequence's KV entries from position ``start`` to ``end``, or to the end of the sequence by default."""
         lib.llama_memory_seq_rm(lib.llama_get_memory(self._handle), sequence, start, end)
 
     def close(self) -> None:
-        """Free the memory."""
+        """Free the llama.cpp context and its model."""
         self._held.close()
 
 

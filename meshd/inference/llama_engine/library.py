@@ -56,15 +56,16 @@ VERSION: Final = str(lib.__version__)
 _ADDRESS = ctypes.c_void_p
 _U8 = ctypes.POINTER(ctypes.c_uint8)
 _UNLIMITED: Final = 1 << 30
-# The keys are return codes of ``llama_process``.
+# This maps the return codes of ``llama_process`` that indicate a GPU failure to their explanations.
 _GPU_FAILURES: Final = {-2: "it is out of memory", -3: "its graph failed"}
 _UNMAPPED: Final = 0  # This ``llama_load_mode`` value disables mmap.
 _NO_CELLS: Final = struct.pack("<2I", 1, 0)  # This is a serialised KV cache with one stream and no cells.
+# This serialised KV cache is invalid on purpose. Restoring it makes llama.cpp clear a sequence.
 _TOO_MANY_CELLS: Final = struct.pack("<2I", 1, _UNLIMITED)
 
 
 class _Traits(ctypes.Structure):
-    """The beginning of ``struct ggml_type_traits``."""
+    """A mirror of the first fields of ``struct ggml_type_traits``, which describes a quantisation type."""
 
     _fields_ = [
         ("name", ctypes.c_char_p),
@@ -213,7 +214,7 @@ class Model:
         return "it has an encoder" if lib.llama_model_has_encoder(self.handle) else ""
 
     def close(self) -> None:
-        """Free the memory. Its contexts must be closed already."""
+        """Free the model and its weights. All of its contexts must be closed first."""
         self._held.close()
 
 
@@ -360,8 +361,11 @@ class Context:
         return nodes
 
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array | None:
-        """Run one pass of float32 ``rows``. The last layer computes only the rows that are ``wanted``. If the pool is full,
-        returns None and changes nothing."""
+        """Run one forward pass on the float32 hidden states ``rows``, and return the output.
+
+        The last layer computes only the rows that are flagged in ``wanted``. If the KV cache is full, this returns None
+        and changes nothing.
+        """
         if what.joined != self._joined:
             self._joined = what.joined
             lib.llama_set_causal_attn(self._handle, not what.joined)
@@ -399,7 +403,10 @@ class Context:
                 lib.llama_state_seq_set_data_ext(self._handle, pointer, len(data), sequence, only)
 
     def forget(self, sequence: int, start: int = 0, end: int = -1) -> None:
-        """Free a sequence's cells from position ``start`` on, up to ``end`` if given, unless another sequence shares them."""
+        """Remove a sequence's tokens from position ``start`` to ``end``, or to the end of the sequence by default.
+
+        Their KV cells are freed unless another sequence shares them.
+        """
         lib.llama_memory_seq_rm(self._memory, sequence, start, end)
 
     def share(self, source: int, sequence: int, start: int, end: int = _UNLIMITED) -> None:
@@ -422,7 +429,7 @@ class Context:
         return bool(lib.llama_state_seq_set_data_ext(self._handle, pointer, len(state), sequence, flags))
 
     def close(self) -> None:
-        """Free the memory."""
+        """Free the context and stop its threads."""
         if self._runner is not None:
             self._runner.close()
         lib.llama_batch_ext_free(self._batch)

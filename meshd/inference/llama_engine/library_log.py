@@ -11,11 +11,13 @@ from typing import Final
 from meshd.inference.gpu_trial import is_out_of_memory
 
 _ERROR: Final = 4  # This is a value of ``ggml_log_level``.
+# At most this many recent log lines, and this many errors per GPU operation, are kept.
 _KEPT_LINES: Final = 8
 
 _lines: list[str] = []  # These are the most recent log lines.
 _listeners: list[list[str]] = []
-_watchers: list[list[str]] = []  # Each list collects only the first errors, because later ones follow from them.
+# Each active `watching_gpu` block has a list here. It collects only the first errors, which cause the later ones.
+_watchers: list[list[str]] = []
 
 
 class GpuFailed(SystemExit):
@@ -58,7 +60,10 @@ def watching_gpu() -> Iterator[list[str]]:
 
 
 def _cause(errors: list[str]) -> str:
-    """Return the out-of-memory error if there is one, or else the first two (Metal gives the reason in the second)."""
+    """Return the out-of-memory error if there is one, and otherwise the first two errors.
+
+    Two are needed because Metal gives the reason in its second error message.
+    """
     return next(filter(is_out_of_memory, errors), "; ".join(errors[:2]))
 
 

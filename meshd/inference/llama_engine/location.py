@@ -13,8 +13,10 @@ from typing import Final
 RELEASE: Final = "b12651"
 """The llama.cpp release that the pinned Python bindings were written for."""
 
+# `meshd install` puts engine files in this subfolder of site-packages.
 FOLDER: Final = "meshd_engines"
-# The folder name includes the release, so that bindings for another release never load it.
+# The prebuilt llama.cpp is unpacked into this folder. The name includes the release, so that bindings for another
+# release never load it.
 UNPACKED: Final = f"llama-{RELEASE}"
 
 
@@ -58,7 +60,11 @@ def compiled_folder() -> Path | None:
 
 
 def library_folder() -> Path | None:
-    """Return the folder of the shared libraries: the one in LLAMA_CPP_LIB_PATH, a compiled one, or an unpacked archive."""
+    """Return the folder that holds llama.cpp's shared libraries, or None if they are not installed.
+
+    LLAMA_CPP_LIB_PATH takes precedence, followed by a build that pip compiled, and then by an unpacked prebuilt
+    release.
+    """
     if chosen := os.environ.get("LLAMA_CPP_LIB_PATH"):
         return Path(chosen)
     return compiled_folder() or (unpacked_folder() if _has_library(unpacked_folder()) else None)
@@ -81,4 +87,4 @@ def blocked_by_windows(complaint: str) -> str:
 
 
 def _has_library(folder: Path) -> bool:
-    return os.path.exists(library_file(folder, "llama"))  # noqa: PTH110 - never raises
+    return os.path.exists(library_file(folder, "llama"))  # noqa: PTH110  # Unlike Path.exists, this never raises.

@@ -33,14 +33,16 @@ from meshd.models.gguf.picture_input import has_grid, picture_scale, why_no_pict
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
 
-# This caps the tokens of a dynamic-resolution image. llama.cpp allows Qwen 4,096, which takes minutes on a CPU.
+# An image of dynamic resolution becomes at most this many tokens. llama.cpp's limit for Qwen is 4,096 tokens, which
+# take minutes on a CPU.
 _MAX_IMAGE_TOKENS: Final = 1024
 _BYTE_TOKENS: Final = 256  # The placeholder vocabulary starts with one token per byte value.
+# This is mtmd's type code for an input chunk that holds text instead of an image.
 _TEXT_CHUNK: Final = 0
 
 
 class Projector:
-    """The projector of the model stored in ``folder``, on the CPU."""
+    """Turns images into input embeddings on the CPU, with the multimodal projector of the model in ``folder``."""
 
     def __init__(self, folder: Path, threads: int) -> None:
         self._mtmd = mtmd = import_mtmd()

@@ -18,11 +18,11 @@ from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _KV_BUDGET_BYTES: Final = 64 * MB
-# This limits the weights per recording stage, unless a single layer is larger.
+# At most this many bytes of weights are loaded at a time while recording, unless a single layer is larger.
 _RECORDED_WEIGHTS_BYTES: Final = 256 * MB
 _MAX_STAGE_LAYERS: Final = 8
-# Rounding noise is measured at this batch size, because from 64 rows llama.cpp's attention is more accurate than it is
-# in a probe.
+# Rounding noise is measured at this batch size. From 64 tokens up, llama.cpp uses a more accurate attention kernel than
+# it does for the short prompts with which peers verify a node.
 _NOISE_BATCH_ROWS: Final = 48
 
 
@@ -34,8 +34,8 @@ def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterato
 def quantised_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[LlamaStage]:
     """Yield successive stages for ``layers`` that use llama.cpp's quantised kernels.
 
-    meshd's kernels are as accurate and faster, but a bug in them would be recorded as normal noise and then pass every
-    probe.
+    meshd's kernels are as accurate and faster. However, a bug in them would be recorded as normal rounding noise, and
+    later verification would then never detect it.
     """
     return _few_layers(folder, spec, layers, precise=False)
 
@@ -71,6 +71,6 @@ def _size_passes(stage: LlamaStage) -> None:
     elif not stage.mode.precise:
         stage.answer_rows = _NOISE_BATCH_ROWS
     elif stage.layers.end < stage.num_layers:
-        # The last stage is excluded, because llama.cpp would allocate logits for every row.
-        # Use one large pass, because every pass dequantises the weights again.
+        # Use one large batch, because every forward pass dequantises the weights again. The last stage is excluded,
+        # because llama.cpp would allocate logits for every token.
         stage.answer_rows = PROMPTS * MAX_PROMPT_TOKENS

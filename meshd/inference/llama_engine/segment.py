@@ -31,14 +31,20 @@ from meshd.models.gguf.division import ID_UNIT
 from meshd.models.storage.store import remove_slices
 from meshd.vocabulary import LayerRange
 
-MAX_SEGMENTS: Final = 4  # The number of segments is limited, because each adds overhead to a pass.
+# A stage's segments are not split further once there are this many, because each adds overhead to a forward pass.
+MAX_SEGMENTS: Final = 4
 GPU_RECHECK_INTERVAL_S: Final = 10.0  # This is the interval between checks of whether weights can move back to a GPU.
+# This pattern splits a GGUF tensor name into its layer number and the rest.
 _BLOCK: Final = re.compile(r"blk\.(\d+)\.(.+)")
+# The output head uses one of these tensors, the second if it is tied to the token embeddings.
 _HEADS: Final = ("output.weight", "token_embd.weight")
 
 
 class Segment:
-    """A loaded range of layers. If meshd's kernels are used, ``inexact`` names the operators and types left to llama.cpp."""
+    """A range of layers that is loaded as one llama.cpp model, with its weights and KV cache.
+
+    If meshd's kernels are used, ``inexact`` names the operators and weight types that fall back to llama.cpp's kernels.
+    """
 
     def __init__(self, blocks: SegmentBlocks, weights: SegmentWeights, kv: SegmentKv) -> None:
         self.layers = blocks.layers
@@ -62,10 +68,11 @@ class Segment:
         head_only: bool = False,
         hidden: bool = False,
     ) -> Array:
-        """Run one pass through this segment's part of ``layers``. Raises Busy.
+        """Run one forward pass through this segment's part of ``layers``. Raises Busy.
 
-        Returns the hidden states, or the logits of the ``wanted`` rows if that is given. If ``head_only`` is true,
-        ``rows`` is already the last layer's output. `GraphPart` explains ``hidden``.
+        Returns the hidden states, or, if ``wanted`` is given, the logits of the rows that it flags. If ``head_only`` is
+        true, ``rows`` is already the last layer's output. If ``hidden`` is true, each row's final hidden state is
+        appended to its logits.
         """
         end = min(layers.end, self.layers.end)
         start = end if head_only else max(layers.start, self.layers.start)
@@ -73,7 +80,7 @@ class Segment:
             ids = np.clip(np.rint(rows[:, -1] / ID_UNIT), 0, self.model.vocabulary - 1)
             what = replace(what, tokens=ids.astype(int).tolist())
         logits = wanted is not None
-        # The slice's last layer computes only rows whose result is asked for.
+        # llama.cpp computes the segment's last layer only for the rows that are flagged as outputs.
         outputs = [end == self.layers.end] * len(rows) if wanted is None else wanted
         self.kv.fit_pass(len(rows), sum(outputs))
         stops = self.weights.can_stop_at(end)
@@ -118,9 +125,10 @@ SegmentLoader: TypeAlias = Callable[[LayerRange, SegmentSettings], Segment]
 
 
 class Segments:
-    """A stage's loaded segments in order, one between each two layer numbers in ``edges``.
+    """The ordered list of a stage's segments, which are ranges of layers loaded as separate llama.cpp models.
 
-    A segment is split when another node's new range makes sessions start inside it.
+    ``edges`` lists the layer numbers of their boundaries. A segment is split if sessions start to enter it in the
+    middle, which happens when another node's layer range changes.
     """
 
     def __init__(self, load: SegmentLoader, edges: Sequence[int], settings: SegmentSettings) -> None:
@@ -133,7 +141,8 @@ class Segments:
         self._next_check = 0.0
         self._all = [load(layers, settings) for layers in parts]
         self._tried = set(edges)
-        self.entered = edges[0]  # This is the layer at which a session last entered the stage partway through.
+        # This is the first layer of the most recent session that did not start at the stage's first layer.
+        self.entered = edges[0]
 
     def __iter__(self) -> Iterator[Segment]:
         return iter(self._all)
@@ -143,11 +152,11 @@ class Segments:
         return self._all[0]
 
     def of(self, layers: LayerRange) -> list[Segment]:
-        """Return the segments that have some of ``layers``."""
+        """Return the segments that overlap ``layers``."""
         return [segment for segment in self._all if segment.layers.overlaps(layers)]
 
     def forget(self, sequence: int, start: int = 0) -> None:
-        """Drop a sequence's tokens from ``start`` on."""
+        """Remove a sequence's tokens from position ``start`` onwards, in every segment."""
         for segment in self._all:
             segment.kv.forget(sequence, start)
 

@@ -30,7 +30,8 @@ class SegmentSettings:
     gpus: GpuBudget | None
     disk: WeightStreamer | None
     kernels: Kernels | None  # If this is None, llama.cpp's kernels are used instead of meshd's.
-    packing_threads: int  # Packing threads are independent, so one busy core does not stall the others.
+    # This many threads repack the weights. They work independently, so one busy core does not stall the others.
+    packing_threads: int
     repacked: bool  # If true, llama.cpp repacks the weights.
     precise: bool  # If true, the segment computes in float32, to record reference outputs (a qspec).
 
@@ -39,5 +40,5 @@ class SegmentSettings:
     sequences: int
     most_cells: int
     window: int  # This is the `WindowCache` size in tokens, or 0 for no window cache.
-    before_growth: Callable[[], None]  # This callback and the next are passed to `PoolShape`.
+    before_growth: Callable[[], None]  # These two callbacks run before a KV pool grows and after it has been resized.
     after_resize: Callable[[PoolResize], None]

@@ -64,6 +64,7 @@ from meshd.models.sizes.offload import GpuLimit
 from meshd.planning.node_memory import RESERVED_ROWS, WORKING_ROWS
 from meshd.vocabulary import MB, LayerRange
 
+# This is the CPU's prefill batch size in tokens for MoE models and for weights streamed from disk.
 _BULK_PREFILL_ROWS: Final = 256
 DECODE_BATCH_SIZES: Final = (MAX_DECODE_ROWS, 7, 3, 1)
 """The candidate decode batch sizes, of which the first batch-invariant one is used.
@@ -83,8 +84,10 @@ class LlamaStage:
     """
 
     block_rows = PASS_ROWS
-    on_progress: Callable[[], None] = staticmethod(lambda: None)  # This implements `worker.stage.ProgressReporter`.
-    between_reads: Callable[[], None] = staticmethod(lambda: None)  # This implements `worker.stage.StreamingStage`.
+    # The stage calls this during long computations to show that it is not stuck (`worker.stage.ProgressReporter`).
+    on_progress: Callable[[], None] = staticmethod(lambda: None)
+    # The stage calls this between reads of weights from disk (`worker.stage.StreamingStage`).
+    between_reads: Callable[[], None] = staticmethod(lambda: None)
 
     def __init__(
         self,
@@ -114,7 +117,8 @@ class LlamaStage:
         self.hidden_size = row_width(facts.survey, int(stored.config["hidden_size"]))
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
-        self.noise_scan = kernels.noise_reaching if kernels else None  # This implements `worker.stage.ScanningStage`.
+        # The sampler uses this C function to scan its random noise faster (`worker.stage.ScanningStage`).
+        self.noise_scan = kernels.noise_reaching if kernels else None
         self.disk = disk
         self._weights_space_bytes = 0  # The KV pools and the cache of streamed weights share this budget.
         self._widest_rows = RESERVED_ROWS  # This is the largest batch so far, whose working memory stays allocated.
@@ -198,7 +202,7 @@ class LlamaStage:
 
     @cached_property
     def inexact(self) -> list[str]:
-        """The operators and weight types that llama.cpp computes with its own rounding, although meshd's kernels are used."""
+        """The operators and weight types that have no meshd kernel, and so fall back to llama.cpp's rounding."""
         return sorted({name for segment in self._segments for name in segment.inexact})
 
     @property
@@ -371,21 +375,22 @@ class LlamaStage:
         ]
 
     def _redo(self, layers: LayerRange, item: Item, *, logits: bool) -> None:
-        """Compute the recurrent state before ``item`` from the last checkpoint."""
+        """Rebuild the recurrent state at the start of ``item`` by recomputing the tokens since the last checkpoint."""
         start, rows = item.state.rewind(item.start)
         if rows is not None:
             again = Item(item.state, start, len(rows), 0, 0, rows)
             self.step(layers, [replace(again, spans=item.spans)], logits=logits)
 
     def _passes(self, items: Sequence[Item], *, bulk: bool = False) -> Iterator[list[Item]]:
-        """Split items into passes: one per prompt block, and small equal batches of decode rows."""
+        """Split ``items`` into forward passes. Each prefill block gets its own pass, and decode tokens are batched evenly."""
         if self._reads_together(items):
             yield from _in_equal_passes([item for item in items if item.n], self._widest_pass())
             return
         answers = []
         for whole in items:
             item = (yield from self._bulk_passes(whole)) if bulk else whole
-            # A qspec recording never recomputes a row, so it needs no fixed prefill blocks.
+            # Recording the reference outputs never recomputes a token, so it does not need fixed prefill block
+            # boundaries.
             like_answers = self.mode.precise or (self.splits_blocks and not item.spans)
             prompt, answer = (None, item) if like_answers else item.split()
             while prompt is not None and prompt.n:
@@ -404,14 +409,17 @@ class LlamaStage:
         yield from _in_equal_passes(answers, self.answer_rows)
 
     def _reads_together(self, items: Sequence[Item]) -> bool:
-        """Whether all items may share passes of `bulk_rows`, wherever their prompts end."""
+        """Whether all ``items`` can be batched together in large passes, without separating prefill from decode."""
         needs_no_checkpoints = self.splits_blocks and self.plan.window is None
         has_few_logits = sum(item.emit for item in items) <= PASS_ROWS
         has_pictures = any(item.spans for item in items)
         return bool(self.bulk_rows) and needs_no_checkpoints and has_few_logits and not has_pictures
 
     def _widest_pass(self) -> int:
-        """Return `bulk_rows`, or one block if a stage that streams from disk lacks the memory for that many."""
+        """Return the largest prefill batch size in tokens.
+
+        This is `bulk_rows`, or a single block if the stage streams from disk and lacks the memory for a larger batch.
+        """
         is_cramped = self.disk is not None and self._left_beside(self.bulk_rows) < 0
         return PASS_ROWS if is_cramped else self.bulk_rows
 
@@ -432,7 +440,8 @@ class LlamaStage:
         end = item.start + min(self._widest_pass(), item.n)
         if self.gpus and not self.plan.recurrent:  # These passes need no block alignment.
             return end if item.n > PASS_ROWS else item.start
-        # A GPU holds back fewer tokens, because every extra pass uploads the weights in RAM again.
+        # The end of the prompt runs in small passes, so that it gets checkpoints. That part is shorter on a GPU,
+        # because every extra pass uploads the weights from RAM again.
         apart = GENERATION_PROMPT_TOKENS if self.gpus else 2 * PASS_ROWS
         end = min(end, item.prompt_len - apart)
         return end - end % PASS_ROWS
@@ -446,7 +455,8 @@ class LlamaStage:
         for item in items:
             part = out[at : at + (item.emit if logits else item.n)]
             at += len(part)
-            if layers.end < self.num_layers:  # The exit stage sends nothing downstream, so it keeps no boundary log.
+            # Log the output for replay after a failover. The last stage sends nothing downstream, so it needs no log.
+            if layers.end < self.num_layers:
                 item.state.log(item.start, part)
             yield part[len(part) - item.emit :]
 
@@ -523,7 +533,7 @@ class LlamaStage:
         self.between_reads()
 
     def _advance(self) -> bool:
-        """An abort callback that only reports progress."""
+        """Report progress from ggml's abort callback, and never abort."""
         self.on_progress()
         return False
 
@@ -586,14 +596,14 @@ class LlamaStage:
 
 
 def _in_equal_passes(items: Sequence[Item], most_rows: int) -> Iterator[list[Item]]:
-    """Pack rows into the fewest passes, of equal size."""
+    """Divide the tokens of ``items`` evenly among as few passes of at most ``most_rows`` tokens as possible."""
     rows = sum(item.n for item in items)
     passes = -(-rows // most_rows)
     return in_passes(items, -(-rows // passes) if rows else 0)
 
 
 def _rotary(items: Sequence[Item]) -> bytes:
-    """Return the rows' positions for M-RoPE (`Pass.rotary`); empty unless a picture needs them."""
+    """Return the tokens' M-RoPE positions (`Pass.rotary`), or empty bytes if no image needs them."""
     if not any(span.columns for item in items for span in item.spans):
         return b""
     places = [(*place, 0) for item in items for place in rotary_positions(item.spans, item.start, item.n)]

@@ -1,4 +1,4 @@
-"""Pure functions that plan a stage's segments and session capacity before anything is loaded."""
+"""Plans how a stage's layers are loaded and how many sessions it can hold. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ from meshd.models.sizes.kv_budget import (
 from meshd.models.sizes.offload import states_budget
 from meshd.vocabulary import LayerRange
 
-_MAX_SESSIONS: Final = 59  # Each additional session costs the memory of one row of logits.
+# A stage holds at most this many sessions. Each additional one would cost the memory of one token's logits.
+_MAX_SESSIONS: Final = 59
 _EXPERTS: Final = "_exps"  # The names of MoE expert tensors contain this string.
 _MIN_CELLS: Final = 256  # This is the smallest KV cache that llama.cpp creates.
 _REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
@@ -55,7 +56,8 @@ class ComputeMode:
     arm: bool
     brief: bool = False  # If true, the stage will run only a few prompts.
     from_disk: bool = False
-    gpus: bool = False  # GPUs rule out repacking, because repacked weights in RAM cannot be uploaded for prefill.
+    # If true, the stage uses GPUs. That rules out repacking, because repacked weights cannot be uploaded for prefill.
+    gpus: bool = False
     gpu_bytes: int = 0
 
 
@@ -120,7 +122,9 @@ def plan_stage(
     budget = min(kv_bytes, states_budget(mode.gpu_bytes)) if mode.gpus else kv_bytes
     sessions = _most_sessions(budget, session_state_bytes, precise=mode.precise)
     states_bytes = (sessions + RESERVED_SEQUENCES) * session_state_bytes
-    if facts.survey:  # For a surveyed model, some recurrent states are already budgeted as weights.
+    # For a model whose sizes come from graph analysis (a survey), some recurrent states are already budgeted as
+    # weights.
+    if facts.survey:
         states_bytes -= PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
 
     row_bytes = 4 * hidden_size

@@ -31,7 +31,7 @@ from meshd.vocabulary import LayerRange
 
 
 def load_segment(layers: LayerRange, settings: SegmentSettings) -> Segment:
-    """Load ``layers`` with the weights and the KV that suit them. Raises ModelRefused, StoreFull."""
+    """Load ``layers`` with suitable weights and KV cache implementations. Raises ModelRefused or StoreFull."""
     piece = slice_of(settings.folder, layers, settings.reader)
     blocks = SegmentBlocks(settings.metadata, layers, piece.table_width)
     if settings.window:

@@ -17,7 +17,7 @@ from meshd import system
 from meshd.inference.llama_engine.library import Vocabulary
 from meshd.models.gguf.writer import write_gguf
 
-_SEPARATOR: Final = b"\xff"  # This byte is a safe separator, because it never occurs in UTF-8.
+_SEPARATOR: Final = b"\xff"  # This byte separates the token texts in one joined buffer. It never occurs in UTF-8.
 
 
 class LibraryTokenizer:

@@ -1,11 +1,11 @@
-"""The daemon's client of an engine worker: implements `Engine` with a child process (see `engines.py`).
+"""The daemon's client for an engine worker, which implements `Engine` with a child process (see `engines.py`).
 
-Owns the child, its link and the encoding of calls. The daemon decides what to load, and replaces a dead worker with one of the
-next generation. `closed` waits for the worker's exit.
+The client owns the child process and its socket, and encodes the calls. The daemon decides what to load, and starts a
+new worker if one exits. `closed` waits for the worker's exit.
 
-Invariants: all pending and later calls to a dead worker raise EngineFailed with its exit reason. A cancelled call is withdrawn
-from the worker. Weights that cannot fit are refused before a process starts. Units: bytes, seconds. `spawn` raises DoesNotFit,
-ModelRefused or EngineFailed.
+After a worker has exited, all pending and later calls raise EngineFailed with its exit reason. Cancelling a call also
+cancels it in the worker. Weights that cannot fit are rejected before a process starts. `spawn` raises DoesNotFit,
+ModelRefused or EngineFailed. Sizes are in bytes and times in seconds.
 """
 
 from __future__ import annotations
@@ -60,12 +60,12 @@ from meshd.system.process import Child
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
 _STALLED_S: Final = 300.0  # A load fails after this long without progress. No tensor takes this long to page in.
-# A load that computes for this long without reporting progress is credited with one percent.
+# If a loading worker uses the CPU for this long without reporting progress, its progress is advanced by one percent.
 _SILENT_STEP_S: Final = 10.0
 # A worker counts as computing if it uses this much CPU time per interval. Heartbeats alone use far less.
 _MIN_ACTIVE_CPU_S: Final = 0.05
 _ELEMENT_BYTES: Final = {"int8": 1, **WIRE_BYTES}
-_PIECE_BYTES: Final = 16 * MB  # One message carries at most this much of a boundary log.
+_PIECE_BYTES: Final = 16 * MB  # Logged hidden states are read from the worker in messages of at most this size.
 _MAX_ELEMENT_BYTES: Final = 4  # An element of a hidden state takes at most this many bytes.
 # Threads may spin this many times longer if the worker adapts its thread count to other programs (`threads.py`).
 _ADAPTING_SPINS: Final = 10
@@ -73,7 +73,9 @@ _ADAPTING_SPINS: Final = 10
 _EMBEDDER_SPINS: Final = 30
 # Threads spin this many times longer for an unsharded model, because no other stage needs the core and waking is slow.
 _WHOLE_MODEL_SPINS: Final = 10
+# After its socket closes, a worker gets this long to exit before it is killed.
 _EXIT_GRACE_S: Final = 1.0
+# A worker that has sent nothing for this long is reported as busy.
 _LATE_HEARTBEAT_MS: Final = 1000.0
 
 
@@ -86,8 +88,8 @@ class WorkerOptions:
     """
 
     dtype: str = "auto"
-    threads: int = 0  # With 0, the worker uses as many of `cores` as are free.
-    cores: int = 0  # With 0, the count comes from `device.cores`.
+    threads: int = 0  # This is the number of compute threads. 0 means as many of `cores` as are free.
+    cores: int = 0  # This is the number of available CPU cores. 0 means that it is detected.
     deterministic: bool = True
     prepack: str = "auto"
     kernels: str = "auto"
@@ -112,7 +114,7 @@ class WorkerOptions:
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
-    """Build the worker's config. Raises DoesNotFit with the shortfall."""
+    """Build the worker's config. Raises DoesNotFit, stating how much memory is missing, if the weights do not fit."""
     kv_bytes, private_bytes = options.kv_bytes, None
     if options.memory_bytes is not None:
         kv_bytes = min(kv_bytes, _left_bytes(spec, layers, options, options.memory_bytes))
@@ -177,7 +179,7 @@ def _mb(size_bytes: int) -> int:
 
 
 class WorkerClient(ABC):
-    """The calls of `Engine`, as messages to a worker's loop."""
+    """Implements the `Engine` methods by sending messages to a worker."""
 
     def __init__(self, link: WorkerCaller, info: EngineInfo) -> None:
         self._link = link
@@ -194,7 +196,7 @@ class WorkerClient(ABC):
 
     @abstractmethod
     def _why(self) -> str:
-        """The reason that the worker is gone."""
+        """Return the reason why the worker is no longer running."""
 
     def submit(self, run: Run, settle: Settle) -> Withdraw:
         try:
@@ -213,7 +215,7 @@ class WorkerClient(ABC):
             return error
 
     async def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:
-        """Read the rows that a session sent downstream, in pieces: one message cannot hold a long prompt's."""
+        """Read the hidden states that a session sent downstream. A long prompt needs several messages."""
         step = max(1, _PIECE_BYTES // (self._info.spec.hidden_size * _MAX_ELEMENT_BYTES))
         rows = bytearray()
         for at in range(start, max(end, start + 1), step):
@@ -261,7 +263,7 @@ class WorkerClient(ABC):
         return messages.Positions.read_untrusted(await self._call(request.message())).have
 
     def drop(self, session: SessionId, computed: Computed | None = None, *, moved: bool = False) -> None:
-        """Send the drop before returning, so the next call finds the memory freed and the prompt cached."""
+        """Free a session. The message is sent at once, so the next call finds the memory freed and the prompt cached."""
         self._notify(messages.DropSession(session, computed, moved))
 
     def end_copy(self, session: SessionId, *, keep: bool) -> None:
@@ -311,7 +313,7 @@ class WorkerClient(ABC):
 
 
 class WorkerEngine(WorkerClient):
-    """`Engine` backed by a worker process. Make it with `WorkerEngine.spawn`."""
+    """An `Engine` that runs in a worker process. Create it with `WorkerEngine.spawn`."""
 
     def __init__(self, child: Child, link: WorkerRpc, info: EngineInfo) -> None:
         super().__init__(link, info)
@@ -372,7 +374,10 @@ class WorkerEngine(WorkerClient):
         return engine
 
     async def host(self, folder: Path, spec: ModelSpec, options: WorkerOptions) -> ColocatedEngine:
-        """Load a whole small model into this worker's process, in place of any other. Raises as `spawn` does."""
+        """Load a small draft model into this worker's process, replacing any earlier draft model.
+
+        Raises DoesNotFit, ModelRefused or EngineFailed.
+        """
         config = config_for(folder, spec, spec.whole, options)
         link = _ColocatedCaller(self._rpc)
         try:
@@ -437,7 +442,7 @@ class WorkerEngine(WorkerClient):
 
 
 class ColocatedEngine(WorkerClient):
-    """`Engine` for a second model in the process of another (`colocated.py`). Make it with `WorkerEngine.host`."""
+    """An `Engine` for a draft model that shares the main model's worker process. Create it with `WorkerEngine.host`."""
 
     def __init__(self, host: WorkerEngine, link: WorkerCaller, info: EngineInfo) -> None:
         super().__init__(link, info)

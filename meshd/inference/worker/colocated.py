@@ -56,7 +56,7 @@ class HostLink(WorkerLink):
         self._load = load
         self._colocated: ColocatedModel | None = None
         self._has_drafted = False  # This records whether the draft model has run since the last `may_run_ahead`.
-        self._tick_s = 0.0  # This is the duration of the draft model's last tick.
+        self._tick_s = 0.0  # This is how long the draft model's last batch took.
         self._due_at = 0.0  # At this time, the draft model runs even if the main model is busy.
 
     def use_threads(self, threads: int) -> None:
@@ -76,7 +76,7 @@ class HostLink(WorkerLink):
     def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
         """Return the calls for the main model, and run the draft model while waiting for them.
 
-        If the main model is never idle, the draft model still gets an occasional tick.
+        If the main model is never idle, the draft model still gets to run a batch occasionally.
         """
         deadline = time.perf_counter() + timeout_s
         while True:

@@ -1,12 +1,12 @@
-"""The format of the chunks (pieces) in which KV state is sent to other nodes and saved to disk. Pure.
+"""Defines the format of the chunks (pieces) in which KV state is sent to other nodes and saved to disk.
 
-A piece is organised by layer, so replicas with different ranges can replace each other. Each layer has a *plane*, which
+A chunk is organised by layer, so replicas with different ranges can replace each other. Each layer has a *plane*, which
 holds a fixed number of bytes per position (its keys and values). A recurrent layer has a *snapshot* of its state
-instead. Snapshots are large, so they are sent in separate pieces, a few layers at a time. The engine defines the
+instead. Snapshots are large, so they are sent in separate chunks, a few layers at a time. The engine defines the
 meaning of the bytes, and `EngineInfo.layout` identifies that format.
 
-Every piece is validated before it is stored, so an inference library never reads a size, type or position that a peer
-chose.
+Every chunk is validated before it is stored, so an inference library never reads a size, type or position that a peer
+chose. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ class PieceFormat:
         self._form = form
 
     def export(self, ask: Export, have: int, read: Callable[[int], StateRows]) -> Exported:
-        """Encode the next piece of a session that has ``have`` positions. ``read`` takes the piece's end. Raises NeedRows."""
+        """Encode the next KV chunk of a session that is ``have`` tokens long. Raises NeedRows.
+
+        ``read`` is called with the chunk's end position, and returns the KV data.
+        """
         if not ask.layers.covers(ask.part) or ask.start >= min(have, ask.end):
             raise NeedRows(have)
         sizes = self._form.sizes(ask.part)
@@ -52,7 +55,10 @@ class PieceFormat:
         return Exported(rows.start + rows.n, self._sealed(ask.session, ask.part, rows), windowless=windowless)
 
     def export_snapshot(self, ask: ExportSnapshot, position: int, snapshots: Sequence[Bytes]) -> Exported:
-        """Encode the next piece of ``snapshots``, which are those of ``ask.layers``. It is empty if no layer is left."""
+        """Encode the next chunk of a session's recurrent state.
+
+        ``snapshots`` has the state of each layer in ``ask.layers``. The chunk is empty if no layer is left to send.
+        """
         chosen, layer, size = list[Bytes]([b""]) * len(ask.part), max(ask.layer, ask.part.start), 0
         while layer < ask.part.end:
             snapshot = snapshots[layer - ask.layers.start]
@@ -73,7 +79,7 @@ class PieceFormat:
         return cast(bytes, sealed)
 
     def read_untrusted(self, ask: StorePiece) -> StateRows:
-        """Validate and decode a piece. Raises BadTensor, or Busy if it omits sliding-window KV that this engine needs."""
+        """Validate and decode a KV chunk. Raises BadTensor, or Busy if it omits sliding-window KV that this engine needs."""
         body = memoryview(ask.piece)[_HASH_BYTES:]
         if hashlib.sha256(body).digest() != ask.piece[:_HASH_BYTES]:
             raise BadTensor("a KV replication chunk does not match its hash")

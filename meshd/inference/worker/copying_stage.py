@@ -11,16 +11,18 @@ from meshd.inference.worker.stage import Stage
 from meshd.links.codec import Position
 from meshd.vocabulary import LayerRange
 
+# This maps each float type to the integer dtype of the same size and the mask of its exponent bits.
 _EXPONENTS: Final = {"fp16": ("<u2", 0x7C00), "bf16": ("<u2", 0x7F80), "fp32": ("<u4", 0x7F80_0000)}
 
 Bytes = bytes | memoryview
 
 
 class StateRows(Struct, array_like=True):
-    """A session's KV for positions ``[start, start + n)``, with one buffer (plane) and one snapshot for each layer.
+    """A session's KV data for the positions ``[start, start + n)``.
 
-    ``log`` is their part of the boundary log; it is empty where that is not known. ``snapshots`` are the recurrent states after
-    the last of these positions, or none. A piece has either positions or the snapshots of some layers.
+    ``planes`` has one buffer of keys and values per layer. ``log`` holds the hidden states that were sent downstream
+    for these positions, and is empty if they are unknown. ``snapshots`` holds each layer's recurrent state after the
+    last position, and may be empty. A chunk on the wire has either per-token data or snapshots, but not both.
     """
 
     start: Position
@@ -31,11 +33,11 @@ class StateRows(Struct, array_like=True):
 
 
 class StateFormat(Protocol):
-    """The sizes of an engine's state."""
+    """Describes the sizes of an engine's KV state, so that replicated data can be validated."""
 
     @property
     def log_bytes(self) -> int:
-        """The size of a row of the boundary log."""
+        """The size in bytes of one token's hidden state, as sent to the next stage."""
         ...
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
@@ -64,7 +66,7 @@ class CopyingStage(Stage, StateFormat, Protocol):
         ...
 
     def write_rows(self, state: Any, parts: Iterable[StateRows], end: int) -> None:
-        """Append consecutive pieces of a KV copy to a session, up to position ``end``. Raises Busy."""
+        """Append consecutive chunks of a replicated KV cache to a session, up to position ``end``. Raises Busy."""
         ...
 
     def reach(self, state: Any, end: int) -> int:
@@ -79,7 +81,7 @@ class RecurrentStage(Protocol):
     """A `CopyingStage` with recurrent layers (`Stage.checkpoints`), whose states it can export too."""
 
     def snapshots(self, state: Any, position: int) -> Sequence[Bytes]:
-        """The recurrent state of each of the session's layers, at a position that `reach` has given."""
+        """Return the recurrent state of each of the session's layers at ``position``, which `reach` must have returned."""
         ...
 
 

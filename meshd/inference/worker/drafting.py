@@ -10,7 +10,8 @@ from meshd.inference.engine import MAX_DRAFTS, Choice, Ran, Run
 from meshd.inference.worker.stage import Array, Drafter
 from meshd.vocabulary import SessionId
 
-# A suggested context is rounded down to a multiple of this many tokens. Less would be useless.
+# The ``--context`` value that a warning suggests is rounded down to a multiple of this many tokens. A shorter context
+# would be useless.
 _CONTEXT_STEP: Final = 1024
 MAX_ACCEPTED_PER_CHAIN: Final = MAX_DRAFTS  # A chain of draft tokens is restarted after this many have been accepted.
 
@@ -65,7 +66,7 @@ class HeadDrafting:
         return rest_bytes if loaded else kv_bytes
 
     def split(self, output: Array) -> tuple[Array, Array]:
-        """Divide a step's rows into their logits and the hidden states that the head reads."""
+        """Split a step's output into the logits and the hidden states that the draft head needs."""
         return output[:, : self._vocab_size], output[:, self._vocab_size :]
 
     def guess(
@@ -76,10 +77,10 @@ class HeadDrafting:
         return drafts, self._drafter.draft_token_ms
 
     def continue_drafting(self, run: Run, state: object) -> Ran:
-        """Handle a run without rows, which requests more draft tokens."""
+        """Handle a request that has no input tokens and only asks for more draft tokens."""
         drafts = self._drafter.extend_draft(run, state)
         return Ran(drafts=drafts, draft_ms=self._drafter.draft_token_ms)
 
     def drop(self, session: SessionId) -> None:
-        """Forget an ended session."""
+        """Free the draft head's state for a finished session."""
         self._drafter.drop(session)

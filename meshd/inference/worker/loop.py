@@ -56,12 +56,17 @@ from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
+# Free heap memory is returned to the OS when the KV memory in use drops by more than this.
 _TRIM_BYTES = 32 << 20
 _IDLE_POLL_S = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
 _EWMA_WEIGHT = 0.3  # The newest prefill chunk has this weight in the moving average of speed.
+# For a prefill of at least this many tokens, a pipeline stage grows its KV pool in advance.
 _LONG_PREFILL_TOKENS = 1024
-_REPORTED_RESIZES = 16  # Several resizes are kept because the daemon reads them only once a second.
+# Heartbeats list this many recent KV pool resizes, because the daemon reads them only once a second.
+_REPORTED_RESIZES = 16
+# At most this many calls without a session may be queued.
 _MAX_STATELESS = 16
+# Such a call may have at most this many tokens, if the model's context length is unknown.
 _MAX_STATELESS_ROWS = 8192
 
 
@@ -125,7 +130,7 @@ class Loop:
         self._idle_since: float | None = None
         self._answers = answers
         self._context = config.context
-        self._prefill_rows = config.prefill_rows  # One tick prefills at most this many tokens.
+        self._prefill_rows = config.prefill_rows  # One batch prefills at most this many tokens.
         self._ms_64 = ms_64  # This is a moving average of the time to prefill 64 tokens.
         self._fewest_rows = fewest_rows
         self._bulk_rows = bulk_rows
@@ -150,7 +155,8 @@ class Loop:
         )
         self._window = BatchWindow()  # The window decides how long to wait for more decode steps.
         self._most_bytes = 0  # This is the peak session memory since the last heap trim.
-        self._runs: dict[int, _Running] = {}  # Runs in progress are keyed by the number of their call or `StepAhead`.
+        # Runs in progress are keyed by call id. Steps that are computed before being requested have negative ids.
+        self._runs: dict[int, _Running] = {}
         self._stateless: deque[WorkerCall] = deque()  # These queued calls have no session.
         self._facts = (config.digest, stage.arith)  # A cached prefix must match this model and arithmetic.
         pool = stage if isinstance(stage, PooledStage) else None
@@ -174,11 +180,11 @@ class Loop:
 
     @property
     def busy(self) -> bool:
-        """True while a call waits for `work`."""
+        """Whether any call is waiting to be computed."""
         return bool(self._runs or self._stateless)
 
     def idle_s(self) -> float:
-        """The seconds that the loop has been without sessions and work, counted from the first query that found it idle."""
+        """Return the seconds for which the loop has had no sessions and no work, counted from when this first saw it idle."""
         if self.busy or self._sessions:
             return 0.0
         if self._idle_since is None:
@@ -199,7 +205,7 @@ class Loop:
         self._limit_caches(messages.LimitCaches(kept.space_bytes, kept.occupied_bytes))
 
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
-        """Queue the calls that need computing, and answer the others."""
+        """Queue the calls that need computation, and reply to the others at once."""
         for are_runs, alike in groupby(arrivals, _is_run):
             # Replies to precomputed runs are sent in one write.
             with self._answers.corked() if are_runs else nullcontext():
@@ -216,7 +222,7 @@ class Loop:
             self._fail(number, error)
 
     def wait_s(self) -> float:
-        """How long the next tick waits for more steps."""
+        """Return how many seconds to wait for more decode steps before starting the next batch."""
         return self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
 
     def export_within_pass(self) -> None:
@@ -248,7 +254,7 @@ class Loop:
         return most_tokens(self._stage.state(self._stage.layers), kv_bytes)
 
     def work(self) -> None:
-        """Compute one tick, and answer the calls that it completes."""
+        """Compute one batch, and reply to the calls that it completes."""
         has_work = self.busy or bool(self._sessions)
         self._vitals.begin()
         try:
@@ -260,7 +266,9 @@ class Loop:
             self._vitals.finish()
         if has_work:
             self._idle_since = None
-        if tokens and self._from_disk and self._copies is not None:  # That memory is more useful for caching weights.
+        # Free the replicated KV caches that have been restored, because their memory is more useful for caching
+        # weights.
+        if tokens and self._from_disk and self._copies is not None:
             self._copies.store.drop_restored()
         self._report(tokens)
 
@@ -278,7 +286,7 @@ class Loop:
                 return
 
     def _tick(self) -> int:
-        """Compute the next batch; return its number of decode rows."""
+        """Compute the next batch, and return the number of decode tokens in it."""
         began, window = self._clock(), self._window
         waiting = self._batcher.decoding
         others_decode = bool(waiting) or window.has_decoders(began)
@@ -299,7 +307,7 @@ class Loop:
         return tokens
 
     def _rest(self) -> None:
-        """When idle, release the memory of ended sessions."""
+        """Do idle-time maintenance, and release the memory of finished sessions."""
         self._ahead.discard_all()
         if not self._sessions and self._stage.rest():
             while self._ledger.evict_cached():  # The stage has invalidated all cached states.
@@ -336,7 +344,8 @@ class Loop:
             self._vitals.gpu_warning = self._gpus.warning
 
     def _before_growth(self) -> None:
-        self._vitals.kv_claimed = self._ledger.claimed_bytes  # Spares can make space before the pass has ended.
+        # Report the new memory demand now, so that the node's other engines can free memory before this pass finishes.
+        self._vitals.kv_claimed = self._ledger.claimed_bytes
         self._ledger.fit_copies()
         system.trim_heap()
 
@@ -378,7 +387,8 @@ class Loop:
             ran = self._head.continue_drafting(run, session.state) if self._head and session else Ran()
             self._answers.reply(call.number, ran.message())
             return
-        # GPU results are not bit-exact anyway, and following the schedule would split a prompt into short passes.
+        # On a GPU, prefill earlier responses like any other text. Its results are not bit-exact anyway, and treating
+        # them as decode steps would split the prompt into short passes.
         if self._gpus is not None:
             run = structs.replace(run, answers=())
         self._check_held(run.layers)
@@ -425,7 +435,7 @@ class Loop:
         self._runs[number] = running
 
     def _known(self, run: Run, rows: Array) -> Array | None:
-        """Return the cached output if ``run`` is the bit-identical last row of a cached prompt."""
+        """Return the saved output if ``run`` repeats a token that was already computed from the same input, or else None."""
         last = self._sessions.recall(run.session, run.layers, run.start) if run.n == run.emit == 1 else None
         session = self._sessions.get(run.session, run.layers)
         if (
@@ -434,7 +444,8 @@ class Loop:
             and run.n == run.emit == 1
             and session.latest[0] == run.start == session.state.have - 1
         ):
-            # A failover sends the step again, and a recurrent state could go back only to a checkpoint.
+            # Reuse the output of a step that is resent after a failover. Recomputing it would roll a recurrent state
+            # back to its last checkpoint.
             last = session.latest[1]
         if last is None or last.drawn != (run.sampling is not None) or last.row != self._codec.to_bytes(rows):
             return None
@@ -458,7 +469,8 @@ class Loop:
         prefix = opening.prefix(self._facts, self._stage.block_rows)
         prefix = replace(prefix, row_exact=self._row_exact and (is_only_hop or opening.cuts_anywhere))
         most = usable_tokens(opening.ids)
-        if not self._stage.splits_blocks:  # The last row must be recomputed, and with it its whole block.
+        # The prompt's last token must be recomputed, and this stage can only recompute its whole prefill block.
+        if not self._stage.splits_blocks:
             most = prefix.computed(most).tokens
         have, lost = self._sessions.begin(
             opening.session,
@@ -474,7 +486,10 @@ class Loop:
             self._expect(opening, unread)
 
     def _expect(self, opening: Opening, unread: int) -> None:
-        """Grow the KV pool early for a prefill that fits without eviction, so that a route's stages grow in parallel."""
+        """Grow the KV pool now for a prefill of ``unread`` tokens, if that needs no eviction.
+
+        All stages of a pipeline then grow their pools in parallel, instead of one after the other.
+        """
         if self._stage.state(opening.layers).bytes_for(unread) <= self._ledger.free_bytes:
             self._ledger.expect(opening.layers, unread)
 
@@ -542,7 +557,8 @@ class Loop:
 
     def _fail(self, number: int, error: Exception) -> None:
         self._withdraw(number)
-        if _is_ahead(number):  # The run that later requests this step gets the same error.
+        # A precomputed step has no caller yet. The run that later requests it will hit the same error.
+        if _is_ahead(number):
             return
         if isinstance(error, NeedRows):
             self._vitals.need_rows += 1
@@ -555,7 +571,7 @@ class Loop:
     # --- computation --------------------------------------------------------------------------------------------------
 
     def _compute(self, slices: list[Slice[int]]) -> int:
-        """Compute one tick; return its number of decode rows."""
+        """Compute one batch, and return the number of decode tokens in it."""
         alike: dict[tuple[LayerRange, bool], list[Slice[int]]] = {}
         for piece in slices:
             run = self._runs[piece.tag].run
@@ -646,12 +662,12 @@ class Loop:
             self._answer(piece.tag, running)
 
     def _last_row(self, row: Array, output: Array, run: Run) -> LastRow:
-        """Copy both rows, which are views into a whole batch's arrays."""
+        """Return a copy of a token's input and output, because the arguments are views into a whole batch's arrays."""
         came = self._codec.to_bytes(row)
         return LastRow(came, output.copy(), run.sampling is not None, len(came) + self._codec.size_bytes(output))
 
     def _append_output(self, running: _Running, output: Array, end: int) -> None:
-        """Add a slice's output to the result of its run. ``output`` are the rows before position ``end``."""
+        """Add ``output``, whose tokens end just before position ``end``, to a run's result. Sample from it if requested."""
         run = running.run
         if self._head is not None and run.sampling is not None:
             output, hidden = self._head.split(output)
@@ -714,7 +730,7 @@ def _is_run(arrival: WorkerCall | Withdrawn) -> bool:
 
 
 def _is_ahead(number: int) -> bool:
-    """Whether a run's number is that of a `StepAhead`, which gets no reply."""
+    """Whether a run id belongs to a step that is computed before being requested, and so gets no reply."""
     return number < 0
 
 

@@ -18,15 +18,15 @@ from typing import Any, BinaryIO, Final
 
 _HUGE_PAGE_BYTES: Final = 2 << 20
 _PAGE: Final = mmap.PAGESIZE  # The page size varies. A Raspberry Pi 5 uses 16 KB.
+# This bit of a /proc/self/pagemap entry is set if the page is in RAM.
 _PRESENT: Final = 1 << 63
-_MIN_RESIDENT_FRACTION: Final = (
-    0.9  # This fraction of a region must be resident, because collapsing a sparser one wastes memory.
-)
+# A region becomes a huge page only if this fraction of it is resident, because a sparser one would waste memory.
+_MIN_RESIDENT_FRACTION: Final = 0.9
 _MADV_DONTNEED, _MADV_COLLAPSE = 4, 25
 
 
 def collapse() -> int:
-    """Collapse dense private memory into huge pages; return the bytes collapsed."""
+    """Merge the mostly resident regions of private memory into huge pages, and return the number of bytes merged."""
     with contextlib.suppress(OSError, AttributeError, TypeError, ValueError):
         madvise = _madvise()
         maps = Path("/proc/self/maps").read_text()

@@ -18,6 +18,7 @@ from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
 
 _IDLE_POLL_S: Final = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
+# The memory allocated for long inputs is released after this many idle iterations.
 _IDLE_POLLS_BEFORE_RELEASE: Final = 40
 
 
@@ -51,7 +52,7 @@ class _Call:
 
 
 class PoolingLoop:
-    """Answers the daemon's calls to ``embedder``."""
+    """The main loop that serves the daemon's calls with the embedding model ``embedder``."""
 
     def __init__(self, embedder: Embedder, link: WorkerLink, vitals: Vitals) -> None:
         self._embedder, self._link, self._vitals = embedder, link, vitals

@@ -1,8 +1,9 @@
-"""The entry point of every engine worker: socket, process priorities and the first call.
+"""The entry point of every engine worker, which sets up its socket and priority and then loads its layers.
 
-Spawned by exec from the daemon (`inference/worker/client.py`) as ``python -m MODULE FD``, FD being its end of a socketpair. It
-exits when the socket closes. A parent-death signal is not used, because it fires when the forking *thread* ends. The first
-message is LOAD, or a `LoadAhead` before it. Stderr goes to the daemon's log, and its last line is the exit reason.
+The daemon (`inference/worker/client.py`) starts a worker as ``python -m MODULE FD``, where FD is the worker's end of a
+socketpair. The worker exits when the socket closes. A parent-death signal is not used, because it fires when the
+forking *thread* exits. The first message is a `WorkerConfig`, optionally preceded by a `LoadAhead`. Stderr goes to the
+daemon's log, and its last line is the exit reason.
 """
 
 from __future__ import annotations
@@ -44,12 +45,14 @@ Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage | Embedder, messa
 LoadAhead = Callable[[messages.WorkerConfig], Iterable[float]]
 """A function that loads incrementally while weights are downloading, and yields the seconds to wait after each step."""
 
-_NICE = 5  # The daemon's heartbeats take priority over computation.
-# This leaves the worker 6 % of a core that it shares with a busy program. At 19, a long step would look like a hang.
+_NICE = 5  # A worker normally runs at this nice level, so that the daemon's heartbeats take priority over computation.
+# A worker that yields to the device owner's programs runs at this nice level, which leaves it 6 % of a contended core.
+# At 19, a long step would look like a hang.
 _YIELDING_NICE = 12
 _BACKGROUND_NICE = 19
 _MIN_REPORT_INTERVAL_S = 0.1
-_MAX_REPORT_INTERVAL_S = 3.0  # After a longer gap between reports, the daemon would start to estimate the progress.
+# A slow load reports even small progress at this interval. After a longer gap, the daemon would start to estimate it.
+_MAX_REPORT_INTERVAL_S = 3.0
 _OOM_SCORE = "800"  # The OOM killer should pick the worker, because the node can survive losing it but not the daemon.
 
 
@@ -112,7 +115,8 @@ class _Worker:
         used_before_s = time.thread_time()
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
-            if config.from_disk:  # A spare loads while requests are running, and must not take CPU time from them.
+            # An engine that runs from disk loads while requests are running, and must not take CPU time from them.
+            if config.from_disk:
                 _lower_priority(config)
             stage, loaded = self._load(self._begin_threads(config), _Progress(link, call.number))
             loop, kv_tokens = _loop(stage, loaded, link, config, self.vitals, may_run_ahead=link.may_run_ahead)
@@ -122,7 +126,7 @@ class _Worker:
             _wait_for_end(link)
         if self._governor:  # If the load never waited for a core, the first prompt can use all cores.
             self._governor.record(time.monotonic(), time.thread_time() - used_before_s)
-        # Other loads run at normal priority until here, because the room is waiting for them and a busy program would
+        # In-memory engines load at normal priority, because the cluster is waiting for them and a busy program would
         # slow them severely.
         if not config.from_disk:
             _lower_priority(config)
@@ -173,9 +177,10 @@ def _prepare() -> None:
 
 
 def _lower_priority(config: messages.WorkerConfig) -> None:
-    """Lower this process's priority.
+    """Lower this process's scheduling priority.
 
-    It stays low while the owner is away too: only root could raise it again, and on an idle device it costs nothing.
+    The priority stays low even while nobody is using the device. Only root could raise it again, and a low priority
+    costs nothing on an idle device.
     """
     nice = _BACKGROUND_NICE if config.background else _YIELDING_NICE if config.yields else _NICE
     system.lower_priority(nice)

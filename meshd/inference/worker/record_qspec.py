@@ -56,16 +56,19 @@ from meshd.system.deletion import delete_own
 from meshd.system.job_lines import JobLine
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-_LOCK_WAIT_S: Final = 600.0  # An interrupted recording holds the lock until it finishes its current layer.
+# A recording waits this long for the lock. An interrupted recording holds it until its current layer is finished.
+_LOCK_WAIT_S: Final = 600.0
 _TOP_CANDIDATES: Final = 8  # This many top tokens are tracked, because noise may reorder them.
-_SHIFT_FACTOR: Final = 2.0  # A logit margin must be this many times the shift that noise causes.
-_HEAD_ROWS: Final = 48  # The batch is small because the logits of one row may take a megabyte.
+# The top token is verified only if its logit leads by at least this multiple of the change that noise causes.
+_SHIFT_FACTOR: Final = 2.0
+# The output head processes at most this many tokens at once, because one token's logits may take a megabyte.
+_HEAD_ROWS: Final = 48
 _PART_BYTES = 256 * MB  # Progress is saved after each group of layers with about this many bytes of weights.
-_NICE: Final = 5  # Serving requests takes priority over recording.
+_NICE: Final = 5  # Recording runs at this nice level, so that serving requests takes priority.
 _BACKGROUND_NICE: Final = 19
 # The OOM killer should pick this process, which can resume, rather than an engine, which would lose its requests.
 _OOM_SCORE: Final = "1000"
-_FAILED: Final = 75  # This is EX_TEMPFAIL from sysexits.h.
+_FAILED: Final = 75  # This exit status, EX_TEMPFAIL from sysexits.h, means that a retry may succeed.
 
 
 def record(
@@ -75,10 +78,10 @@ def record(
     draft: Path | None = None,
     layers: LayerRange | None = None,
 ) -> Path:
-    """Record the qspec of the model in ``folder``, which must have a manifest, and return the file's path.
+    """Record the reference outputs (qspec) of the model in ``folder``, and return the file's path.
 
-    ``out`` defaults to a file in the model's folder. ``draft`` is the temporary file, which must be on the same disk.
-    If ``layers`` stop before the model's end, the temporary file is the result.
+    The folder must have a manifest. ``out`` defaults to a file in that folder. ``draft`` is the temporary file, which
+    must be on the same disk. If ``layers`` stop before the model's end, the temporary file is the result.
     """
     out = out or folder / QSPEC_FILE
     manifest = read_manifest(folder)
@@ -129,9 +132,10 @@ def record(
 
 
 class Recording:
-    """A resumable qspec recording.
+    """A resumable recording of a model's reference outputs (qspec).
 
-    ``notes`` holds the SHA-256 of each written boundary: the process may die at any time, and a power cut may lose writes.
+    The file ``notes`` holds the SHA-256 of the hidden states written at each layer boundary. The hashes show what is
+    intact after the process was killed or a power cut lost writes.
     """
 
     def __init__(self, writer: QspecWriter, notes: Path, prompts: int) -> None:
@@ -144,7 +148,7 @@ class Recording:
 
     @property
     def boundaries(self) -> int:
-        """How many boundaries between layers are recorded, from the first one on."""
+        """The number of consecutive layer boundaries, starting at layer 0, whose hidden states have been recorded."""
         return len(self._hashes)
 
     def rows(self, boundary: int, hidden_size: int) -> list[Array]:
@@ -163,7 +167,7 @@ class Recording:
         self._notes.write_text("".join(f"{hashed}\n" for hashed in self._hashes))
 
     def flush(self) -> None:
-        """Block until the recorded boundaries would survive a power cut."""
+        """Flush the recorded hidden states and their hashes to disk, so that they survive a power cut."""
         system.flush(self.writer.path)
         system.flush(self._notes)
 
@@ -205,14 +209,14 @@ def _behind(logits: Array, ids: Array) -> Array:
 
 @dataclass(frozen=True, slots=True)
 class _Shard:
-    """The ``layers`` of the model in ``folder`` whose part of the qspec this process records."""
+    """A range of ``layers`` of the model in ``folder``, whose reference outputs this process records."""
 
     folder: Path
     spec: ModelSpec
     layers: LayerRange
 
     def pieces(self, layers: LayerRange) -> list[LayerRange]:
-        """The shortest ranges within ``layers`` that can be computed alone."""
+        """Split ``layers`` into the shortest ranges that can be computed on their own."""
         if self.spec.dtype not in GGUF:
             return [LayerRange(layer, layer + 1) for layer in range(layers.start, layers.end)]
         return [piece for piece in pieces_of(read_facts(self.folder).values) if layers.covers(piece)]
@@ -231,7 +235,9 @@ class _Shard:
 class _Measured:
     """The quantisation noise measured so far.
 
-    ``drift`` and ``drifting`` are keyed by the layer at which a run started from the recorded rows.
+    ``own`` is each layer's error when it runs alone. ``drift`` holds the accumulated errors of runs through several
+    layers, and ``drifting`` holds those runs' current hidden states. Both are keyed by the layer at which the run
+    started.
     """
 
     own: list[float]
@@ -263,7 +269,10 @@ class _Measured:
 def _fill_quantised(
     recording: Recording, prompts: tuple[tuple[int, ...], ...], share: _Shard, progress: Callable[[int], None]
 ) -> None:
-    """Record the layers and measure their noise, part by part. ``progress`` counts each layer twice."""
+    """Record the reference outputs and measure the noise, a few layers at a time.
+
+    ``progress`` counts each layer twice, once for each of the two tasks.
+    """
     parts = list(share.parts())
     saved = [at for at, part in enumerate(parts) if at and _may_resume(recording, part.layers.start, len(prompts))]
 
@@ -280,7 +289,7 @@ def _fill_quantised(
 
 
 def _may_resume(recording: Recording, boundary: int, prompts: int) -> bool:
-    """Whether an earlier recording has saved the rows and the noise up to ``boundary``."""
+    """Whether an earlier recording has saved the hidden states and noise measurements up to layer ``boundary``."""
     writer = recording.writer
     try:
         _Measured.read(noise_of(writer.path, boundary), (0, *writer.starts), boundary, prompts)
@@ -352,7 +361,7 @@ def _fill_unsharded(
 def _measure_noise(
     recording: Recording, rankings: Sequence[_Ranking], share: _Shard, progress: Callable[[int], None]
 ) -> None:
-    """Measure how far correct rows deviate from the recorded ones (`tolerance.Noise`)."""
+    """Measure how far correct quantised outputs deviate from the float32 reference outputs (`tolerance.Noise`)."""
     spec = share.spec
     layers = share.layers
     writer = recording.writer
@@ -384,10 +393,10 @@ def _measure_noise(
 
 
 def _served(stage: Stage, layers: LayerRange, prompts: Sequence[Array]) -> list[Array]:
-    """Run the rows of all prompts through ``layers``, with the same rounding as a verification probe.
+    """Run the hidden states of all prompts through ``layers``, with the same rounding as when a node is verified.
 
     The prompts are batched, which changes only the order of summation. Recurrent layers use different formulas for
-    prefill and decode, so they are run exactly as a probe runs them.
+    prefill and decode, so they run one prompt at a time, exactly as in a verification.
     """
     if not stage.packs:
         return [_as_probed(stage, layers, rows) for rows in prompts]
@@ -404,13 +413,13 @@ def _logits(stage: Stage, prompts: Sequence[Array]) -> Iterator[Array]:
 
 
 def _as_probed(stage: Stage, layers: LayerRange, rows: Array) -> Array:
-    """Run ``rows`` through ``layers`` as a probe does: the last ones as decode steps, the others as prefill."""
+    """Run a prompt through ``layers`` as node verification does: a prefill followed by `STEPS` decode steps."""
     n = len(rows)
     return stage.step(layers, [Item(stage.state(layers), 0, n, n, n - STEPS, rows)], logits=False)[0]
 
 
 def _errors(got: Sequence[Array], wanted: Sequence[Array]) -> Array:
-    """The relative errors of the rows that probes compare, by prompt."""
+    """Return the relative errors at each prompt's last `COMPARED` positions, which node verification checks."""
     ours, theirs = (np.stack([rows[-COMPARED:] for rows in side]) for side in (got, wanted))
     if not np.isfinite(ours).all():
         raise ModelRefused("the model's own result is not finite")
@@ -418,10 +427,10 @@ def _errors(got: Sequence[Array], wanted: Sequence[Array]) -> Array:
 
 
 def _own_noise(errors: Array) -> float:
-    """Return a single layer's noise: the root mean square of its errors, and at least `least_noise`.
+    """Return a single layer's noise, which is the root mean square of its errors but at least `least_noise`.
 
-    Outliers must count, because noise rarely routes a token to different experts in one layer, but does so for most
-    tokens somewhere in a range.
+    Outliers must be included. In one MoE layer, rounding rarely routes a token to different experts, but over many
+    layers that happens to most tokens.
     """
     return max(float(np.sqrt(np.mean(errors**2))), least_noise(errors.tolist()))
 
@@ -433,7 +442,10 @@ def _drift(errors: Array) -> float:
 def _drop_unstable_ids(
     writer: QspecWriter, rankings: Sequence[_Ranking], stage: Stage, served: Sequence[Array]
 ) -> None:
-    """Zero the qspec's logit margins where noise changed the top token, or could on a device that rounds differently."""
+    """Exclude unstable top tokens from verification, by recording a logit margin of zero for them.
+
+    A top token is unstable if rounding noise changed it, or could change it on a device that rounds differently.
+    """
     shifts = []
     missed = []
     for ranking, logits in zip(rankings, _logits(stage, [rows[-COMPARED:] for rows in served]), strict=True):

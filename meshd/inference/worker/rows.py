@@ -15,7 +15,7 @@ from meshd.inference.worker.stage import Array, Stage
 from meshd.models.dtypes import DTYPES
 
 MAX_ACTIVATION: Final = 1e8
-"""Upper bound on residuals. Activations of published models peak near 1e5; values above the bound are diverging or corrupt."""
+"""Hidden state values above this magnitude are rejected as diverging or corrupt. Published models peak near 1e5."""
 
 ARRAY_DTYPES: Final = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32": np.dtype("<f4")}
 """The numpy dtype for each wire dtype."""

@@ -19,8 +19,9 @@ from meshd.inference.worker.stage import Array, Stage
 from meshd.inference.worker.state import State
 from meshd.vocabulary import SessionId
 
-# A step with draft tokens, or for only some layers, cannot be predicted, and would narrowly miss every pass that starts
-# early. After such a step, concurrent sessions do not run ahead until each has done about this many ordinary steps.
+# After an unpredictable step, precomputation pauses until each concurrent session has done about this many ordinary
+# steps. A step is unpredictable if it has draft tokens or covers only some layers. Such steps would narrowly miss every
+# batch that starts early.
 COOLDOWN_STEPS: Final = 4
 
 
@@ -63,7 +64,8 @@ class RunAhead:
         draws_one = run.layers.start == 0 and len(ran.choices) == 1
         if draws_one and not (run.guessed or ran.drafts):
             self._steps_until_calm = max(0, self._steps_until_calm - 1)
-            # The prefill of a single session is skipped, because draft tokens often follow it.
+            # Do not precompute after a prefill if there is only one session, because its next step often has draft
+            # tokens.
             if run.n == 1 or len(self._sessions) > 1:
                 self._sampled[run.session] = run, ran.choices[0].token
         elif run.start >= run.prompt_len:
@@ -94,10 +96,10 @@ class RunAhead:
         step.batch = batch
 
     def take(self, run: Run) -> tuple[Array | None, float, int]:
-        """Return the precomputed logits of ``run`` (or None), the milliseconds to charge it, and the batch size.
+        """Return the precomputed logits for ``run`` (or None), the compute time to report in ms, and the batch size.
 
-        After a misprediction, the run is charged for the discarded step, so that the entry node sees the true cost of
-        drafting. It is not charged if running ahead has stopped, because later runs will not have that cost.
+        After a misprediction, the time of the discarded step is reported, so that the entry node sees the true cost of
+        speculative decoding. It is left out if precomputation has stopped, because later runs will not have that cost.
         """
         step = self._steps.get(run.session)
         charged_ms = 0.0
@@ -129,5 +131,5 @@ class RunAhead:
 
 
 def _input_of(run: Run) -> tuple[object, ...]:
-    """The fields of a run that its logits depend on."""
+    """Return the fields of a run that determine its logits."""
     return run.layers, run.start, run.emit, run.prompt_len, run.rows

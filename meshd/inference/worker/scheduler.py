@@ -1,21 +1,24 @@
-"""Continuous batching with chunked prefill: the scheduler of an engine. Pure.
+"""An engine's scheduler, which implements continuous batching with chunked prefill.
 
-`Batcher` orders the queued runs; `Batcher.take` returns one tick's slices and treats them as computed. `BatchWindow` decides when
-a tick starts. `Rate` measures throughput. None of them uses tensors, session state, clocks or threads.
+A *run* is a request to compute some tokens (rows) of one session, a *tick* is one batch, and a *slice* is the part of a
+run that one tick computes. `Batcher` orders the queued runs, and `Batcher.take` returns one tick's slices and treats
+them as computed. `BatchWindow` decides when a tick starts. `Rate` measures throughput. This module does no I/O, and
+uses no tensors, session state, clocks or threads.
 
-Rules:
+The scheduler follows these rules:
 
-* All short runs (decode steps, draft windows, tails of prompts) share one tick: a step over eight sessions costs little more than
-  a step over one.
-* Long runs (prompts, replays) are cut into chunks and share a budget of rows per tick, so a decoder waits for at most one chunk.
-  Faster decode steps get smaller chunks. Long runs get that budget in *every* tick, so decoders never starve them either.
-* A slice lies within one turn of its conversation (`schedule.py`).
-* Within each kind the least recently served session goes first.
-* Runs of one session keep their order, one slice of one run per tick. A newer run does not overtake an older one: each truncates
-  its session at its own start, so doing both is correct.
+* All short runs (decode steps, draft verification and the ends of prompts) share one tick, because a step for eight
+  sessions costs little more than a step for one.
+* Long runs (prompts and replays) are split into chunks and share a budget of rows per tick, so a decoding session waits
+  for at most one chunk. The faster the decode steps are, the smaller the chunks. Long runs get that budget in *every*
+  tick, so decoding never starves them either.
+* A slice stays within one turn of its conversation (`schedule.py`).
+* Among the short runs, and among the long runs, the least recently served session goes first.
+* A session's runs keep their order, and each tick computes at most one slice per session. A newer run does not overtake
+  an older one. Each truncates the session at its own start, so computing both is correct.
 
-Invariants: at most ``max_batch`` slices a tick; at most ``prefill_rows`` rows in chunks of long runs; the slices of a run are
-contiguous, in order, and end with its last row. Units: rows (one position of one session), bytes. Errors: `Busy` from `offer`.
+A tick has at most ``max_batch`` slices, and at most ``prefill_rows`` rows from long runs. The slices of a run are
+contiguous and in order, and end with its last row. `offer` raises `Busy` if the queue is full.
 """
 
 from __future__ import annotations
@@ -31,19 +34,23 @@ from meshd.inference.pictures import Spans, cut_after
 
 Tag = TypeVar("Tag", bound=Hashable)
 
+# This is the default size of a prefill block, in tokens.
 BLOCK_ROWS: Final = 32
-# With half this value, a slow device reads all weights twice as often, which was measured as 1.5 times the work.
+# Prefill chunks are sized to delay other requests by about this long. With half the value, a slow device reads all
+# weights twice as often, which was measured as 1.5 times the work.
 STALL_MS: Final = 500.0
+# While any session is decoding, a prefill chunk should take no longer than this many decode steps.
 MAX_CHUNK_STEPS: Final = 1.5
 
 
 @dataclass(frozen=True, slots=True)
 class BatchLimits:
-    """Size limits of a tick and of the queue."""
+    """The size limits of one batch and of the run queue."""
 
     max_batch: int = 32
     short_rows: int = 16  # A run with at most this many rows left counts as a decode step.
-    prefill_rows: int = 128  # In a three-stage pipeline, chunks of 128 to 256 rows were fastest.
+    # A batch prefills at most this many tokens. In a three-stage pipeline, chunks of 128 to 256 were fastest.
+    prefill_rows: int = 128
     # Chunks end on block boundaries where possible, because a split block is computed twice.
     block_rows: int = BLOCK_ROWS
     max_queue: int = 256
@@ -55,10 +62,11 @@ class BatchLimits:
 
 
 def chunk_rows(measured_ms_64: float, most: int, step_ms: float | None = None, block_rows: int = BLOCK_ROWS) -> int:
-    """Return a tick's prefill budget, up to ``most`` rows, so that a new run waits about `STALL_MS`.
+    """Return how many tokens one batch may prefill, up to ``most``, so that other requests wait about `STALL_MS`.
 
-    ``measured_ms_64`` is the time for 64 rows through all held layers. ``step_ms`` is a decode step's time, given while a session
-    decodes. It limits a chunk to `MAX_CHUNK_STEPS` such steps.
+    ``measured_ms_64`` is the time to prefill 64 tokens through all loaded layers. ``step_ms`` is the time of a decode
+    step, and is given only while a session is decoding. It limits a chunk to the duration of `MAX_CHUNK_STEPS` such
+    steps.
     """
     within_ms = STALL_MS if step_ms is None else min(STALL_MS, MAX_CHUNK_STEPS * step_ms)
     affordable = int(64 * within_ms / max(measured_ms_64, 1e-3))
@@ -67,7 +75,11 @@ def chunk_rows(measured_ms_64: float, most: int, step_ms: float | None = None, b
 
 @dataclass(frozen=True, slots=True)
 class Slice(Generic[Tag]):
-    """The part of the run ``tag`` that one batch computes: rows ``[first, first + n)``, with output for the last ``emit``."""
+    """The part of a queued run that one batch computes.
+
+    ``tag`` identifies the run. The batch computes its tokens ``[first, first + n)``, and returns output for the last
+    ``emit`` of them.
+    """
 
     tag: Tag
     first: int
@@ -141,7 +153,7 @@ class Batcher(Generic[Tag]):
         self._sessions.setdefault(session, deque()).append(_Waiting(tag, start, n, emit, size_bytes, turn_ends, spans))
 
     def remove(self, tag: Tag) -> bool:
-        """Forget a run (cancelled, or failed in a slice). False when it is not queued."""
+        """Remove a cancelled or failed run from the queue. Returns False if it was not queued."""
         if tag not in self._owner:
             return False
         session = self._owner.pop(tag)
@@ -159,7 +171,7 @@ class Batcher(Generic[Tag]):
         return sum(runs[0].left <= self.limits.short_rows for runs in self._sessions.values())
 
     def of_session(self, session: Hashable) -> list[Tag]:
-        """The queued runs of a session, in order."""
+        """Return the tags of a session's queued runs, in order."""
         return [run.tag for run in self._sessions.get(session, ())]
 
     def take(self, prefill_rows: int | None = None, decoding: int | None = None) -> list[Slice[Tag]]:
@@ -174,7 +186,7 @@ class Batcher(Generic[Tag]):
             del heads[1:]
         short = [(session, run) for session, run in heads if run.left <= self.limits.short_rows]
         long = [(session, run) for session, run in heads if run.left > self.limits.short_rows]
-        # Reserve one slot for a chunk, or a full batch of decoders would starve every prompt.
+        # Reserve one slot for a prefill chunk. Otherwise a full batch of decode steps would starve every prompt.
         places = self.limits.max_batch - (1 if long else 0)
         if decoding is not None:
             places = min(places, decoding)
@@ -224,39 +236,39 @@ class Batcher(Generic[Tag]):
 # alternate and no stage idles. With unequal micro-batches, each stage would wait for the other half of the time, so the
 # larger one defers some steps to the smaller one. Times are in seconds.
 
-DIRECT_WAIT_FRACTION: Final = (
-    0.1  # A batch waits at most this fraction of a step for sessions that pass through no other stage.
-)
-# A batch waits at most this fraction of a step for sessions that return through other stages. A split batch stays
-# split, and each part costs nearly a full tick. With SmolLM2 on two stages and two cores, 8 sessions of 48 tokens took
-# 150 ticks with this value at 0.1 and the next at 0.03. They took 115 with the current values (the minimum is 96), for
-# 1.16 times the throughput. A single-stage route gained nothing from waiting longer.
+# A batch waits at most this fraction of a step's duration for sessions that pass through no other stage.
+DIRECT_WAIT_FRACTION: Final = 0.1
+# A batch waits at most this fraction of a step for sessions that return through other stages. Once a batch has split it
+# stays split, and each part costs nearly as much as the whole. With SmolLM2 on two stages and two cores, 8 sessions of
+# 48 tokens took 150 batches with this value at 0.1 and `ARRIVAL_GAP_FRACTION` at 0.03. They took 115 with the current
+# values (the minimum is 96), for 1.16 times the throughput. A single-stage route gained nothing from waiting longer.
 PIPELINE_WAIT_FRACTION: Final = 0.25
 ARRIVAL_GAP_FRACTION: Final = 0.12  # A batch counts as complete after this fraction of a step without an arrival.
-HISTORY_TICKS: Final = 3  # The expected batch size is estimated from this many ticks.
-GONE_AFTER_STEPS: Final = 4.0  # Decoding counts as finished after this many step durations without a tick.
+HISTORY_TICKS: Final = 3  # The expected batch size is estimated from this many recent batches.
+GONE_AFTER_STEPS: Final = 4.0  # Decoding counts as finished when no batch has run for this many step durations.
+# The newest sample has this weight in the moving averages of step time and round-trip time.
 EWMA_WEIGHT: Final = 0.2
 _MAX_TRACKED_SESSIONS: Final = 1024
 
 
 class BatchWindow:
-    """The batching window: decides from past arrivals and ticks how long to wait for more steps."""
+    """Decides how long to wait for more decode steps before starting a batch, based on recent arrival times."""
 
     def __init__(self) -> None:
-        # Each item holds the sessions that decoded in one tick.
+        # Each item holds the sessions that decoded in one recent batch.
         self._ticks: deque[frozenset[Hashable]] = deque(maxlen=HISTORY_TICKS)
         self._answered: dict[Hashable, float] = {}
         self._return_s: float | None = None
         self._step_s: float | None = None
         self._ended = float("-inf")
-        # These are the times of the first and the latest arrival since the last tick.
+        # These are the arrival times of the first and the latest decode step since the last batch.
         self._first = self._newest = float("-inf")
         self._waits_since: float | None = None  # This is when the wait for the next batch began.
         self._left_behind = False
 
     @property
     def step_s(self) -> float | None:
-        """The duration of a decode-only tick; None before the first."""
+        """The average duration of a batch that only decodes, or None if there has not been one yet."""
         return self._step_s
 
     def has_decoders(self, now: float) -> bool:
@@ -272,7 +284,7 @@ class BatchWindow:
             self._return_s = _ewma(self._return_s, max(0.0, at - answered))
 
     def ticked(self, sessions: Collection[Hashable], now: float, took_s: float, *, alone: bool) -> None:
-        """Record a tick in which ``sessions`` decoded. ``alone`` means that it contained no prefill chunk."""
+        """Record a finished batch in which ``sessions`` decoded. ``alone`` is true if it contained no prefill chunk."""
         self._ticks.append(frozenset(sessions))
         self._ended, self._waits_since = now, None
         if self._left_behind and self._step_s is not None:  # Wait as if the smaller micro-batch had begun to arrive.
@@ -329,11 +341,12 @@ def _ewma(old: float | None, new: float) -> float:
 # The rate is updated and read for every token, so neither cost depends on the window's size. Times are monotonic
 # seconds.
 
+# Throughput is averaged over this many seconds.
 WINDOW_S: Final = 5.0
 
 
 class Rate:
-    """A count over a sliding window."""
+    """Measures events per second over a sliding time window."""
 
     __slots__ = ("_added", "_sum")
 

@@ -35,12 +35,16 @@ from meshd.vocabulary import F16, MB, Q8, LayerRange, SessionId
 
 # This is the byte stride between float16 values in each KV type. In q8, those values are the block scales.
 _HALF_STRIDES: Final = {F16: 2, Q8: 34}
+# A worker that runs from disk unloads its stage after being idle for this long.
 SLEEP_AFTER_S: Final = 3.0
-_STATE_FD_VARIABLE: Final = (
-    "_MESHD_SLEEPER"  # This environment variable passes the state file's descriptor across exec.
-)
-_MAX_SAVED_KV_BYTES: Final = 256 * MB  # More replicated KV than this would take too long to save on a slow disk.
+# This environment variable passes the state file's descriptor across exec.
+_STATE_FD_VARIABLE: Final = "_MESHD_SLEEPER"
+# The worker re-executes itself only if it holds at most this much replicated KV, because more would take too long to
+# save on a slow disk.
+_MAX_SAVED_KV_BYTES: Final = 256 * MB
+# A sleeping worker updates its health counters at least this often.
 _POLL_S: Final = 0.25
+# These calls read a running session. A sleeping worker has none, so it rejects them without waking.
 _NEEDS_A_SESSION: Final = (Export.KIND, ExportSnapshot.KIND, messages.ReadBoundary.KIND)
 
 
@@ -70,7 +74,7 @@ class RetainedKv:
 
 @dataclass(frozen=True, slots=True)
 class _Format:
-    """The `StateFormat` of a stage that held ``layers``."""
+    """The KV state sizes of an unloaded stage, which are kept to validate the replicated KV that still arrives."""
 
     layers: LayerRange
     log_bytes: int
@@ -165,7 +169,7 @@ class Sleeper:
         return kept
 
     def _answer(self, call: WorkerCall, link: WorkerLink, store: CopyStore) -> bool:
-        """Answer a call while asleep; return False if it needs the stage."""
+        """Handle a call while the stage is unloaded. Returns False if the stage must be reloaded for it."""
         try:
             reply = self._reply(call.message, store)
         except _StageNeededError:

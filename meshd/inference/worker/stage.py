@@ -1,4 +1,4 @@
-"""The contract between a worker's loop and an engine: a `Stage` computes steps, which consist of an `Item` for each session."""
+"""The interface between a worker's loop and an engine. A `Stage` computes batches that have one `Item` per session."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ class Item:
     expected: int = 0
     spans: Spans = ()  # These spans locate the prompt's images.
     final: int = MAX_POSITION
-    # For draft tokens, this reports cancellation. Once it returns True, the stage may abort by raising.
+    # This callback is set for draft tokens, and returns True once they are cancelled. The stage may then abort by
+    # raising.
     unwanted: Callable[[], bool] | None = None
 
     @property
@@ -53,7 +54,7 @@ class Item:
         return self.cut(self.prompt_len - self.start)
 
     def cut(self, n: int) -> tuple[Item | None, Item | None]:
-        """Split after ``n`` rows; None for an empty part."""
+        """Split the item into its first ``n`` tokens and the rest. An empty part is returned as None."""
         n = min(max(n, 0), self.n)
         if n in (0, self.n):
             return (self, None) if n else (None, self)
@@ -84,12 +85,12 @@ class Stage(Protocol):
     def arith(self) -> str: ...
     @property
     def packs(self) -> bool:
-        """Whether a session's state can be copied up to any position."""
+        """Whether a prefix of any length can be copied from a session's KV state."""
         ...
 
     @property
     def checkpoints(self) -> bool:
-        """Whether a session's state can be copied and rolled back only at checkpoints, unlike with `packs`."""
+        """Whether a session's state can be copied and rolled back only at saved checkpoints, as with recurrent layers."""
         ...
 
     @property
@@ -104,10 +105,10 @@ class Stage(Protocol):
 
     @property
     def runs_ahead(self) -> bool:
-        """Whether a single session's next step is worth precomputing.
+        """Whether a session's next decode step is worth computing before it is requested.
 
-        The stage must support rollback. Its rows must also be expensive enough that drafting, which discards the
-        precomputed step, is rare.
+        The stage must support rollback. Extra tokens in a batch must also be expensive enough that speculative
+        decoding, which discards the precomputed step, is rarely used.
         """
         ...
 
@@ -128,7 +129,7 @@ class Stage(Protocol):
         ...
 
     def boundary(self, state: State, start: int, end: int) -> Array:
-        """The rows ``[start, end)`` that the session sent downstream. Raises NeedRows(have)."""
+        """Return the hidden states that the session sent downstream for the positions ``[start, end)``. Raises NeedRows."""
         ...
 
     def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[Array]:
@@ -140,7 +141,7 @@ class Stage(Protocol):
         ...
 
     def embed(self, ids: Array) -> Array:
-        """Return the embeddings."""
+        """Return the embeddings of the token ``ids``."""
         ...
 
     def forward(self, layers: LayerRange, rows: Array) -> Array:
@@ -165,12 +166,13 @@ class PooledStage(Protocol):
 
     # The stage calls this after raising `pool_bytes`, and before allocating the memory.
     before_growth: Callable[[], None]
-    before_pass: Callable[[], None]  # A step may have several passes, and each may increase `checkpoint_bytes`.
+    # The stage calls this before each forward pass of a step, because each pass may increase `checkpoint_bytes`.
+    before_pass: Callable[[], None]
     after_resize: Callable[[PoolResize], None]
 
     @property
     def pool_bytes(self) -> int:
-        """The bytes allocated for states, whether they use them or not."""
+        """The bytes allocated for the KV pool, including its unused space."""
         ...
 
     @property
@@ -191,8 +193,8 @@ class PooledStage(Protocol):
     def drop_checkpoints(self, *, marks: bool) -> None:
         """Free the sliding-window checkpoints that are not at a cache breakpoint.
 
-        With ``marks``, free those at breakpoints too, except each state's last one. If only last ones remain, free
-        them.
+        If ``marks`` is true, also free those at breakpoints, except each session's last one. If no session has more
+        than one left, free those too.
         """
 
     def limit_caches(self, limit_bytes: int, standby_bytes: int, memory_bytes: int) -> None:
@@ -221,12 +223,12 @@ class PairingStage(Protocol):
 
 
 NoiseScan = Callable[[int, int, int], Array]
-"""A function with the arguments and results of `decoding.noise.reaching`."""
+"""A function that finds the token ids with high sampling noise, like `decoding.noise.reaching`."""
 
 
 @runtime_checkable
 class ScanningStage(Protocol):
-    """A stage that may have a compiled `NoiseScan`."""
+    """A stage that may provide a compiled function for scanning the sampling noise, which speeds up sampling."""
 
     noise_scan: NoiseScan | None
 
@@ -240,7 +242,10 @@ class ProgressReporter(Protocol):
 
 @runtime_checkable
 class StreamingStage(Protocol):
-    """A stage that calls ``between_reads`` while a pass reads weights from the disk. Earlier positions can then be exported."""
+    """A stage that calls ``between_reads`` while a forward pass is reading weights from disk.
+
+    The worker uses those calls to export the KV of earlier tokens without waiting for the pass to finish.
+    """
 
     between_reads: Callable[[], None]
 
@@ -280,7 +285,7 @@ class Drafter(Protocol):
     def size_bytes(self) -> int: ...
     @property
     def draft_token_ms(self) -> float:
-        """The milliseconds that one draft token takes; 0 while the draft head is not loaded."""
+        """The time to generate one draft token in milliseconds, or 0 while the draft head is not loaded."""
         ...
 
     @property
@@ -295,7 +300,7 @@ class Drafter(Protocol):
     def guesses(self, run: Run, choices: Sequence[Choice], hidden: Sequence[Array], state: Any) -> tuple[int, ...]:
         """Record a run's sampled tokens with their hidden states, and return the next draft tokens (`Ran.drafts`).
 
-        ``state`` is the session's, whose KV some heads read.
+        ``state`` is the session's KV state in the main model, which some draft heads read.
         """
         ...
 
@@ -304,7 +309,7 @@ class Drafter(Protocol):
         ...
 
     def drop(self, session: SessionId) -> None:
-        """Forget an ended session."""
+        """Free the draft head's state for a finished session."""
         ...
 
 
@@ -341,7 +346,7 @@ class Sampler(Protocol):
         ...
 
     def drop(self, session: SessionId) -> None:
-        """Forget an ended session."""
+        """Free the sampler's state for a finished session."""
         ...
 
 

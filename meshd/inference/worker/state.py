@@ -1,4 +1,4 @@
-"""The contract between a worker and an engine for one session's KV."""
+"""The interfaces through which a worker manages one session's KV cache in any engine."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class State(Protocol):
     def nbytes(self) -> int: ...
 
     def truncate(self, n: int) -> None:
-        """Drop the positions from ``n`` on, or more if the state cannot be truncated exactly there."""
+        """Keep only the first ``n`` tokens, or fewer if the state cannot be truncated exactly there."""
         ...
 
     def reserve(self, tokens: int) -> None:
@@ -49,10 +49,14 @@ class MarkableState(Protocol):
 
 @runtime_checkable
 class SharingState(Protocol):
-    """A `State` whose copies (`State.copy_from`) use the same memory."""
+    """A `State` that shares its memory with the states that are copied from it (`State.copy_from`)."""
 
     def bytes_beside(self, tokens: int, more: int) -> int:
-        """Return the extra bytes that this state needs when another shares its first ``tokens`` and grows by ``more``."""
+        """Return the bytes of this state that are not shared with a new session that reuses its prefix.
+
+        ``tokens`` is the length of the shared prefix, and ``more`` is the number of tokens that the new session will
+        append.
+        """
         ...
 
 
@@ -61,7 +65,10 @@ class ShrinkingState(Protocol):
     """A `State` with buffers of its own, which keep their size when it is truncated."""
 
     def shrink(self, tokens: int) -> None:
-        """Move the first ``tokens`` into smaller buffers, without keeping all old and new buffers at once. Raises Busy."""
+        """Truncate the state to ``tokens`` tokens, and move it into smaller buffers. Raises Busy.
+
+        The old and new buffers are never all allocated at the same time.
+        """
         ...
 
 
@@ -69,5 +76,5 @@ StateT = TypeVar("StateT", bound=State)
 
 
 def most_tokens(empty: State, budget_bytes: int) -> int:
-    """Return the largest number of tokens at which a state like ``empty`` fits ``budget_bytes``."""
+    """Return the maximum number of tokens that the KV state ``empty`` could hold within ``budget_bytes``."""
     return bisect_right(range(1, MAX_POSITION + 1), budget_bytes, key=empty.bytes_for)

@@ -1,10 +1,10 @@
-"""Adapts an engine's thread count to CPU contention. Pure.
+"""Adapts an engine's thread count to CPU contention.
 
 An engine's threads synchronise after every operator. If one thread must wait for a core that another node, model or
 program is using, a step can take twenty times as long as with one thread fewer. An engine therefore uses all cores
 while they are free, drops as many threads as are waiting for a core, and periodically tries to add one.
 
-Results are bit-identical for any thread count. Times are in seconds.
+Results are bit-identical for any thread count. This module does no I/O, and times are in seconds.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ WINDOW_S: Final = 0.2  # The thread count is reconsidered after this much comput
 # The CPU counts as contended if this many threads wait for a core on average. The daemon alone causes less.
 CONTENTION_THRESHOLD: Final = 0.3
 CONTENTION_GRACE_S: Final = (
-    0.6  # Tolerating a shorter burst of contention is cheaper than backing off to fewer threads.
+    0.6  # Threads are dropped only after contention has lasted this long, because tolerating a short burst is cheaper.
 )
 INITIAL_BACKOFF_S: Final = 1.0
 MAX_BACKOFF_S: Final = 30.0

@@ -47,9 +47,8 @@ from meshd.models.sizes.offload import (
 )
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-_MARGIN_BYTES: Final = (
-    256 * MB
-)  # This much GPU memory is left free, or `_MARGIN_FRACTION` of the limit if that is less.
+# This much GPU memory is left free, or `_MARGIN_FRACTION` of the limit if that is less.
+_MARGIN_BYTES: Final = 256 * MB
 _MARGIN_FRACTION: Final = 1 / 6
 # Moving only some weights back from RAM is worth a reload if they exceed this fraction of the GPU budget.
 _MIN_RELOAD_FRACTION: Final = 0.05
@@ -59,9 +58,9 @@ _BUFFER_FRACTION_BY_BATCH: Final = {GPU_PASS_ROWS: 0.25, 512: 0.5, 256: 0.5, 128
 
 
 class GpuBudget:
-    """Divides GPU memory among the segments of a stage with ``layers`` of a model.
+    """Divides GPU memory among a stage's segments, which are the separately loaded parts of its ``layers``.
 
-    Its sessions have at most ``context`` tokens. Raises EngineFailed.
+    ``context`` is the maximum length of a session in tokens. Raises EngineFailed.
     """
 
     def __init__(self, limits: Sequence[GpuLimit], spec: ModelSpec, layers: LayerRange, context: int) -> None:
@@ -154,7 +153,7 @@ class GpuBudget:
 
     @property
     def bulk_rows(self) -> int:
-        """The largest batch size, in rows, that every segment supports."""
+        """The largest prefill batch size, in tokens, that all of the stage's loaded segments support."""
         return min(each.pass_rows for each in self._loaded)
 
     def _claimed(self, gpu: int) -> int:
@@ -182,16 +181,16 @@ class GpuBudget:
 
 @dataclass(frozen=True, slots=True)
 class _Fit:
-    """A placement of layers on GPUs and in RAM that leaves space for a KV pool of ``cells``."""
+    """A placement of layers on GPUs and in RAM that leaves space for a KV cache of ``cells`` tokens."""
 
     places: tuple[LayerPlace, ...]
     cells: int
 
 
 class SegmentOffload:
-    """Places the weights of the segment with ``layers`` on GPUs and in RAM.
+    """Decides which weights of one segment (a separately loaded range of ``layers``) go on GPUs and which stay in RAM.
 
-    Call `place` before each of its contexts is made.
+    Call `place` before creating each llama.cpp context for the segment.
     """
 
     def __init__(self, budget: GpuBudget, layers: LayerRange, sizes: SliceSizes) -> None:
@@ -200,7 +199,7 @@ class SegmentOffload:
         self._sizes = sizes
         self.layer_bytes = sizes.layers(0)
         self._fit = _Fit(offload(self.layer_bytes, []), 0)
-        # This is the context's size in KV cells. It is 0 if only the weights are loaded, and None if nothing is.
+        # This is the context's size in KV cells. It is 0 if only the weights are loaded, and None if nothing is loaded.
         self._cells: int | None = None
         self.fitting_cells = UNLIMITED_CELLS  # Growing the KV pool beyond this size forces weights to move.
         self.pass_rows = budget.pass_rows(sizes)
@@ -234,7 +233,10 @@ class SegmentOffload:
 
     @property
     def most_outputs(self) -> int:
-        """The maximum number of rows per pass that can return logits. Logits are expensive only in the model's last segment."""
+        """The maximum number of tokens per forward pass for which logits can be returned.
+
+        The limit is lower for the segment that ends the model, because only its logits take much memory.
+        """
         return PASS_ROWS if self._layers.end == self._budget.spec.num_layers else self.pass_rows
 
     def claimed(self, gpu: int) -> int:
@@ -280,7 +282,7 @@ class SegmentOffload:
 
     @property
     def may_improve(self) -> bool:
-        """Whether weights in RAM might fit a GPU again: a cheap check before `would_improve`."""
+        """Whether weights in RAM might fit on a GPU again. This is a cheap check to make before calling `would_improve`."""
         has_grown = (self._cells or 0) > INITIAL_CELLS
         return self.in_ram > 0 and (has_grown or self._budget.is_crowded_out)
 

@@ -36,28 +36,34 @@ from meshd.system.device import memory, quota_cores
 _F32: Final = 0  # These are values of ``ggml_type``.
 _Q8_0: Final = 8
 _BLOCK: Final = 32  # This many Q8_0 weights share one scale.
-_SCALE: Final = 1 / 16  # With this scale, sums are exact even in 16-bit floats.
+# Every Q8_0 block of the test weights has this scale, which keeps sums exact even in 16-bit floats.
+_SCALE: Final = 1 / 16
+# Each row of a test matrix has this many values.
 _WIDTH: Final = 4096
-_DISTINCT_ROWS: Final = (
-    8  # Test matrices repeat this many distinct rows, so that Python can compute the expected result.
-)
+# Test matrices repeat this many distinct rows, so that Python can compute the expected result.
+_DISTINCT_ROWS: Final = 8
 _WEIGHT_VALUES: Final = (-3, -2, -1, 0, 1, 2, 3)
-# The tolerance is relative to the largest expected value, and allows for rounding the inputs to 8 bits.
+# A result may be off by this fraction of the largest expected value, which allows for rounding the inputs to 8 bits.
 _TOLERANCE: Final = 0.02
 _TEST_MATRIX_ROWS: Final = 128
 _TEST_BATCH_SIZES: Final = (1, 64)  # Both batch sizes are tested, because decode and prefill use different kernels.
 _MB: Final = 1 << 20
-# The benchmark data must exceed the caches of large GPUs and desktop CPUs, which hold up to 128 MB.
+# The benchmark uses up to this many bytes of weights. The size must exceed the caches of large GPUs and desktop CPUs,
+# which hold up to 128 MB.
 _TIMED_BYTES: Final = 408 * _MB
+# If memory is short, the benchmark's weights shrink to no less than this size.
 _MIN_TIMED_BYTES: Final = _MB // 2
 _MAX_MEMORY_FRACTION: Final = 0.25  # The benchmark uses at most this fraction of the free memory.
 _WEIGHTS_FRACTION: Final = 0.85  # Weights may take this fraction of a memory limit, and the rest is for outputs.
+# The benchmark repeats its graph for this many seconds.
 _TIMED_S: Final = 0.3
-_MIN_SAMPLES: Final = 2  # The first run of a graph may include kernel compilation.
+# A graph is timed at least this many times, because the first run may include kernel compilation.
+_MIN_SAMPLES: Final = 2
 # A graph should run this long, so that the GPU's launch and synchronisation latency is negligible.
 _GRAPH_S: Final = 0.01
 # The machine counts as busy if the benchmark's threads run for less than this fraction of the time.
 _MIN_CPU_UTILISATION: Final = 0.75
+# One benchmark graph goes through its matrices at most this many times.
 _MAX_ROUNDS: Final = 16
 
 _POINTER: Final = ctypes.c_void_p
@@ -71,7 +77,7 @@ def _call(name: str, *arguments: Any) -> ctypes.c_void_p:
 
 
 def _rows(seed: int, values: tuple[int, ...]) -> list[list[int]]:
-    source = random.Random(seed)  # noqa: S311 - test data
+    source = random.Random(seed)  # noqa: S311  # This only generates test data.
     return [source.choices(values, k=_WIDTH) for _ in range(_DISTINCT_ROWS)]
 
 

@@ -1,4 +1,7 @@
-"""Pure functions that size a slice's tensors for `sizes.offload` and turn its placement into llama.cpp options."""
+"""Computes tensor sizes for the GPU offload planner (`sizes.offload`), and converts its plan to llama.cpp options.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,12 @@ from meshd.models.gguf.architectures import BlockLayout, Metadata, cached_values
 from meshd.models.gguf.writer import Part
 from meshd.models.sizes.offload import PROCESSOR, RAM, LayerBytes, LayerPlace
 
+# This pattern captures the layer number and the tensor's role from a GGUF tensor name.
 _BLOCK: Final = re.compile(r"blk\.(\d+)\.([^.]+)")
 _EXPERTS: Final = [f"ffn_{name}_{kind}" for name in ("gate_up", "up", "gate", "down") for kind in ("exps", "chexps")]
 """The names of the expert tensors, in the order in which a layer uses them."""
 _FLOAT_BYTES: Final = 4
+# One entry of the attention mask takes this many bytes.
 _MASK_BYTES: Final = 2
 _LIVE_RESULTS: Final = 4  # The buffer estimate assumes that this many of the widest activations are live at once.
 
@@ -35,7 +40,7 @@ class GpuSplit:
 
     @classmethod
     def whole(cls, gpu: str) -> GpuSplit:
-        """Return the split that puts the whole slice on ``gpu``, or on the CPU if that is ""."""
+        """Return the placement that puts all weights on ``gpu``, or on the CPU if ``gpu`` is empty."""
         return cls((gpu,) if gpu else ())
 
     @property
@@ -107,13 +112,14 @@ class SliceSizes:
 
     @property
     def token_bytes(self) -> int:
-        """The size of a token's keys and values."""
+        """The size in bytes of one token's keys and values."""
         return sum(self._cell_bytes[self._layout.real.start :])
 
     def layers(self, cells: int) -> list[LayerBytes]:
-        """Return the sizes of each real block with a KV cache of ``cells``, and then of the head.
+        """Return the memory sizes of each real layer, with a KV cache of ``cells`` tokens, followed by the output
+        head's.
 
-        The head's entry includes the caches of later placeholders.
+        The last entry also includes the KV caches of the placeholder layers that follow the real ones.
         """
         real = self._layout.real
         kv = [cells * cell + states for cell, states in zip(self._cell_bytes, self._state_bytes, strict=True)]
@@ -129,9 +135,9 @@ class SliceSizes:
         return _FLOAT_BYTES * results + _MASK_BYTES * rows * cells
 
     def split(self, gpus: Sequence[str], places: Sequence[LayerPlace]) -> GpuSplit:
-        """Return the split that puts `layers` at these ``places``.
+        """Return the llama.cpp offload settings that put each layer on the device given in ``places``.
 
-        Unused GPUs are omitted. If all are unused, the first is kept.
+        Unused GPUs are omitted. If no GPU is used, the first one is still listed.
         """
         later = range(self._layout.real.stop, len(self._layout.blocks))
         homes = [place.device for place in places] + [places[-1].device] * len(later)

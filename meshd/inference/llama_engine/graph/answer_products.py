@@ -38,14 +38,17 @@ class DecodeMatmuls:
         self._leader: Leader | None = None
         self._partner: Partner | None = None
         self._borrowed: LayerRange | None = None
-        # A group's matmuls are computed together. Results wait here, keyed by weight address, until their node runs.
+        # Matmuls that share an input are computed together. Their results are stored here, keyed by weight address,
+        # until each one's graph node runs.
         self._ready: dict[int, Array] = {}
         self._matrices: dict[int, Matrix] | None = None  # The matrices are keyed by address and collected on first use.
         # The matrices that can be split are keyed by name. The partner's threads read this too.
         self._divisible: dict[str, Matrix] = {}
-        # The groups split with the partner are keyed by the address of their first matrix.
+        # These groups of matrices are multiplied jointly with the tensor-parallel partner. Each is keyed by the address
+        # of its first matrix.
         self._shared: dict[int, Sequence[Matrix]] = {}
-        self._groups_of: dict[int, dict[int, int]] = {}  # This caches each matrix's row group size per batch size.
+        # For each batch size, this caches how many input rows each matrix may multiply at once.
+        self._groups_of: dict[int, dict[int, int]] = {}
 
     def close(self) -> None:
         """Disconnect from the tensor-parallel partner."""
@@ -54,7 +57,10 @@ class DecodeMatmuls:
             self._unpair()
 
     def plan(self, n: int) -> MatmulPlan | None:
-        """Plan which matmuls of a pass of ``n`` rows are computed in groups or with the partner."""
+        """Return a plan of which matmuls to split for a decode batch of ``n`` tokens, or None if no plan is needed.
+
+        A matmul is split either into smaller batches, or between this engine and its tensor-parallel partner.
+        """
         if self._leader is None and (n == 1 or not self._exact):
             return None
         if n not in self._groups_of:
@@ -69,7 +75,10 @@ class DecodeMatmuls:
         return MatmulPlan(self._groups_of[n], shared, self._multiply)
 
     def reload(self) -> dict[int, Matrix]:
-        """Find the weight matrices again, note which a partner can share, and return all by address."""
+        """Collect the stage's weight matrices again, and return them keyed by address.
+
+        This also records which matrices can be split with a tensor-parallel partner.
+        """
         # Clear these first, because the weights that they point to may have been unmapped.
         for old in (self._divisible, self._shared, self._groups_of):
             old.clear()
@@ -117,14 +126,14 @@ class DecodeMatmuls:
             return Borrowed(leader.round_trip_ms, leader.products, leader.fault).message()
 
     def _be_partner(self, ask: BePartner) -> PartnerPort:
-        from meshd.inference.llama_engine.tensor_parallel.partner import Partner  # noqa: PLC0415  # brings cryptography
+        from meshd.inference.llama_engine.tensor_parallel.partner import Partner  # noqa: PLC0415  # This imports cryptography.
 
         self._partner = self._partner or Partner(self._divisible, self._multiplier, self.lock)
         self.reload()
         return PartnerPort(self._partner.listen(ask.host, ask.key))
 
     def _borrow(self, ask: Borrow) -> None:
-        from meshd.inference.llama_engine.tensor_parallel.leader import Leader  # noqa: PLC0415  # brings cryptography
+        from meshd.inference.llama_engine.tensor_parallel.leader import Leader  # noqa: PLC0415  # This imports cryptography.
 
         self._unpair()
         self._leader, self._borrowed = Leader(ask.host, ask.port, ask.key, self._multiplier), ask.layers

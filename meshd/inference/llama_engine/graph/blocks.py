@@ -1,4 +1,7 @@
-"""Maps a segment's layer numbers to the blocks of its slice and to parts of llama.cpp's graph, without side effects."""
+"""Maps the model's layer numbers to llama.cpp's block numbers and graph nodes within a loaded range of layers.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,10 @@ from meshd.vocabulary import LayerRange
 
 
 class SegmentBlocks:
-    """The blocks of the slice that holds ``layers``.
+    """Maps the model's ``layers`` to the blocks (llama.cpp's layers) of the partial model that holds them.
 
-    llama.cpp numbers them from 0, including placeholder blocks. ``table_width`` is the width of the token embedding
-    table.
+    llama.cpp numbers the blocks from 0, including placeholder blocks. ``table_width`` is the width of the token
+    embedding table.
     """
 
     def __init__(self, metadata: Metadata, layers: LayerRange, table_width: int) -> None:
@@ -31,12 +34,12 @@ class SegmentBlocks:
             self.reads_ids = survey.division.reads_ids(layers)
 
     def of(self, layers: LayerRange) -> dict[int, int]:
-        """Return the blocks that hold some of ``layers``, each with its index in ``layers``."""
+        """Map llama.cpp's block number to the index within ``layers``, for each of those layers that this segment holds."""
         numbers = enumerate(self.layout.real, self.layers.start)
         return {block: layer - layers.start for layer, block in numbers if layer in layers}
 
     def like(self, layers: Iterable[int]) -> list[int]:
-        """Return the blocks that hold one of ``layers`` or are a placeholder for one."""
+        """Return llama.cpp's numbers for the blocks that hold any of ``layers``, or that are placeholders for them."""
         wanted = set(layers)
         return [block for block, layer in enumerate(self.layout.blocks) if layer in wanted]
 

@@ -16,7 +16,9 @@ import numpy as np
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, operator
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
-MASK, LIST = 3, 5  # These are operand indices of a flash attention node.
+# These are the indices of the mask and the KV cell list among the operands of a flash attention node.
+MASK, LIST = 3, 5
+# This is the ``ggml_type`` value for int32.
 I32: Final = 26
 _TILE_ROWS: Final = 64  # The kernel uses tiling for batches of at least this many rows.
 MASKED: Final = 0xFC00  # This is minus infinity in float16, which marks a masked cell.

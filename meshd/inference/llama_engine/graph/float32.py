@@ -16,7 +16,7 @@ import numpy as np
 from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
-_STRIPE_VALUES: Final = 1 << 19  # A stripe of this many weights still fits in the CPU cache once dequantised.
+_STRIPE_VALUES: Final = 1 << 19  # About this many weights are dequantised at a time, so that they fit in the CPU cache.
 _TILE_ROWS: Final = 32  # llama.cpp's fast matmul accepts only whole tiles of this many rows.
 _I32: Final = 26  # This is a value of ``ggml_type``.
 

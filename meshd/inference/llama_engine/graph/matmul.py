@@ -29,9 +29,10 @@ MAX_DECODE_ROWS: Final = 16  # A decode batch has at most this many rows.
 
 @dataclass(frozen=True, slots=True)
 class MatmulPlan(NodeRule):
-    """A rule that splits some matmuls into ``groups`` of rows, and runs others ``outside`` the graph.
+    """A rule that overrides how some matmuls are computed. Each matmul is identified by the address of its weights.
 
-    ``multiply`` computes the latter. A matmul is identified by the address of its weights.
+    ``groups`` maps a matmul to the maximum number of input rows to compute at once. The matmuls in ``outside`` are
+    taken out of the graph and computed by calling ``multiply``.
     """
 
     groups: Mapping[int, int]
@@ -76,7 +77,7 @@ class Matrix:
     ``node`` holds the operator that uses it. If meshd's kernels multiply it, ``own`` holds the packed weights.
     """
 
-    name: str  # The name is the same on every device.
+    name: str  # The name identifies the matrix to a tensor-parallel partner, and is the same on every device.
     layer: int
     rows: int
     width: int

@@ -18,12 +18,13 @@ from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
 
-# Each adapted tensor raises the limit by six nodes, and a layer's rotations need fourteen.
+# The dummy LoRA adapter covers this many tensors per layer. Each raises the limit by six graph nodes, and a layer's KV
+# rotations need fourteen.
 _ADAPTED_PER_LAYER: Final = 4
 
 
 def allow_rotations(model: int, piece: GgufSlice, tensors: Iterable[GgmlTensor]) -> None:
-    """Raise the node limit for future contexts of ``model``, which has these ``tensors``. Raises MemoryError."""
+    """Raise the limit on graph nodes for future contexts of ``model``, whose weights are ``tensors``. Raises MemoryError."""
     shapes = {tensor.name.decode(): tensor.ne[:2] for tensor in tensors if tensor.name.startswith(b"blk.")}
     smallest_first = sorted(shapes, key=lambda name: sum(shapes[name]))
     parts = []

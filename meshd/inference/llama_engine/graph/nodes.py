@@ -13,14 +13,14 @@ from meshd.inference.llama_engine.graph.passage import RangePorts, upstream
 from meshd.inference.llama_engine.graph.passes import GraphPart
 
 BLOCK_NUMBER: Final = re.compile(r"(?:(?<=^blk\.)|(?<=_l))\d+(?=\.|$)")
-"""Finds a block's number in the name of a weight or a cache."""
+"""This pattern matches the layer number in the name of a weight or cache tensor."""
 
 _ADDRESS = ctypes.c_void_p
 _SIZE = ctypes.c_size_t
 
 
 def needed_nodes(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
-    """Return the nodes that compute ``part``, in order. Raises EngineFailed if its input or output node is missing."""
+    """Return the graph nodes that compute ``part``, in order. Raises EngineFailed if its input or output is missing."""
     return _nodes_for_range(part, part.passage, graph) if part.passage else _between(part, graph)
 
 
@@ -37,7 +37,7 @@ def _between(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
 
 
 def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor]) -> list[GgmlTensor]:
-    """Return the ``earlier`` nodes that ``users`` depend on, such as masks."""
+    """Return the graph nodes in ``earlier`` on which the nodes in ``users`` depend, such as attention masks."""
     wanted, found = {source for node in users for source in node.src[:]}, []
     for address, node in reversed(earlier):
         if address in wanted:
@@ -47,9 +47,9 @@ def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor])
 
 
 def _nodes_for_range(part: GraphPart, passage: RangePorts, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
-    """Return, in order, the nodes that compute a layer range's outputs and cache writes from its inputs.
+    """Return, in order, the graph nodes that compute a layer range's outputs and update its caches.
 
-    Nodes of placeholder blocks are excluded.
+    The graph nodes of placeholder layers are excluded.
     """
     named = {node.name.decode(): address for address, node in graph.items()}
     entries = [port.node for port in passage.entries]
@@ -64,7 +64,7 @@ def _nodes_for_range(part: GraphPart, passage: RangePorts, graph: dict[int, Ggml
 
 
 def with_factors(graph: Mapping[int, GgmlTensor], passage: RangePorts) -> Mapping[int, GgmlTensor]:
-    """Return the graph with its ``SCALE`` nodes set to the passage's factors, leaving the original unchanged."""
+    """Return a copy of the graph whose ``SCALE`` nodes use the multipliers in ``passage.factors``."""
     if not passage.factors:
         return graph
     waiting = list(passage.factors)
@@ -76,10 +76,11 @@ def with_factors(graph: Mapping[int, GgmlTensor], passage: RangePorts) -> Mappin
 
 
 def set_factor(node: GgmlTensor, waiting: list[tuple[str, float]]) -> None:
-    """Apply the next ``waiting`` factor to ``node``, if it is a ``SCALE`` of the input that the factor names.
+    """Set the multiplier of ``node``, if it is the ``SCALE`` operation that the first entry of ``waiting`` refers to.
 
-    Call this for each node in graph order. In the name of a GPU's copy of an input, the original name is enclosed in
-    ``#`` characters.
+    ``waiting`` lists pairs of an input name and a multiplier, and an entry is removed once it is applied. Call this for
+    each node in graph order. In the name of a GPU's copy of an input, the original name is enclosed in ``#``
+    characters.
     """
     if waiting and node.op == operator("SCALE") and waiting[0][0] in node.source(0).name.decode().split("#"):
         factor_of(node).value = waiting.pop(0)[1]

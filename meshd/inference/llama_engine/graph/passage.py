@@ -1,6 +1,6 @@
-"""Finds the graph nodes where a sharded model's hidden states enter and leave a slice.
+"""Finds the graph nodes where hidden states enter and leave one shard of a model.
 
-`models/gguf/division.py` describes those hidden states. This module has no side effects.
+`models/gguf/division.py` describes those hidden states. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class RangePortFinder:
         )
 
     def between(self, start: int, end: int) -> RangePorts:
-        """Return the input and output nodes for the layers ``[start, end)``. An empty range runs only the output head."""
+        """Return the input and output graph nodes of the layers ``[start, end)``. An empty range runs only the output head."""
         blocks = range(self._block(start), self._block(end))
         return RangePorts(tuple(self._entries(start, end)), tuple(self._exits(start, end)), blocks, self._factors)
 
@@ -85,8 +85,8 @@ class RangePortFinder:
         ports = [self._stream_at(end, stream, column) for stream, column in self._streams]
         ports += [self._kept_at(boundary) for boundary in self._kept if start <= boundary < end]
         if not start:
-            # The first slice looks up embeddings for later layers, and ends with one placeholder block for each of
-            # them.
+            # The first shard looks up the per-layer embeddings that later shards need. For that, it ends with one
+            # placeholder block for each layer that reads them.
             readers = [self._block(each.layer) for each in self._looked_up if each.layer in self._layers]
             count = len(self._layout.blocks)
             readers += range(count - len(self._looked_up) + len(readers), count)
@@ -129,7 +129,7 @@ def upstream(roots: Iterable[int], sources_of: Callable[[int], Iterable[int]], s
 
 
 def by_node(ports: Iterable[Port]) -> dict[bytes, list[Port]]:
-    """Group ports by the name of their node."""
+    """Group the input or output ``ports`` by the name of their graph node."""
     found: dict[bytes, list[Port]] = {}
     for port in ports:
         found.setdefault(port.node.encode(), []).append(port)

@@ -38,7 +38,7 @@ class Pass:
     tokens: Sequence[int] = ()  # Token ids are supplied only for layers that read them.
     rotary: bytes = b""
     joined: bool = False  # If true, the rows attend to each other bidirectionally.
-    matmul: NodeRule | None = None  # A decode pass may have a `MatmulPlan` here.
+    matmul: NodeRule | None = None  # In a decode pass, this can be a `MatmulPlan` that splits some of the matmuls.
     dry: bool = False  # A dry pass only allocates KV cells, and its results are ignored.
     undoable: Mapping[int, int] = field(default_factory=dict)
 
@@ -53,8 +53,8 @@ class GraphPart:
 
     entry: str
     leave: str
-    earlier: bool  # If true, the nodes before ``entry`` must be computed too.
-    later: bool  # If true, the nodes after ``leave`` must be computed too.
+    earlier: bool  # If true, the graph nodes before ``entry`` must be computed too.
+    later: bool  # If true, the graph nodes after ``leave`` must be computed too.
     hidden: bool  # If true, each row's hidden state is appended to its logits, for the draft head.
     passage: RangePorts | None
 

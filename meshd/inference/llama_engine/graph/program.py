@@ -1,4 +1,4 @@
-"""Compiles the nodes of a pass into a sequence of ggml graphs, with Python steps between them."""
+"""Compiles the graph nodes of a forward pass into a sequence of ggml graphs, with Python steps between them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 
 class Program:
-    """The steps that compute the ``nodes`` of ``part`` under the given ``rules``. It is built once and reused."""
+    """A reusable list of steps that computes ``part`` of a graph.
+
+    ``nodes`` are the graph nodes to compute, and ``rules`` can override how each one is computed.
+    """
 
     def __init__(
         self, part: GraphPart, nodes: Sequence[GgmlTensor], rules: Sequence[NodeRule], backend: CpuBackend
@@ -24,7 +27,8 @@ class Program:
         self._backend = backend
         self._rows = _Rows()
         self._steps: list[Callable[[], None]] = [rule.prepare for rule in rules]
-        self._waiting: list[GgmlTensor] = []  # These nodes will form the next graph.
+        # These graph nodes are collected until the next Python step, and then become one ggml graph.
+        self._waiting: list[GgmlTensor] = []
         entry = part.entry.encode()
         leaving = {part.leave.encode(), HIDDEN_STATE} if part.hidden else {part.leave.encode()}
         no_work = set(map(operator, ("NONE", *VIEW_OPERATORS)))

@@ -19,9 +19,10 @@ Derived = TypeVar("Derived")
 
 _RECORDED: Final = 1 << 30  # meshd sets this custom tensor flag on the first node of the current graph.
 _INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
-# This limits the nodes in all cached recordings. Each takes about 2 kB, including derived data.
+# This limits the total number of graph nodes in the cached graphs. Each node takes about 2 kB, including derived data.
 _MAX_CACHED_NODES: Final = 12_000
 _MIN_CACHED_GRAPHS: Final = 4
+# llama.cpp uses these operators to move or clear recurrent states in their cache.
 _STATE_MOVE_OPERATORS: Final = ("VIEW", "FILL", "CPY")
 _NODE_BYTES: Final = ctypes.sizeof(GgmlTensor)
 

@@ -51,6 +51,7 @@ class _Operands:
     cell: tuple[int, ...] = ()  # This operand selects the cache cell that holds the state.
 
 
+# This gives the operand layout of each supported recurrent scan operator.
 _SCANS: Final = {
     "GATED_DELTA_NET": _Operands(state=5, by_row=dict.fromkeys(range(5), 2), like_output=2),
     "SSM_SCAN": _Operands(state=0, by_row={1: 2, 2: 1, 4: 2, 5: 2}, like_output=1, weights=(3,), cell=(6,)),
@@ -81,18 +82,21 @@ class Recurrence(ABC):
 
     @abstractmethod
     def advance(self, state: Array, inputs: Inputs) -> None:
-        """Apply the updates of one row or more to ``state``."""
+        """Advance the recurrent ``state`` in place by the one or more tokens in ``inputs``."""
 
     @abstractmethod
     def resume(self, state: Array, inputs: Inputs, rows: int, target: Array) -> None:
-        """Fill ``target`` for the last ``rows`` of ``inputs``, as if the earlier inputs had already been applied.
+        """Write this operator's data for the last ``rows`` tokens of ``inputs`` to ``target``.
 
-        ``state`` is not modified.
+        The result is computed as if the earlier tokens had already been applied to ``state``, which is not modified.
         """
 
 
 class Convolution(Recurrence):
-    """The node that prepends a convolution's earlier inputs to the new ones. It must still run after `resume`."""
+    """The recurrent part of a convolution, which is the graph node that prepends earlier inputs to the new ones.
+
+    That graph node must still be computed after `resume`.
+    """
 
     def __init__(self, node: GgmlTensor, write: GgmlTensor) -> None:
         self._shape = node.source(0).ne[1::-1]  # The shape is [channels, inputs].
@@ -215,7 +219,7 @@ def state_writes(graph: Mapping[int, GgmlTensor]) -> dict[int, GgmlTensor] | Non
 
 
 def _stores_new_state(write: GgmlTensor) -> bool:
-    """Whether a node puts the new state of a convolution or a scan where the old one came from."""
+    """Whether the graph node ``write`` stores a convolution's or a scan's new state where its old state was read from."""
     written = write.source(0)
     node = written.whole()
     if write.op != operator("CPY") or write.type != F32 or not written.view_src:

@@ -19,8 +19,10 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+# Each direction has `_HALF` distance buckets, of which the first `_EXACT_BUCKETS` hold one distance each.
 _EXACT_BUCKETS, _HALF = 8, 16
 _SCORES: Final = b"kq-"  # llama.cpp names a layer's attention scores with this prefix.
+# llama.cpp names a layer's GELU output with this prefix.
 _ACTIVATION: Final = b"ffn_gelu-"
 _UNARY_OPERATORS: Final = 20  # ggml has at least this many unary operators.
 

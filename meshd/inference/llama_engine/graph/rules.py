@@ -13,7 +13,7 @@ from typing import Protocol, TypeAlias
 from meshd.inference.llama_engine.ggml import GgmlTensor
 
 Step: TypeAlias = GgmlTensor | Callable[[], None]
-"""A node for the backend, or a function that Python calls once all earlier steps are done."""
+"""A step is either a graph node for ggml to compute, or a Python function to call once all earlier steps are done."""
 
 
 class NodeRule(Protocol):

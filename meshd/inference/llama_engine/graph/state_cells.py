@@ -21,17 +21,20 @@ def recurrent_caches(nodes: Iterable[GgmlTensor]) -> set[int]:
     """Return the addresses of a graph's recurrent state caches. They cannot be found by name, as some graphs rename them."""
     gathers = operator("GET_ROWS")
     found = (node for node in nodes if node.op == gathers and node.source(1).whole().name == _SOURCES)
-    # The node is empty if the layer has no convolution.
+    # Skip empty graph nodes, which occur in layers that have no convolution.
     return {node.source(0).view_src for node in found if node.ne[0]}
 
 
 def is_gathered_from(tensor: GgmlTensor, cache: int) -> bool:
-    """Whether a tensor holds the copies that a pass makes of the states in ``cache``."""
+    """Whether ``tensor`` is a forward pass's working copy of recurrent states that were read from ``cache``."""
     return bool(tensor.op == operator("GET_ROWS") and tensor.source(0).view_src == cache)
 
 
 def is_move(node: GgmlTensor) -> bool:
-    """Whether a node that writes to a recurrent cache clears a cell, or puts back the states of sessions outside the pass."""
+    """Whether a graph node that writes to a recurrent state cache only rearranges that cache.
+
+    Such a node either clears a cell, or writes back the states of sessions that are not in the batch.
+    """
     if node.op != operator("CPY"):
         return bool(node.op == operator("FILL"))
     given = node.source(0)
@@ -43,7 +46,7 @@ class StateCells(NodeRule):
 
     def __init__(self, graph: Mapping[int, GgmlTensor]) -> None:
         self._caches = recurrent_caches(graph.values())
-        # All layers make the same moves, so one node per operator is enough.
+        # All layers move their states in the same way, so it is enough to inspect one graph node per operator.
         moves = {node.op: node for node in graph.values() if self._moves(node)}
         self._clear = moves[operator("FILL")]
         self._put_back = moves[operator("CPY")]

@@ -41,7 +41,9 @@ class GraphTap:
         self._hidden: list[Array] | None = None  # This is None unless the pass must return hidden states.
         self._given: Array | None = None
         self._result: Array | None = None
-        self._divided: _RangeTap | None = None  # This is set during a pass that has a `RangePorts`.
+        # This handles the callback during a pass whose inputs and outputs are given by `RangePorts`, and is otherwise
+        # None.
+        self._divided: _RangeTap | None = None
 
     def see(self, node: int, ask: bool, _data: int) -> bool:
         try:

@@ -19,11 +19,15 @@ from meshd.inference.llama_engine.ggml import Array, GgmlTensor
 from meshd.inference.llama_engine.graph.cell_lists import LIST, MASKED, mask_of
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
+# One task, which is a thread's unit of work, handles at most this many attention queries.
 _MAX_TASK_QUERIES: Final = 96
-_MIN_TASK_QUERIES: Final = 24  # A task with fewer queries would spend more time reading the KV cache than computing.
+# The limit on scores never shrinks a task below this many queries. A smaller task would spend more time reading the KV
+# cache than computing.
+_MIN_TASK_QUERIES: Final = 24
 # This limits the attention scores per task, unless the task is already down to `_MIN_TASK_QUERIES`.
 _MAX_TASK_SCORES: Final = 1 << 19
-_QUERIES_AT_ONCE: Final = 6  # This must match ``QUERIES`` in attention.c.
+# The kernel processes this many queries together. The value must match ``QUERIES`` in attention.c.
+_QUERIES_AT_ONCE: Final = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +65,7 @@ def row_groups(visible: Array, cells: Array) -> Iterator[RowGroup]:
 
 
 class _Plan(ctypes.Structure):
-    """The plan as the kernel reads it: ``AttentionPlan`` in kernels.h."""
+    """A mirror of the C struct ``AttentionPlan`` in kernels.h, from which the attention kernel reads its work plan."""
 
     _fields_ = [
         ("cells", ctypes.c_void_p),

@@ -25,13 +25,19 @@ from meshd import __version__
 from meshd.staging import staging_folder
 
 SOURCES: Final = Path(__file__).absolute().with_name("c")
+# Compiled kernel libraries are stored in this folder of the package.
 BUILT: Final = SOURCES.with_name("built")
 IN_WHEEL: Final = f"meshd-{__version__}.dist-info/kernels"
-"""The folder of the kernel libraries in a wheel that a node builds. It is excluded from the build hash, even on older nodes."""
+"""This is the folder of the kernel libraries inside a wheel that a meshd node builds.
+
+The hash that identifies a meshd build ignores this folder, in older releases too.
+"""
+# The kernel libraries from such a wheel are in this folder after installation.
 SHIPPED: Final = SOURCES.parents[4] / IN_WHEEL
 
 COMPILER_VERSION: Final = "0.15.2"  # This is the version of the ziglang package, which bundles clang for every target.
 COMPILER_PROGRAM: Final = "zig.exe" if os.name == "nt" else "zig"
+# One run of the compiler times out after this many seconds.
 COMPILE_S: Final = 1800.0
 
 PROCESSORS: Final = {
@@ -46,6 +52,7 @@ PROCESSORS: Final = {
 """Maps each kernel set, best first, to the compiler's names for its architecture and CPU."""
 
 _CPUINFO: Final = Path("/proc/cpuinfo")
+# This maps each kernel set to the flag in /proc/cpuinfo that it requires.
 _CPU_FLAGS: Final = {
     "avx512-vnni": "avx512_vnni",
     "avx2-vnni": "avx_vnni",
@@ -54,13 +61,18 @@ _CPU_FLAGS: Final = {
     "neon-dot": "asimddp",
     "neon": "asimd",
 }
+# This maps ``sys.platform`` to the compiler's name for the system and the suffix of its shared libraries.
 _SYSTEMS: Final = {"linux": ("linux-none", ".so"), "darwin": ("macos.11.0", ".dylib"), "win32": ("windows-gnu", ".dll")}
 _COMMON_SOURCES: Final = ("operators.c", "cache.c", "noise.c", "fingerprint.c")
+# These are the source files of the optimised SIMD kernels.
 TUNED: Final = ("products.c", "attention.c", "node_filter.c", *_COMMON_SOURCES)
+# These are the source files of the scalar reference kernels.
 SCALAR: Final = ("scalar_products.c", "scalar_attention.c", *_COMMON_SOURCES)
+# These compiler flags keep floating-point results identical on all targets.
 EXACT: Final = ("-std=gnu11", "-ffp-contract=off", "-fno-math-errno", "-fno-strict-aliasing")
 WARNINGS: Final = ("-Wall", "-Wextra", "-Wshadow", "-Wvla", "-Wdouble-promotion", "-Werror", "-Wno-pass-failed")
-# On Windows, a stack frame of 4 kB or more needs a C library function, so such frames are rejected.
+# These flags build without the C library. On Windows, a stack frame of 4 kB or more needs a C library function, so such
+# frames are rejected.
 _FREESTANDING: Final = ("-ffreestanding", "-fvisibility=hidden", "-fno-stack-protector", "-Wframe-larger-than=4000")
 
 
@@ -73,7 +85,7 @@ class Target:
 
     @property
     def name(self) -> str:
-        """The name shown in ``/status``, which gives the multiply instructions but not the register width."""
+        """The kernel set's name in ``/status``. Variants that differ only in register width have the same name."""
         return self.kernels.removesuffix("-wide")
 
     @property
@@ -140,7 +152,10 @@ def compiler() -> Path | None:
 
 
 def compile_c(target: Target, sources: Iterable[Path], output: Path, *, program: bool = False) -> None:
-    """Build a library, or a ``program``, without the C library. Raises OSError, SubprocessError."""
+    """Compile a shared library, or an executable if ``program`` is set, without linking the C library.
+
+    Raises OSError or SubprocessError.
+    """
     if (zig := compiler()) is None:
         raise FileNotFoundError(f"the compiler is missing: ziglang {COMPILER_VERSION}")
     kind = ["build-exe"] if program else ["build-lib", "-dynamic"]
@@ -148,7 +163,7 @@ def compile_c(target: Target, sources: Iterable[Path], output: Path, *, program:
         scratch = made.parent
         places = ["--cache-dir", scratch, "--global-cache-dir", scratch, f"-femit-bin={made}", "--name", "kernels"]
         command = [zig, *kind, *places, *_options(target), *sources, SOURCES / "freestanding.c"]
-        subprocess.run(list(map(str, command)), check=True, timeout=COMPILE_S)  # noqa: S603  # a compiler, and no shell
+        subprocess.run(list(map(str, command)), check=True, timeout=COMPILE_S)  # noqa: S603  # This runs the compiler without a shell.
 
 
 def is_current(path: Path) -> bool:
@@ -204,7 +219,7 @@ def best_targets() -> list[Target]:
 
 def cache_folder() -> Path:
     """Return the folder in which this user's installations share their libraries. It may be deleted at any time."""
-    caches = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")  # noqa: PTH111 - Path's fails without a home
+    caches = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")  # noqa: PTH111  # Path.expanduser raises without a home folder.
     return Path(caches, "meshd", "kernels")
 
 
@@ -215,7 +230,7 @@ def cached_path(target: Target) -> Path:
 
 
 def cached(target: Target) -> Path:
-    """Return a target's library in the cache, and compile it if it is not there. Raises as `compile_c` does."""
+    """Return the path of a target's library in the cache, compiling it if needed. Raises OSError or SubprocessError."""
     path = cached_path(target)
     if not is_current(path):
         compile_c(target, [SOURCES / name for name in TUNED], path)

@@ -50,7 +50,8 @@ def choose_kernels(setting: str, gpu: str, supply: Callable[[Target], None] | No
     """Choose the kernels for this device. ``setting`` is the ``--kernels`` value, and ``supply`` compiles missing ones."""
     if gpu:  # No reason is recorded, because the stage issues its own GPU warnings.
         if supply is not None and setting != LIBRARY_KERNELS:
-            # The GPU's node filter is in the kernel library. A separate warning is issued if it is missing.
+            # A GPU also needs the kernel library, which contains the filter for graph callbacks (`NodeFilter`). A
+            # separate warning is issued if the library is missing.
             with suppress(EngineFailed):
                 working_kernels(used_features(), supply)
         return KernelChoice(None)

@@ -12,12 +12,12 @@ from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kernels.native import lazy_zeros
 from meshd.models.gguf.tensor_types import TYPES
 
-_GRID_WORDS: Final = 2048  # This must match formats/format.h.
+_GRID_WORDS: Final = 2048  # Each lookup table has this many 32-bit words. The value must match formats/format.h.
 _SHORT_ENTRIES: Final = 256  # In a grid with four values per entry, this many entries are stored in the low nibbles.
 
 
 def grid_address(kind: int) -> int:
-    """Return the address of a type's grid, which stays valid, or 0 if the type has none."""
+    """Return the address of a quantisation type's lookup table, or 0 if it has none. The table is never freed."""
     grid = _grid(TYPES(kind).name)
     return 0 if grid is None else int(grid.ctypes.data)
 

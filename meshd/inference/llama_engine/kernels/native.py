@@ -21,7 +21,11 @@ from meshd.inference.llama_engine.kernels import build
 
 
 class Suite(IntEnum):
-    """A self-test suite in fingerprint.c. Its results affect a model's ``arith`` only if the model uses those kernels."""
+    """A self-test suite in fingerprint.c.
+
+    Its results are part of a model's arithmetic fingerprint (``arith``) only if the model uses the kernels that it
+    tests.
+    """
 
     COMMON = 0
     FURTHER_WEIGHTS = 1
@@ -36,7 +40,9 @@ KNOWN_FINGERPRINTS: Final = {
 """The fingerprints of the scalar reference build, by suite and row count. Any change to the arithmetic changes them."""
 
 _ADDRESS, _INT, _INT64 = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
+# A kernel self-test gets this much scratch memory.
 _FINGERPRINT_BYTES: Final = 4 << 20
+# This task count makes ggml run a custom operator on all of its threads.
 _ALL_THREADS: Final = -1
 _REQUIRED_CPU_FEATURES: Final = {
     "avx512-vnni": {"AVX2", "FMA", "F16C", "AVX512", "AVX512_VNNI"},
@@ -95,7 +101,10 @@ class Kernels:
         return int(self._fingerprint(suite, rows, threads, memory.ctypes.data))
 
     def noise_reaching(self, key: int, size: int, least: int) -> Array:
-        """Return the same result as `worker.decoding.noise.reaching`, several times faster."""
+        """Return a mask of the token ids whose sampling noise is at least ``least``.
+
+        This is the C version of `worker.decoding.noise.reaching`, and is several times faster.
+        """
         reaches: Array = np.empty(size, np.bool_)
         self._reaching(key, size, least, reaches.ctypes.data)
         return reaches

@@ -17,9 +17,9 @@ _NO_OPERATOR: Final = -1
 
 
 class NodeFilter(ctypes.Structure):
-    """An evaluation callback in C (node_filter.c) that passes only chosen nodes on to Python.
+    """An evaluation callback in C (node_filter.c) that forwards only selected graph nodes to Python.
 
-    Call `select` before each pass.
+    Call `select` before each forward pass.
     """
 
     _fields_ = [

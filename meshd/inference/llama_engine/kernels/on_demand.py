@@ -11,8 +11,10 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.kernels import build
 from meshd.system.python import module_command
 
-JOB_TIMEOUT_S: Final = 2 * build.COMPILE_S  # The timeout also allows for downloading the compiler.
+# Compiling the kernels times out after this many seconds, which also allows for downloading the compiler.
+JOB_TIMEOUT_S: Final = 2 * build.COMPILE_S
 _PROGRESS_INTERVAL_S: Final = 5.0
+# Compilation advances the reported load progress up to this fraction.
 _LOAD_PROGRESS_FRACTION: Final = 0.1
 
 
@@ -44,7 +46,7 @@ class KernelCompiler:
     def _compile(self, target: build.Target) -> str:
         """Compile ``target`` in a subprocess. Returns an error message, or "" on success."""
         words = command(target, offline=self._offline)
-        with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as job:  # noqa: S603 - meshd itself
+        with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as job:  # noqa: S603  # This runs meshd itself.
             while (passed_s := time.monotonic() - self._began) < JOB_TIMEOUT_S:
                 try:
                     said = job.communicate(timeout=_PROGRESS_INTERVAL_S)[0].decode(errors="replace")

@@ -19,15 +19,20 @@ from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
 """The names of the kernels that need extra data in addition to their graph node."""
 
-_MAX_EXPERTS: Final = 1024  # This must match kernels.h.
-_MAX_MATMUL_ROWS: Final = 65_535  # The matmul kernel stores row numbers in 16 bits.
+_MAX_EXPERTS: Final = 1024  # The matmul kernel supports at most this many experts. The value must match kernels.h.
+# A matmul may have at most this many input rows, because the kernel stores row numbers in 16 bits.
+_MAX_MATMUL_ROWS: Final = 65_535
 _MAX_SORT_LENGTH: Final = 4096  # The length of a sorted row is limited, because the sort takes quadratic time.
-_HEAD_UNIT: Final = 16  # Head sizes must be a multiple of the widest SIMD vector.
+# Attention head sizes must be a multiple of this, which is the length of the widest SIMD vector.
+_HEAD_UNIT: Final = 16
+# This is the index of the attention sinks among the operands of a flash attention node.
 _SINKS_OPERAND: Final = 4
 _HADAMARD: Final = 1  # This value in a matmul's second parameter marks it as a Hadamard transform.
 _BLOCK_BYTES: Final = {int(kind): size for kind, (_, size) in BLOCKS.items()}
+# meshd has kernels for these element-wise functions and gated activations.
 _UNARY: Final = ("SIGMOID", "SILU", "GELU", "SOFTPLUS", "TANH", "EXP", "SQR", "SQRT")
 _GATED: Final = ("REGLU", "SWIGLU", "GEGLU", "SWIGLU_OAI")
+# These ggml operators only copy or convert values.
 _MOVES: Final = ("NONE", "DUP", "CPY", "CONT", "CONCAT", "REPEAT", "PAD", "FILL", "GET_ROWS", "SET_ROWS", "SET")
 _SELECTIONS: Final = ("CLAMP", "RELU", "NEG", "ABS")
 _EXACT_IN_LIBRARY: Final = frozenset((*VIEW_OPERATORS, *_MOVES, *_SELECTIONS))

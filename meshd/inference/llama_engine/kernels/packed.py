@@ -28,16 +28,23 @@ COMMON_TYPES: Final = (
     *("Q4_K", "Q5_K", "Q6_K", "IQ4_XS", "Q8_0", "Q5_0", "Q4_0", "IQ4_NL", "MXFP4"),
     *("F32", "F16", "BF16"),
 )
-"""The weight types that `Suite.COMMON` tests. Do not add any, because that would change most models' ``arith``."""
+"""These are the weight types that the self-test `Suite.COMMON` covers.
+
+Do not add any, because that would change the arithmetic fingerprint (``arith``) of most models.
+"""
 PACKED_TYPES: Final = frozenset(TYPES[name] for name in dtypes.GGUF)
-"""The kernels support every weight type that meshd stores."""
-PACKED_ROWS: Final = 32  # This must match kernels.h.
+"""These are the weight types that the kernels support, which are all the GGUF types that meshd stores."""
+PACKED_ROWS: Final = 32  # Weights are repacked in groups of this many rows. The value must match kernels.h.
+# Each repacked tensor starts at a multiple of this many bytes.
 _ALIGNMENT: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class _Matrices:
-    """A tensor of ``count`` matrices (one, or one per expert) of ``height`` rows. ``origin`` is its address in llama.cpp."""
+    """A weight tensor that holds ``count`` matrices of ``height`` rows each.
+
+    ``count`` is 1, or the number of experts. ``origin`` is the address of the tensor's data in llama.cpp.
+    """
 
     part: Part
     origin: int
@@ -57,9 +64,10 @@ class _Matrices:
 
 
 class PackedMatrices:
-    """Weight matrices repacked into the layout of meshd's kernels, on ``threads`` threads.
+    """Weight matrices repacked into the layout of meshd's kernels, using ``threads`` threads.
 
-    Only ``tensors`` that are whole ``parts`` of a known type are packed.
+    ``parts`` are the tensors in the model's files. A graph tensor in ``tensors`` is repacked only if it covers a whole
+    stored tensor and has a supported type.
     """
 
     def __init__(

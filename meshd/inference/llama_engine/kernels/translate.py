@@ -18,9 +18,10 @@ from meshd.system import device
 
 
 class SliceKernels:
-    """meshd's kernels together with one slice's packed weights and scratch buffers.
+    """meshd's kernels, together with the repacked weights and scratch buffers for one range of layers.
 
-    ``nodes`` is any graph of the slice, and ``parts`` are its tensors. `PackedMatrices` explains the other arguments.
+    ``nodes`` are the nodes of any compute graph of those layers, and ``parts`` are their stored tensors. The weights
+    are repacked on ``threads`` threads.
     """
 
     def __init__(
@@ -44,7 +45,10 @@ class SliceKernels:
         return None if lacks_weights else kernel
 
     def inexact(self, nodes: Iterable[GgmlTensor]) -> set[str]:
-        """Name the operators and weight types in ``nodes`` that are left to llama.cpp, and may differ by device or batch."""
+        """Return the names of the operators and weight types in a graph whose results may vary by device or batch size.
+
+        These are the operations that involve rounding and have no meshd kernel, so that llama.cpp computes them.
+        """
         left = (node for node in nodes if not operators.is_exact_in_library(node) and not self.kernel_for(node))
         return {self._describe(node) for node in left}
 

@@ -42,13 +42,13 @@ from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.marks import MAX_MARKS
 from meshd.inference.worker.stage import Array
 
-# This limit is per session, and excludes checkpoints for draft tokens and cache breakpoints.
+# A session keeps at most this many checkpoints, not counting those for draft tokens and cache breakpoints.
 MAX_CHECKPOINTS: Final = 8
-# Two cache breakpoints count as close if their distance is below the later position divided by this.
+# Two cache breakpoints count as close if the gap between them is less than an eighth of the later one's position.
 _CLOSE_BREAKPOINT_DIVISOR: Final = 8
 # This many sequences are reserved for a chat turn's checkpoints and the sessions that start from it.
 _SEQUENCES_PER_TURN: Final = 5
-# Sessions are evicted to make space for a cache breakpoint only if there are more than this many.
+# A session is evicted to make space for a cache breakpoint only if more than this many sessions exist.
 _MIN_KEPT_SESSIONS: Final = 3
 # Decode checkpoints are at least this many tokens apart, because each makes llama.cpp rebuild its graph.
 DECODE_CHECKPOINT_SPACING: Final = 16
@@ -101,7 +101,10 @@ def checkpoint_for(
 
 
 def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[StateCheckpoint]:
-    """Return the checkpoints without the temporary ones that are obsolete once the first ``final`` positions are confirmed."""
+    """Return the checkpoints that are still needed once the first ``final`` tokens are confirmed.
+
+    Temporary checkpoints that only served to roll back those tokens are left out.
+    """
     ahead = _for_rollback(checkpoints, final)
     return [each for each in checkpoints if not each.brief or each in ahead]
 
@@ -134,7 +137,10 @@ class WindowCheckpoints:
         return self._positions.values()
 
     def before_pass(self, start: int, prompt_len: int) -> None:
-        """Move the checkpoints for the branch point and the prompt's end to ``start``, unless the session is past them."""
+        """Record ``start`` as the checkpoint for each target position that the session has not yet passed.
+
+        The targets are the end of the prompt, and the position where the session diverged from a cached one.
+        """
         self._positions |= {place: start for place in (self.branch, prompt_len) if 0 < start <= place}
         while len(self._positions) > _WINDOW_CHECKPOINTS:
             del self._positions[list(self._positions)[1]]
@@ -215,7 +221,7 @@ class Sequences:
         self._sessions: weakref.WeakValueDictionary[int, _Session] = weakref.WeakValueDictionary()
 
     def tidy(self) -> None:
-        """Reclaim the numbers of sessions and checkpoints that are gone."""
+        """Reclaim the sequence ids of sessions and checkpoints that have been garbage-collected."""
         while self._released:
             gone = self._released.popleft()
             self._forget(gone)
@@ -284,10 +290,10 @@ class Sequences:
         )
 
     def _for_checkpoint(self, session: _Session, checkpoint: StateCheckpoint) -> StateCheckpoint | None:
-        """Choose the checkpoint to evict for a new one.
+        """Choose an existing checkpoint to evict in order to make space for ``checkpoint``, or return None.
 
-        A session loses checkpoints of its current turn only to draft tokens or a later turn. An ordinary prefill
-        checkpoint never evicts a cache breakpoint or a conversation's last checkpoint.
+        The checkpoints of a session's current chat turn are evicted only for draft tokens or for a later turn. An
+        ordinary prefill checkpoint never evicts a cache breakpoint or a conversation's last checkpoint.
         """
         others = [each for each in self._sessions.values() if each is not session]
         if checkpoint.turn or checkpoint.brief:
@@ -312,10 +318,13 @@ class Sequences:
     def _least_needed(self, givers: Sequence[_Session]) -> StateCheckpoint | None:
         """Choose a checkpoint to evict, excluding those needed to roll back draft tokens.
 
-        It comes from the session with the most expendable checkpoints, or else from the first of ``givers`` that has
-        several. A session's only checkpoint is spared because, when conversations alternate, the oldest is resumed
-        next. If there are too many breakpoints or sessions for that, the last of ``givers`` is still tried last. A
-        shared breakpoint is attributed to the last session that holds it.
+        The session with the most expendable checkpoints loses one. If there are none, the sessions in ``givers`` are
+        tried in order, starting with those that have several checkpoints. A session's only checkpoint is evicted late
+        because, when conversations alternate, the oldest is resumed next.
+
+        If cache breakpoints exist, or there are too many sessions for each to have a checkpoint, the last session in
+        ``givers`` is always tried last. A breakpoint that several sessions share counts as belonging to the last of
+        them.
         """
         sessions = list(self._sessions.values())
         kept = {one for each in sessions for one in _for_rollback(each.checkpoints, each.guesses_from)}

@@ -54,7 +54,7 @@ class LlamaCopier:
         return self._kv_type.is_finite(rows.planes) and all(np.isfinite(values).all() for values in singles)
 
     def read_rows(self, state: LlamaState, part: LayerRange, start: int, end: int) -> StateRows:
-        assert state.sequence is not None, "only a session with rows is read"  # noqa: S101 - `CopyStore.export` checks
+        assert state.sequence is not None, "only a session with rows is read"  # noqa: S101  # `PieceFormat.export` checks this.
         end = state.piece_end(part, start, end)
         planes = []
         for segment in self._segments.of(part):

@@ -1,4 +1,4 @@
-"""The `SegmentKv` of a model with recurrent layers, where meshd computes the graph."""
+"""The KV cache implementation for models with recurrent layers, used when meshd runs the compute graph itself."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from meshd.inference.worker.copying_stage import Bytes, StateRows
 from meshd.models.gguf.architectures import attention_layers
 from meshd.vocabulary import LayerRange
 
-_LAST_CACHE: Final = b"cache_s"  # A block's snapshot holds two caches, and the one with this name prefix comes last.
+# A layer's recurrent state snapshot consists of two cache tensors, and the one with this name prefix comes last.
+_LAST_CACHE: Final = b"cache_s"
 
 
 class DeferringKv(RecurrentKv):
@@ -50,7 +51,7 @@ class DeferringKv(RecurrentKv):
         return None if sequence is None else self._updates.by_sequence.get(sequence)
 
     def undo(self, sequence: int, start: int) -> None:
-        """Drop a sequence's tokens from ``start`` on. ``start`` must be within its `deferred` updates."""
+        """Drop a sequence's tokens from position ``start`` onwards. Their state updates must all still be deferred."""
         updates = self._updates.by_sequence[sequence]
         self._updates.by_sequence[sequence] = updates.between(updates.start, start).copy()
         self.pool.undo(sequence, start)

@@ -24,7 +24,7 @@ from meshd.inference.llama_engine.devices import backend_call
 from meshd.inference.llama_engine.ggml import F16, Q8_0, VIEW_OPERATORS, Array, GgmlTensor, function, operator
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
-# The arguments are the buffer, tensor, data, offset and size.
+# This is the signature of ggml's tensor copy callback. It takes the buffer, tensor, data, offset and size.
 _COPY: Final = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
 # The batched version takes the buffer, arrays of the other four arguments, and the array length.
 _COPY_MANY: Final = ctypes.CFUNCTYPE(None, *[_ADDRESS] * 5, _SIZE)

@@ -23,7 +23,10 @@ from meshd.vocabulary import LayerRange
 
 
 class SegmentKv(Protocol):
-    """The KV cache of one slice. It owns the llama.cpp context that holds the cells, so it also runs the passes."""
+    """The KV cache of one loaded range of layers.
+
+    It owns the llama.cpp context that holds the KV cells, so it also runs the forward passes.
+    """
 
     skips_layers: ClassVar[bool]  # If true, a pass may skip the layers outside its range.
     pool: Pool  # The stage's budget sets the size of this pool of KV cells.
@@ -38,19 +41,19 @@ class SegmentKv(Protocol):
         ...
 
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
-        """Compute a pass and append its rows to their sequences.
+        """Run a forward pass, and append its tokens to their sequences in the KV cache.
 
-        The slice's last layer outputs only the ``wanted`` rows. Raises Busy if no cells are left. After any error, the
-        caller must `forget` the rows.
+        The last layer outputs only the rows that are flagged in ``wanted``. Raises Busy if the KV cache is full. After
+        any error, the caller must remove the new tokens with `forget`.
         """
         ...
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
-        """Begin a sequence with the first ``tokens`` of another."""
+        """Start ``sequence`` by sharing the KV entries of the first ``tokens`` tokens of the sequence ``source``."""
         ...
 
     def forget(self, sequence: int, start: int = 0) -> None:
-        """Drop a sequence's tokens from ``start`` on."""
+        """Remove a sequence's tokens from position ``start`` onwards."""
         ...
 
     def sizes(self, block: int) -> tuple[int, int]:
@@ -61,7 +64,10 @@ class SegmentKv(Protocol):
         ...
 
     def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
-        """Return the KV data of positions ``[start, end)`` by block, omitting blocks that have dropped any of them."""
+        """Return each layer's KV data for the positions ``[start, end)``, keyed by llama.cpp's block number.
+
+        A sliding-window layer is omitted if it has already dropped any of those positions.
+        """
         ...
 
     def snapshots(self, sequence: int, position: int, /) -> dict[int, Bytes]:
@@ -77,5 +83,5 @@ class SegmentKv(Protocol):
         ...
 
     def close(self) -> None:
-        """Free the memory."""
+        """Free the KV cache and its llama.cpp context."""
         ...

@@ -1,4 +1,7 @@
-"""A stage's KV memory budget, which charges sessions and limits the KV pools. The module is single-threaded."""
+"""Accounts for a stage's KV memory: computes what each session costs, and limits the size of the KV pools.
+
+The module is single-threaded.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from meshd.vocabulary import LayerRange
 
 
 class _Logging(Protocol):
-    """A session with a boundary log."""
+    """A session that keeps a boundary log, which is the hidden states that it has sent to the next stage."""
 
     @property
     def log_bytes(self) -> int: ...
@@ -35,7 +38,8 @@ class KvMemory:
         self.kv_bytes = kv_bytes
         self.sequences = Sequences(range(DROPPED_SEQUENCE + 1, plan.sequences - 1), segments.forget)
         self._most_cells = plan.cells_in(kv_bytes, cost)
-        # These sessions have a boundary log that is charged separately (see `extra_log_bytes`).
+        # The output hidden states (boundary logs) of these sessions are accounted for separately (see
+        # `extra_log_bytes`).
         self._front_parts = weakref.WeakSet[_Logging]()
         self._log_cells = 0  # Those boundary logs use the memory of this many cells.
         self._lent_cells = 0  # The memory of this many cells is lent to another engine.
@@ -51,10 +55,11 @@ class KvMemory:
         return max(-(-self.cost.of(tokens) * self.kv_bytes // longest), self.kv_bytes // self.plan.sessions)
 
     def shared_bytes(self, tokens: int, more: int) -> int:
-        """Return the charged bytes that a session shares with a fork of its first ``tokens``.
+        """Return how many bytes of the KV budget a session shares with a new session that reuses its prefix.
 
-        The fork will grow by ``more`` tokens. Boundary logs are not shared, nor is the part of the sliding window that
-        the fork moves past.
+        ``tokens`` is the length of the common prefix, and ``more`` is the number of tokens that the new session will
+        append. The logged output hidden states are not shared, nor is the part of the sliding window that the new
+        session moves past.
         """
         if not self.segments.first.kv.pool.shares_cells:
             return 0
@@ -64,15 +69,16 @@ class KvMemory:
         return max(0, common_bytes) * self.kv_bytes // cost.of(self._most_cells - RESERVED_CELLS)
 
     def extra_log_bytes(self, layers: LayerRange) -> int:
-        """Return the boundary log bytes per token that a session on ``layers`` needs beyond a KV cell's cost.
+        """Return the extra bytes per token that a session on ``layers`` needs for logging its output hidden states.
 
-        This is non-zero only if the stage holds the model's last layer but the session stops before it.
+        The cost of a KV cell normally includes them. The result is non-zero only if the stage holds the model's last
+        layer but the session stops before it.
         """
         plan = self.plan
         return plan.row_bytes if layers.end < plan.layers.end == plan.num_layers else 0
 
     def count_log(self, session: _Logging) -> None:
-        """Charge a session's boundary log (`extra_log_bytes`) to the KV pools' budget, for as long as the session exists."""
+        """Count a session's logged output hidden states against the KV budget, for as long as the session exists."""
         self._front_parts.add(session)
 
     @property
@@ -98,18 +104,22 @@ class KvMemory:
         return {}
 
     def resize(self, kv_bytes: int) -> None:
-        """Change the budget."""
+        """Change the KV memory budget to ``kv_bytes``, and shrink the pools that exceed it if possible."""
         self.kv_bytes = kv_bytes
         self._most_cells = self.plan.cells_in(kv_bytes, self.cost)
         self.segments.limit(self._most_cells)
-        self._lent_cells = 0  # The ledger sets a new limit for the new budget.
+        # Reset the memory lent to other engines. The worker's KV ledger will call `limit` again for the new budget.
+        self._lent_cells = 0
         self._divide_budget()
         self.keep_limit()
 
     def limit(self, limit_bytes: int, standby_bytes: int, /) -> None:
-        """Limit the growth of the pools (`worker.stage.PooledStage.limit_caches`)."""
+        """Limit the growth of the KV pools to ``limit_bytes``, less ``standby_bytes`` for replicated KV caches.
+
+        This implements `worker.stage.PooledStage.limit_caches`.
+        """
         lent_bytes = max(0, self.kv_bytes - limit_bytes)
-        # Rounding down leaves a cell for every token that the ledger admits.
+        # Round the lent memory down, so that the pool keeps a cell for every token of the admitted sessions.
         self._lent_cells = GRAIN * math.floor(self._grains_in(lent_bytes))
         outside_cells = GRAIN * math.ceil(self._grains_in(lent_bytes + standby_bytes))
         self._standby_cells = outside_cells - self._lent_cells if standby_bytes else 0
@@ -142,7 +152,7 @@ class KvMemory:
         self._shrink_above(self._most_cells - self._log_cells)
 
     def shrink_to_limit(self) -> None:
-        """Shrink pools that occupy memory which `limit` leaves to another engine."""
+        """Shrink the KV pools if they occupy memory that has been lent to another engine through `limit`."""
         if self._lent_cells:
             self._shrink_above(self._most_cells - self._log_cells - self._lent_cells)
 
@@ -159,7 +169,7 @@ class KvMemory:
 
     @property
     def _logs_bytes(self) -> int:
-        """The bytes of the boundary logs that the cost of KV cells does not include."""
+        """The total size of the logged output hidden states that are not included in the cost of KV cells."""
         return sum(session.log_bytes for session in self._front_parts)
 
     def _grains_in(self, charge_bytes: int) -> float:

@@ -1,4 +1,4 @@
-"""The basic `SegmentKv`, which the other implementations extend."""
+"""The basic KV cache implementation, which the other `SegmentKv` implementations extend."""
 
 from __future__ import annotations
 
@@ -122,11 +122,11 @@ class PlainKv(SegmentKv):
         )
 
     def _rules(self, what: Pass, _graph: Mapping[int, GgmlTensor], /) -> list[NodeRule]:
-        """Create the node rules with which a pass is compiled."""
+        """Create the rules that override how individual graph nodes are computed in this forward pass."""
         return [*self._weights.rules(what), self._attention_rule()]
 
     def _attention_rule(self) -> NodeRule:
-        """Return the rule for the attention that meshd's kernels do not compute."""
+        """Return the graph rule for attention operations that fall back to llama.cpp's kernel."""
         return CellLists(lacks_cell_list)
 
     def _select(self, what: Pass) -> Pass:

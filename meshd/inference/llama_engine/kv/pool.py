@@ -33,13 +33,17 @@ from meshd.system import device
 from meshd.vocabulary import MB
 
 DROPPED_SEQUENCE: Final = 0  # This reserved sequence holds the cells of dropped tokens. It never has a recurrent state.
+# A new KV pool starts with at most this many cells, each of which holds one token.
 INITIAL_CELLS: Final = 2048
-PASS_ROWS: Final = 64  # This default limit on the rows and logits per pass matches llama.cpp's attention tile size.
+# By default, a forward pass has at most this many tokens. The value matches llama.cpp's attention tile size.
+PASS_ROWS: Final = 64
 GRAIN: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
 UNLIMITED_CELLS: Final = 1 << 30
 _GROW_THRESHOLD: Final = 0.75  # A pool grows when more than this fraction of it is needed.
 _NEAR_LIMIT_FRACTION: Final = (
-    0.8  # A pool above this fraction of the budget leaves too little for replicated KV caches.
+    # A pool above this fraction of the budget counts as using all of it, because it leaves too little memory for
+    # replicated KV caches.
+    0.8
 )
 _GROWTH_FACTOR: Final = 1.5  # A resized pool gets this many times the cells that it needs.
 _MOVE_BATCH_BYTES: Final = 8 * MB  # Compaction and resizing move about this many bytes at a time.
@@ -70,9 +74,10 @@ class PoolShape:
 
 @dataclass(frozen=True, slots=True)
 class _Move:
-    """A run of KV cells to move when a pool is compacted or resized: positions ``[start, end)`` of a sequence.
+    """A run of KV cells to move when a pool is compacted or resized.
 
-    Those before ``own`` are shared with ``twin``, which is moved earlier.
+    The cells hold the positions ``[start, end)`` of ``sequence``. The cells before position ``own`` are shared with the
+    sequence ``twin``, which is moved earlier.
     """
 
     sequence: int
@@ -99,7 +104,8 @@ class Pool:
         self.context = new_context(self.cells)
         # Each cell has a serial number that increases with its index in the pool. llama.cpp may reorder the rows of a
         # pass, so each pass gets its own block of `PASS_ROWS` numbers, and a block always moves as a whole.
-        self._serials: dict[int, array[int]] = {}  # The numbers are indexed by sequence, then position.
+        # The cells' serial numbers are indexed by sequence id, then by position.
+        self._serials: dict[int, array[int]] = {}
         self._checkpoints: set[int] = set()  # These sequences have a recurrent state but no cells.
         self._next = 0
         self._first_dropped: int | None = None
@@ -118,23 +124,29 @@ class Pool:
         self.used += len(sequences)
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
-        """Start ``sequence`` by sharing the first ``tokens`` cells of ``source``. Either may be freed first."""
+        """Start ``sequence`` by sharing the KV cells of the first ``tokens`` tokens of ``source``.
+
+        The two sequences can later be freed in either order.
+        """
         if source in self._serials:
             self.context.share(source, sequence, 0, tokens)
             self._serials[sequence] = self._serials[source][:tokens]
 
     def checkpoint(self, source: int, sequence: int) -> None:
-        """Give an empty sequence the recurrent state of another, without its cells."""
+        """Give the empty ``sequence`` the recurrent state of the sequence ``source``, but none of its KV cells."""
         if source in self._serials:
             self.context.share(source, sequence, 0, 0)
             self._checkpoints.add(sequence)
 
     def resume(self, checkpoint: int, sequence: int) -> None:
-        """Give a sequence whose cells end at a checkpoint the recurrent state of that checkpoint."""
+        """Restore the recurrent state in ``checkpoint`` to ``sequence``, whose KV cells must end at that position."""
         self.context.share(checkpoint, sequence, 0, 0)
 
     def forget(self, sequence: int, start: int = 0) -> None:
-        """Drop a sequence's tokens from ``start`` on, and with them its recurrent state. Their cells stay occupied."""
+        """Remove a sequence's tokens from position ``start`` onwards, which also discards its recurrent state.
+
+        The cells of those tokens stay occupied until the pool is compacted.
+        """
         serials = self._serials.get(sequence, array("q"))
         if sequence in self._checkpoints:
             self._checkpoints.remove(sequence)
@@ -152,7 +164,7 @@ class Pool:
             self._serials.pop(sequence, None)
 
     def undo(self, sequence: int, start: int) -> None:
-        """Drop a sequence's tokens from ``start`` on, but keep its recurrent state."""
+        """Remove a sequence's tokens from position ``start`` onwards, but keep its recurrent state."""
         passing = self._shape.passing
         self.context.share(sequence, passing, 0, 0)
         self.forget(sequence, start)
@@ -160,7 +172,10 @@ class Pool:
         self.context.forget(passing)
 
     def expect(self, rows: int) -> None:
-        """Compact or grow the pool in advance if ``rows`` more would not fit, unless it would soon be full again."""
+        """Compact or grow the pool in advance if ``rows`` more tokens would not fit.
+
+        Nothing is done if the pool is at its size limit and would soon be full again.
+        """
         most = self._limit()
         if self.used + rows > self.cells and (self.cells < most or self.live + rows <= _GROW_THRESHOLD * most):
             self.make_space(min(rows, most - self.live))
@@ -184,7 +199,7 @@ class Pool:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether the live cells nearly fill the largest pool that displaces no weights (`PoolShape.fitting_cells`)."""
+        """Whether the KV cells in use are close to the number at which weights would have to move off a GPU."""
         return self.live > _GROW_THRESHOLD * self._shape.fitting_cells()
 
     def tighten(self) -> None:
@@ -192,7 +207,7 @@ class Pool:
         self._resize(self.fitted_cells)
 
     def shrink(self) -> None:
-        """Shrink the pool if it uses most of the budget or more, and its sessions need much less. Raises Busy."""
+        """Shrink the pool if it takes more than half of the budget and its sessions need much less. Raises Busy."""
         most = self.most_cells
         if 2 * self.cells > self._limit() and (needed := self.live) <= most:
             cells = max(self._fewest, self._size_for(needed))
@@ -250,7 +265,7 @@ class Pool:
         before, self.cells = self.cells, cells
         self._shape.before_growth()
         with contextlib.ExitStack() as stack:
-            spool: IO[bytes] = tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=str(self._folder))  # noqa: SIM115 - see `_close`
+            spool: IO[bytes] = tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=str(self._folder))  # noqa: SIM115  # `_close` closes the file.
             stack.callback(_close, spool)
             try:
                 states, sizes = self._save(spool)
@@ -285,7 +300,11 @@ class Pool:
         return more_cells * self._shape.cell_bytes <= device.memory().free
 
     def _save(self, spool: IO[bytes]) -> tuple[dict[int, int], list[list[int]]]:
-        """Write all sequences to ``spool`` and rewind it. Returns the sizes of the recurrent states and of each move's chunks."""
+        """Write all sequences to the file ``spool`` and rewind it.
+
+        Returns the size in bytes of each sequence's recurrent state, and the sizes of the chunks written for each run
+        of KV cells.
+        """
         context, passing, states = self.context, self._shape.passing, {}
         self._compact()  # Compact first, because this pool stays in use if the disk is full.
         for sequence in (*self._serials, *self._checkpoints) if self._shape.recurrent else ():
@@ -368,7 +387,10 @@ def _close(spool: IO[bytes]) -> None:
 
 
 def _windows(serials: Mapping[int, array[int]], moved: Sequence[int], size: int) -> list[list[_Move]]:
-    """Split the cells ``moved`` into batches of about ``size``, each with one move per sequence."""
+    """Plan how to move the KV cells with the serial numbers ``moved``, in batches of about ``size`` cells.
+
+    Each batch has one `_Move` for every sequence that has cells in it.
+    """
     edges = sorted({serial - serial % PASS_ROWS for serial in moved[::size]})
     windows = []
     for low, high in pairwise([*edges, moved[-1] + 1] if moved else []):

@@ -1,4 +1,4 @@
-"""The `SegmentKv` of a model with recurrent layers."""
+"""The KV cache implementation for models with recurrent layers."""
 
 from __future__ import annotations
 

@@ -27,10 +27,13 @@ from meshd.errors import EngineFailed
 from meshd.inference.worker.copying_stage import Bytes
 from meshd.inference.worker.stage import Array
 
-# The sample token's position is recognisable because it differs from every other number in a cell's record.
+# The sample token, from which llama.cpp's state format is inferred, has this position. The value is recognisable
+# because it differs from every other number in a cell's record.
 SAMPLE_POSITION: Final = 2
+# Every serialised state starts with a header of this size.
 _PREFIX_BYTES: Final = 8
 _TENSOR_HEADER_BYTES: Final = 12
+# Float16 values are moved as raw 16-bit integers.
 _HALF: Final = np.dtype("<u2")
 
 
@@ -51,11 +54,11 @@ class _Cache:
 
 
 class SequenceFormat:
-    """The byte layout in which llama.cpp serialises a sequence of one slice, learned from a sample.
+    """The byte layout in which llama.cpp serialises a sequence's state, inferred from a sample.
 
-    ``sample`` is the state of ``sequence`` with one token at `SAMPLE_POSITION`.
-
-    ``caches`` are the blocks of each attention cache. Raises EngineFailed for a sample of an unknown form.
+    ``sample`` is the serialised state of ``sequence`` with one token at `SAMPLE_POSITION`. ``caches`` lists the layers
+    of each attention cache, and ``recurrent`` lists the recurrent layers. Raises EngineFailed if the sample's format is
+    not recognised.
     """
 
     def __init__(self, sample: bytes, sequence: int, caches: Sequence[Sequence[int]], recurrent: Sequence[int]) -> None:

@@ -44,8 +44,11 @@ class LlamaState:
         self.layers = layers
         self.have = 0
         self.sequence: int | None = None
-        self.overshot = False  # If true, llama.cpp's state is ahead of ``have``. This happens only in a `RedoingState`.
-        # The boundary log starts at this position, because a replicated session may arrive without its earlier part.
+        # If true, llama.cpp's recurrent state includes rejected draft tokens beyond the session's length, ``have``.
+        # This happens only in a `RedoingState`.
+        self.overshot = False
+        # The log of output hidden states starts at this position. A session restored from a replicated KV cache may
+        # lack the earlier ones.
         self.log_from = 0
         # `Sequences` requires this attribute and the next on every session.
         self.checkpoints: list[StateCheckpoint] = []
@@ -64,7 +67,8 @@ class LlamaState:
 
     def reserve(self, tokens: int) -> None:
         self._wanted = max(self._wanted, tokens)
-        # The entry layer is recorded here so that stateless calls, which never reserve, do not affect it.
+        # Record the layer at which the session enters this stage. Doing it here excludes stateless calls, which never
+        # reserve memory.
         if self.layers.start > self._memory.plan.layers.start:
             self._memory.segments.entered = self.layers.start
 
@@ -86,9 +90,9 @@ class LlamaState:
             self.cut_back(n)
 
     def cut_back(self, n: int) -> None:
-        """Drop the positions from ``n`` on, including those of a failed step.
+        """Truncate the session to ``n`` tokens, which also removes any tokens that a failed step left behind.
 
-        If the session cannot resume at ``n``, it rolls back further.
+        If the session cannot resume at position ``n``, it rolls back further.
         """
         if self.sequence is not None:
             self._cut(self.sequence, n)
@@ -124,7 +128,7 @@ class LlamaState:
         self._memory.segments.forget(sequence, n)
 
     def _begin_with(self, source: Self, tokens: int) -> None:
-        """Give this empty session the first ``tokens`` of another."""
+        """Initialise this empty session with the first ``tokens`` tokens of the session ``source``."""
         self._share(source, tokens)
         self.have = tokens
 
@@ -149,7 +153,7 @@ class LlamaState:
         return self._log[start:end]
 
     def log(self, start: int, rows: Array) -> None:
-        """Keep ``rows`` as positions ``start`` onwards of the boundary log."""
+        """Store the output hidden states ``rows`` from position ``start``, so that they can be replayed after a failover."""
         end = start + len(rows)
         if self._log is None or len(self._log) < end:
             grown = np.empty((self._wanted if end <= self._wanted else end + end // 4, rows.shape[1]), rows.dtype)
@@ -234,12 +238,15 @@ class RecurrentState(LlamaState):
             self._keep(StateCheckpoint(self.have, turn=0, marked=True))
 
     def sequence_at(self, position: int) -> int:
-        """Return the sequence that holds the recurrent state at ``position``, which must come from `reach`."""
+        """Return the id of the sequence that holds the recurrent state at ``position``.
+
+        ``position`` must be a value that `reach` has returned.
+        """
         return next((each.sequence for each in self.checkpoints if each.position == position), self.own_sequence())
 
     @property
     def _is_up_to_date(self) -> bool:
-        """Whether llama.cpp's recurrent state is exactly at position ``have``."""
+        """Whether llama.cpp's recurrent state covers exactly the session's current tokens."""
         return not self.overshot
 
     def _cut(self, sequence: int, n: int) -> None:
@@ -257,7 +264,7 @@ class RecurrentState(LlamaState):
             self.cut_back(tokens)
 
     def _checkpointed(self, end: int) -> int:
-        """The position of the last checkpoint up to ``end``, or 0."""
+        """Return the position of the last checkpoint at or before ``end``, or 0 if there is none."""
         return max((each.position for each in self.checkpoints if each.position <= end), default=0)
 
     def _keep_if_due(self, position: int, item: Item, *, alone: bool, guesses: bool) -> None:

@@ -1,4 +1,4 @@
-"""The `SegmentKv` for models whose cache llama.cpp cannot partly share between sequences (`Survey.own_caches`)."""
+"""The KV cache implementation for models whose sequences cannot share a prefix in llama.cpp (`Survey.own_caches`)."""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ class SwappingPool(Pool):
             self.context.forget(_ONLY_SEQUENCE, self._tokens[sequence])
 
     def forget(self, sequence: int, start: int = 0) -> None:
-        """Drop a sequence's tokens from ``start`` on. Unless ``start`` is 0, `resume` must follow."""
+        """Remove a sequence's tokens from position ``start`` onwards. Unless ``start`` is 0, call `resume` next."""
         if start and sequence in self._tokens:
             self._tokens[sequence] = start
             return

@@ -26,7 +26,10 @@ from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
 @dataclass(frozen=True)
 class Updates:
-    """The pending updates for positions ``[start, end)`` of a state that is at ``start``. Sequences may share them."""
+    """The recurrent state updates for the positions ``[start, end)`` that have not been applied yet.
+
+    The state itself is still at position ``start``. Several sequences may share one instance.
+    """
 
     start: int
     end: int
@@ -51,7 +54,11 @@ class Updates:
 
 @dataclass(slots=True)
 class _Session:
-    """A session in the current pass. Its ``due`` updates are applied, and its new ``rows`` join the ``kept`` updates."""
+    """One session's deferred state updates during the current forward pass.
+
+    ``due`` holds the updates to apply now, and ``kept`` holds those that stay deferred. ``rows`` is the number of new
+    tokens, and ``grown`` collects the kept updates together with those of the new tokens.
+    """
 
     sequence: int
     rows: int
@@ -61,7 +68,7 @@ class _Session:
 
 
 class DeferredUpdates:
-    """The pending recurrent updates of a slice's sequences. A sequence without any is up to date."""
+    """Stores each sequence's deferred recurrent state updates. The state of a sequence without any is up to date."""
 
     def __init__(self, backend: CpuBackend, kernels: Kernels | None) -> None:
         self.by_sequence: dict[int, Updates] = {}
@@ -94,7 +101,7 @@ class DeferredUpdates:
             self._sessions = []
 
     def recurrence_of(self, node: GgmlTensor, write: GgmlTensor) -> Recurrence:
-        """Return the operator of a graph's ``node``, whose new state ``write`` stores."""
+        """Return the `Recurrence` for a graph ``node``. ``write`` is the graph node that stores its new state."""
         cache = write.whole()
         place = cache.name, write.view_offs % cache.nb[1]
         if place not in self._recurrences:
@@ -111,7 +118,10 @@ class DeferredUpdates:
                 self.by_sequence[session.sequence] = session.kept
 
     def defer(self, cells: StateCells, recurrence: Recurrence, given: Inputs, targets: Array) -> None:
-        """Compute an operator for the current pass and store its updates. ``given`` and ``targets`` are indexed by session."""
+        """Compute a recurrent operator's output for this pass, and save its state updates instead of applying them.
+
+        ``given`` holds the operator's inputs and ``targets`` its output buffers. Both are indexed by session.
+        """
         for index, session in enumerate(self._sessions):
             kept = session.kept.inputs.get(recurrence) or tuple(values[index, :0] for values in given)
             inputs = tuple(_joined(old, values[index]) for old, values in zip(kept, given, strict=True))
@@ -126,9 +136,10 @@ def _joined(old: Array, new: Array) -> Array:
 
 
 class UpdateRule(NodeRule):
-    """A rule that applies due updates before a pass and, if ``defers`` is set, defers the pass's own updates.
+    """A graph rule that applies the recurrent state updates of accepted tokens before a forward pass.
 
-    It must come after the rule ``cells``. Raises EngineFailed.
+    If ``defers`` is set, it also defers the updates of the pass's own tokens. It must come after the rule ``cells`` in
+    the list of rules. Raises EngineFailed.
     """
 
     def __init__(

@@ -43,4 +43,4 @@ KV_F16: Final = KvType(TYPES["F16"], "", partial(all_finite, dtype="fp16"))
 KV_F32: Final = KvType(TYPES["F32"], " f32", partial(all_finite, dtype="fp32"))
 KV_Q8: Final = KvType(TYPES["Q8_0"], " q8", _has_finite_scales)
 KV_BY_NAME: Final = {F16: KV_F16, Q8: KV_Q8}
-"""The formats that ``--kv-type`` names."""
+"""This maps each value of ``--kv-type`` to its KV cache data type."""

@@ -15,11 +15,15 @@ from meshd.inference.llama_engine.kv.pool import GRAIN, Pool
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.models.sizes.kv_budget import TokenCost
 
-_COMPACTION_DIVISOR: Final = 8  # The window cache is compacted when its free slots exceed the budget divided by this.
+# The window cache is compacted when its free slots take more than an eighth of the KV budget.
+_COMPACTION_DIVISOR: Final = 8
 
 
 class WindowBudget:
-    """Keeps ``pool`` and ``cache`` together within ``kv_bytes``, as long as their sessions fit by ``cost``."""
+    """Keeps the KV ``pool`` and the sliding-window ``cache`` within a combined budget of ``kv_bytes``.
+
+    ``cost`` gives a token's size in each of them. The budget holds only as long as the sessions' tokens fit in it.
+    """
 
     def __init__(self, pool: Pool, cache: WindowCache, cost: TokenCost, kv_bytes: int) -> None:
         self._pool, self._cache, self._cost = pool, cache, cost
@@ -31,15 +35,15 @@ class WindowBudget:
         return self._cache.resident * self._cost.window_bytes
 
     def resize(self, kv_bytes: int) -> None:
-        """Change the budget."""
+        """Change the combined budget, and divide it again between the KV pool and the window cache."""
         self._kv_bytes = kv_bytes
         with suppress(Busy):  # If the pool cannot shrink now, it does so later, when the stage is idle.
             self._divide(0, 0)
 
     def make_space(self, cells: int, slots: int) -> None:
-        """Redivide the budget if needed, so that ``cells`` more fit the KV pool and ``slots`` more the window cache.
+        """Divide the budget again, if necessary, to make space for new tokens. Raises Busy.
 
-        Raises Busy.
+        The KV pool needs ``cells`` more cells, and the window cache needs ``slots`` more slots.
         """
         if self._pool.used + cells > self._pool.most_cells or self._cache.live + slots > self._most_slots:
             self._divide(cells, slots)

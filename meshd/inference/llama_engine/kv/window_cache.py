@@ -26,8 +26,10 @@ from meshd.inference.marks import Marks, marks_up_to, with_marks
 from meshd.inference.worker.copying_stage import Bytes
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 
+# The cache starts with space for this many tokens, and never shrinks below that.
 _INITIAL_SLOTS: Final = 2048
 _DROPPED: Final = -1  # This slot number marks a dropped position. The attention kernel skips it.
+# This pattern matches the name of a llama.cpp K or V cache tensor, and captures its layer number.
 _CACHE: Final = re.compile(rb"cache_[kv]_l(\d+)")
 
 Masks = dict[int, tuple[GgmlTensor, GgmlTensor]]
@@ -44,7 +46,8 @@ class WindowCache:
         self.span, self._before_growth = span, before_growth
         self._kv_type = kv_type
         self.resident = 0  # This many slots are backed by physical memory.
-        self.generation = 0  # When this changes, nodes from `rewrite` become invalid.
+        # This counts reallocations of the cache. Each one invalidates the graph nodes that `rewrite` has returned.
+        self.generation = 0
         self._values: dict[bytes, Array] = {}  # This maps llama.cpp's tensor names to [heads, slots, bytes] arrays.
         self._blocks: dict[int, list[bytes]] = {}  # This maps each block to the names of its K and V tensors.
         self._slots: dict[int, Array] = {}  # Slot numbers are indexed by sequence, then position.
@@ -87,13 +90,13 @@ class WindowCache:
         return len(slots) >= position and _DROPPED not in slots[max(0, position - self.span + 1) : position]
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
-        """Begin a sequence by sharing the slots that ``source`` still has for its first ``tokens``."""
+        """Start ``sequence`` by sharing the cache slots that ``source`` still holds for its first ``tokens`` tokens."""
         slots = self._slots[sequence] = self._slots_of(source)[:tokens].copy()
         self._users[slots[slots != _DROPPED]] += 1
         self._marks[sequence] = marks_up_to(self.marks_of(source), tokens)
 
     def forget(self, sequence: int, start: int = 0) -> None:
-        """Drop a sequence's positions from ``start`` on."""
+        """Remove a sequence's tokens from position ``start`` onwards."""
         slots = self._slots_of(sequence)
         self._slots.pop(sequence, None)
         self._release(slots[start:])
@@ -131,7 +134,7 @@ class WindowCache:
         self.drop_checkpoints()
 
     def slots_before(self, latest: int) -> int:
-        """Count the slots in use that are not among the ``latest`` positions of any sequence."""
+        """Count the occupied slots that are not among the most recent ``latest`` tokens of any sequence."""
         earlier = self._users > 0
         for slots in self._slots.values():
             window = slots[-latest:]
@@ -146,7 +149,7 @@ class WindowCache:
         slots[:] = _DROPPED
 
     def _append(self, sequence: int, start: int, n: int) -> Array:
-        """Give new slots to ``n`` positions from ``start`` on."""
+        """Allocate cache slots for ``n`` tokens of a sequence from position ``start``, and return the slot numbers."""
         self.forget(sequence, start)
         if self.live + n > len(self._users):
             self.compact(n)
@@ -194,7 +197,10 @@ class WindowCache:
         point_at(self._targets, np.concatenate([self._append(*run) for run in self._runs]).reshape(1, 1, 1, -1))
 
     def masks_for(self, nodes: Iterable[GgmlTensor]) -> Masks:
-        """Return new attention masks for the nodes that read this cache. `rewrite` puts them in, and `gather` fills them."""
+        """Create replacement attention masks for the graph nodes that read this cache.
+
+        `rewrite` attaches the masks to the nodes, and `gather` fills in their values.
+        """
         return {
             node.src[MASK]: (node, GgmlTensor(type=F16))
             for node in nodes
@@ -242,7 +248,8 @@ class WindowCache:
                 row, column = row + n, column + len(slots)
         point_at(self._list, listed[None, None])
         point_at(own, mask[:, None])
-        # A pruned layer's mask puts each list's output rows first. The results of the other rows are ignored.
+        # Some layers compute only the rows whose output is wanted. Their mask puts those rows first, and the results of
+        # the other rows are ignored.
         for reader, fewer in pruned:
             order = np.argsort(np.logical_not(self._wanted).reshape(lists, rows), axis=1, kind="stable")
             point_at(fewer, np.take_along_axis(mask, order[:, : reader.source(0).ne[1], None], axis=1)[:, None])
@@ -281,7 +288,10 @@ class WindowCache:
         }
 
     def write(self, sequence: int, start: int, n: int, planes: Mapping[int, Bytes]) -> None:
-        """Append ``n`` positions. They are marked as dropped if ``planes`` has no data for this cache."""
+        """Append the KV data in ``planes`` for ``n`` tokens to a sequence.
+
+        If ``planes`` has no data for the sliding-window layers, the tokens are marked as already outside the window.
+        """
         given = {block: plane for block, plane in planes.items() if plane and block in self._blocks}
         slots = self._append(sequence, start, n) if given else self._append(sequence, start + n, 0)
         for block, plane in given.items():
@@ -292,7 +302,7 @@ class WindowCache:
 
 
 def _base(tensor: GgmlTensor) -> bytes:
-    """The name of the tensor that this one is a view of."""
+    """Return the name of the underlying tensor if ``tensor`` is a view, and otherwise its own name."""
     return bytes(GgmlTensor.from_address(tensor.view_src).name if tensor.view_src else tensor.name)
 
 
@@ -301,7 +311,7 @@ def _block_of(name: bytes) -> int:
 
 
 def _is_plain(attention: GgmlTensor, kv_type: KvType) -> bool:
-    """Whether an attention node reads whole keys and values of that type, under a mask that adds no bias."""
+    """Whether an attention node reads full-width keys and values of ``kv_type``, with a mask that adds no bias."""
     caches, mask = [attention.source(index) for index in (1, 2)], attention.source(MASK)
     whole = all(
         cache.view_src

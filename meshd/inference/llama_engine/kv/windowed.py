@@ -1,4 +1,4 @@
-"""The `SegmentKv` of a model with sliding windows."""
+"""The KV cache implementation for models with sliding-window attention."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ class WindowsRefused(Exception):
 
 
 def with_shortest_window(piece: GgufSlice) -> GgufSlice:
-    """Return the slice with a window of one token, so that llama.cpp's own cache for it takes next to no memory."""
+    """Return a copy of the model description ``piece`` whose sliding window is one token long.
+
+    llama.cpp's own sliding-window cache then takes almost no memory.
+    """
     _, name = piece.metadata["general.architecture"]
     return replace(piece, metadata={**piece.metadata, f"{name}.{WINDOW_KEY}": ("UINT32", 1)})
 

@@ -40,9 +40,12 @@ from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
 from meshd.vocabulary import LayerRange
 
+# These are the candidate values of `Survey.stride`, the period in layers at which the model's structure repeats.
 _STRIDES: Final = (1, 2, 4)
-_TOKENS, _NO_TOKENS = (1, 2), (0, 0)  # Slices are traced with zeros, because they receive no real token ids.
-# At this size, even a cache that stores only every fourth token is a whole number of allocation units.
+# These are the token ids with which graphs are traced. Shards use zeros, because they receive no real token ids.
+_TOKENS, _NO_TOKENS = (1, 2), (0, 0)
+# Cache sizes are measured with this many KV cells. At this size, even a cache that stores only every fourth token is a
+# whole number of allocation units.
 _SIZED_CELLS: Final = 1024
 
 
@@ -70,7 +73,7 @@ class _Surveyor:
         self._holes = {part.name: part for part in parts if part.name in stored}
 
     def surveys(self) -> Iterator[Survey]:
-        """Yield the survey of the unsharded model, then one that allows sharding if that can be verified.
+        """Yield a description (survey) of the unsharded model, and then a second one if sharding can be verified.
 
         Raises ModelRefused.
         """
@@ -88,7 +91,10 @@ class _Surveyor:
                 yield found
 
     def divided_surveys(self) -> Iterator[Survey]:
-        """Yield the survey of the unsharded model, then one that shards it by a `Division` if that can be verified."""
+        """Yield a description (survey) of the unsharded model, and then a second one if sharding can be verified.
+
+        The second uses a `Division`, which lets shards exchange more than one tensor per token.
+        """
         with self._traced(self._original, _TOKENS) as whole:
             uncut = self._uncut(whole)
             yield uncut
@@ -194,7 +200,7 @@ class _Surveyor:
 
 
 def main(arguments: list[str]) -> int:
-    """Survey the model that the command line names."""
+    """Analyse the model given on the command line, print the results, and return the exit status."""
     parser = argparse.ArgumentParser(prog="survey")
     parser.add_argument("folder", type=Path)
     parser.add_argument("--divide", action="store_true")

@@ -19,15 +19,22 @@ from meshd.inference.llama_engine.graph.passes import LOGITS
 from meshd.inference.llama_engine.survey.trace import GraphTrace
 from meshd.models.gguf.division import TABLE, Division, Factor, HiddenStream, LookedUp
 
+# llama.cpp names a layer's output with one of these prefixes.
 _OUTPUTS: Final = ("l_out", "l_last")
 _LAST: Final = "h_nextn"  # llama.cpp gives the last layer's output this name if a draft head may read it.
+# This pattern matches the name of a graph node that belongs to a layer, such as ``l_out-3``.
 _NUMBERED: Final = re.compile(r"(\w+)-(\d+)")
+# This pattern matches a graph node's name if it has no layer number and was not generated automatically.
 _PLAIN: Final = re.compile(r"(?!node_)[\w.]+")
+# This is llama.cpp's name for the graph input that holds the token ids.
 _IDS: Final = b"inp_tokens"
 
 
 class Crossings:
-    """Finds the tensors that pass between the ``count`` layers of ``graph``, which begins with the node ``lookup``."""
+    """Finds the tensors that pass from one layer of a model's compute ``graph`` to another.
+
+    ``count`` is the number of layers, and ``lookup`` is the name of the graph node that looks up the token embeddings.
+    """
 
     def __init__(self, graph: GraphTrace, count: int, lookup: str) -> None:
         self._graph = graph
@@ -80,7 +87,11 @@ class Crossings:
         )
 
     def _embedding(self) -> str:
-        """Return the name of the last node before any layer that has the token embeddings in the shape of a layer's output."""
+        """Return the name of the graph node that feeds the token embeddings into the first layer, or "".
+
+        This is the last node that depends on the embedding lookup but on no layer, and has the shape of a layer's
+        output.
+        """
         graph = self._graph
         form = graph.nodes[self._outputs[0]].ne[:]
         for name, at in reversed(graph.last_named.items()):

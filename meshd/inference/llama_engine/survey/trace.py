@@ -25,9 +25,11 @@ from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.gguf.architectures import Survey
 
 _FINAL_NORM: Final = "result_norm"
+# By default, graphs are traced in a context with this many KV cells and sequences.
 _CELLS, _SEQUENCES = 256, 2
 _INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
 _CACHE: Final = 0  # ggml reports this usage for buffers that hold neither weights nor activations.
+# This pattern extracts the layer numbers from llama.cpp's log of creating its sliding-window cache.
 _WINDOWED: Final = re.compile(r"llama_kv_cache: layer +(\d+): dev")
 
 
@@ -35,7 +37,10 @@ _WINDOWED: Final = re.compile(r"llama_kv_cache: layer +(\d+): dev")
 def traced(
     piece: GgufSlice, tokens: Sequence[int], *, own_caches: bool = False, cells: int = _CELLS
 ) -> Iterator[GraphTrace]:
-    """Yield the graph for one pass of ``tokens`` through the slice ``piece``. `Survey` explains ``own_caches``."""
+    """Load the layers in ``piece``, and yield their compute graph for one forward pass of ``tokens``.
+
+    Set ``own_caches`` for a model whose sequences cannot share a cache in llama.cpp.
+    """
     sessions = 1 if own_caches else _SEQUENCES
     with contextlib.closing(Model(piece)) as model, contextlib.closing(CpuBackend(1)) as backend:
         if fault := model.why_no_decoder:
@@ -54,9 +59,10 @@ def traced(
 
 
 class GraphTrace:
-    """The recorded compute graph of a pass of ``rows`` rows, with its ``nodes`` in order and by address.
+    """The recorded compute graph of a forward pass of ``rows`` tokens.
 
-    The blocks in ``windowed`` have a window of ``span``.
+    ``nodes`` holds the graph nodes in order, keyed by address. The layers in ``windowed`` use a sliding window of
+    ``span`` tokens.
     """
 
     def __init__(self, nodes: Mapping[int, GgmlTensor], rows: int, windowed: Collection[int], span: int) -> None:
@@ -82,7 +88,10 @@ class GraphTrace:
     # --- Graph structure ---
 
     def memory(self, layers: int) -> Survey:
-        """Return a survey with the cache sizes. If a model loops over its layers, the extra caches count for the last layer."""
+        """Return a `Survey` with the KV cache size and the recurrent state size of each layer.
+
+        If a model loops over its layers, its extra caches are attributed to the last layer.
+        """
         if not self._caches:
             raise ModelRefused("it keeps nothing of earlier tokens, so it writes no text")
         cached, states = [0] * layers, [0] * layers
@@ -96,22 +105,22 @@ class GraphTrace:
         return Survey(tuple(cached), tuple(states), windowed, self.span)
 
     def cache_bytes(self, layers: int) -> list[int]:
-        """The size of each layer's caches."""
+        """Return the total size in bytes of each layer's caches."""
         sizes = [0] * layers
         for cache in self._caches.values():
             sizes[min(block_of(cache, layers), layers - 1)] += cache.nb[3] * cache.ne[3]
         return sizes
 
     def sources(self, address: int) -> list[int]:
-        """Return the addresses of a node's operands. A leaf has none."""
+        """Return the addresses of a graph node's operands. A leaf tensor has none."""
         return self._sources.get(address, [])
 
     def cache_writes(self, blocks: range) -> list[int]:
-        """The nodes that write to the caches of these blocks."""
+        """Return the addresses of the graph nodes that write to the caches of the layers ``blocks``."""
         return [address for address, block in self._writes.items() if block in blocks]
 
     def has(self, *names: str) -> bool:
-        """Whether exactly one node has each of these names."""
+        """Whether each of ``names`` belongs to exactly one graph node."""
         return all(name in self._named for name in names)
 
     def lookup(self, width: int) -> str:
@@ -146,13 +155,13 @@ class GraphTrace:
         return next((name for name in reversed(names) if readers[self._named[name]] > 1), "")
 
     def layer_output(self, layers: int, width: int) -> str:
-        """Return the name prefix of the layers' output nodes, such as ``l_out``. Empty if there is none."""
+        """Return the name prefix of the graph nodes that hold the layers' outputs, such as ``l_out``, or ""."""
         rows = self._rows_of(width)
         names = [name.removesuffix("-0") for name in rows if name.endswith("-0")][-1:]
         return next((name for name in ("l_out", *names) if all(f"{name}-{n}" in rows for n in range(layers))), "")
 
     def _rows_of(self, width: int) -> dict[str, None]:
-        """The names of the nodes that hold one row of ``width`` for each token, in order."""
+        """Return, in order, the names of the graph nodes that hold ``width`` float32 values per token."""
         form, nodes = (F32, [width, self.rows, 1, 1], 4 * width), self.nodes
         return {
             name: None for name, at in self._named.items() if (nodes[at].type, nodes[at].ne[:], nodes[at].nb[1]) == form
@@ -224,10 +233,11 @@ class GraphTrace:
     def _fingerprints(
         self, given: Mapping[int, int], layers: Mapping[int, int], absent: Collection[str], *, first: bool
     ) -> dict[int, int]:
-        """Return the fingerprint of each node.
+        """Return the structural hash (fingerprint) of each graph node, keyed by address.
 
-        ``given`` maps nodes to layers, and readers of such a node hash it simply as that layer's input. ``layers`` maps
-        each real block to its model layer. Only the ``first`` slice receives real token embeddings.
+        ``given`` maps some nodes to the layer that they feed. Such a node is hashed as that layer's input, regardless
+        of how it was computed. ``layers`` maps each real block to its model layer. ``first`` is true for the model's
+        first shard, the only one that receives real token embeddings.
         """
         seen = {address: self._leaf(address, layers, absent) for address in self.leaves}
         found: dict[int, int] = {}

@@ -17,13 +17,18 @@ from typing import Final
 
 SHARES: Final = (0.05, 0.4, 0.9)  # These are the partner's minimum, initial and maximum fractions of a matmul.
 MIN_GAIN: Final = 0.05  # Splitting must save this fraction of the baseline time to justify using the partner's CPU.
-CREDITS: Final = (4.0, 20.0)  # These are the initial and maximum credit, in units of one baseline matmul's time.
-# Pauses back off exponentially between these bounds, and reset when the credit reaches its maximum.
+# These are the initial and maximum credit, which is the time that splitting has saved. The unit is the time of one
+# unsplit matmul.
+CREDITS: Final = (4.0, 20.0)
+# These are the shortest and the longest pause in splitting matmuls. The pause doubles each time, and resets when the
+# credit reaches its maximum.
 PAUSES_S: Final = (1.0, 120.0)
+# The baseline is the median time of this many unsplit matmuls.
 _BASELINE_SAMPLES: Final = 5
 _BASELINE_INTERVAL: Final = 32  # A new baseline is measured after this many split matmuls.
 # This is the measured overhead of running a matmul outside the graph, which the baseline timings include too.
 _GRAPH_EXIT_OVERHEAD_S: Final = 0.0001
+# The partner's fraction grows by this much after each matmul for which the leader did not have to wait.
 _FRACTION_STEP: Final = 0.015
 # The partner's fraction drops by at most this much per step, because one late result may be noise.
 _MAX_FRACTION_STEP: Final = 0.06

@@ -22,14 +22,20 @@ from msgspec import Meta, Struct
 from meshd.errors import BadFrame
 from meshd.links.codec import Position
 
-MAX_BYTES: Final = 32 << 20  # A message must be able to hold the logits of a whole pass.
+MAX_BYTES: Final = 32 << 20  # This is the maximum message size, which must be enough for the logits of a whole batch.
+# This is the size of a Poly1305 authentication tag.
 _TAG_BYTES: Final = 16
-_READ_BYTES: Final = 96 << 10  # Reads stay below the size at which malloc maps and unmaps memory for every allocation.
+# Each socket read asks for this many bytes, which is below the size at which malloc maps new memory every time.
+_READ_BYTES: Final = 96 << 10
+# Every message starts with this length prefix.
 _LENGTH: Final = struct.Struct("<I")
 
 
 class MatmulRequest(Struct, frozen=True, array_like=True):
-    """Asks the partner to multiply float32 ``rows`` by a part of each named matrix: from the given row to its end."""
+    """Asks the tensor-parallel partner to multiply the float32 ``rows`` by parts of some weight matrices.
+
+    Each entry of ``parts`` names a matrix and its first row to use. The part extends to the end of that matrix.
+    """
 
     parts: Annotated[list[tuple[str, Position]], Meta(min_length=1, max_length=16)]
     rows: bytes

@@ -28,16 +28,21 @@ from meshd.inference.llama_engine.tensor_parallel.channel import MatmulRequest, 
 from meshd.links.codec import pack, unpack_untrusted
 
 MAX_ROUND_TRIP_MS: Final = (
-    2.5  # Above this round-trip time, network latency cancels the speedup. Wi-Fi is rarely this fast.
+    # A partner is rejected if its round-trip time exceeds this, because latency would cancel the speedup. Wi-Fi is
+    # rarely this fast.
+    2.5
 )
 RESPONSE_TIMEOUT_S: Final = 10.0
-_CONNECT_S: Final = 0.25  # The connect and send timeout is short, because decode is blocked in the meantime.
+# Connecting and sending time out after this many seconds. The limit is short, because decode is blocked meanwhile.
+_CONNECT_S: Final = 0.25
+# The round-trip time is the median of up to this many pings.
 _PINGS: Final = 9
+# The leader waits this much longer for the partner's result than it would take to compute that part itself.
 _GRACE_S: Final = 0.001
 _BUSY_BACKOFF_S: Final = 0.25  # A partner that reports being busy gets no requests for this long.
 
 Group = Sequence[Matrix]
-"""Matrices that have the same input, and so share one round trip."""
+"""A group is a list of matrices that multiply the same input, and so share one round trip to the partner."""
 
 
 class Leader:
@@ -71,7 +76,7 @@ class Leader:
         self._channel.close()
 
     def keep_alive(self) -> None:
-        """Keep the pairing alive; call it every second or so."""
+        """Ping the partner, or end the pairing if its response is overdue. Call this about once a second."""
         if self._caught_up():
             self._send(b"")
         elif time.perf_counter() > self._asked_at + RESPONSE_TIMEOUT_S:
@@ -116,9 +121,10 @@ class Leader:
         return self._balances[group[0].kind, len(group), n.bit_length()]
 
     def _parts_untrusted(self, message: bytes, group: Group, cuts: list[int], first: Array) -> list[Array] | None:
-        """Return the partner's parts of the matmuls, or None if it is busy or they fail the checks.
+        """Decode the partner's matmul results. Returns None if the partner is busy or the results are invalid.
 
-        ``first`` ends with the stripe that both computed.
+        ``first`` is the leader's own result for the first matrix. Both sides computed its last few columns, which must
+        match.
         """
         try:
             parts = unpack_untrusted(message, MatmulResult).parts
@@ -168,5 +174,5 @@ class Leader:
 
 
 def _cut(rows: int, share: float) -> int:
-    """Return the matrix row at which the partner's part begins. Each side gets at least one stripe."""
+    """Return the matrix row at which the partner's part begins. Each side gets at least `STRIPE` rows."""
     return STRIPE * min(rows // STRIPE - 1, max(1, round(rows * (1.0 - share) / STRIPE)))

@@ -21,6 +21,7 @@ from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, STRIPE, M
 from meshd.inference.llama_engine.tensor_parallel.channel import MatmulRequest, MatmulResult, SealedChannel
 from meshd.links.codec import pack, unpack_untrusted
 
+# A partner computes matmuls for at most this many other nodes at once.
 MAX_LEADERS: Final = 4
 ACCEPT_TIMEOUT_S: Final = 10.0
 IDLE_TIMEOUT_S: Final = 60.0
@@ -38,7 +39,7 @@ class Partner:
         self._threads: list[threading.Thread] = []
 
     def listen(self, host: str, key: bytes) -> int:
-        """Listen on ``host`` for the one leader that has ``key``; return the port. Raises Busy, EngineFailed."""
+        """Listen on ``host`` for a single leader that knows ``key``, and return the port. Raises Busy or EngineFailed."""
         self._threads = [thread for thread in self._threads if thread.is_alive()]
         if len(self._threads) >= MAX_LEADERS:
             raise Busy(f"it computes for {MAX_LEADERS} nodes already")

@@ -23,14 +23,19 @@ from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.formats.spec import open_folder
 from meshd.vocabulary import LayerRange
 
+# The model's folder is checked for newly downloaded layers at this interval.
 _POLL_S: Final = 0.5
+# These errors are ignored here, because the real load will report them.
 _FAILURES: Final = (MeshdError, OSError, MemoryError)
 
 
 def pack_arriving(
     folder: Path, layers: LayerRange, kernels: Kernels, threads: int, packed: dict[str, Array]
 ) -> Iterator[float]:
-    """Add each layer's matrices to ``packed`` once ``folder`` has them. Yields the seconds to wait before the next step."""
+    """Repack each layer's matrices into ``packed`` as soon as the layer has been downloaded to ``folder``.
+
+    The generator yields the number of seconds that the caller should wait before resuming it.
+    """
     left = list(range(layers.start, layers.end))
     while left:
         for layer, tensors in _arrived(folder, left).items():

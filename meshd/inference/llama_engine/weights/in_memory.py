@@ -43,7 +43,10 @@ class Float32Weights(LibraryWeights):
 
 
 class PackedWeights(LibraryWeights):
-    """Weights that meshd's ``kernels`` multiply. llama.cpp maps the matrices, and only packing reads them."""
+    """Weights that are repacked for meshd's ``kernels``.
+
+    llama.cpp memory-maps the original matrices, but they are read only for repacking.
+    """
 
     def __init__(self, piece: GgufSlice, kernels: Kernels, threads: int) -> None:
         super().__init__(Model(piece, threads=threads, packed_elsewhere=True))

@@ -25,7 +25,7 @@ from meshd.inference.llama_engine.library import Context, Model
 
 
 class SegmentWeights(Protocol):
-    """The weights of one slice. The default methods suit weights that run on the CPU and never move."""
+    """The weights of one loaded range of layers. The default methods suit weights that stay in RAM and run on the CPU."""
 
     pass_rows: int = PASS_ROWS  # Contexts are created with this batch size.
     most_outputs: int = 0  # This limits the output rows per batch, and 0 means no limit.
@@ -46,9 +46,10 @@ class SegmentWeights(Protocol):
         return set()
 
     def rules(self, _what: Pass, /) -> list[NodeRule]:
-        """Return new rules that say how one compiled graph computes its nodes with these weights.
+        """Create the rules that override how graph nodes are computed with these weights.
 
-        They may depend on `Pass.matmul` and `Pass.dry`, and on no other field.
+        The rules are cached with the compiled graph, so they may depend on no field of the pass except `Pass.matmul`
+        and `Pass.dry`.
         """
         return []
 
@@ -70,4 +71,4 @@ class SegmentWeights(Protocol):
 
     @abstractmethod
     def close(self) -> None:
-        """Free the memory. The context must be closed already."""
+        """Free the weights. The llama.cpp context must be closed first."""

@@ -39,15 +39,18 @@ from meshd.system import device
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _WORD: Final = ctypes.sizeof(_ADDRESS)
-# The model's tensor list is at most this far before its parameters, with only containers and timestamps in between.
+# In llama.cpp's model struct, the tensor list is at most this many bytes before the parameters. Only containers and
+# timestamps come in between.
 _LIST_WITHIN_BYTES: Final = 512
 # These are the possible sizes in words of a (string, pointer) pair, which vary by C++ standard library.
 _PAIR_WORDS: Final = range(2, 11)
 _MODEL_CAP_BYTES: Final = 1 << 20  # This bounds searches in ``struct llama_model``, which is far smaller.
 _WEIGHTS: Final = 1  # This is a value of ``ggml_backend_buffer_usage``.
-_VALUE_ALIGNMENT: Final = 4  # Four bytes are enough, because the kernels use unaligned vector loads.
+# A tensor can be used in place if it is aligned to this many bytes, because the kernels use unaligned vector loads.
+_VALUE_ALIGNMENT: Final = 4
 # At most this fraction of the free memory is pinned, because the OS cannot reclaim pinned pages.
 _MAX_PINNED_FRACTION: Final = 0.5
+# These are the names of the large per-layer embedding table that some models have, and of its scale factor.
 _TABLE: Final = f"{TABLE}.weight"
 _TABLE_SCALE: Final = f"{TABLE}.scale".encode()
 
@@ -84,7 +87,7 @@ class ModelWeights:
         self._zeros = lazy_zeros(max(holes, default=1))
 
     def fill(self, model: int, options: Any, threads: int) -> None:
-        """Fill in the tensors of ``model``, which was loaded from the outline with ``options``."""
+        """Supply the tensor data for ``model``, which was loaded with ``options`` from a GGUF file that has only a header."""
         parameters = _parameters_in(model, options)
         tensors = self._tensors(ctypes.addressof(parameters))
         tensors.sort(key=lambda tensor: (not _is_host(_kind(tensor)), _kind(tensor)))

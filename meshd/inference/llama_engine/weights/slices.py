@@ -50,6 +50,7 @@ from meshd.models.storage.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
 
 PLACEHOLDER_VOCAB_SIZE: Final = 32
+# A placeholder tensor uses the first of these types whose block size divides its row length.
 _SMALLEST_TYPES: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
 
 
@@ -57,7 +58,8 @@ _SMALLEST_TYPES: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
 class GgufSlice:
     """A range of layers of the model in ``folder``, described as a standalone GGUF.
 
-    ``metadata`` maps each key to ``(type, value)``. ``attention_widths`` is the result of the function of that name.
+    ``metadata`` maps each key to ``(type, value)``. ``attention_widths`` is set if llama.cpp would derive the wrong
+    attention scale for these layers. It then holds the width that llama.cpp uses and the correct width.
     """
 
     folder: Path
@@ -96,7 +98,7 @@ class GgufSlice:
 
 
 def slice_of(folder: Path, layers: LayerRange, reader: WeightReader | None = None) -> GgufSlice:
-    """Describe ``layers`` of the model stored in ``folder`` as a GGUF of their own, whose tensors ``reader`` reads."""
+    """Describe ``layers`` of the model in ``folder`` as a standalone GGUF. ``reader`` supplies the tensor data."""
     with disk_errors(folder):
         facts = read_facts(folder)
         tensors = open_folder(folder).tensors_of(layers)
@@ -107,7 +109,7 @@ def slice_of(folder: Path, layers: LayerRange, reader: WeightReader | None = Non
 
 
 def is_stored(folder: Path, layers: LayerRange) -> bool:
-    """Whether the store still has ``layers``. A model that was removed is served from memory."""
+    """Whether ``layers`` are still on disk. A model can be deleted while it is being served from memory."""
     try:
         tensors_of(folder, layers)
     except MeshdError:
@@ -118,9 +120,10 @@ def is_stored(folder: Path, layers: LayerRange) -> bool:
 def cut_slice(
     folder: Path, facts: GgufFacts, holes: Mapping[str, Part], held: Mapping[str, Part], layers: LayerRange
 ) -> GgufSlice:
-    """Describe ``layers`` as a GGUF of their own, made of the given tensors.
+    """Describe ``layers`` as a standalone GGUF that is made of the given tensors.
 
-    ``holes`` has the shapes of all the model's tensors, ``held`` those that the layers need.
+    ``holes`` has a placeholder without data for every tensor of the model. ``held`` has the real tensors that the
+    layers need.
     """
     layout = layout_of(facts.values, layers)
     outer = {name: held.get(name, hole) for name, hole in holes.items() if not name.startswith("blk.")}
@@ -138,8 +141,9 @@ def cut_slice(
 
 
 def draft_head_slice(folder: Path) -> GgufSlice:
-    """Return a slice with the model's draft head, embedding table and output matrix. llama.cpp loads the head as the
-    MTP block of a one-layer model, whose own layer tensors may be missing.
+    """Describe the model's draft head, embedding table and output matrix as a standalone GGUF.
+
+    llama.cpp loads the head as the MTP block of a one-layer model, whose own layer tensors may be missing.
     """
     with disk_errors(folder):
         facts, block = read_facts(folder), open_gguf(folder / DRAFT_HEAD.file).tensors
@@ -154,7 +158,7 @@ def draft_head_slice(folder: Path) -> GgufSlice:
 
 
 def assistant_slice(folder: Path) -> GgufSlice:
-    """Return the slice for Gemma 4's draft head, which is a small model with its own architecture."""
+    """Describe Gemma 4's draft head, which is a small model with its own architecture, as a standalone GGUF."""
     with disk_errors(folder):
         file = open_gguf(folder / DRAFT_HEAD.file)
     parts = [
@@ -165,7 +169,7 @@ def assistant_slice(folder: Path) -> GgufSlice:
 
 
 def stand_in_slice(folder: Path, layers: LayerRange) -> GgufSlice:
-    """Return a slice without weights whose KV cache has the same shape as that of ``layers``."""
+    """Describe a placeholder model without weights, whose KV cache has the same shape as that of ``layers``."""
     with disk_errors(folder):
         facts = read_facts(folder)
         holes = _holes(folder, facts)
@@ -184,7 +188,10 @@ def _holes(folder: Path, facts: GgufFacts) -> dict[str, Part]:
 
 
 def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
-    """Return a slice's metadata, as ``key -> (type, value)``. An array has its element type."""
+    """Return the GGUF metadata for a range of layers, mapping each key to ``(type, value)``.
+
+    For an array, the type is that of its elements.
+    """
     changed = part_metadata(facts.values, layout)
     found = {key: value for key, value in facts.metadata.items() if text_only(key)}
     for key, value in changed.items():
@@ -248,7 +255,7 @@ def _shared(facts: GgufFacts, layout: BlockLayout) -> Iterator[Part]:
 
 
 def stored_part(facts: GgufFacts, folder: Path, tensor: TensorInfo, reader: WeightReader) -> Part:
-    """Return a stored tensor as a part whose bytes come from ``reader``."""
+    """Describe a stored tensor as a `Part` (a tensor of a GGUF file), whose bytes are read through ``reader``."""
     return replace(
         _hole(tensor.name, facts.types[tensor.name], tensor.shape),
         pieces=partial(reader.pieces, tensor),

@@ -1,4 +1,4 @@
-"""The framing of calls between a daemon and its engine worker. Sans-I/O.
+"""Encodes and decodes the frames that carry calls between a daemon and its engine worker. This module does no I/O.
 
 A frame consists of a header, the message's kind and its body. Both ends are meshd's own processes, and a worker handles
 calls in arrival order. The streams, flow control and priorities of peer links are therefore omitted, because they would
@@ -21,9 +21,9 @@ WITHDRAW: Final = Message("withdraw")
 DONE: Final = Message("done")
 """The reply to a call that has no result."""
 FAILED: Final = "failed"
-"""The kind of an error reply, whose body is a `links.frame.Err`."""
+"""This is the message type of an error reply, whose body is a `links.frame.Err`."""
 HEALTH: Final = "health"
-"""The kind of a heartbeat, whose body is an `EngineHealth`. It belongs to no call."""
+"""This is the message type of a heartbeat, whose body is an `EngineHealth`. A heartbeat is not part of any call."""
 
 # The header holds the call number, the send time, and the lengths of the kind and the body.
 _HEADER: Final = struct.Struct("<QdBI")
@@ -49,7 +49,7 @@ def encode(call: int, sent: float, message: Message) -> bytes:
 
 
 class CallDecoder:
-    """Cuts a byte stream into frames."""
+    """Splits a byte stream into frames."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -60,7 +60,7 @@ class CallDecoder:
         return bool(self._buffer)
 
     def feed_untrusted(self, data: bytes | bytearray) -> list[CallFrame]:
-        """The frames that ``data`` completes. Raises only BadFrame."""
+        """Append ``data`` to the buffer, and return the frames that are now complete. Raises only BadFrame."""
         buffer, frames, at = self._buffer, [], 0
         buffer += data
         while len(buffer) - at >= _HEADER.size:

@@ -32,12 +32,13 @@ from meshd.links.frame import clip
 from meshd.links.interface import Message
 from meshd.models.sizes.offload import DeviceShare
 
-_READ_BYTES: Final = 64 << 10  # For a larger buffer, malloc would map and unmap memory on every read.
+# Each socket read asks for this many bytes. With more, malloc would map and unmap memory on every read.
+_READ_BYTES: Final = 64 << 10
+# The worker sends a heartbeat at this interval.
 _HEARTBEAT_S: Final = 0.25
 _POLL_S: Final = 0.002  # A running computation checks for cancellation at this interval.
-_PARTIAL_FRAME_TIMEOUT_S: Final = (
-    0.05  # A read waits this long for the rest of a partial frame, which blocks all later calls.
-)
+# A read waits this long for the rest of a partial frame, which blocks all later calls.
+_PARTIAL_FRAME_TIMEOUT_S: Final = 0.05
 
 
 class WorkerCall(Struct, frozen=True):
@@ -75,17 +76,18 @@ class WorkerLink:
         self._socket, self._health, self._on_end = sock, health, on_end
         self._decoder = framing.CallDecoder()
         self._arrivals: list[WorkerCall | Withdrawn] = []
-        self._held: list[bytes] | None = None  # Replies are buffered here while the link is corked.
+        # Replies are collected here inside a `corked` block, and then sent in one write.
+        self._held: list[bytes] | None = None
         self._poll_at = 0.0
         self._writing = threading.Lock()
 
     def start(self) -> None:
-        """Start the heartbeat; it ends with the socket."""
+        """Start the heartbeat thread, which exits when the socket closes."""
         threading.Thread(target=self._beat, name="heartbeat", daemon=True).start()
 
     @property
     def waiting(self) -> int:
-        """How many messages `take` has not seen yet. Raises EOFError."""
+        """The number of received messages that `take` has not returned yet. Raises EOFError."""
         self._read(0.0)
         return len(self._arrivals)
 
@@ -99,12 +101,12 @@ class WorkerLink:
         return taken
 
     def take_early(self, wanted: Callable[[Message], bool]) -> list[WorkerCall]:
-        """Take only the ``wanted`` calls from the queue, in the middle of a computation. As cheap as `withdrawn`."""
+        """Remove and return the queued calls for which ``wanted`` is true. This is cheap enough to call during a pass."""
         self._poll_socket()
         return pick(self._arrivals, wanted)
 
     def withdrawn(self, number: int) -> bool:
-        """Whether a call that is being computed was cancelled. Cheap enough to be asked after every operator."""
+        """Whether the running call ``number`` has been cancelled. This is cheap enough to call after every operator."""
         self._poll_socket()
         return bool(self._arrivals) and Withdrawn(number) in self._arrivals
 
@@ -189,13 +191,14 @@ def for_daemon(error: Exception) -> MeshdError:
     return EngineFailed(f"the engine failed: {type(error).__name__}: {error}")
 
 
-# --- health -----------------------------------------------------------------------------------------------------------
-# The computing thread writes these, and the heartbeat thread reads them. The values are immutable, so no lock is needed.
-# ``tick`` counts loop turns, idle ones too, and the progress within one. So it tells a long computation from a stuck one.
+# --- Health counters ---
+# The compute thread writes these counters, and the heartbeat thread reads them. The values are immutable, so no lock is
+# needed. ``tick`` advances on every loop iteration, including idle ones, and whenever a computation makes progress. It
+# therefore distinguishes a long computation from a stuck one.
 
 
 class Vitals:
-    """Counters of one worker. ``clock`` is monotonic seconds."""
+    """The health counters of one worker. ``clock`` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock

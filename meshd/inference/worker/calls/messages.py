@@ -1,7 +1,8 @@
-"""The messages between a daemon and its engine worker, beside `Run`, `Ran` and `Opening` of the engine contract.
+"""The messages between a daemon and its engine worker, other than those that `inference/engine.py` defines.
 
-Both ends import this module, so it imports neither torch nor trio. A call (`framing.py`) is a request, then one reply or an
-error. Only a `WorkerConfig` is answered with any number of `LoadProgress` before `Loaded`.
+Both ends import this module, so it imports neither torch nor trio. A call (`framing.py`) consists of a request and then
+one reply or error. The only exception is `WorkerConfig`, which gets any number of `LoadProgress` messages before its
+`Loaded` reply.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from meshd.vocabulary import LayerRange
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
 
 COLOCATED: Final = "colocated."
-"""The prefix of the message kind for calls to the second model in a worker's process (`colocated.py`)."""
+"""This prefix on a message type routes the call to the draft model in the worker's process (`colocated.py`)."""
 LIBRARY_KERNELS: Final = "library"
-"""The setting and status value that means llama.cpp's kernels instead of meshd's own."""
+"""In settings and status reports, this value means that llama.cpp's kernels are used instead of meshd's."""
 
 
 class WorkerConfig(Packed, frozen=True):
@@ -59,7 +60,9 @@ class WorkerConfig(Packed, frozen=True):
     yields: bool = False  # If set, the device owner's programs have priority over the worker.
     from_disk: bool = False  # If set, the weights stay on disk and are read on demand.
     missed_share: float = 1.0  # This fraction of the weights read per token is expected not to be in memory.
-    notes: bytes = b""  # A worker that runs from disk saves state here for when it wakes (`sleep.py`).
+    # A worker that runs from disk stores results of its first load here, to reload faster after being idle
+    # (`sleep.py`).
+    notes: bytes = b""
     # The model's draft head is loaded only if the remaining KV budget holds this many tokens. 0 disables the head.
     draft_head_leaves: int = 0
 
@@ -70,7 +73,10 @@ class WorkerConfig(Packed, frozen=True):
 
 
 class LoadAhead(Packed, frozen=True):
-    """Announces a load with ``config`` while weights are still downloading, so the worker can start on those present."""
+    """Announces an upcoming load while the weights are still downloading.
+
+    The worker can then start preparing the layers that have already arrived.
+    """
 
     KIND = "load_ahead"
 
@@ -91,10 +97,10 @@ class Loaded(Packed, frozen=True):
     layer_ms_64: float  # This is the measured time of one layer for 64 prompt tokens.
     private_bytes: int  # This counts the weights that were copied instead of memory-mapped.
     warnings: tuple[str, ...]
-    layout: str = ""  # This is `CopyingStage.layout` if the stage supports KV replication.
+    layout: str = ""  # This names the stage's KV replication format, and is empty if the stage cannot replicate.
     snapshot_bytes: int = 0  # This is the size of the recurrent layers' state.
     pairs: bool = False  # If set, the stage is a `PairingStage` and supports tensor parallelism.
-    pools: bool = False  # If set, the stage is an `Embedder`.
+    pools: bool = False  # If set, the worker has loaded an embedding model.
     version: str = ""  # This is the version of the inference library.
     build: str = ""  # This lists the features of this device that the inference library uses.
     kernels: str = ""  # The llama.cpp engine reports the name of meshd's kernel set here, or `LIBRARY_KERNELS`.
@@ -107,7 +113,7 @@ class Loaded(Packed, frozen=True):
 
 
 def no_copies(why: str) -> str:
-    """Return the warning that a stage cannot copy its KV to replicas, with the reason ``why``."""
+    """Return the warning that a stage cannot replicate its KV cache, with the reason ``why``."""
     return f"this model's state is not replicated ({why}): after a node failure, it is recomputed"
 
 
@@ -117,7 +123,7 @@ def no_draft_head(why: str) -> str:
 
 
 class LoadProgress(Packed, frozen=True):
-    """How far loading is, from 0 to 1."""
+    """Reports the completed fraction of a load, from 0 to 1."""
 
     KIND = "progress"
 
@@ -148,7 +154,7 @@ class Positions(Packed, frozen=True):
 
 
 class DropSession(Packed, frozen=True):
-    """Asks to free an ended session (`Engine.drop`)."""
+    """Asks the worker to free a finished session (`Engine.drop`)."""
 
     KIND = "drop"
 
@@ -158,7 +164,7 @@ class DropSession(Packed, frozen=True):
 
 
 class ResizeKv(Packed, frozen=True):
-    """Asks to change the KV budget (`Engine.resize_kv`). The reply is how many positions the new budget holds."""
+    """Asks the worker to change its KV budget (`Engine.resize_kv`). The reply gives the new capacity in tokens."""
 
     KIND = "resize_kv"
 
@@ -176,7 +182,7 @@ class LimitCaches(Packed, frozen=True):
 
 
 class StandBy(Packed, frozen=True):
-    """Tells an engine that runs from the disk whether to stand by (`Engine.stand_by`)."""
+    """Tells an engine that runs from disk whether it may unload its layers when idle (`Engine.stand_by`)."""
 
     KIND = "stand_by"
 
@@ -193,13 +199,13 @@ class EndCopy(Packed, frozen=True):
 
 
 class ReadBorrowed(Packed, frozen=True):
-    """Asks for the state of a pairing, and keeps it alive (`Pairing.borrowed`)."""
+    """Asks for the status of a tensor-parallel pairing, and keeps it alive (`Pairing.borrowed`)."""
 
     KIND = "read_borrowed"
 
 
 class EndBorrow(Packed, frozen=True):
-    """Ends a pairing (`Pairing.end_borrow`)."""
+    """Asks the worker to disconnect from its tensor-parallel partner (`Pairing.end_borrow`)."""
 
     KIND = "end_borrow"
 
@@ -208,7 +214,7 @@ PAIRING_KINDS: Final = frozenset(shape.KIND for shape in (BePartner, Borrow, Rea
 
 
 class ReadBoundary(Packed, frozen=True):
-    """Asks for ``n`` rows that a session has sent downstream (`Engine.boundary`)."""
+    """Asks for the hidden states of ``n`` tokens that a session has sent to the next stage (`Engine.boundary`)."""
 
     KIND = "boundary"
 
@@ -228,9 +234,9 @@ class Embed(Packed, frozen=True):
 
 
 class Forward(Packed, frozen=True):
-    """Asks to compute rows without a session (`Engine.forward`).
+    """Asks the worker to run ``n`` tokens through ``layers`` without a session (`Engine.forward`).
 
-    With ``embedded``, the rows for layer 0 are residuals instead of ids.
+    If ``embedded`` is set, the input for layer 0 is embeddings instead of token ids.
     """
 
     KIND = "forward"
@@ -242,7 +248,7 @@ class Forward(Packed, frozen=True):
 
 
 class LmHead(Packed, frozen=True):
-    """Asks for the logits of residual rows (`Engine.lm_head`)."""
+    """Asks the worker to compute logits from final hidden states (`Engine.lm_head`)."""
 
     KIND = "lm_head"
 

@@ -31,9 +31,9 @@ from meshd.links.interface import Message
 from meshd.links.transport import SocketTransport
 from meshd.system.work_limit import WorkLimit
 
-HEARTBEAT_TIMEOUT_S: Final = (
-    30  # Heavy load can delay heartbeats briefly. A worker that sends none for this long is stopped.
-)
+# A worker that sends no heartbeat for this long is stopped. Heavy load can delay heartbeats briefly.
+HEARTBEAT_TIMEOUT_S: Final = 30
+# At most this many calls to a worker may be in flight.
 MAX_CALLS: Final = 512
 MAX_UNSENT_BYTES: Final = 4 * MAX_BODY_BYTES
 
@@ -45,14 +45,17 @@ class WorkerCaller(ABC):
 
     @abstractmethod
     def call(self, message: Message, answer: Answer) -> int:
-        """Send a request and return its number. ``answer`` gets the reply or the error. Raises LinkLost, Busy."""
+        """Send a request and return its call id. Raises LinkLost or Busy.
+
+        The callback ``answer`` receives the reply or the error.
+        """
 
     @abstractmethod
     def withdraw(self, number: int) -> None:
         """Cancel a call, unless it has already completed."""
 
     async def ask(self, message: Message, progress: Callable[[Message], None] = lambda _message: None) -> Message:
-        """Send a request and wait for its reply; cancelling withdraws it. Raises the worker's error too."""
+        """Send a request, and return its reply or raise the worker's error. Cancelling this task cancels the request."""
         put, take = trio.open_memory_channel[Message | MeshdError](1)
 
         def answer(what: Message | MeshdError) -> None:
@@ -96,8 +99,11 @@ class WorkerRpc(WorkerCaller):
         self._full = trio.lowlevel.ParkingLot()  # The writer task is parked here until the socket's buffer fills up.
 
     def call(self, message: Message, answer: Answer) -> int:
-        """Send a request and return its number. ``answer`` gets each `LoadProgress`, then the reply or the error, and never
-        before this returns. Raises LinkLost, Busy, ValueError (a message above the cap)."""
+        """Send a request and return its call id.
+
+        The callback ``answer`` receives each `LoadProgress`, and then the reply or the error. It is never called before
+        this method returns. Raises LinkLost, Busy, or ValueError if the message is too large.
+        """
         if self._lost is not None:
             raise self._lost.with_traceback(None)
         if len(self._calls) >= MAX_CALLS or len(self._unsent) >= MAX_UNSENT_BYTES:
@@ -151,7 +157,7 @@ class WorkerRpc(WorkerCaller):
 
     def _flush(self) -> None:
         if self._unsent and not self._transport.pending:
-            # The reader also detects a closed socket.
+            # A closed socket can be ignored here, because the reader task detects it too.
             with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                 self._transport.write(self._unsent)
             self._unsent = bytearray()

@@ -22,18 +22,23 @@ from meshd.inference.text.json_schema import enforceable
 from meshd.inference.text.relaxation import relaxed
 from meshd.vocabulary import SessionId
 
+# The grammar matchers of at most this many sessions are cached.
 MAX_MATCHERS: Final = 256
-_MAX_BRANCHES: Final = 20_000  # Each optional property needs four parser items.
-# Build time is limited because building a matcher delays other requests' tokens. A schema takes 1 to 7 µs per byte.
+# This limits the parser's alternatives (items) at one position. Each optional JSON property needs four.
+_MAX_BRANCHES: Final = 20_000
+# Building a grammar's matcher may take `_BUILD_S` plus `_BUILD_S_PER_BYTE` for each byte, up to `_MAX_BUILD_S`. The
+# time is limited because it delays other requests' tokens. A schema normally takes 1 to 7 µs per byte.
 _BUILD_S: Final = 0.15
 _BUILD_S_PER_BYTE: Final = 1e-5
 _MAX_BUILD_S: Final = 1.0
+# A grammar can match a control token by its text only if that text is at most this long.
 _MAX_MARKUP_CHARS: Final = 60
 _GRAMMAR_CACHE_SIZE: Final = 4
-# llguidance's slices save up to 3 ms a token in a JSON string, and take 250 bytes for each id. They change no mask.
+# llguidance's slicer optimisation is enabled only up to this vocabulary size. It saves up to 3 ms per token in a JSON
+# string but takes 250 bytes per token id, and does not affect the masks.
 _MAX_SLICED_VOCAB_SIZE: Final = 1 << 16
 _CONTROL: Final = b"\xff"  # llguidance uses this prefix for tokens that match no text.
-# If whitespace is unrestricted, small models generate it until the context is full.
+# These options fix the whitespace in JSON output. Otherwise small models generate it until the context is full.
 _JSON_STYLE: Final = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 
 
@@ -65,7 +70,7 @@ class MaskVocabulary:
         return _library().LLTokenizer(_library().TokenizerWrapper(self), slices=slices)
 
     def with_markup(self, markup: Mapping[int, str]) -> MaskVocabulary:
-        """Return this vocabulary with texts for some of its control tokens."""
+        """Return a copy of this vocabulary in which the control tokens in ``markup`` have text that a grammar can match."""
         pieces = [markup[i].encode() if i in markup else piece for i, piece in enumerate(self.tokens[:-1])]
         return MaskVocabulary(pieces, self._encode)
 
@@ -92,14 +97,17 @@ class MaskVocabulary:
 
 @functools.cache
 def byte_table() -> MaskVocabulary:
-    """The vocabulary with one id for each byte."""
+    """Return a vocabulary that has one token id for each byte value."""
     vocabulary = MaskVocabulary([bytes([i]) for i in range(256)], lambda text: list(text.encode()))
     vocabulary.matcher('start: "a"')  # Load llguidance now, so that this does not count towards a grammar's build time.
     return vocabulary
 
 
 def compile_grammar(grammar: AnswerGrammar) -> bytes:
-    """Return the grammar for `Constraint`. Raises GrammarFailed, which names the request's field."""
+    """Compile and validate a grammar, and return it serialised for `Constraint.grammar`.
+
+    Raises GrammarFailed, which names the request field that is at fault.
+    """
     parts, param = [], None
     dropped: set[str] = set()
     try:
@@ -168,7 +176,10 @@ class _Compiled(msgspec.Struct):
 
 
 def _markup_untrusted(grammar: bytes) -> tuple[tuple[int, str], ...]:
-    """Return the `AnswerGrammar.markup` of a compiled grammar. A malformed grammar is left for llguidance to report."""
+    """Return the ids and texts of the control tokens that a compiled grammar can match.
+
+    A malformed grammar gives an empty result, and llguidance reports the error later.
+    """
     try:
         markup = msgspec.json.decode(grammar, type=_Compiled).markup
     except (msgspec.DecodeError, ValueError, RecursionError):
@@ -183,13 +194,16 @@ class _Matched:
 
 
 class Masks:
-    """The masks of one engine's sessions. ``table`` is called once, for the first grammar."""
+    """Computes the masks of allowed tokens for one engine's sessions.
+
+    ``table`` returns the vocabulary. It is called once, when the first grammar is used.
+    """
 
     def __init__(self, vocab_size: int, table: Callable[[], MaskVocabulary]) -> None:
         self._size = vocab_size
         self._table = functools.cache(table)
         self._marked = functools.lru_cache(1)(lambda markup: self._table().with_markup(dict(markup)))
-        # The choices of one request share their initial matcher.
+        # Initial matchers are cached, so that the parallel completions of one request build theirs only once.
         self._at_start = functools.lru_cache(_GRAMMAR_CACHE_SIZE)(self._matcher)
         self._sessions: dict[SessionId, _Matched] = {}  # The least recently used session comes first.
 
@@ -224,7 +238,7 @@ class Masks:
         return mask
 
     def drop(self, session: SessionId) -> None:
-        """Free an ended session's matcher."""
+        """Free the grammar matcher of a finished session."""
         self._sessions.pop(session, None)
 
     def _matcher(self, grammar: bytes) -> Any:

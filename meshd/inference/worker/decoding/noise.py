@@ -14,13 +14,14 @@ import numpy as np
 
 from meshd.inference.worker.stage import Array
 
+# These are the increment of SplitMix64, and the shift and multiplier of each of its mixing rounds.
 _STEP: Final = 0x9E3779B97F4A7C15
 _ROUNDS: Final = ((np.uint64(30), np.uint64(0xBF58476D1CE4E5B9)), (np.uint64(27), np.uint64(0x94D049BB133111EB)))
-_BLOCK_IDS: Final = 1 << 14  # The hashes of this many ids fit in the CPU cache.
+_BLOCK_IDS: Final = 1 << 14  # Token ids are hashed in blocks of this size, which fit in the CPU cache.
 
 
 def key_of(seed: int, position: int) -> int:
-    """Return the 64 bits that decide the noise of all ids at one position."""
+    """Return the 64-bit key from which the sampling noise of every token id at ``position`` is derived."""
     return int.from_bytes(hashlib.blake2b(f"{seed}:{position}".encode(), digest_size=8).digest(), "little")
 
 
@@ -33,7 +34,10 @@ def gumbel(key: int, ids: Array) -> Array:
 
 
 def reaching(key: int, size: int, least: int) -> Array:
-    """Return for each of ``size`` ids whether its hash reaches ``least``, of which only the upper 31 bits may be set."""
+    """Return a boolean mask of the token ids below ``size`` whose noise hash is at least ``least``.
+
+    Only the upper 31 bits of ``least`` may be set.
+    """
     reaches: Array = np.empty((-(-size // _BLOCK_IDS), _BLOCK_IDS), np.bool_)
     states = np.empty_like(_spread_block())
     scratch = np.empty_like(states)

@@ -35,10 +35,11 @@ from meshd.vocabulary import SessionId
 Array = Any  # numpy is not type-checked here (see pyproject.toml).
 
 _WIDTHS = (1024, 16384)
-"""Candidate counts tried for top_p before a full sort (12 ms for 49,152 logits)."""
+"""top_p first tries these numbers of top candidates, because a full sort takes 12 ms for 49,152 logits."""
 # The top_p fast path skips at most this much probability mass, so at most this fraction of samples needs the slow path.
 _MAX_TAIL_MASS = 0.02
-_ROUNDING = 1e-6  # This margin is far larger than the effect of summation order on a sum of probabilities.
+# This is the safety margin for comparisons with top_p. It far exceeds the rounding error of a sum of probabilities.
+_ROUNDING = 1e-6
 _COLUMNS = 2048  # The logits are reshaped into this many columns, whose maxima give a lower bound for the top k.
 _HIGH_NOISE_FRACTION = 2**-10  # This fraction of the ids, those with the largest noise, is always considered.
 _HIGH_NOISE_MIN_HASH = int((1.0 - _HIGH_NOISE_FRACTION) * 2**64)
@@ -47,7 +48,10 @@ _MAX_ORDINARY_NOISE = 0.01 - math.log(-math.log(1.0 - _HIGH_NOISE_FRACTION))
 
 
 class LogitSampler:
-    """The `Sampler` of the model that is stored in ``folder``. ``scan`` is a faster `noise.reaching`."""
+    """Samples tokens from the logits of the model in ``folder``.
+
+    ``scan`` is an optional compiled replacement for `noise.reaching`.
+    """
 
     def __init__(self, folder: Path, vocab_size: int, scan: NoiseScan | None = None) -> None:
         self._scan = scan or noise.reaching
@@ -85,7 +89,8 @@ def draw(
     correct for draft verification, where a row is used only if the draft matches all samples before it.
     """
     greedy = logits.argmax(-1)
-    # NaN counts as the largest; -inf is how some models rule tokens out.
+    # Checking the largest logit is enough, because argmax picks a NaN. Other logits may be -inf, which some models use
+    # to rule tokens out.
     if not np.isfinite(logits[np.arange(len(logits)), greedy]).all():
         raise EngineFailed("the model's logits are not finite")
     seen = Counter(sampling.counted(history))
@@ -192,7 +197,7 @@ def _nucleus(row: Array, temperature: float, top_k: int, top_p: float) -> Array:
         reached = np.exp(_scores(row[ids], temperature) - total).cumsum()
         if reached[-1] >= top_p:
             break
-    # Keep a token if the mass before it is below top_p. Always keep the first.
+    # Keep a token if the total probability of the more likely tokens is below top_p. Always keep the first.
     return ids[: 1 + int((reached[:-1] < top_p).sum())]
 
 
@@ -214,7 +219,8 @@ def _nucleus_winner(row: Array, sampling: Sampling, key: int) -> int | None:
         return None
     weights = np.exp(scores - largest)
     total = weights.sum()
-    # An id is in the nucleus if the weight of the ids before it is below a limit, which lies between these two.
+    # A token is in the nucleus if the total weight of the more likely tokens is below a limit. The exact limit is
+    # unknown, and these are its lower and upper bounds.
     least_limit = (sampling.top_p - _ROUNDING) * total
     most_limit = (sampling.top_p + _ROUNDING) * (total + most_tail)
     if total < most_limit:
@@ -245,7 +251,7 @@ def _contenders(row: Array, temperature: float, key: int, scan: NoiseScan) -> Ar
 
 
 def _below(logit: Any, gap: float) -> Any:
-    """``logit - gap`` in the logit's own type, rounded down."""
+    """Return ``logit - gap`` in the dtype of ``logit``, rounded down."""
     with np.errstate(over="ignore"):
         return np.nextafter(logit.dtype.type(float(logit) - gap), -np.inf)
 
@@ -271,7 +277,7 @@ def _largest(scores: Array, count: int) -> Array:
 
 
 def _lower_bound(scores: Array, count: int) -> Any:
-    """Return a value that at least ``count`` scores reach, and usually few more."""
+    """Return a cheap lower bound for the ``count`` largest scores. Usually only a few other scores exceed it."""
     if 2 * count <= _COLUMNS <= len(scores):
         scores = scores[len(scores) % _COLUMNS :].reshape(-1, _COLUMNS).max(axis=0)
     return np.partition(scores, -count)[-count]

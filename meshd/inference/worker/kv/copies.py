@@ -18,6 +18,7 @@ from meshd.links.codec import Packed
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
+# These are the message types of the KV replication calls.
 KINDS: Final = frozenset(
     shape.KIND for shape in (Export, ExportSnapshot, BeginCopy, MarkCopy, StorePiece, Restore, EndCopy)
 )
@@ -86,9 +87,10 @@ class WorkerCopies:
         )
 
     def _export_snapshot(self, ask: ExportSnapshot, now: float) -> Exported:
-        """Export the next piece of a session's recurrent state.
+        """Export the next chunk of a session's recurrent state.
 
-        A snapshot is retained until the part with the session's first layer, which is sent last, has been exported.
+        The snapshot is kept in memory until it has been exported completely. The layer range that starts at the
+        session's first layer is requested last.
         """
         found = self._sessions.get(ask.session, ask.layers)
         if not (self._stage.checkpoints and found and found.state.have and ask.layers.covers(ask.part)):

@@ -1,13 +1,13 @@
-"""The store of replicated KV caches (copies) that a standby engine keeps. Pure.
+"""Stores the KV caches that other nodes replicate to this engine for failover. The code calls them copies.
 
-A copy is stored per layer, like the pieces that it arrives in (`copy_pieces.py`), as plain bytes outside the engine's
-own memory. A snapshot of recurrent state is usable once all recurrent layers have it.
+A replicated cache is stored per layer, like the chunks that it arrives in (`copy_pieces.py`), as plain bytes outside
+the engine's own memory. A snapshot of recurrent state is usable once all recurrent layers have it.
 
-A sliding-window layer needs only its latest positions. A piece omits such layers if the sender has already dropped
+A sliding-window layer needs only its latest positions. A chunk omits such layers if the sender has already dropped
 those positions, and the store also drops them when memory is short. An engine that keeps every position rejects such a
-piece.
+chunk.
 
-Raises BadTensor for an invalid piece, and Busy when out of space.
+This module does no I/O. It raises BadTensor for an invalid chunk, and Busy when it is out of space.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ class _Column:
     first: int
     end: int
     data: bytearray = field(default_factory=bytearray)
-    snapshots: dict[int, bytes] = field(default_factory=dict)  # Each snapshot is keyed by the position that follows it.
+    # Each recurrent state snapshot is keyed by the number of tokens that it covers.
+    snapshots: dict[int, bytes] = field(default_factory=dict)
 
     def extend(self, start: int, end: int, data: Bytes) -> None:
         if end > self.end:
@@ -88,7 +89,10 @@ class _WindowPlane:
         self.stretches = before + after
 
     def reach(self, start: int, end: int) -> int:
-        """Return the last position up to ``end`` whose whole window can be restored to a session of ``start`` tokens, or 0."""
+        """Return the last position, at most ``end``, for which the whole sliding window can be restored, or 0.
+
+        The session being restored already has its first ``start`` tokens.
+        """
         ends = ((each.first, min(end, each.end)) for each in self.stretches)
         return max((at for first, at in ends if first <= max(start, at - self.span + 1) and first < at), default=0)
 
@@ -106,7 +110,10 @@ class _WindowPlane:
         return _WindowPlane(self.width, self.span, [each.up_to(end) for each in self.stretches if each.first < end])
 
     def lacks_from(self, first: int, end: int) -> int:
-        """Return the position from which a copy of ``[first, end)`` must be sent again to complete its last window."""
+        """Return the position from which the sender must resend KV to complete the sliding window at ``end``.
+
+        The replicated cache covers the positions ``[first, end)``. The result is ``end`` if nothing is missing.
+        """
         return end if self.reach(first, end) == end else max(first, end - self.span + 1)
 
     def slide(self, marks: Marks) -> None:
@@ -136,7 +143,7 @@ class Copy:
 
     planes: dict[int, _Column] = field(default_factory=dict)  # The KV buffers are keyed by layer.
     windows: dict[int, _WindowPlane] = field(default_factory=dict)
-    # Each boundary log is keyed by the layer that receives its rows.
+    # Each log of hidden states is keyed by the layer that takes them as input.
     logs: dict[int, _Column] = field(default_factory=dict)
     recurrent: set[int] = field(default_factory=set)
     marks: Marks = ()
@@ -145,7 +152,10 @@ class Copy:
     nbytes: int = 0
 
     def reach(self, layers: LayerRange, start: int, end: int) -> int:
-        """Return the last position up to ``end`` to which this copy can restore a session of ``layers`` from ``start``."""
+        """Return the last position, at most ``end``, up to which this replicated cache can restore a session, or 0.
+
+        The session runs ``layers``, and already has its first ``start`` tokens.
+        """
         columns = [self.planes[layer] for layer in range(layers.start, layers.end) if layer in self.planes]
         if len(columns) < len(layers) or any(column.first > start for column in columns):
             return 0
@@ -161,7 +171,7 @@ class Copy:
         return sum(column.width * (min(position, column.end) - column.first) for column in self.planes.values())
 
     def _whole_snapshots(self, layers: LayerRange) -> set[int]:
-        """The positions at which all recurrent layers among ``layers`` have a snapshot."""
+        """Return the positions at which every recurrent layer in ``layers`` has a snapshot."""
         return set.intersection(*(set(self.planes[layer].snapshots) for layer in self.recurrent if layer in layers))
 
     def mark(self, marks: Marks) -> None:
@@ -296,10 +306,10 @@ class CopyStore:
         return copy.lacking_marks(ask.layers)
 
     def _takes_place_of(self, session: SessionId, ask: BeginCopy) -> bool:
-        """Whether a new replicated KV cache must take over its base's memory, because both would not fit even briefly.
+        """Whether a new replicated KV cache should take over the cache of ``session`` instead of copying its prefix.
 
-        A chat's next turn may arrive before the previous turn's replication has ended. That can raise Busy, and the
-        sender retries.
+        That is necessary if both would not fit in memory, even briefly. A chat's next turn may arrive before the
+        previous turn's replication has ended. This method may then raise Busy, and the sender retries.
         """
         base = self.copies[session]
         ledger = self._ledger
@@ -313,7 +323,7 @@ class CopyStore:
         return has_same_layers and ((ledger.borrows and is_next_turn) or shared_bytes > ledger.copy_space_bytes)
 
     def store_untrusted(self, ask: StorePiece) -> int:
-        """Validate and store a piece, and return its end position. For a snapshot, this is the snapshot's position."""
+        """Validate and store a KV chunk, and return its end position. For a snapshot, this is the snapshot's position."""
         rows, numbers = self.pieces.read_untrusted(ask), range(ask.layers.start, ask.layers.end)
         fits = ask.session in self.copies and self._ledger.reserve_copy(len(ask.piece), self._accounts[ask.session])
         copy = self.copies.get(ask.session)

@@ -1,16 +1,18 @@
-"""Accounting for a worker's KV memory: tracks usage, decides evictions, and limits the engine's KV pool. Pure.
+"""Accounts for a worker's KV memory: tracks usage, decides evictions, and limits the engine's KV pool.
 
-Each session, cached prompt and copy (a KV cache replicated from another node) has an `Account`. All sliding-window
+Each session, cached prompt and replicated KV cache (*copy* in the code) has an `Account`. All sliding-window
 checkpoints share one account. A *live chat* is a cached conversation that is likely to get another turn. Only the
 ledger evicts, always in the order of `_order`. These invariants hold after `settle`:
 
 1. All accounts fit in the available space, unless the sessions alone exceed it. Sessions are limited only by the
    budget.
-2. Cached prompts fit their own limit. Except for live chats, they also stay out of the memory reserved for copies.
-3. Copies fit in addition to the pool, which holds sessions and cached prompts and does not shrink when they are freed.
-4. The largest active copy can be restored to a session while all active copies remain. Otherwise it would be useless.
+2. Cached prompts fit their own limit. Except for live chats, they also stay out of the memory reserved for replication.
+3. Replicated caches fit in addition to the pool, which holds sessions and cached prompts and does not shrink when they
+   are freed.
+4. The largest active replicated cache can be restored to a session without evicting any active replicated cache.
+   Otherwise it would be useless.
 
-Units: bytes and seconds.
+This module does no I/O. Sizes are in bytes and times in seconds.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ from meshd.planning.node_memory import MIN_POOL_GROWTH, NO_RESERVE
 from meshd.vocabulary import LayerRange
 
 IDLE_S: Final = 10.0  # A session may be evicted after this long without a step.
-# A chat counts as live for this long after its last use. Memory stays reserved for KV replication for the same time.
+# A cached chat counts as live, meaning likely to continue, for this long after its last use. Memory stays reserved for
+# KV replication for the same time.
 LIVE_S: Final = 900.0
 LIVE_CHATS: Final = 8  # A chat with only one turn counts as live only while it is among this many most recent chats.
 _TURN_CHECKPOINTS: Final = 3  # A running prompt needs this many checkpoints of recurrent state near its end.
@@ -41,11 +44,11 @@ _TURN_CHECKPOINTS: Final = 3  # A running prompt needs this many checkpoints of 
 _FAILOVER_GRACE_S: Final = 60.0
 # Migrating sessions may buffer this much KV in total, which is not charged to the budget.
 MIGRATION_BUFFER_BYTES: Final = 40 << 20
-# Memory is reserved for replication, and stale prompts are evicted, in eighths of the space, so the pool is rarely
-# compacted.
+# Memory is reserved for replication, and stale prompts are evicted, in steps of an eighth of the available space. Large
+# steps keep compactions of the KV pool rare.
 _SPACE_DIVISOR: Final = 8
-# A reservation for replication must leave the pool a multiple of its contents. The first factor applies to an existing
-# reservation, and the second to a new one.
+# After memory is reserved for replication, the KV pool must still have space for this multiple of its contents. The
+# first factor applies to keeping a reservation, and the second to making a new one.
 _POOL_SLACK: Final = (1.25, 1.5)
 
 
@@ -70,6 +73,7 @@ class Loss(Enum):
     STATE = "the end of a cached state, or else all"
 
 
+# These two tuples group the categories of the prefix cache and those of replicated KV caches.
 CACHED: Final = (Use.CACHED, Use.CONTINUED)
 COPIES: Final = (Use.COPY, Use.ENDED_COPY, Use.RESTORED_COPY)
 
@@ -87,17 +91,18 @@ class Account:
     used_at: float = 0.0
     session: str = ""
     size_bytes: int = 0
-    is_chat: bool = False  # A later request has continued or quoted this cached state, or an earlier turn of it.
-    # The request quotes a chat, for example to generate its title, so it will have no next turn.
+    is_chat: bool = False  # If true, a later request has continued or quoted this cached conversation.
+    # If true, the request only quotes a chat, for example to generate its title, so it will have no next turn.
     is_side_request: bool = False
 
 
 class KvLedger:
-    """The KV memory accounts of one worker.
+    """Tracks the KV memory of one worker, and decides what to evict.
 
     ``cache_limit`` limits the bytes of cached prompts, and None allows them all free memory. ``borrows`` is set for a
-    spare, which uses another engine's space and has too little memory for invariant 4. The other engine still uses
-    ``occupied_bytes`` of that space. That value, ``limit_bytes`` and ``reserve`` come from `Engine.limit_caches`.
+    spare, an engine that runs from disk and uses another engine's memory. A spare has too little memory to reserve
+    space for restoring a replicated cache. The other engine still uses ``occupied_bytes`` of the shared memory. That
+    value, ``limit_bytes`` and ``reserve`` come from `Engine.limit_caches`.
     """
 
     def __init__(
@@ -120,11 +125,12 @@ class KvLedger:
         self._cached: list[Account] | None = None  # The list sorted by age is memoised, because every step needs it.
         self._sums: Counter[Use] = Counter()
         self._checkpoints = Account(Use.CHECKPOINTS, self._drop_checkpoints)
-        self._standby_bytes = 0  # This much is reserved for replicated KV caches.
+        self._standby_bytes = 0  # This many bytes are reserved for replicated KV caches.
         self._copied_at = -math.inf
-        # This is the last use of the most recent chat that was evicted after only one turn.
+        # This is the latest time of use among the chats that were evicted after only one turn.
         self._one_off_at = -math.inf
-        self._one_off_bytes = 0  # This much was evicted from single-turn chats since a chat last got a second turn.
+        # This many bytes were evicted from single-turn chats since any chat last got a second turn.
+        self._one_off_bytes = 0
         self._shrink_is_due = False
         self._pool_limit = PoolLimit(budget_bytes, LIVE_S) if pool and not borrows else None
         self._applied_limit_bytes = budget_bytes
@@ -150,7 +156,10 @@ class KvLedger:
         del self._accounts[account.use][account]
 
     def confirm_chat(self, account: Account) -> None:
-        """Mark a cached state as a multi-turn chat. A newly confirmed chat resets the evidence of one-off requests."""
+        """Mark a cached state as a multi-turn chat.
+
+        This also resets the count of evicted single-turn chats, which is used to detect a flood of one-off requests.
+        """
         if not account.is_chat:
             account.is_chat = True
             self._one_off_bytes = 0
@@ -161,7 +170,10 @@ class KvLedger:
 
     @property
     def space_bytes(self) -> int:
-        """The total bytes available to sessions, cached prompts and replicated KV. Live chats never lose memory to a spare."""
+        """The total bytes available to sessions, cached prompts and replicated KV caches.
+
+        Lending memory to an engine that runs from disk never takes it from chats that are likely to continue.
+        """
         space_bytes = self.budget_bytes if self.limit_bytes is None else self.limit_bytes
         if self._pool_limit:
             space_bytes = min(self.budget_bytes, self._pool_limit.limit_bytes)
@@ -183,12 +195,12 @@ class KvLedger:
 
     @property
     def kept_bytes(self) -> int:
-        """The bytes of sessions and live chats, which are never evicted for KV replication."""
+        """The bytes of running sessions and of chats that are likely to continue. KV replication never evicts these."""
         return self.total(Use.SESSION, Use.CONTINUED) + sum(each.size_bytes for each in self._live_chats())
 
     @property
     def claimed_bytes(self) -> int:
-        """The memory that the spares of this node must leave to this worker."""
+        """The bytes reserved for this worker, which the node's spares (engines that run from disk) must not use."""
         if self._pool_limit:
             return self._pool_limit.claimed_bytes
         return min(self.held_bytes, int(MIN_POOL_GROWTH * self.kept_bytes))
@@ -200,7 +212,10 @@ class KvLedger:
 
     @property
     def pool_crowds_copies(self) -> bool:
-        """Whether a spare's KV pool, which may grow to twice its contents, would evict replicated KV caches."""
+        """Whether growing the KV pool, to as much as twice its contents, would evict replicated KV caches.
+
+        This applies only to an engine that runs from disk.
+        """
         pool_bytes = min(self.budget_bytes, 2 * self.total(Use.SESSION, *CACHED))
         is_short = pool_bytes + self.total(*COPIES) > self.space_bytes - self.occupied_bytes
         return self.borrows and self._pool is not None and is_short
@@ -230,15 +245,17 @@ class KvLedger:
 
     @property
     def _is_flooded(self) -> bool:
-        """Whether recent first turns were mostly one-off requests."""
-        # A spare causes evictions while the budget is far from full, so a few of them prove nothing.
+        """Whether the cache is being flooded by one-off requests that never get a second turn."""
+        # Lending memory to an engine that runs from disk causes evictions even when the budget is far from full, so a
+        # few evictions do not indicate a flood.
         tolerated_bytes = 0 if self.reserve == NO_RESERVE else self.budget_bytes // _SPACE_DIVISOR
         return self.now < self._one_off_at + LIVE_S and self._one_off_bytes > tolerated_bytes
 
     def _protected_chats(self) -> set[Account]:
-        """Return the confirmed chats that outlast first turns: the latest ones, until they fill half of the budget.
+        """Return the most recent multi-turn chats, up to half of the budget. Single-turn chats are evicted before them.
 
-        This is the protected segment of a segmented LRU cache. Its bound keeps abandoned chats from shutting new ones out.
+        This is the protected segment of a segmented LRU cache. Its size limit prevents abandoned chats from keeping new
+        ones out of the cache.
         """
         protected: set[Account] = set()
         total_bytes = 0
@@ -251,7 +268,7 @@ class KvLedger:
     def _beside_pool(self) -> int:
         """Return the bytes left after the KV pool and the replicated KV caches.
 
-        A spare's small initial pool counts as part of its runtime memory instead.
+        For an engine that runs from disk, the small initial pool counts as runtime memory and is not subtracted.
         """
         is_paid = self.borrows and not self.total(Use.SESSION, *CACHED)
         pool_bytes = self._pool.pool_bytes if self._pool and not is_paid else 0
@@ -288,7 +305,7 @@ class KvLedger:
     def reserve_copy(self, more_bytes: int, account: Account | None = None) -> bool:
         """Free space for ``more_bytes`` of replicated KV, and return whether they fit.
 
-        This never evicts a live chat or stalls a running request.
+        This never stalls a running request, or evicts a chat that is likely to continue.
         """
         if account and account.use is Use.PASSING:
             if not self.borrows and self.total(Use.PASSING) + more_bytes <= MIGRATION_BUFFER_BYTES:
@@ -337,13 +354,20 @@ class KvLedger:
                 self._pool.shrink()
 
     def _set_aside(self, running_bytes: int) -> None:
-        """Reserve more memory for replicated KV if needed. Allow it to double, so that the pool's limit rarely changes."""
+        """Reserve more memory for replicated KV caches if their size, ``running_bytes``, exceeds the reservation.
+
+        The new reservation leaves space for them to double if possible, so that the KV pool's limit rarely changes.
+        """
         enough = [size for size in self._standby_sizes(_POOL_SLACK[1]) if size >= running_bytes]
         if enough and running_bytes > self._standby_bytes and not self.borrows:
             self._standby_bytes = next((size for size in enough if size >= 2 * running_bytes), enough[-1])
 
     def _standby_sizes(self, slack: float) -> list[int]:
-        """Return the possible reservations for replicated KV, smallest first. Each leaves ``slack`` times `kept_bytes`."""
+        """Return the sizes that could be reserved for replicated KV caches, smallest first.
+
+        Each leaves space for ``slack`` times the memory of the running sessions and the chats that are likely to
+        continue.
+        """
         most_bytes = self.space_bytes - slack * self.kept_bytes
         return [size for part in (_SPACE_DIVISOR, 4, 2) if (size := self.space_bytes // part) <= most_bytes]
 
@@ -357,10 +381,10 @@ class KvLedger:
         takeover: bool = False,
         before_prefill: bool = False,
     ) -> None:
-        """Evict until the ledger's invariants hold, and update the KV pool's limits.
+        """Evict until everything fits its memory limit, and update the KV pool's limits.
 
-        While sessions run, the pool shrinks for a spare only if ``before_prefill`` is set, because a prefill stalls
-        them anyway.
+        Shrinking the pool stalls running sessions. While there are any, it therefore shrinks for another engine only if
+        ``before_prefill`` is set, because a prefill stalls them anyway.
         """
         self._measure_checkpoints()
         if self._pool and self._pool_limit:
@@ -394,7 +418,7 @@ class KvLedger:
         )
 
     def _limit_pool(self, pool: PooledStage) -> None:
-        """Tell the pool its limits, and shrink it if they have fallen."""
+        """Pass the current memory limits to the KV pool, and shrink the pool if they have decreased."""
         vacant_bytes = self.space_bytes - self.occupied_bytes
         limit_bytes = vacant_bytes
         if self.borrows:
@@ -414,7 +438,10 @@ class KvLedger:
         self._evict(lambda: -self._beside_pool(), self._order(*COPIES), EvictionCause.SESSION)
 
     def _fit_checkpoints(self) -> None:
-        """Free space for sliding-window checkpoints, and keep a recurrent checkpoint slot available for each live chat."""
+        """Evict cached data until the sliding-window checkpoints fit.
+
+        For a recurrent model, also keep one checkpoint slot available for each chat that is likely to continue.
+        """
         self._measure_checkpoints()
         if self._checkpoints.size_bytes:
             self._evict(lambda: -self.free_bytes, self._order(), EvictionCause.SESSION)
@@ -463,7 +490,7 @@ class KvLedger:
         yield from ((each, Loss.MARKS) for each in running)
         if gently:
             return
-        # A first turn that has only just ended must be able to enter a full cache.
+        # Also protect a chat whose first turn has only just finished, so that it can enter a full cache.
         protected = self._protected_chats() | {each for each in cached[-1:] if each.used_at == self.now}
         chats = sorted((each for each in overdue if each in live), key=lambda each: each in protected)
         latest_first = reversed(cached[len(overdue) :])

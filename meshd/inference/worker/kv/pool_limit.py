@@ -1,15 +1,16 @@
-"""Decides how much of a worker's KV budget its pool may use while spares on the same node need memory. Pure.
+"""Decides how much of a worker's KV budget its pool may use when the node also has spares.
 
-Resizing the pool stalls every request, and the spares' demand changes with each one. The limit therefore follows recent peaks,
-and moves only in large steps. Memory goes to these uses, in this order:
+Spares are engines that run from disk and share this budget. Resizing the pool stalls every request, and the spares'
+demand changes with each request. The limit therefore follows recent peaks, and moves only in large steps. Memory goes
+to these uses, in this order:
 
-1. running sessions and live chats;
-2. the spares' copies of running sessions, if they fit;
+1. running sessions, and cached chats that are likely to continue (live chats);
+2. the spares' replicated KV caches of running sessions, if they fit;
 3. space for the live chats to double;
-4. the other copies that the spares hold;
+4. the spares' other replicated KV caches;
 5. other cached prompts.
 
-Units: bytes and seconds.
+This module does no I/O. Sizes are in bytes and times in seconds.
 """
 
 from __future__ import annotations
@@ -20,11 +21,12 @@ from typing import Final
 
 from meshd.planning.node_memory import CopyReserve
 
+# If possible, the limit leaves space for sessions and recent chats to grow by this factor.
 _CHAT_HEADROOM: Final = 2
 # A new limit leaves space to replicate sessions that are this many times as long as the recent ones.
 _COPY_HEADROOM: Final = 1.5
-# The limit rises by at least this factor, and falls by at least this fraction of the budget, unless a live chat or
-# active replication needs a smaller change.
+# The limit rises by at least the factor `_MIN_RISE`, and falls by at least the fraction `_MIN_FALL` of the budget. A
+# smaller change is made only if a recent chat or an active replication needs it.
 _MIN_RISE: Final = 1.5
 _MIN_FALL: Final = 0.125
 
@@ -33,8 +35,9 @@ _MIN_FALL: Final = 0.125
 class PoolDemand:
     """The current demands on a KV budget.
 
-    ``kept_bytes`` is charged to sessions and live chats. ``vacant_bytes`` is the budget that remains after the spares'
-    replicated KV. ``fixed_bytes`` of the pool hold recurrent states, and do not shrink with it.
+    ``kept_bytes`` is used by sessions and by chats that are likely to continue. ``vacant_bytes`` is the budget that
+    remains after the replicated KV caches of the engines that run from disk. ``fixed_bytes`` is the part of the pool
+    that holds recurrent states, which cannot shrink.
     """
 
     budget_bytes: int
@@ -45,16 +48,16 @@ class PoolDemand:
     reserve: CopyReserve
 
     def capacity_of(self, memory_bytes: int) -> int:
-        """Return the total charge of the states that fit into a pool of ``memory_bytes``."""
+        """Convert a KV pool's size in memory to the bytes of KV budget that it can hold."""
         share = (memory_bytes - self.fixed_bytes) / max(1, self.budget_bytes - self.fixed_bytes)
         return int(self.budget_bytes * min(1.0, max(0.0, share)))
 
     def memory_for(self, charge_bytes: int) -> int:
-        """Return the size of a pool that holds states with a total charge of ``charge_bytes``."""
+        """Return the size in memory of a KV pool that holds ``charge_bytes`` of the KV budget."""
         return self.fixed_bytes + charge_bytes * (self.budget_bytes - self.fixed_bytes) // max(1, self.budget_bytes)
 
     def beside_copies(self, sessions_bytes: float) -> int:
-        """Return the pool capacity that remains when the spares replicate sessions of this size."""
+        """Return the pool capacity that remains after reserving memory to replicate ``sessions_bytes`` of sessions."""
         return self.capacity_of(self.budget_bytes - self.reserve.beside(int(sessions_bytes)))
 
 
@@ -86,11 +89,11 @@ class PoolLimit:
         self._largest_session = _Peak(hold_s)
 
     def forget_chats(self) -> None:
-        """Reset the peak size of the live chats, because they have turned out to be one-off requests."""
+        """Reset the recorded peak size of recent chats, because they have turned out to be one-off requests."""
         self._kept.value = 0
 
     def update(self, demand: PoolDemand, now: float, *, may_fall: bool) -> None:
-        """Move the limit if ``demand`` justifies a resize."""
+        """Update the KV pool's limit if ``demand`` has changed enough to justify a resize."""
         self._kept.observe(demand.kept_bytes, now)
         if demand.session_sizes:
             self._all_sessions.observe(sum(demand.session_sizes), now)

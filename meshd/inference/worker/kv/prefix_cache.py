@@ -1,7 +1,8 @@
-"""The prefix cache, which reuses the KV state of earlier prompts and responses. Pure.
+"""The prefix cache, which reuses the KV state of earlier prompts and responses.
 
 A chat's next turn replaces its previous one. If prompts have the same complete blocks, only the newest is kept. The
-ledger decides what to evict, and the cache records the reason. Units: bytes, tokens, seconds.
+memory ledger (`ledger.py`) decides what to evict, and the cache records the reason. This module does no I/O. Sizes are
+in bytes or tokens, and times in seconds.
 """
 
 from __future__ import annotations
@@ -20,17 +21,16 @@ from meshd.inference.worker.kv.ledger import LIVE_S, Account, KvLedger, Loss, Us
 from meshd.inference.worker.kv.quotes import quotes
 from meshd.inference.worker.state import SharingState, ShrinkingState, StateT, most_tokens
 
-MAX_ENTRIES: Final = 1024  # The count is limited because a lookup scans all entries.
-_MIN_SHRINK_DIVISOR: Final = (
-    8  # A state that must be reallocated to shrink loses at least an eighth of its size at a time.
-)
+MAX_ENTRIES: Final = 1024  # The cache holds at most this many entries, because a lookup scans all of them.
+# If shrinking a cached state needs a reallocation, at least an eighth of the state is evicted at a time.
+_MIN_SHRINK_DIVISOR: Final = 8
 _MAX_EVICTED: Final = 64  # This many evicted entries are remembered without their KV.
-_QUOTABLE_ENTRIES: Final = 16  # A prompt is searched for quotes of only the newest entries.
+_QUOTABLE_ENTRIES: Final = 16  # Only this many of the newest entries are checked for being quoted in a new prompt.
 
 
 @dataclass(frozen=True, slots=True)
 class LastRow:
-    """The input and output rows of a prompt's last position. ``drawn`` means that the output is logits for sampling."""
+    """The cached input and output of a prompt's last token. If ``drawn`` is true, the output is logits for sampling."""
 
     row: Any
     output: Any
@@ -74,7 +74,7 @@ class PrefixCache(Generic[StateT]):
 
     @property
     def keeps(self) -> bool:
-        """False if the cache is disabled."""
+        """Whether the prefix cache is enabled."""
         return self._ledger.cache_limit != 0
 
     def find(self, prefix: Prefix) -> tuple[CachedState[StateT], int] | None:
@@ -83,7 +83,10 @@ class PrefixCache(Generic[StateT]):
         return (best, tokens) if best and (tokens := prefix.shared(best.prefix)) else None
 
     def history(self, prefix: Prefix) -> tuple[float, str]:
-        """Return the time of the turn that ``prefix`` continues (infinity for a new chat), and any eviction reason."""
+        """Return when the chat that ``prefix`` continues was last used, and why any of its KV was evicted.
+
+        The time is infinity for a new chat, and the reason is empty if nothing that ``prefix`` could reuse was evicted.
+        """
         best = max((*self._entries, *self._evicted), key=lambda entry: prefix.shared(entry.whole), default=None)
         if best is None:
             return math.inf, ""
@@ -92,7 +95,10 @@ class PrefixCache(Generic[StateT]):
         return since, best.lost if prefix.shared(best.prefix) < shared else ""
 
     def note_quotes(self, prompt: Prefix) -> None:
-        """Protect the chats that ``prompt`` quotes, so that a side request does not evict the chat that it is about."""
+        """Protect the cached chats whose text appears in ``prompt`` from early eviction.
+
+        Otherwise a side request, such as one that generates a chat's title, could evict the chat that it is about.
+        """
         for entry in self._quoted_by(prompt):
             self._ledger.confirm_chat(entry.account)
 
@@ -101,9 +107,9 @@ class PrefixCache(Generic[StateT]):
         return [entry for entry in chats if quotes(prefix, entry.generated or entry.whole)]
 
     def share(self, entry: CachedState[StateT], tokens: int = 0, more: int = 0) -> None:
-        """Record that a session reuses the first ``tokens`` of an entry and will grow by ``more``.
+        """Record that a session reuses the first ``tokens`` tokens of a cache entry, and will append ``more`` tokens.
 
-        Shared memory is charged only to the session.
+        The memory that they share is counted only for the session.
         """
         if entry.prefix.ids:
             state: object = entry.state
@@ -113,7 +119,10 @@ class PrefixCache(Generic[StateT]):
             self._ledger.book(entry.account, size_bytes + entry.last_bytes, Use.CONTINUED if tokens else Use.CACHED)
 
     def keep(self, prefix: Prefix, state: StateT, last: LastRow | None, empty: Callable[[], StateT]) -> None:
-        """Cache a finished session's state, and remove the entries that it supersedes. The caller must settle the ledger."""
+        """Cache a finished session's state, and remove the entries that it supersedes.
+
+        The caller must then call `KvLedger.settle` to enforce the memory limits.
+        """
         if not (self.keeps and prefix.ids):
             return
         if held := next((entry for entry in self._entries if prefix.shared(entry.prefix) == prefix.tokens), None):
@@ -141,10 +150,14 @@ class PrefixCache(Generic[StateT]):
         self.share(entry)
 
     def _classify(self, entry: CachedState[StateT], earlier: Sequence[CachedState[StateT]]) -> None:
-        """Decide whether a new entry, which replaces the ``earlier`` ones, is a chat, a side request or not yet known."""
+        """Classify a new cache entry as a multi-turn chat, as a side request such as title generation, or as neither.
+
+        ``earlier`` lists the entries that it replaces.
+        """
         schedule = entry.whole.schedule
         account = entry.account
-        # Cache warming prefills a response again in the form that it has as history. That is not a new turn.
+        # Cache warming prefills a response again, as the chat template will render it in the next prompt. That does not
+        # count as a new turn.
         ends_with_response = bool(schedule.answers) and schedule.answers[-1][1] + 1 == schedule.prompt_len
         is_first_chat_turn = not schedule.answers and entry.whole.tokens > schedule.prompt_len
         if earlier and ends_with_response:
@@ -158,7 +171,10 @@ class PrefixCache(Generic[StateT]):
             account.is_side_request = bool(self._quoted_by(entry.whole))
 
     def note_move(self, prefix: Prefix) -> None:
-        """Note that ``prefix`` is computed elsewhere. If it is a chat's next turn, that chat is no longer live here."""
+        """Record that the request with ``prefix`` has moved to another engine.
+
+        Earlier turns of the same chat are marked as stale, because the chat is unlikely to continue here.
+        """
         earlier = [each for each in self._entries if prefix.tokens > each.whole.tokens and prefix.replaces(each.prefix)]
         for entry in earlier:
             self._date(entry, min(entry.account.used_at, self._ledger.now - LIVE_S))

@@ -1,8 +1,8 @@
-"""Recognises a prompt that quotes a cached chat. Pure.
+"""Recognises a prompt that quotes a cached chat. This module does no I/O.
 
-After a response, chat apps such as Open WebUI send side requests for a title, tags or follow-up questions. Each wraps the
-latest messages in instructions of its own, so it shares no prefix with the chat and takes about as much KV memory again.
-The result affects only the order of eviction.
+After a response, chat apps such as Open WebUI send side requests for a title, tags or follow-up questions. Each wraps
+the latest messages in its own instructions, so it shares no prefix with the chat and takes about as much KV memory
+again. The result affects only the order of eviction.
 """
 
 from __future__ import annotations
@@ -12,17 +12,18 @@ from typing import Final
 from meshd.inference.prefix import Prefix
 from meshd.inference.schedule import ID_BYTES
 
+# The last 64 tokens of a chat's message are the sample that is searched for in a new prompt.
 _SAMPLE_BYTES: Final = 64 * ID_BYTES
-# A shorter sample, or a smaller change of its position, may be a coincidence.
+# A sample must be at least this long, and must have moved at least this far. Anything less may be a coincidence.
 _MIN_BYTES: Final = 8 * ID_BYTES
-# The first and last tokens of a message may be tokenized differently within other text.
+# This much is ignored at each end of a message, because those tokens may be tokenized differently within other text.
 _EDGE_BYTES: Final = 2 * ID_BYTES
-# A prompt ends with the chat template's header of the response, which a quote leaves out.
+# This much is ignored at the end of a prompt. It holds the chat template's response header, which a quote omits.
 _HEADER_BYTES: Final = 12 * ID_BYTES
 
 
 def quotes(request: Prefix, chat: Prefix) -> bool:
-    """Whether the prompt of ``request`` contains the last question or response of ``chat`` without continuing it."""
+    """Whether the prompt of ``request`` contains the last user message or response of ``chat`` without continuing it."""
     prompt = request.ids[: ID_BYTES * request.schedule.prompt_len]
     chat_prompt = chat.ids[: ID_BYTES * chat.schedule.prompt_len]
     if request.facts != chat.facts or prompt.startswith(chat_prompt[:-_EDGE_BYTES]):

@@ -34,8 +34,10 @@ from meshd.inference.worker.state import StateT, most_tokens
 from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import LayerRange, SessionId
 
+# A session's memory reservation grows in steps of this many tokens.
 GROW_TOKENS: Final = 256
-# The timeout is long because a stage that follows a slow stage may wait minutes between prefill chunks.
+# A session expires after this long without a step. The timeout is long because a stage that follows a slow stage may
+# wait minutes between prefill chunks.
 SESSION_TIMEOUT_S: Final = 600.0
 MAX_PROMPTS: Final = 1024  # The prompts of at most this many sessions are remembered.
 
@@ -44,7 +46,10 @@ _Key = tuple[SessionId, LayerRange]
 
 @dataclass(eq=False, slots=True)
 class WorkerSession(Generic[StateT]):
-    """One session's state in ``layers``. ``tokens`` is its reservation, and ``since`` is the time of its chat's previous turn."""
+    """One session's KV state in ``layers``.
+
+    ``tokens`` is the length for which memory is reserved, and ``since`` is the time of the chat's previous turn.
+    """
 
     layers: LayerRange
     state: StateT
@@ -54,10 +59,12 @@ class WorkerSession(Generic[StateT]):
     # This holds the cache entry that the session continues, and the number of positions that they share.
     source: tuple[CachedState[StateT], int] | None = None
     last: LastRow | None = None
-    latest: tuple[int, LastRow] | None = None  # A state that cannot be truncated keeps its last position and rows here.
+    # If the state cannot be truncated, this keeps the latest token's position, input and output, in case that step is
+    # resent.
+    latest: tuple[int, LastRow] | None = None
     # These snapshots are being exported, and are keyed by position.
     snapshots: dict[int, Sequence[bytes | memoryview]] = field(default_factory=dict)
-    final: int = MAX_POSITION  # Positions from this one on hold draft tokens.
+    final: int = MAX_POSITION  # The tokens at and after this position are unverified draft tokens.
 
     @property
     def nbytes(self) -> int:
@@ -66,7 +73,10 @@ class WorkerSession(Generic[StateT]):
 
 
 class Sessions(Generic[StateT]):
-    """The session table. ``new`` makes an empty state, which takes no memory yet. A prompt is cached for ``ttl_s``."""
+    """The table of a worker's running sessions, together with its prefix cache.
+
+    ``new`` creates an empty KV state, which takes no memory yet. Cached prompts expire after ``ttl_s`` seconds.
+    """
 
     def __init__(self, ledger: KvLedger, *, new: Callable[[LayerRange], StateT], ttl_s: float = math.inf) -> None:
         self.ledger = ledger
@@ -80,7 +90,7 @@ class Sessions(Generic[StateT]):
         return len(self._table)
 
     def get(self, session: SessionId, layers: LayerRange) -> WorkerSession[StateT] | None:
-        """The session's state over exactly these layers, if it is here."""
+        """Return the session's entry for exactly these ``layers``, or None."""
         return self._table.get((session, layers))
 
     def begin(
@@ -125,14 +135,14 @@ class Sessions(Generic[StateT]):
         return Reuse(min(made.state.have, most), lost or (NO_CHECKPOINT if made.state.have < have else ""))
 
     def recall(self, session: SessionId, layers: LayerRange, position: int) -> LastRow | None:
-        """Return the cached rows of ``position`` if it is the prompt's last position and has been computed."""
+        """Return the saved input and output at ``position`` if it is the prompt's last token, and otherwise None."""
         found, prefix = self.get(session, layers), self._prompts.get((session, layers))
         if found is None or prefix is None or not position + 1 == prefix.tokens <= found.state.have:
             return None
         return found.last
 
     def remember(self, session: SessionId, layers: LayerRange, position: int, last: Callable[[], LastRow]) -> None:
-        """Keep the input and output row (``last()``) of ``position``, if it ends a prompt that will be cached."""
+        """Save the input and output at ``position``, which ``last`` returns, if it ends a prompt that will be cached."""
         found, prefix = self.get(session, layers), self._prompts.get((session, layers))
         if found is not None and prefix is not None and position + 1 == prefix.tokens and self.prefixes.keeps:
             found.last = last()
@@ -148,7 +158,7 @@ class Sessions(Generic[StateT]):
         now: float,
         takeover: bool = False,
     ) -> WorkerSession[StateT]:
-        """Return the session, truncated at ``start``, with space up to ``start + n``. Raises NeedRows, Busy."""
+        """Return the session, truncated to ``start`` tokens and with space for ``n`` more. Raises NeedRows or Busy."""
         found = self.get(session, layers)
         if found is None:
             for key in [key for key in self._table if key[0] == session and key[1].overlaps(layers)]:
@@ -167,7 +177,7 @@ class Sessions(Generic[StateT]):
         return found
 
     def touch(self, session: SessionId, layers: LayerRange, now: float) -> None:
-        """Mark the session as used and charge its real size."""
+        """Mark the session as recently used, and update its size in the memory ledger."""
         found = self.get(session, layers)
         if found is None:
             return
@@ -200,7 +210,7 @@ class Sessions(Generic[StateT]):
         return bool(ended)
 
     def rename(self, old: SessionId, new: SessionId, layers: LayerRange) -> None:
-        """Give the state of one session, with its reservation, to another."""
+        """Transfer the KV state and the memory reservation of the session ``old`` to the session ``new``."""
         self._forget((new, layers))
         found = self._table[new, layers] = self._table.pop((old, layers))
         found.account.session = new
@@ -218,9 +228,9 @@ class Sessions(Generic[StateT]):
         self._prompts.pop((session, layers), None)
 
     def expire(self, now: float, waiting: Collection[SessionId] = ()) -> list[SessionId]:
-        """Expire unused prompts and sessions silent for `SESSION_TIMEOUT_S`; return those sessions.
+        """Remove expired cached prompts, and sessions idle for `SESSION_TIMEOUT_S`. Return the ids of those sessions.
 
-        Sessions in ``waiting`` have a queued step and never expire, however long it waits.
+        The sessions in ``waiting`` have a queued step and never expire, however long that step waits.
         """
         self.ledger.now = now
         self.prefixes.expire()

@@ -1,1 +1,4 @@
-"""Streams weights from disk for every pass, as spares do (see docs/spares.md). Start at `streamer`."""
+"""Streams weights from disk for every forward pass, instead of holding them in memory.
+
+Spares, which are fallback copies of layers (docs/spares.md), run this way. Start at `streamer`.
+"""

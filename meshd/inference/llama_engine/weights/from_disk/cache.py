@@ -25,16 +25,19 @@ from meshd.system.disk import READERS
 from meshd.vocabulary import MB
 
 Load = Callable[[Stripe, int, Array], None]
-"""A function that reads one stripe of one matrix into a buffer."""
+"""A function that reads one stripe (a range of rows) of one weight matrix into a buffer."""
 
 # This many chunks are prefetched. Memory for more would save just as much time if it were used as cache.
 PREFETCH_CHUNKS: Final = 2 * READERS
+# The cache's budget is rounded down to a multiple of this size.
 _SPACE_STEP_BYTES: Final = 4 * MB
-_GOLDEN: Final = 0.618_033_988_7  # The first n multiples of the golden ratio, modulo 1, are evenly spread for every n.
+# The golden ratio is used to spread the cached chunks evenly over a pass. Its first n multiples, modulo 1, are evenly
+# spaced for every n.
+_GOLDEN: Final = 0.618_033_988_7
 
 
 def buffer_bytes(stripe: Stripe) -> int:
-    """Return the size in bytes of the buffer for one chunk of a stripe of weights."""
+    """Return the size in bytes of a buffer that holds the rows ``stripe`` of one weight matrix, including padding."""
     return (stripe.rows + -stripe.rows % PACKED_ROWS) * stripe.row_bytes
 
 
@@ -92,7 +95,10 @@ class _ReadAhead:
         self._coming: deque[tuple[Stripe, int, _Loading, bool]] = deque()
 
     def begin(self, pieces: Iterable[tuple[Stripe, int]], most: int, spared: Collection[int]) -> None:
-        """Start to prefetch ``pieces``, at most ``most`` ahead, without evicting a matrix among ``spared``."""
+        """Start prefetching the weight chunks ``pieces``, and stay at most ``most`` chunks ahead of the consumer.
+
+        Cached matrices whose index is in ``spared`` are not evicted.
+        """
         self.stop()
         self._wanted = iter(pieces)
         self._most = most
@@ -138,7 +144,10 @@ class _ReadAhead:
                 return
 
     def _cached_chunk(self, stripe: Stripe, matrix: int) -> _Loading | None:
-        """Return a chunk from its stripe's cache, and start to read it if it is missing. None if the cache has no space."""
+        """Return a weight chunk's cache entry, and start reading the chunk if it is not cached yet.
+
+        Returns None if the cache has no space for it.
+        """
         shelf = self._shelves[stripe]
         if matrix not in shelf.kept:
             oldest = next(iter(shelf.kept), None)
@@ -162,13 +171,14 @@ class WeightCache:
         self._load = load
         self._readers = ThreadPoolExecutor(READERS, "reader")
         self._shelves: dict[Stripe, _StripeCache] = {}
-        # Only stripes that some pass has used get space: routes may need just a part of the layers.
+        # Only weights that a pass has actually used get cache space, because requests may use only some of the layers.
         self._used_dense: dict[Stripe, None] = {}
         self._used_experts: dict[Stripe, None] = {}
         self._space_bytes = 0
         self._dense = _ReadAhead(self._start, self._shelves, largest_bytes)
         self._experts = _ReadAhead(self._start, self._shelves, largest_bytes)
-        self._order: Sequence[Stripe] = ()  # `_dense` prefetches these stripes in a cycle.
+        # These dense (non-expert) weights are prefetched in this order, repeating for every pass.
+        self._order: Sequence[Stripe] = ()
         self._taken = 0  # The current pass has consumed this many stripes of `_order`.
 
     def resize(self, space_bytes: int) -> None:
@@ -179,7 +189,7 @@ class WeightCache:
             self._allot()
 
     def begin_pass(self, dense: Sequence[Stripe], experts: Sequence[Stripe]) -> None:
-        """Begin a pass that uses all ``dense`` stripes in order, and may use any of the ``experts`` stripes."""
+        """Start a forward pass that reads all ``dense`` weights in order, and may read any of the ``experts`` weights."""
         if not all(stripe in self._shelves for stripe in itertools.chain(dense, experts)):
             self._used_dense |= dict.fromkeys(dense)
             self._used_experts |= dict.fromkeys(experts)
@@ -212,7 +222,7 @@ class WeightCache:
         return self._experts.take()
 
     def close(self) -> None:
-        """Free the memory."""
+        """Stop the reader threads and free the cached weights."""
         self._stop()
         self._readers.shutdown()
         self._shelves.clear()

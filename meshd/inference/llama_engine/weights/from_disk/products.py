@@ -25,6 +25,7 @@ from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache
 from meshd.inference.llama_engine.weights.from_disk.tensors import Stripe
 from meshd.system import device
 
+# This is the name of the token embedding table.
 _TABLE: Final = b"token_embd.weight"
 
 
@@ -37,7 +38,10 @@ class StreamedTensor:
 
 
 def is_piecewise_matmul(node: GgmlTensor) -> bool:
-    """Whether `PieceMultiplier` can compute this node, assuming that its weights have their stored shape."""
+    """Whether a graph node is a matmul that can be computed one chunk of weights at a time.
+
+    This assumes that the weights have the same shape in the graph as on disk.
+    """
     has_experts = node.op == operator("MUL_MAT_ID")
     if not (has_experts or node.op == operator("MUL_MAT")):
         return False
@@ -85,9 +89,10 @@ class PieceMultiplier:
         self._calls = [KernelCall.from_address(ctypes.addressof(shell)) for shell in shells]
 
     def product(self, like: GgmlTensor, rows: Array, stripe: Stripe, piece: Array, *, packed: bool) -> Array:
-        """Multiply contiguous float32 ``rows`` by ``piece``, a chunk of the weights of the node ``like``.
+        """Multiply the contiguous float32 ``rows`` by ``piece``, which is one chunk of a weight matrix.
 
-        The result has the shape ``[len(rows), stripe.rows]``.
+        ``like`` is the graph's original matmul node for the whole matrix. The result has the shape ``[len(rows),
+        stripe.rows]``.
         """
         n, width = rows.shape
         out: Array = np.empty((n, stripe.rows), np.float32)
@@ -104,7 +109,10 @@ class PieceMultiplier:
         return out
 
     def _describe(self, rows: Array, out: Array, ids: Array | None = None) -> None:
-        """Point the matmul's tensors at ``rows`` and ``out``. With ``ids``, each row is a token that has one expert."""
+        """Point the matmul's tensors at the input ``rows`` and the output buffer ``out``.
+
+        If the expert ``ids`` are given, the tensors are shaped for an MoE matmul with one expert per token.
+        """
         for tensor, values in ((self._inputs, rows), (self._node, out)):
             n, width = values.shape
             tensor.ne[:] = (width, n, 1, 1) if ids is None else (width, 1, n, 1)
@@ -170,7 +178,7 @@ class DiskMatmuls(NodeRule):
         self._singly = singly
         self._dense: list[Stripe] = []
         self._experts: list[Stripe] = []
-        self._routing: _Routing | None = None  # This belongs to the most recent MoE layer.
+        self._routing: _Routing | None = None  # This is the expert routing of the most recently visited MoE layer.
 
     def steps(self, node: GgmlTensor) -> list[Step] | None:
         """Return the steps that compute ``node`` with streamed weights, or None if it uses none.

@@ -91,7 +91,11 @@ class WeightStreamer:
     def take_over(
         self, piece: GgufSlice, layers: LayerRange, backend: CpuBackend, threads: int
     ) -> tuple[GgufSlice, Callable[..., DiskMatmuls]]:
-        """Return the slice without its streamed weights, for llama.cpp to load, and a factory of its `DiskMatmuls`."""
+        """Set up streaming from disk for the layers in ``piece``.
+
+        Returns a copy of ``piece`` without the streamed weights, for llama.cpp to load, and a factory for the graph
+        rule that multiplies by those weights.
+        """
         if str(layers) not in self.notes.streamed:
             self.notes.streamed[str(layers)] = self._survey(piece, backend)
         is_packed = self.notes.streamed[str(layers)]

@@ -97,7 +97,10 @@ class CheckedTensors:
         self._of_thread = threading.local()
 
     def prove(self, progress: Callable[[float], None]) -> None:
-        """Hash the tensors that have no checksums yet. ``progress`` receives 0..1."""
+        """Verify the tensors that have no checksums yet, and store their checksums.
+
+        ``progress`` is called with the completed fraction, from 0 to 1.
+        """
         unproven = [tensor for tensor in self.stripes if tensor.name not in self._checksums]
         if not unproven:
             return
@@ -130,7 +133,7 @@ class CheckedTensors:
         return (bytes(self.piece(stripe, matrix)) for stripe, matrix in self._pieces(tensor))
 
     def rows(self, tensor: TensorInfo, numbers: Sequence[int]) -> bytes:
-        """Read the rows ``numbers`` of a tensor, and return their bytes in that order."""
+        """Read the rows of ``tensor`` whose indices are in ``numbers``, and return their bytes in that order."""
         stripes = self.stripes[tensor]
         by_stripe: dict[Stripe, set[int]] = {}
         for number in numbers:
@@ -146,7 +149,7 @@ class CheckedTensors:
         return ((stripe, matrix) for matrix in range(math.prod(tensor.shape[:-2])) for stripe in self.stripes[tensor])
 
     def _checksums_of(self, checks: TensorChecks, tensor: TensorInfo) -> bytes | None:
-        """Return the checksums of a tensor's chunks; None if it is damaged."""
+        """Return the checksums of a tensor's chunks, or None if the tensor is corrupt."""
         pieces = checks.passing(tensor, (self._read(stripe, matrix) for stripe, matrix in self._pieces(tensor)))
         try:
             with disk_errors(self._folder):

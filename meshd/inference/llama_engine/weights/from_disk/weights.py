@@ -13,9 +13,10 @@ from meshd.inference.llama_engine.weights.interface import SegmentWeights
 
 
 class DiskWeights(SegmentWeights):
-    """Weights whose matrices are streamed from disk for every pass, by ``products``.
+    """Weights whose matrices are streamed from disk for every forward pass.
 
-    ``held`` has the other tensors, and zeros in place of these matrices.
+    ``products`` creates the graph rule that multiplies by those matrices. ``held`` keeps the other tensors in memory,
+    with zeros in place of the streamed matrices.
     """
 
     # The KV pool starts small, because replicated KV caches may already fill the memory when the stage is activated.
